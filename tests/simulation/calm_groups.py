@@ -1,6 +1,6 @@
-"""Members of one group in the simulator, without judges, troubles or load of their own.
+"""A simulated consumer group without faults, invariant checks or a built-in workload.
 
-Nothing stalls there but by what the shipped members, brokers and coordinators do themselves.
+Any delay that a test measures here is caused by the members, brokers or coordinators themselves.
 """
 
 import random
@@ -27,7 +27,7 @@ PATIENCE_US = 600_000_000
 
 
 class CalmWorld(ClusterWorld):
-    """Three brokers and a topic; members come one by one."""
+    """A cluster of three brokers and one topic, to which tests add group members."""
 
     def __init__(self, partitions: int, *, session_timeout_ms: int | None = None) -> None:
         options = Options(
@@ -51,16 +51,16 @@ class CalmWorld(ClusterWorld):
         )
         self.members: list[GroupMember] = []
         self.processed: list[tuple[int, int]] = []
-        """(partition, when) of each record, in the world's time."""
+        """The partition and the simulated time (microseconds) of each processed record."""
 
     def on_event(self, broker: BrokerProcess) -> None:
-        """Judge nothing."""
+        """Skip the invariant checks."""
 
     def _begin_load(self) -> None:
-        """There is none."""
+        """Start no producers or readers."""
 
     def come(self, number: int) -> None:
-        """Let a member do what `subscribe` does: look the topic up, then join."""
+        """Start a member that looks up the topic and then joins, as `subscribe` does."""
         client = self.client(f"g{number}")
         body = MetadataRequest([TOPIC])
         look = Request(
@@ -88,16 +88,16 @@ class CalmWorld(ClusterWorld):
         return Fate.ACK
 
     def are_in(self, count: int) -> bool:
-        """Whether so many have joined."""
+        """Return True if exactly `count` members exist and all of them have joined."""
         return len(self.members) == count and all(member.is_in for member in self.members)
 
     def is_settled(self) -> bool:
-        """Whether all have equal shares, or one more, and each partition has one owner."""
+        """Return True if the assignment is balanced and each partition has exactly one owner."""
         held = Counter(one for member in self.members for one in member.core.assignment)
         shares = [len(member.core.assignment) for member in self.members]
         return max(shares) - min(shares) <= 1 and held == Counter(self.partitions)
 
     def until(self, holds: Callable[[], bool]) -> float:
-        """Run until something holds; the world's time then, in seconds, up to 0.2 late."""
-        self._until(holds, PATIENCE_US, lambda: f"{len(self.members)} members came")
+        """Run until `holds()` is true. Return the simulated time in seconds, up to 0.2 s late."""
+        self._until(holds, PATIENCE_US, lambda: f"{len(self.members)} members have started")
         return self.events.now_us / 1e6

@@ -1,9 +1,8 @@
-"""Which lines of replication and of the log the raft world runs, by itself.
+"""Reports which lines of the replication and log code the Raft simulator executes.
 
     python -m tests.simulation.line_coverage FIRST COUNT
 
-Standard library only: a trace function that looks at the measured files and leaves a line alone
-once it was seen.
+The script uses `sys.settrace`, so it needs only the standard library.
 """
 
 import inspect
@@ -27,11 +26,11 @@ seen: dict[str, set[int]] = defaultdict(set)
 
 
 NOTHING_BYTES = 6
-"""Code of a function that has a docstring only, as those of protocols."""
+"""The maximum bytecode size of a function whose body is only a docstring, as in a protocol."""
 
 
 def lines_of(code: CodeType) -> set[int]:
-    """Lines of the functions in a module, without what runs at its import."""
+    """Return the line numbers of a module's functions, excluding code that runs on import."""
     found: set[int] = set()
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -82,12 +81,12 @@ def report(wanted: dict[str, Path]) -> None:
         code = SourceFileLoader("measured", name).get_code("measured")
         assert code is not None
         lines = lines_of(code)
-        # The line of a `def` counts with its module, not with its body.
+        # A `def` line runs on import. The trace function records it when the function is called.
         hit = lines & seen[name]
         all_lines, all_seen = all_lines + len(lines), all_seen + len(hit)
         missing = ", ".join(map(str, sorted(lines - hit)))
         share = len(hit) / len(lines) if lines else 1.0
-        sys.stdout.write(f"{share:6.1%} {path.relative_to(ROOT)}: not {missing or 'one'}\n")
+        sys.stdout.write(f"{share:6.1%} {path.relative_to(ROOT)}: missing {missing or 'none'}\n")
     sys.stdout.write(f"{all_seen / all_lines:.1%} of {all_lines} lines\n")
 
 

@@ -1,8 +1,8 @@
-"""Run the raft world with one mutant, in a process of its own: seed after seed until it is caught.
+"""Runs the Raft simulator with one mutant installed, until a seed detects it.
 
     python -m tests.simulation.mutant_trial NUMBER FIRST COUNT
 
-Prints `seed rule text` of the first seed that does not hold, or `survived`.
+Prints the first failing seed and its violation, or `survived`.
 """
 
 import importlib.abc
@@ -18,14 +18,14 @@ from tests.simulation.mutants import MUTANTS, Mutant
 
 ROOT = Path(__file__).resolve().parents[2]
 MEMORY_BYTES = 1 << 30
-"""A mutant that eats more is caught by that."""
+"""The memory limit. A mutant that exceeds it counts as detected."""
 
 
 def mutated_source(mutant: Mutant) -> bytes:
-    """The source of the module with the mutant in it. Raises ValueError: the table is stale."""
+    """Return the mutated source of the module. Raise ValueError if the mutant is out of date."""
     source = (ROOT / mutant.module).read_text()
     if source.count(mutant.old) != 1:
-        raise ValueError(f"{mutant.name}: {source.count(mutant.old)} places in {mutant.module}")
+        raise ValueError(f"{mutant.name}: {source.count(mutant.old)} matches in {mutant.module}")
     return source.replace(mutant.old, mutant.new).encode()
 
 
@@ -39,7 +39,7 @@ class _Loader(importlib.abc.SourceLoader):
 
     def get_data(self, path: str | bytes) -> bytes:
         if str(path) != str(self._path):
-            raise OSError  # no compiled copy of a mutant is read or kept
+            raise OSError  # never read cached bytecode for a mutated module
         return self._source
 
 
@@ -57,9 +57,9 @@ class _Finder(importlib.abc.MetaPathFinder):
 
 
 def install(mutant: Mutant) -> None:
-    """Let this process import the mutant in the place of the module."""
+    """Make this process import the mutated module instead of the original."""
     name = f"ringlog.{mutant.module.removesuffix('.py').replace('/', '.')}"
-    assert name not in sys.modules, f"{name} is there already"
+    assert name not in sys.modules, f"{name} is already imported"
     loader = _Loader(ROOT / mutant.module, mutated_source(mutant))
     sys.meta_path.insert(0, _Finder(name, loader))
 

@@ -1,17 +1,16 @@
-"""Deliberate bugs of replication, each of which the raft world has to find.
+"""Deliberate replication bugs that the Raft simulator must detect.
 
-A mutant is a replacement in the source of one module, made in memory by a process of its own
-(`mutant_trial`). Its text must be there exactly once: else the table is stale. `rules` names the
-invariants that may fire: of the judges in `tools/simulator`, or `ERR` for an assertion of the
-code itself.
+A mutant replaces one piece of source text in one module. `mutant_trial` applies it in memory, in a
+separate process. The text must occur exactly once, so update the mutant when that code changes.
 """
 
 from typing import NamedTuple
 
 FEW_SEEDS = 100
-"""Mutants known to be caught within so many seeds are tried by every test run.
+"""The seed budget for the mutants that run in the default test suite.
 
-Most need one to ten, but which ones need more changes with every draw that the product adds."""
+Most need one to ten seeds. Which ones need more changes whenever the code adds a random draw.
+"""
 
 
 class Mutant(NamedTuple):
@@ -20,14 +19,14 @@ class Mutant(NamedTuple):
     old: str
     new: str
     is_quick: bool = True
-    """Whether it is caught within `FEW_SEEDS`."""
+    """Whether the simulator detects the mutant within `FEW_SEEDS` seeds."""
 
 
-ELECTION = "replication/candidate.py"
-FOLLOWING = "replication/follower.py"
-LEADING = "replication/leader.py"
+CANDIDATE = "replication/candidate.py"
+FOLLOWER = "replication/follower.py"
+LEADER = "replication/leader.py"
 RAFT = "replication/raft.py"
-REPLICA = "replication/state.py"
+STATE = "replication/state.py"
 DRIVER = "replication/driver.py"
 PROGRESS = "replication/progress.py"
 LOG = "storage/log/partition_log.py"
@@ -45,185 +44,185 @@ MUTANTS = (
     ),
     Mutant(
         "a vote is not stored",
-        ELECTION,
+        CANDIDATE,
         "        replica.save(msgspec.structs.replace(replica.state, voted_for=candidate))\n",
         "        replica.state = msgspec.structs.replace(replica.state, voted_for=candidate)\n",
     ),
     Mutant(
-        "two votes in one term",
-        ELECTION,
+        "a replica votes twice in one term",
+        CANDIDATE,
         "        and replica.state.voted_for in {None, candidate}\n",
         "",
     ),
     Mutant(
-        "a vote whatever the candidate's log holds",
-        REPLICA,
+        "a vote is granted regardless of the candidate's log",
+        STATE,
         "        if theirs < (self.view.last_term, self.view.end):\n",
         "        if theirs is None:\n",
     ),
     Mutant(
-        "logs are compared by their end alone",
-        REPLICA,
+        "votes compare log ends but not terms",
+        STATE,
         "        if theirs < (self.view.last_term, self.view.end):\n",
         "        if end < self.view.end:\n",
         is_quick=False,
     ),
     Mutant(
-        "logs are compared without own entries",
-        REPLICA,
+        "votes compare logs without their control entries",
+        STATE,
         "        if theirs < (self.view.last_term, self.view.end):\n",
         "        if (last_term, end.offset) < (self.view.last_term, self.view.end.offset):\n",
     ),
     Mutant(
-        "no trial before a campaign",
-        FOLLOWING,
+        "a campaign skips the pre-vote",
+        FOLLOWER,
         "            campaign(replica, RoleName.PRE_CANDIDATE)\n",
         "            campaign(replica, RoleName.CANDIDATE)\n",
     ),
     Mutant(
-        "the first votes are asked for again after a restart",
+        "the preset first election is repeated after a restart",
         RAFT,
         "        is_first = is_untried and has_first_vote\n",
         "        is_first = has_first_vote or is_untried\n",
     ),
     Mutant(
-        "a living leader is deposed",
-        REPLICA,
+        "a vote is granted despite a live leader",
+        STATE,
         "        return seen is not None and self.now_ms - seen < self.settings.election_min_ms\n",
         "        return False\n",
     ),
     Mutant(
-        "who is removed campaigns",
+        "a removed replica campaigns",
         "replication/configuration.py",
         "        return any(member in configuration.voters for _n, configuration in self._kept)\n",
         "        return bool(member)\n",
     ),
     Mutant(
-        "who gave its log up votes at once",
-        REPLICA,
+        "a replica votes right after discarding its log",
+        STATE,
         "        return self.state.no_vote_up_to == MAY_VOTE\n",
         "        return True\n",
         is_quick=False,
     ),
     Mutant(
-        "where a log ended that was given up does not matter to a vote",
-        REPLICA,
+        "a vote ignores where the discarded log ended",
+        STATE,
         "lost is not None and theirs >= (state.no_vote_up_to, lost)",
         "lost is not None",
         is_quick=False,
     ),
-    # -- what a leader commits
+    # -- leaders
     Mutant(
-        "entries of earlier terms are committed by counting",
-        LEADING,
+        "entries of earlier terms are committed by counting replicas",
+        LEADER,
         "        if position > replica.commit and position >= self.opening_end:\n",
         "        if position > replica.commit:\n",
     ),
     Mutant(
-        "a leader counts itself unflushed",
-        LEADING,
+        "a leader counts its own unflushed entries",
+        LEADER,
         "            return self._replica.stored or LOG_BEGIN\n",
         "            return self._replica.view.end\n",
     ),
     Mutant(
-        "learners are counted",
-        LEADING,
+        "learners count towards the majority",
+        LEADER,
         "            position = reached_by_majority(map(self._held_by, current.voters))\n",
         "            position = reached_by_majority(map(self._held_by, current.members))\n",
         is_quick=False,
     ),
     Mutant(
-        "the match of a log that was given up is kept",
+        "a leader keeps the match position of a discarded log",
         PROGRESS,
         "                self.match = LOG_BEGIN\n",
         "",
     ),
     Mutant(
-        "no check of the quorum",
-        LEADING,
+        "a leader does not check its quorum",
+        LEADER,
         "                replica.follow(None)\n                return\n",
         "                pass\n",
     ),
     Mutant(
-        "one of two voters ceases to lead alone",
-        LEADING,
+        "the leader of two voters steps down when isolated",
+        LEADER,
         "        return replica.commit >= self.opening_end and replica.history.is_one_of",
         "        return replica.commit < self.opening_end and replica.history.is_one_of",
     ),
     Mutant(
-        "members change before the opening is committed",
+        "the membership changes before the term's opening entry commits",
         RAFT,
         "        if replica.commit < leader.opening_end:\n",
         "        if False:\n",
     ),
     Mutant(
-        "two changes of members at once",
+        "two membership changes run at once",
         RAFT,
         "        if replica.history.is_pending and not is_left_alone:\n",
         "        if False:\n",
     ),
     Mutant(
-        "a removed leader stays",
-        LEADING,
+        "a removed leader does not step down",
+        LEADER,
         "                self._leave()\n                return\n",
         "                pass\n",
         is_quick=False,
     ),
     Mutant(
-        "a leader is sure without asking",
-        LEADING,
+        "a leader confirms its leadership without asking the followers",
+        LEADER,
         "        self._asked.append((self._round + 1, ticket))\n",
         "        self._replica.perform(Confirmed(ticket, ok=True))\n        return\n",
     ),
     Mutant(
-        "a leader is sure before its opening is committed",
-        LEADING,
+        "a leader confirms its leadership before its opening entry commits",
+        LEADER,
         "        if self._replica.commit < self.opening_end:\n"
         "            self._replica.perform(Confirmed(ticket, ok=False))\n            return\n",
         "",
     ),
     Mutant(
-        "what is lost is not sent again",
-        LEADING,
+        "lost entries are not resent",
+        LEADER,
         "        is_behind = progress.match < replica.view.end and progress.is_stuck()\n",
         "        is_behind = False\n",
     ),
-    # -- what a follower takes and acks
+    # -- followers
     Mutant(
-        "a short append that comes late cuts",
-        FOLLOWING,
+        "a late, short append truncates the log",
+        FOLLOWER,
         "        is_new = self._take(entries)\n",
         "        is_new = self._take(entries)\n"
         "        if max(message.end, replica.commit) < view.end:\n"
         "            self._truncate(max(message.end, replica.commit))\n",
     ),
     Mutant(
-        "an ack says the local log end",
-        FOLLOWING,
+        "a follower acks entries that it has not verified",
+        FOLLOWER,
         "        return stored if stored <= verified else verified\n",
         "        return stored\n",
     ),
     Mutant(
-        "what was verified is kept over terms",
-        REPLICA,
+        "the verified position is kept across terms",
+        STATE,
         "        self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))\n"
         "        self.verified = LOG_BEGIN\n",
         "        self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))\n",
     ),
     Mutant(
-        "the commit position is not capped by what was verified",
-        FOLLOWING,
+        "the commit position is not capped by the verified position",
+        FOLLOWER,
         "        replica.commit_to(min(commit, replica.verified))\n",
         "        replica.commit_to(min(commit, replica.view.end))\n",
     ),
     Mutant(
-        "an old log behind the previous entry is taken for the leader's",
-        FOLLOWING,
+        "stale entries after the previous position are taken for the leader's",
+        FOLLOWER,
         "view.term_of_entry(entry.begin) == entry.term\n",
         "view.term_of_entry(entry.begin) <= entry.term\n",
     ),
     Mutant(
-        "previous is compared without its own entries",
+        "the previous position is compared without control entries",
         "replication/log_view.py",
         "        return raft_log.holds(position, self._log.end) and "
         "raft_log.term_before(position) == term\n",
@@ -231,35 +230,35 @@ MUTANTS = (
         "raft_log.epoch_at(Offset(position.offset - 1)) == term\n",
     ),
     Mutant(
-        "a configuration that is cut off stays in force",
-        FOLLOWING,
+        "a truncated configuration stays in effect",
+        FOLLOWER,
         "        replica.history.truncate(position.own)\n",
         "",
     ),
     Mutant(
-        "a reset is applied though its base is held",
-        FOLLOWING,
+        "a reset is applied although the log contains its base",
+        FOLLOWER,
         "            base <= replica.commit or view.matches(base, start.term_before)\n",
         "            base <= LOG_BEGIN\n",
         is_quick=False,
     ),
     Mutant(
         "a reset is acked before it is durable",
-        FOLLOWING,
+        FOLLOWER,
         "        replica.stored = self._told = None\n",
         "        replica.stored, self._told = base, None\n",
         is_quick=False,
     ),
     Mutant(
-        "who gave its log up votes before it holds what is committed",
-        FOLLOWING,
+        "a rebuilding replica votes before it has the committed entries",
+        FOLLOWER,
         "        if self._ackable() < named:\n            return\n",
         "        named = min(named, self._ackable())\n",
         is_quick=False,
     ),
     Mutant(
-        "who gave its log up votes whatever life of it the leader knows",
-        FOLLOWING,
+        "a rebuilding replica votes without the leader confirming its incarnation",
+        FOLLOWER,
         "        replica.commit_to(min(commit, replica.verified))\n"
         "        replica.view.forget(replica.commit.offset)\n",
         "        replica.commit_to(min(commit, replica.verified))\n"
@@ -267,53 +266,53 @@ MUTANTS = (
         is_quick=False,
     ),
     Mutant(
-        "who gave its log up is told a life, and does not compare it",
-        FOLLOWING,
+        "a rebuilding replica does not compare the confirmed incarnation",
+        FOLLOWER,
         "        if message.life == self._replica.state.life and self._named is None:\n",
         "        if self._named is None:\n",
         is_quick=False,
     ),
     Mutant(
-        "who gave its log up votes before the leader has committed its opening",
-        FOLLOWING,
+        "a rebuilding replica votes before the leader's opening entry commits",
+        FOLLOWER,
         "        if replica.view.term_before(max(named, replica.view.base)) == replica.term:\n",
         "        if replica.term >= replica.state.no_vote_up_to:\n",
         is_quick=False,
     ),
     Mutant(
-        "who gave its log up never votes within the term",
-        FOLLOWING,
+        "a rebuilding replica never regains its vote within the term",
+        FOLLOWER,
         "        if named is None or replica.may_vote or replica.stored is None:\n",
         "        if named is None or replica.may_vote or replica.stored is None or "
         "replica.term <= replica.state.no_vote_up_to:\n",
     ),
-    # -- the log and its order on disk
+    # -- the log and its write order
     Mutant(
-        "a flush from before a truncation counts",
+        "a flush that started before a truncation counts",
         LOG,
         "        if mark is None or job.truncations != self.truncations:\n",
         "        if mark is None:\n",
     ),
     Mutant(
-        "a truncation keeps the own entries at its offset",
+        "a truncation keeps the control entries at its offset",
         LOG,
         "        self.raft_log.truncate(position.own)\n",
         "        self.raft_log.truncate(self.raft_log.highest_at(offset).own)\n",
     ),
     Mutant(
-        "a truncation drops the own entries at its offset",
+        "a truncation drops the control entries at its offset",
         LOG,
         "        self.raft_log.truncate(position.own)\n",
         "        self.raft_log.truncate(self.raft_log.lowest_at(offset).own)\n",
     ),
     Mutant(
-        "the mark is not lowered by a truncation",
+        "a truncation does not lower the durable mark",
         JOB,
         "        if self._mark.position < disk.marked:\n            disk.set_mark(self._mark)\n",
         "        disk.marked = min(disk.marked, self._mark.position)\n",
     ),
     Mutant(
-        "segments go before start-state is stored",
+        "segments are deleted before start-state is stored",
         JOB,
         "        disk.save_start(self.start)\n        if self._dropped:\n"
         "            disk.remove_segments([segment.base_offset for segment in self._dropped])\n",
@@ -335,14 +334,14 @@ MUTANTS = (
         is_quick=False,
     ),
     Mutant(
-        "own entries at the base are counted below it",
+        "control entries at the base are trimmed with the segments below it",
         LOG,
         "            self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))\n",
         "            self.raft_log.trim(self.raft_log.highest_at(dropped[-1].next_offset))\n",
         is_quick=False,
     ),
     Mutant(
-        "a reset leaves no flag while it is under way",
+        "a reset in progress is not flagged on disk",
         JOB,
         "        disk.save_start(msgspec.structs.replace(self.start, reset_under_way=True))\n"
         "        finish_reset(disk, self._active)\n",
@@ -351,41 +350,41 @@ MUTANTS = (
         is_quick=False,
     ),
     Mutant(
-        "recovery cuts in memory only",
+        "recovery truncates only in memory",
         RECOVERY,
         "    disk.replace_own(raft_log.encode(seed=disk.place.seed))\n",
         "    disk.open_raft_log(len(raft_log.encode(seed=disk.place.seed)))\n",
     ),
     Mutant(
-        "recovery does not write again what may be a lie of the page cache",
+        "recovery does not rewrite data that may exist only in the page cache",
         "storage/log/segment_recovery.py",
         "            report.rewritten_bytes += _write_again(disk, segment, begin)\n",
         "            report.rewritten_bytes += begin\n",
         is_quick=False,
     ),
     Mutant(
-        "damage below the mark is taken for a torn tail",
+        "corruption below the durable mark is taken for a torn tail",
         RECOVERY,
         "    _check_mark(disk, mark, own, own_end, found, report.end)\n",
         "    if report.end < mark.position:\n        disk.set_mark(mark_at(report.end, "
         "found.segments[-1]))\n",
     ),
     Mutant(
-        "a producer's batches that were cut off are remembered",
+        "truncated batches stay in the producer state",
         LOG,
         "        self._history.truncate(offset)\n",
         "",
     ),
-    # -- what users are told
+    # -- responses to clients
     Mutant(
-        "acknowledged at once",
+        "a produce request is acked before it commits",
         PARTITION,
-        "        if end <= self._driver.committed:\n            # A dup",
+        "        if end <= self._driver.committed:\n",
         "        if end > self._driver.committed:\n"
-        "            _end_well(self._commit_waits.release(end))\n            # A dup",
+        "            _end_well(self._commit_waits.release(end))\n",
     ),
     Mutant(
-        "who ceases to lead acknowledges what waits",
+        "a deposed leader acks its waiting requests",
         PARTITION,
         "        if self._was_leader:\n            self.end_waits(",
         "        if self._was_leader:\n            _end_well(self._commit_waits.drain())\n"
@@ -398,31 +397,31 @@ MUTANTS = (
         "        original = None\n",
     ),
     Mutant(
-        "a duplicate does not wait for its original",
+        "a duplicate is acked before its original commits",
         PARTITION,
         "            return Produced(original, Position(end, 0), is_duplicate=True)\n",
         "            return Produced(original, Position(Offset(0), 0), is_duplicate=True)\n",
     ),
     Mutant(
-        "what is not committed can be read",
+        "uncommitted records can be read",
         PARTITION,
         "        return self._driver.committed.offset\n",
         "        return self.log.end.offset\n",
     ),
     Mutant(
-        "a log start is told before it is committed",
+        "a new log start offset is acked before it commits",
         PARTITION,
         "        self._log_start_waits.add(Position(before_offset, 0), wait)\n",
         "        wait.ended(None)\n",
     ),
     Mutant(
-        "batches of a leader are not counted while they wait",
+        "batches from the leader reserve no memory",
         DRIVER,
         "                    self._told_owner().on_taken(effect.size_bytes)\n",
         "                    pass\n",
     ),
     Mutant(
-        "a job that found no space is forgotten",
+        "a write job that ran out of space is never retried",
         DRIVER,
         "        if self._job is not None and self._job_waits:\n",
         "        if False:\n",

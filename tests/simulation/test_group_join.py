@@ -1,6 +1,7 @@
-"""A member that joins a group costs the others no pause, nor what moves to it.
+"""A joining member does not pause consumption, even on the partitions that move to it.
 
-On real brokers `tests/cluster/test_group_rebalance.py` measures the same, and the machine with it.
+`tests/cluster/test_group_rebalance.py` measures the same on real brokers, where the machine's speed
+also affects the result.
 """
 
 import itertools
@@ -17,11 +18,11 @@ PARTITIONS = 12
 MEMBERS = 6
 PACE_US = 10_000
 WINDOW_US = 500_000
-"""Before the join and behind it."""
+"""The length of the measurement windows before and after the join."""
 
 
 def load(client: ClientProcess, pace_us: int = PACE_US) -> None:
-    """Send a record to each partition, again and again."""
+    """Produce one record to each partition every `pace_us`."""
     for number in range(PARTITIONS):
         body = ProduceRequest(ACKS_ALL, 30_000, [ProducePartition(TOPIC, b"", number)])
         batch = encode_batch([b"x"])
@@ -34,7 +35,7 @@ def load(client: ClientProcess, pace_us: int = PACE_US) -> None:
 
 
 def longest_gap_ms(world: CalmWorld, begin_us: int, end_us: int) -> float:
-    """Between two records of one partition, the later of which was processed in that time."""
+    """Return the longest gap between a partition's processed records that ends in the window."""
     gaps_us = []
     for number in range(PARTITIONS):
         times = [at_us for partition, at_us in world.processed if partition == number]
@@ -46,7 +47,7 @@ def longest_gap_ms(world: CalmWorld, begin_us: int, end_us: int) -> float:
     return max(gaps_us) / 1000
 
 
-def test_a_member_that_joins_costs_nobody_a_pause() -> None:
+def test_joining_member_does_not_pause_consumption() -> None:
     world = CalmWorld(PARTITIONS)
     with silence():
         world._begin()

@@ -1,7 +1,7 @@
-"""The broker that coordinates a group hangs for longer than a session: nobody loses his for it.
+"""Members keep their sessions when the coordinator hangs for longer than the session timeout.
 
-Connections to it stand all that time, as real ones do for a while, so that members have to find out
-by themselves. `tests/cluster/test_group_coordinators.py` kills coordinators instead.
+Client connections to the hung broker stay open, as real ones do for a while, so the members must
+detect the hang themselves. `tests/cluster/test_group_coordinators.py` covers killed coordinators.
 """
 
 import pytest
@@ -18,12 +18,12 @@ MEMBERS = 3
 HANG_US = 12_000_000
 PACE_US = 100_000
 LOOK_MS = 1_000
-"""Members look that often who coordinates them, while they hear nothing."""
+"""The interval at which a member looks up its coordinator while it gets no responses."""
 SLACK_MS = 500
 
 
 def coordinators(world: CalmWorld) -> list[BrokerProcess]:
-    """Brokers that coordinate the group, as they see it."""
+    """Return the brokers that consider themselves the group's coordinator."""
     number = coordinator_partition(GROUP_ID)
     return [
         broker
@@ -34,7 +34,9 @@ def coordinators(world: CalmWorld) -> list[BrokerProcess]:
 
 @pytest.mark.parametrize("session_ms", [1_000, 3_000, 10_000])
 @pytest.mark.parametrize("works", [True, False])
-def test_a_coordinator_that_hangs_costs_nobody_his_session(session_ms: int, *, works: bool) -> None:
+def test_members_keep_their_sessions_when_the_coordinator_hangs(
+    session_ms: int, *, works: bool
+) -> None:
     world = CalmWorld(PARTITIONS, session_timeout_ms=session_ms)
     with silence():
         world._begin()

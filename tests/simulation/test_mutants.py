@@ -1,7 +1,6 @@
-"""The test of the test: every deliberate bug is found by the raft world.
+"""The Raft simulator detects every deliberate bug in `mutants`.
 
-The gate tries those that are known to be found soon; the long test tries all of them, and writes
-the table that `docs/testing.md` shows to `RINGLOG_MUTANT_TABLE`, if that is set.
+The default suite runs the mutants that are detected quickly. The long test runs all of them.
 """
 
 import subprocess
@@ -35,23 +34,23 @@ def survivors(numbers: list[int], seeds: int) -> list[str]:
     return [MUTANTS[number].name for number in compress(numbers, survived)]
 
 
-def test_the_table_fits_the_sources() -> None:
+def test_every_mutant_matches_the_source() -> None:
     assert len(MUTANTS) >= 30
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
     for mutant in MUTANTS:
         assert mutated_source(mutant)
 
 
-def test_a_mutant_whose_text_is_gone_is_an_error() -> None:
-    with pytest.raises(ValueError, match="0 places"):
+def test_outdated_mutant_raises() -> None:
+    with pytest.raises(ValueError, match="0 matches"):
         mutated_source(Mutant("stale", "replication/raft.py", "no such text", ""))
 
 
-def test_mutants_known_to_be_found_soon_are_found() -> None:
+def test_quick_mutants_are_detected() -> None:
     quick = [number for number, mutant in enumerate(MUTANTS) if mutant.is_quick]
     assert survivors(quick, FEW_SEEDS) == []
 
 
 @pytest.mark.long
-def test_every_mutant_is_found_within_its_seeds() -> None:
+def test_all_mutants_are_detected() -> None:
     assert survivors(list(range(len(MUTANTS))), MOST_SEEDS) == []

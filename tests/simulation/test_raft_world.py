@@ -1,7 +1,4 @@
-"""Groups of replicas in a hostile world: safety after every event, then they have to settle.
-
-Every object between a client's call and the disk is the one that the broker runs.
-"""
+"""Runs the Raft simulator: safety is checked after every event, and liveness at the end."""
 
 import sys
 import time
@@ -22,15 +19,15 @@ LONG_SEEDS = range(1_000, 4_000)
 
 
 def judged(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
-    """A run, or a failed test that says how to repeat it."""
+    """Run one seed, or fail the test with the parameters that reproduce the violation."""
     try:
-        return run(seed, ms, Options(**options))  # type: ignore[arg-type]  # by name
+        return run(seed, ms, Options(**options))  # type: ignore[arg-type]  # mixed types
     except Broken as error:
         pytest.fail(f"seed {seed}, {ms} ms, {options}: {error}")
 
 
-@pytest.mark.timeout(600)  # all seeds in one test, for their counts: minutes on a busy machine
-def test_every_invariant_holds_and_every_group_settles(
+@pytest.mark.timeout(600)  # one test sums the counts of all seeds, which can take minutes
+def test_invariants_hold_and_groups_recover(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     counts: Counter[str] = Counter()
@@ -43,10 +40,10 @@ def test_every_invariant_holds_and_every_group_settles(
     took_s = time.process_time() - began_s
     with capsys.disabled():
         sys.stdout.write(
-            f"\nraft world: {SEEDS} seeds, {events} events, {events / took_s:.0f} events/s, "
+            f"\nRaft simulator: {SEEDS} seeds, {events} events, {events / took_s:.0f} events/s, "
             f"{messages / events:.0%} of them messages\n{dict(sorted(counts.items()))}\n"
         )
-    # A world in which nothing goes wrong proves nothing.
+    # Make sure that every kind of fault and outcome really occurred.
     kinds = {kind.value for kind in Fault}
     for what in kinds | {"election", "cut", "quarantine", "asked", "kill", "power cut", "lose all"}:
         assert counts[what], f"no {what} in {SEEDS} runs"
@@ -60,18 +57,18 @@ def test_every_invariant_holds_and_every_group_settles(
     [range(25), pytest.param(range(25, 1_000), marks=pytest.mark.long)],
     ids=["few", "many"],
 )
-def test_so_they_do_where_followers_have_no_room_now_and_then(seeds: range) -> None:
+def test_invariants_hold_when_followers_run_out_of_space(seeds: range) -> None:
     assert sum(judged(seed, full_disks=True).counts["no room"] for seed in seeds)
 
 
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))
-def test_a_run_is_a_function_of_its_seed(profile: str) -> None:
+def test_same_seed_gives_the_same_run(profile: str) -> None:
     first, second = (judged(7, 5_000, profile=profile) for _ in range(2))
     assert first == second
     assert first.crc != judged(8, 5_000, profile=profile).crc
 
 
-def test_the_world_runs_what_the_broker_runs() -> None:
+def test_simulator_runs_the_production_classes() -> None:
     world = World(0, Options())
     world.run(500)
     for replica in world.replicas_of(0):
@@ -82,6 +79,6 @@ def test_the_world_runs_what_the_broker_runs() -> None:
 
 
 @pytest.mark.long
-def test_many_longer_runs() -> None:
+def test_invariants_hold_in_long_runs() -> None:
     for seed in LONG_SEEDS:
         judged(seed, 60_000)

@@ -1,7 +1,6 @@
-"""Whole brokers under virtual time: a set of seeds, every event judged.
+"""Runs the cluster simulator on fixed seeds, and checks that runs are deterministic.
 
-What fails prints the command that repeats it. Some seeds run twice, and in a process with another
-hash seed: a run is a function of its seed.
+A failing test prints the command that reproduces the run.
 """
 
 import os
@@ -18,56 +17,56 @@ BLOCK = 4
 
 
 def passes(result: Result) -> bool:
-    """Fail with all that is needed to look into it."""
+    """Return True, or fail the test with the traceback and the command to reproduce it."""
     if result.failure:
-        pytest.fail(f"{result.failure}\n{result.details}\nagain: {result.command}")
+        pytest.fail(f"{result.failure}\n{result.details}\nreproduce with: {result.command}")
     return True
 
 
 @pytest.mark.parametrize("first", range(0, 48, BLOCK))
-def test_seeds_hold_every_invariant(first: int) -> None:
+def test_invariants_hold(first: int) -> None:
     for seed in range(first, first + BLOCK):
         assert passes(run_seed(seed, STEPS))
 
 
-def test_a_vote_for_a_directory_that_was_replaced_meanwhile_is_no_second_vote() -> None:
-    """Red where the judge took whoever is there when the answer leaves for the candidate."""
+def test_vote_for_a_wiped_candidate_is_not_a_double_vote() -> None:
+    """Regression: the checker credited the vote to the candidate's new data directory."""
     for seed in (11179, 11237):
         assert passes(run_seed(seed, 1_200))
 
 
-def test_a_topic_that_is_given_up_may_commit_what_others_have_put_aside() -> None:
-    """Red where the judge asked for a majority of directories that were there no more."""
+def test_rolled_back_topic_may_commit_without_a_durable_majority() -> None:
+    """Regression: the checker counted on directories that had already been removed."""
     assert passes(run_seed(20_008, 4_000))
 
 
-def test_a_damaged_leader_leaves_though_nobody_can_catch_up_with_it() -> None:
-    """Red where it went only once another held all it had, with what was never committed."""
+def test_corrupted_leader_steps_down_even_if_no_follower_can_catch_up() -> None:
+    """Regression: the leader waited for a follower to get even its uncommitted entries."""
     assert passes(run_seed(50_062, 4_000))
 
 
-def test_new_leaders_of_many_partitions_take_no_group_of_mode_shared_back() -> None:
-    """Red where news of one partition leased records of another that had yet to follow (GR6)."""
+def test_leader_changes_do_not_rewind_a_shared_group() -> None:
+    """Regression: one partition's update leased records of another with stale state (GR6)."""
     assert passes(run_seed(1_760, 5_000))
 
 
-def test_with_acks_0_an_answer_that_is_lost_stores_nothing_twice() -> None:
-    """Red where such batches had no sequences."""
+def test_lost_response_with_acks_0_stores_no_duplicates() -> None:
+    """Regression: batches with acks=0 had no sequence numbers."""
     for seed in (427, 914):
         assert draw_options(seed).acks == 0
         assert passes(run_seed(seed, 3_000))
 
 
 @pytest.mark.parametrize("seed", [0, 4, 18, 31])
-def test_a_seed_runs_twice_alike(seed: int) -> None:
+def test_same_seed_gives_the_same_run(seed: int) -> None:
     one, other = run_seed(seed, 2_500), run_seed(seed, 2_500)
     assert passes(one)
     assert (one.crc, one.events, one.counts) == (other.crc, other.events, other.counts)
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2", "4711"])
-def test_a_run_depends_on_no_hash(hash_seed: str) -> None:
-    """The last two have groups that read two topics."""
+def test_run_is_independent_of_pythonhashseed(hash_seed: str) -> None:
+    """The last two seeds have groups that subscribe to two topics."""
     seeds = (0, 920_014, 920_026)
     program = (
         "from ringlog.tools.simulator.cluster.runs import run_seed; "
@@ -80,7 +79,7 @@ def test_a_run_depends_on_no_hash(hash_seed: str) -> None:
     assert done.stdout == str([run_seed(seed, 1_000).crc for seed in seeds])
 
 
-def test_a_third_of_the_events_are_messages_and_every_trouble_comes() -> None:
+def test_every_fault_occurs_and_a_third_of_events_are_messages() -> None:
     counts: dict[str, int] = {}
     events = 0
     for seed in range(200, 220):
@@ -95,7 +94,7 @@ def test_a_third_of_the_events_are_messages_and_every_trouble_comes() -> None:
         assert counts[worth] > 0, worth
 
 
-def test_a_trouble_left_out_leaves_the_others_as_they_are() -> None:
+def test_disabling_a_fault_leaves_the_other_options_unchanged() -> None:
     whole = draw_options(3)
     kind = next(iter(whole.troubles))
     less = draw_options(3, [kind])

@@ -1,8 +1,8 @@
-"""Many seeds of the raft world, one after the other, and what they were together.
+"""Runs the Raft simulator on a range of seeds and prints the combined statistics.
 
     python -m ringlog.tools.simulator.long_run FIRST COUNT MS
 
-Stops with exit code 1 at the first seed in which something does not hold.
+Exits with status 1 at the first seed that violates an invariant.
 """
 
 import sys
@@ -16,7 +16,7 @@ TELL_EVERY = 20
 
 
 def main(first: int, count: int, ms: int) -> int:
-    """Run `count` seeds from `first` on, each with `ms` of faults; returns the exit code."""
+    """Run `count` seeds from `first`, each with `ms` of faults, and return the exit status."""
     counts: Counter[str] = Counter()
     profiles: Counter[str] = Counter()
     events = messages = 0

@@ -1,10 +1,7 @@
-"""What administrators do to a simulated cluster while it is in trouble.
+"""Admin requests sent to a simulated cluster while faults are injected.
 
-Owns the requests and how many of them wait. Must not know what comes of them: whatever they are
-answered with is right, as long as they are answered (`settling`) and nothing else breaks.
-
-Invariants:
-    AD1 Each request is answered once, within its time.
+A request may succeed or fail. The simulator only checks that each one completes (see `liveness`)
+and that no invariant is violated.
 """
 
 import random
@@ -38,12 +35,12 @@ CHURNED = ("x0", "x1", "x2")
 
 
 class Administrator:
-    """One client that asks for what producers and readers do not.
+    """A simulated admin client.
 
     Attributes:
-        waiting: requests that are not answered yet.
-        answered: requests that were carried out.
-        refused: requests that were answered with an error.
+        waiting: The number of requests that have not completed yet.
+        answered: The number of requests that succeeded.
+        refused: The number of requests that failed.
     """
 
     def __init__(self, client: ClientProcess) -> None:
@@ -58,17 +55,17 @@ class Administrator:
         self._ask(AtController(), body)
 
     def transfer(self, partition: TopicPartition, broker_id: int) -> None:
-        """Hand leadership over."""
+        """Transfer the partition's leadership to the given broker."""
         body = TransferLeaderRequest(*_place(partition), broker_id, TIMEOUT_MS)
         self._ask(AtLeader(*partition), body)
 
     def delete_records(self, partition: TopicPartition, before_offset: int) -> None:
-        """Drop records."""
+        """Delete the partition's records below `before_offset`."""
         body = DeleteRecordsRequest(*_place(partition), before_offset, TIMEOUT_MS)
         self._ask(AtLeader(*partition), body)
 
     def churn(self, rng: random.Random, brokers: int) -> None:
-        """Create, fill or delete a topic that nobody else uses."""
+        """Create, produce to or delete a scratch topic that no other client uses."""
         name, choice = rng.choice(CHURNED), rng.random()
         if choice < 0.4:
             factor = rng.randint(1, min(3, brokers))
@@ -81,7 +78,7 @@ class Administrator:
             self._ask(AtLeader(name, 0), body, [batch])
 
     def move(self, rng: random.Random, brokers: Sequence[int]) -> None:
-        """Make a plan and have it carried out at some speed, or cancel the one made last."""
+        """Create and apply a random reassignment plan, or cancel the previous plan."""
         if self._plan_id and rng.random() < 0.35:
             self._ask(AtController(), CancelPlanRequest(self._plan_id, TIMEOUT_MS))
             return
@@ -100,7 +97,7 @@ class Administrator:
         self._ask(AtController(), body, then=made)
 
     def reset_group(self, group_id: str, topic: str, uuid: bytes, offsets: dict[int, int]) -> None:
-        """Have a group read partitions of a topic again, whoever has them."""
+        """Reset a group's offsets on a topic, even if the group has active members."""
         rows = [ResetPartition(number, offset) for number, offset in offsets.items()]
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
         self._ask(route, ResetGroupRequest(group_id, topic, uuid, rows, force=True))

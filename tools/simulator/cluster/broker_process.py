@@ -1,12 +1,8 @@
-"""One broker of the simulated cluster: the shipped core and dispatcher, life after life.
+"""A simulated broker process that runs the production core and request dispatcher.
 
-Owns start, stop and death, and what is kept between lives: the disk and its identity. Must not
-know faults or what is right; a `Watcher` is told.
-
-Invariants:
-    BP1 Core, dispatcher and sessions are the shipped classes themselves, checked at each start.
-    BP2 A crash inside a call of the disk ends the life at that call.
-    BP3 An exception that the broker's own reactor would not expect fails the run.
+The process can be started, stopped, paused and crashed. Only its disk and its identity survive a
+restart. A crash injected into a disk call ends the process at that call. An exception that the real
+reactor would treat as a bug fails the run as violation BP3.
 """
 
 import random
@@ -42,7 +38,7 @@ from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
 from ringlog.tools.simulator.scheduler import Action
 
 LAST_WORDS_US = 3_000
-"""From a fatal error, or the end of a graceful stop, to the end of the process."""
+"""The time from a fatal error, or from the end of a graceful stop, until the process exits."""
 
 CAPACITY_BYTES = 64 << 20
 RESERVE_BYTES = 1 << 20
@@ -50,31 +46,31 @@ SWEEP_US = 5_000
 
 
 class Watcher(Protocol):
-    """Who judges what brokers do, and sees to it that they come back."""
+    """Receives broker events in order to check invariants and restart dead brokers."""
 
     def on_opened(self, broker: "BrokerProcess") -> None:
-        """It serves."""
+        """Handle the completed start-up of a broker."""
 
     def on_event(self, broker: "BrokerProcess") -> None:
-        """An event of it is over."""
+        """Check the broker after it has processed an event."""
 
     def on_ended(self, broker: "BrokerProcess", mode: CrashMode) -> None:
-        """Its process is no more."""
+        """Handle the exit of a broker process."""
 
     def on_bug(self, broker: "BrokerProcess", error: BaseException) -> None:
-        """It did what it never should."""
+        """Report an unexpected exception in the broker."""
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
-        """The client inside it did."""
+        """Report an unexpected exception in the broker's internal client."""
 
 
 class BrokerProcess(Process):
-    """See the module.
+    """One broker of the simulated cluster, across all of its restarts.
 
     Attributes:
-        disk: what it has, or had when it died.
-        core: of this life; None while it is down.
-        is_serving: whether clients are served.
+        disk: The broker's disk. While the broker is down, this is the image that the crash left.
+        core: The running broker core, or None while the broker is down.
+        is_serving: Whether the broker accepts client requests.
     """
 
     def __init__(
@@ -121,24 +117,24 @@ class BrokerProcess(Process):
 
     @property
     def directory_id(self) -> str:
-        """UUID of its data directory; another one after a wipe."""
+        """The id of the broker's data directory, which changes when the disk is wiped."""
         return f"d{self.number}" + (f"-{self._wipes}" if self._wipes else "")
 
     @property
     def is_up(self) -> bool:
-        """Whether its process runs."""
+        """Whether the broker process is running."""
         return self._is_running
 
     def wipe(self) -> None:
-        """Give it an empty disk, while it is down."""
+        """Replace the disk with an empty one. The broker must be down."""
         assert not self.is_up
         self.disk = SimulatedDisk(capacity_bytes=CAPACITY_BYTES)
         self._wipes += 1
 
-    # -- life and death ----------------------------------------------------------------------
+    # -- start, stop and crash ---------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the process."""
+        """Start the broker process."""
         assert not self.is_up
         self.end_life()
         self._starts += 1
@@ -148,14 +144,14 @@ class BrokerProcess(Process):
         self.deliver(Kind.CALL, self._begin)
 
     def stop(self) -> None:
-        """Stop it gracefully, as SIGTERM does."""
+        """Stop the broker gracefully, as SIGTERM does."""
         if self.core is None or not self.is_serving or self.is_stopping:
             return
         self.is_stopping = True
         self.deliver(Kind.CALL, self._stop)
 
     def crash(self, mode: CrashMode) -> None:
-        """End the process, or cut the power of its machine, now."""
+        """Kill the process or cut the machine's power, depending on `mode`."""
         if not self._is_running:
             return
         self.disk = self.disk.crash(self._rng, mode)
@@ -173,19 +169,19 @@ class BrokerProcess(Process):
         self._watcher.on_ended(self, mode)
 
     def pause(self) -> None:
-        """Stop it, as SIGSTOP does, and the client inside it."""
+        """Pause the broker and its internal client, as SIGSTOP does."""
         super().pause()
         if self._courier is not None:
             self._courier.pause()
 
     def go_on(self) -> None:
-        """Let both go on."""
+        """Resume the broker and its internal client."""
         super().go_on()
         if self._courier is not None:
             self._courier.go_on()
 
     def happen(self, kind: Kind, action: Action, argument: object) -> None:
-        """Let one event happen to it."""
+        """Run one event in the broker, then have the observer check the invariants."""
         shell = self._shell
         if shell is not None and action == shell.turn and not shell.is_due(argument):
             return
@@ -195,7 +191,7 @@ class BrokerProcess(Process):
         except SimulatedCrash:
             self.crash(CrashMode.POWER_CUT)
             return
-        except Exception as error:  # noqa: BLE001  whatever the broker's reactor would call a bug
+        except Exception as error:  # noqa: BLE001  any other exception is a bug in the broker
             self._watcher.on_bug(self, error)
             return
         if self._shell is not None:
@@ -222,7 +218,7 @@ class BrokerProcess(Process):
         courier = self._courier = SimulatedCourier(
             self,
             self._clients,
-            random.Random(f"courier {me.boot_id} {self._courier_seed}"),  # noqa: S311  likewise
+            random.Random(f"courier {me.boot_id} {self._courier_seed}"),  # noqa: S311  must be repeatable
             self._watcher,
         )
         context = Context(
@@ -282,7 +278,7 @@ class BrokerProcess(Process):
         self.crash(CrashMode.KILL)
 
     def _fatal(self, error: Exception) -> None:
-        """`broker.server`'s end of a broker that cannot go on."""
+        """Shut the broker down after a fatal error, as `broker.server` does."""
         if not is_known(error):
             self._watcher.on_bug(self, error)
         if self.failure is not None:
@@ -301,7 +297,7 @@ class BrokerProcess(Process):
     # -- clients -----------------------------------------------------------------------------
 
     def on_request(self, peer: bytes, frames: Frames) -> None:
-        """A message of a client has come."""
+        """Pass a client's request to the dispatcher."""
         if self._dispatcher is None or not self.is_serving:
             return
         first = frames[0]

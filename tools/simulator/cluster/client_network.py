@@ -1,10 +1,7 @@
-"""The connections of simulated clients to brokers: both directions, as a DEALER and a ROUTER.
+"""Simulated connections from clients to brokers, modelled on DEALER and ROUTER sockets.
 
-Owns connecting, and how each side learns that the other is gone. Must not know what is said.
-
-Invariants:
-    CW1 A connection belongs to one life of the broker; a reply to one that is gone is refused.
-    CW2 A client hears of the end of a connection once.
+A connection ends when its broker process exits, and later replies on it raise `PeerGone`. The
+client is notified once when a connection ends.
 """
 
 import random
@@ -19,14 +16,14 @@ from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 
 SILENCE_US = (1_500_000, 4_000_000)
-"""Silence after which a client gives a connection up."""
+"""The range of times after which a client closes a silent connection."""
 
 REPLIES_AT_ONCE = 8 + 8
-"""What ZeroMQ and the kernel take of replies that are not read."""
+"""The number of unread replies that ZeroMQ and the kernel buffer for a connection."""
 
 
 class Served(Protocol):
-    """A broker as clients dial it."""
+    """The interface of a broker that clients connect to."""
 
     place: str
     life: int
@@ -34,17 +31,17 @@ class Served(Protocol):
 
     @property
     def is_serving(self) -> bool:
-        """Whether it takes connections and requests."""
+        """Whether the broker accepts connections and requests."""
 
     def on_request(self, peer: bytes, frames: Frames) -> None:
-        """A message of a client."""
+        """Handle a request from a client."""
 
     def deliver(self, kind: Kind, action: Action, argument: object) -> None:
-        """Let something happen to it now."""
+        """Run `action(argument)` as an event of the broker process."""
 
 
 class Connection:
-    """One, from the moment it stands."""
+    """An established connection, with one pipe for each direction."""
 
     __slots__ = ("broker", "client", "life", "peer", "to_broker", "to_client")
 
@@ -80,13 +77,13 @@ class Connection:
 
 
 class ClientNet:
-    """All connections of clients."""
+    """All connections between clients and brokers."""
 
     def __init__(self, weather: Weather, rng: random.Random) -> None:
         self.weather = weather
         self.rng = rng
         self.brokers: dict[str, Served] = {}
-        """Address -> who listens there."""
+        """The brokers by listen address."""
         self._connections: dict[bytes, tuple[Connection, Callable[[str], None]]] = {}
         self._count = 0
 
@@ -95,29 +92,33 @@ class ClientNet:
         client: Process,
         address: str,
         read: Callable[[Frames], None],
-        stands: Callable[[Connection], None],
-        ended: Callable[[str], None],
+        on_open: Callable[[Connection], None],
+        on_close: Callable[[str], None],
     ) -> None:
-        """Begin to connect; `stands` or `ended` follows as an event of the client."""
+        """Start connecting a client to the broker at `address`.
+
+        The result is reported as an event of the client: `on_open` is called on success and
+        `on_close` on failure. Neither is called if the broker is paused or unreachable.
+        """
         broker = self.brokers[address]
         way = (client.place, broker.place)
 
         def arrive(_: object) -> None:
             if self.weather.is_cut(*way) or broker.paused_us >= 0:
-                return  # no answer: the client's own timer ends the attempt
+                return  # no response, so the client's connect timeout ends the attempt
             if not broker.is_serving:
-                ended("nothing listens there")
+                on_close("connection refused")
                 return
             self._count += 1
             peer = b"peer%d" % self._count
             connection = Connection(self, client, broker, peer, read)
-            self._connections[peer] = (connection, ended)
-            stands(connection)
+            self._connections[peer] = (connection, on_close)
+            on_open(connection)
 
         client.later(3 * self.weather.delay_us(way), Kind.LINK, arrive)
 
     def reply(self, peer: bytes, frames: Sequence[Buffer]) -> None:
-        """A broker answers (`broker.network.flow_control.Transmit`)."""
+        """Send a broker's reply. Implements `broker.network.flow_control.Transmit`."""
         found = self._connections.get(peer)
         if found is None:
             raise PeerGone
@@ -126,29 +127,35 @@ class ClientNet:
         found[0].to_client.send(frames)
 
     def hang_up(self, connection: Connection) -> None:
-        """The client wants it no more."""
+        """Close a connection from the client side."""
         if self._connections.pop(connection.peer, None) is not None:
             connection.to_broker.die(0)
             connection.to_client.die(0)
 
     def leave(self, client: Process) -> None:
-        """A client's process is no more."""
+        """Close all connections of a client process that has exited."""
         for connection, _ in list(self._connections.values()):
             if connection.client is client:
                 del self._connections[connection.peer]
-                # What it sent last may arrive all the same.
+                # The client's last requests may still reach the broker.
                 connection.to_broker.die(self.rng.randrange(1 + self.weather.latency_us * 2))
                 connection.to_client.die(0)
 
     def lose(self, place: str, *, is_silent: bool) -> None:
-        """A broker has died; `is_silent`: its machine too, so that nobody is told."""
+        """End all connections to a broker that has died.
+
+        If `is_silent` is true, the machine died too, and clients notice only after a timeout.
+        """
         for connection, _ in list(self._connections.values()):
             if connection.broker.place == place:
                 wait_us = self.rng.randrange(*SILENCE_US) if is_silent else None
-                self._end(connection, wait_us, "it has died")
+                self._end(connection, wait_us, "the broker died")
 
     def watch(self, place: str) -> None:
-        """A process hears or is heard no longer: its connections die unless that ends soon."""
+        """Start timeouts on the connections of a process that is paused or cut off.
+
+        A connection is closed if the fault still lasts when its timeout expires.
+        """
         for connection, _ in list(self._connections.values()):
             if place in {connection.broker.place, connection.client.place}:
                 wait_us = self.rng.randrange(*SILENCE_US)
@@ -163,7 +170,7 @@ class ClientNet:
         if since < 0:
             since = connection.broker.paused_us
         if 0 <= since <= now_us - wait_us:
-            self._end(connection, 1, "nothing came on it for too long")
+            self._end(connection, 1, "connection timed out")
 
     def _end(self, connection: Connection, wait_us: int | None, reason: str) -> None:
         found = self._connections.pop(connection.peer, None)

@@ -1,12 +1,7 @@
-"""One client of the simulated cluster: the shipped session and agents on a simulated network.
+"""A simulated client process that runs the production session and agents.
 
-Owns the loop that `client.network.io_thread` runs on a thread. Must not know what the client is
-used for
-(`workload`), nor brokers.
-
-Invariants:
-    CP1 Session, producer core, accumulator, fetcher and hand-out are the shipped classes.
-    CP2 After each event everything that is due has been done, as in `Client._settle`.
+This module replaces the loop that `client.network.io_thread` runs on a thread. Like that loop, it
+performs all work that is due after each event.
 """
 
 import random
@@ -32,14 +27,14 @@ REQUEST_TIMEOUT_MS = 6_000
 
 
 class BugWatcher(Protocol):
-    """Who is told that a client did what it never should."""
+    """Receives unexpected exceptions from simulated clients."""
 
     def on_client_bug(self, client: "ClientProcess", error: Exception) -> None:
-        """An exception came out of a client."""
+        """Report an unexpected exception in a client."""
 
 
 class ClientProcess(Process):
-    """See the module. Stands in for `client.network.io_thread.Client` towards the agents."""
+    """A client process. Agents use it in place of `client.network.io_thread.Client`."""
 
     def __init__(
         self,
@@ -59,7 +54,7 @@ class ClientProcess(Process):
         self.session = Session(self.config, rng, client_version=__version__)
         self.forked = False
         self.after_turn: Callable[[], bool] = lambda: False
-        """Called when nothing is left to do; True: look again."""
+        """Application hook, called when the I/O loop is idle. Returning True reruns the loop."""
         self._net = net
         self._watcher = watcher
         self._agents: list[Agent] = []
@@ -70,39 +65,39 @@ class ClientProcess(Process):
 
     @property
     def as_client(self) -> Client:
-        """What agents take it for."""
+        """This object, cast to the `Client` type that agents expect."""
         return cast("Client", self)
 
-    # -- what agents and users ask -----------------------------------------------------------
+    # -- interface for agents and applications -----------------------------------------------
 
     def attach(self, agent: Agent) -> None:
-        """Drive an agent from now on."""
+        """Add an agent to the I/O loop."""
         self._agents.append(agent)
 
     def post(self, call: Callable[[int], None]) -> None:
-        """Run a call on the next round."""
+        """Queue a callback for the next iteration of the I/O loop."""
         self._inbox.append(call)
 
     def refuse_io_thread(self, what: str) -> None:
-        """There is but one thread."""
+        """Do nothing, because a simulated client has no separate I/O thread."""
 
     def submit(self, request: Request) -> None:
-        """Start a request."""
+        """Queue a request for sending."""
         self.post(lambda now_ms: self.session.submit(request, now_ms))
 
     def call(self, action: Callable[[], None]) -> None:
-        """Let the user of the client do something now."""
+        """Run application code as an event of this client."""
         self.deliver(Kind.CALL, lambda _: action())
 
     def vanish(self) -> None:
-        """End the process without a goodbye; the system closes its connections."""
+        """Exit abruptly. The operating system closes the client's connections."""
         self._net.leave(self)
         self.end_life()
 
     # -- events ------------------------------------------------------------------------------
 
     def happen(self, kind: Kind, action: Action, argument: object) -> None:
-        """Let one event happen, then everything that it makes due."""
+        """Run one event, then all the work that becomes due, and set the next timer."""
         if action == self._wake and argument != self._wake_us:
             return
         self.events.note(kind, self.place)
@@ -111,7 +106,7 @@ class ClientProcess(Process):
             due_ms = self._settle()
             while self.after_turn():
                 due_ms = self._settle()
-        except Exception as error:  # noqa: BLE001  whatever it is, it is a bug
+        except Exception as error:  # noqa: BLE001  any exception is a bug in the client
             self._watcher.on_client_bug(self, error)
             return
         if due_ms is not None:
@@ -161,14 +156,14 @@ class ClientProcess(Process):
     def _open(self, address: str) -> None:
         attempt = self._attempts[address] = self._attempts.get(address, 0) + 1
 
-        def stands(connection: Connection) -> None:
+        def on_open(connection: Connection) -> None:
             if self._attempts[address] != attempt:
                 self._net.hang_up(connection)
                 return
             self._connections[address] = connection
             self.session.on_opened(address)
 
-        def ended(reason: str) -> None:
+        def on_close(reason: str) -> None:
             if self._attempts[address] == attempt:
                 self._connections.pop(address, None)
                 self.session.on_closed(address, reason, self.clock.monotonic_ms())
@@ -177,7 +172,7 @@ class ClientProcess(Process):
             if self._attempts[address] == attempt:
                 self.session.on_message(address, frames, self.clock.monotonic_ms())
 
-        self._net.connect(self, address, read, stands, ended)
+        self._net.connect(self, address, read, on_open, on_close)
 
     def _close(self, address: str) -> None:
         self._attempts[address] = self._attempts.get(address, 0) + 1

@@ -1,10 +1,7 @@
-"""Damage to a simulated disk: bits that turn over below the durable mark.
+"""Flips bits in the flushed data of a partition on a simulated disk.
 
-Owns where. Must not know when, nor which disks may be damaged (`troubles`).
-
-Invariants:
-    DA1 What is hit was flushed and is covered by a flushed mark: it is damage, and no torn tail.
-    DA2 Of a state file one copy of two is hit.
+Only bytes below a flushed durable mark are changed, so recovery must treat the result as corruption
+and not as a torn tail. In `raft-state`, only the first of the two copies is changed.
 """
 
 import random
@@ -26,7 +23,7 @@ _FIRST_ENTRY_BYTES = 30
 
 
 def flip(disk: SimulatedDisk, partition: str, rng: random.Random) -> str:
-    """Turn one bit over in a file of a partition; the file's name, or "": nothing to hit."""
+    """Flip a random bit in a partition's files. Return the file name, or "" if none qualifies."""
     mark = _mark(disk, partition)
     root = disk.root
     if mark is None or not isinstance(root, SimulatedDirectoryNode):
@@ -49,7 +46,7 @@ def flip(disk: SimulatedDisk, partition: str, rng: random.Random) -> str:
 
 
 def _places(directory: SimulatedDirectoryNode, mark: Mark) -> list[tuple[str, int]]:
-    """Files, and how many of their first bytes may be hit."""
+    """Return the files that may be corrupted, each with the length of its eligible prefix."""
     places: list[tuple[str, int]] = []
     for name, node in sorted(directory.durable.items()):
         if not isinstance(node, SimulatedFileNode) or directory.entries.get(name) is not node:
@@ -72,8 +69,8 @@ def _places(directory: SimulatedDirectoryNode, mark: Mark) -> list[tuple[str, in
 
 
 def _mark(disk: SimulatedDisk, partition: str) -> Mark | None:
-    """The mark of a partition that a power cut now would leave for certain."""
-    image = disk.image(random.Random(0), CrashMode.LOSE_ALL)  # noqa: S311  LOSE_ALL draws nothing
+    """Return the partition's durable mark that is certain to survive a power cut."""
+    image = disk.image(random.Random(0), CrashMode.LOSE_ALL)  # noqa: S311  LOSE_ALL does not use it
     try:
         root = image.directory()
         identity = load_partition_identity(root.subdirectory(partition))

@@ -1,9 +1,7 @@
-"""What is durable on a simulated disk, read from its bytes and not from what the broker believes.
+"""Checks what is durable by reading a simulated disk directly, bypassing the broker.
 
-Owns the reading. Must not know brokers or Raft.
-
-Invariants:
-    DV1 Only what a power cut would leave for certain counts: names and bytes that were flushed.
+Only flushed directory entries and flushed bytes count, because only those are certain to survive a
+power cut.
 """
 
 import struct
@@ -22,7 +20,7 @@ _PREFIX = struct.Struct(">qi")
 _FRAME_BYTES = 12
 SEGMENT_SUFFIX = ".log"
 _SKIPPED_BYTES = 17
-"""Of a batch: base offset, size, leader epoch and format, which are not its content."""
+"""The size of the batch fields that comparisons ignore: base offset, size, epoch and magic."""
 
 
 class _Envelope(msgspec.Struct):
@@ -32,24 +30,24 @@ class _Envelope(msgspec.Struct):
 class _Known(NamedTuple):
     file: SimulatedFileNode
     places: dict[int, int]
-    """Base offset -> position in the file."""
+    """The file position of each batch, by base offset."""
 
 
 _states = msgspec.json.Decoder(_Envelope)
 
 
 class DurableView:
-    """Of all disks of a run; remembers where batches were seen, and looks there first."""
+    """Finds durable batches on the disks of a run, and caches their file positions."""
 
     def __init__(self) -> None:
         self._known: dict[int, _Known] = {}
 
     def forget(self) -> None:
-        """Disks were replaced by what a crash left of them."""
+        """Clear the cache, because a crash has replaced a disk with its crash image."""
         self._known.clear()
 
     def holds_batch(self, disk: SimulatedDisk, partition: str, offset: int, content: bytes) -> bool:
-        """Whether a batch with that base offset and content is durable."""
+        """Return True if a batch with this base offset and content is durable on the disk."""
         directory = _directory(disk, partition)
         if directory is None:
             return False
@@ -76,19 +74,19 @@ class DurableView:
 
 
 def holds_own(disk: SimulatedDisk, partition: str, record: bytes) -> bool:
-    """Whether the record of an own entry is durable in `raft-log`."""
+    """Return True if the encoded control entry `record` is durable in `raft-log`."""
     directory = _directory(disk, partition)
     node = directory.durable.get(RAFT_LOG_NAME) if directory is not None else None
     return isinstance(node, SimulatedFileNode) and record in node.durable
 
 
 def durable_state(disk: SimulatedDisk, partition: str) -> RaftState | None:
-    """`raft-state` as a power cut would leave it; None: there is none."""
+    """Return the partition's durable `raft-state`, or None if the file is not durable."""
     directory = _directory(disk, partition)
     node = directory.durable.get(RAFT_STATE_NAME) if directory is not None else None
     if not isinstance(node, SimulatedFileNode):
         return None
-    # Of two copies the second: damage hits the first one (`damage`).
+    # Read the second copy, because `corruption` only changes the first.
     return _states.decode(bytes(node.durable[len(node.durable) // 2 :])).body
 
 
@@ -99,9 +97,9 @@ def _directory(disk: SimulatedDisk, partition: str) -> SimulatedDirectoryNode | 
 
 
 def _segment_of(directory: SimulatedDirectoryNode, offset: int) -> SimulatedFileNode | None:
-    """The segment in which an offset lies; the newest segments are looked at first."""
+    """Return the durable segment file that would contain `offset`, if there is one."""
     highest = segment_name(Offset(offset))
-    # Segments are made in the order of their names, so the first one that fits is the one.
+    # Segments are created in name order, so the newest match is the right one.
     for name in reversed(directory.durable):
         if name <= highest and name[-4:] == SEGMENT_SUFFIX and segment_base(name) is not None:
             node = directory.durable[name]
@@ -110,7 +108,7 @@ def _segment_of(directory: SimulatedDirectoryNode, offset: int) -> SimulatedFile
 
 
 def _scan(known: _Known) -> None:
-    """Find every batch that is whole by its size."""
+    """Rebuild the cached positions from the complete batches in the file."""
     durable, places, position = known.file.durable, known.places, 0
     places.clear()
     while position + _FRAME_BYTES <= len(durable):

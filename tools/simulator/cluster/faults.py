@@ -1,11 +1,11 @@
-"""Trouble for a simulated cluster: one random stream for each kind, which can be left out.
+"""Injects faults into a simulated cluster.
 
-Owns when something bad happens and to whom. Must not know what must hold all the same.
+Each kind of fault has its own random generator, so disabling one kind does not change the times or
+targets of the others.
 
-Invariants:
-    TR1 A kind that is left out changes nothing in when the others come, and to whom.
-    TR2 Damage meets one broker at a time, in each partition: another only once the replica that
-        was damaged has been fetched anew and may vote. Where disks are wiped it is the same one.
+Only one replica of a partition is corrupted at a time. Another becomes eligible once the first has
+been re-replicated and may vote again. In runs that also wipe disks, all corruption and all wipes
+hit the same broker.
 """
 
 import random
@@ -28,25 +28,25 @@ if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster.world import ClusterWorld
 
 MOST_WIPES = 2
-"""The first leaves a voter behind that is nowhere, the second a learner."""
+"""The maximum number of disk wipes. The first orphans a voter, and the second a learner."""
 
 POWER_CUTS = (CrashMode.POWER_CUT, CrashMode.POWER_CUT, CrashMode.LOSE_ALL, CrashMode.SURVIVE_ALL)
 
 
 class Troubles:
-    """Of one run; begins at once."""
+    """Injects the faults of one run, starting as soon as it is constructed."""
 
     def __init__(self, world: "ClusterWorld") -> None:
         self._world = world
         self._ended = False
         self._streams: dict[str, random.Random] = {}
         self._victim = world.stream("victim").choice(list(world.brokers.values()))
-        """The one broker whose disk may be wiped, and the first that is damaged."""
+        """The only broker whose disk may be wiped, and the first one to be corrupted."""
         self._hurt: dict[str, tuple[BrokerProcess, int]] = {}
-        """By partition: who was damaged last, and in which life of its log."""
+        """The last corrupted broker of each partition, with its log incarnation at the time."""
         self._wipes = 0
         self.flipped: set[tuple[str, str]] = set()
-        """Brokers and partitions that were damaged; perhaps nobody has met it."""
+        """The corrupted (broker, partition) pairs. The broker may not have noticed yet."""
         self._kinds: dict[str, Callable[[random.Random], None]] = {
             "kill": self._kill,
             "power-cut": self._power_cut,
@@ -78,7 +78,7 @@ class Troubles:
             self._plan(kind)
 
     def end(self) -> None:
-        """No more of it; what lasts is undone."""
+        """Stop injecting faults and undo the disk faults that are still active."""
         self._ended = True
         for broker in self._world.brokers.values():
             broker.speed.slowness = 1
@@ -96,12 +96,12 @@ class Troubles:
             return
         rng = self._streams[kind]
         self._world.judge.counts[kind] += 1
-        self._world.events.effect(kind.encode(), f"trouble: {kind}")
+        self._world.events.effect(kind.encode(), f"fault: {kind}")
         self._kinds[kind](rng)
         self._plan(kind)
 
     def _later(self, rng: random.Random, longest_ms: int, action: Callable[[], None]) -> None:
-        """Undo something after a while, at least a tenth of the longest."""
+        """Run `action` after a random delay between 10% and 100% of `longest_ms`."""
         delay_us = rng.randrange(longest_ms * 100, longest_ms * 1000)
         self._world.events.after(delay_us, lambda _: action(), None)
 
@@ -155,7 +155,7 @@ class Troubles:
         self._later(rng, longest_ms, mend)
 
     def _cut(self, rng: random.Random) -> None:
-        """One broker off the others, a random split, or only one pair of a ring."""
+        """Isolate one broker, split the cluster at random, or cut the link of one pair."""
         places = [broker.place for broker in self._world.brokers.values()]
         kind, one = rng.random(), rng.choice(places)
         inside = {one} | {place for place in places if kind < 0.4 and rng.random() < 0.5}
@@ -214,7 +214,7 @@ class Troubles:
         disk.capacity_bytes = used_bytes + rng.choice((0, 500, 5_000, RESERVE_BYTES))
 
         def mend() -> None:
-            # Whatever disk it has by then.
+            # A crash may have replaced the disk object, so look it up again.
             broker.disk.capacity_bytes = CAPACITY_BYTES
 
         self._later(rng, 4_000, mend)
@@ -228,12 +228,12 @@ class Troubles:
             self._hurt[partition] = victim, state.life
             self.flipped.add((victim.place, partition))
             self._world.judge.damaged.add((victim.directory_id, partition))
-        # Met by the next read, or by the next start.
+        # The corruption is found either by a later read or by recovery after a restart.
         if rng.random() < 0.5:
             victim.crash(CrashMode.KILL)
 
     def _to_damage(self, partition: str, rng: random.Random) -> BrokerProcess:
-        """TR2."""
+        """Choose the broker to corrupt, so that the partition has at most one bad replica."""
         if partition not in self._hurt or "wipe" in self._world.options.troubles:
             return self._victim
         victim, life = self._hurt[partition]

@@ -1,15 +1,14 @@
-"""What must hold of consumer groups after every event, and what became of every record at the end.
+"""Checks consumer groups after every event, and accounts for every record at the end.
 
-Owns the twins of all groups (`group_twin`), fed with what is committed in `__groups`, and what
-members told. Must not know how members or coordinators work.
+The checker feeds the committed entries of `__groups` into one reference model per group (see
+`group_model`) and records what the members did. It reports these violations:
 
-Invariants judged:
-    GR7 A coordinator whose log is committed to its end has the state that the log makes; so has
-        every snapshot in it.
-    GR8 No member is told of a committed offset that the log never had.
-    GR9 At the end every record was acked since the last reset that concerns it, or is in the
-        dead-letter topic once for each time it was given up, key, value and headers as they were,
-        or retention took it; nothing else is there.
+- GR7: A snapshot, or a coordinator whose log is fully committed, differs from the model.
+- GR8: A member received a committed offset that the group log never contained.
+- GR9: At the end, a record is unaccounted for. Each record must have been acked since the last
+  offset reset that covers it, dead-lettered, or removed by retention. The dead-letter topic must
+  contain exactly one copy for each time that a record was dead-lettered, with the original key,
+  value and headers, and nothing else.
 """
 
 from collections import Counter, defaultdict
@@ -33,21 +32,21 @@ from ringlog.tools.simulator.raft.violation import Broken
 
 
 class Place(Protocol):
-    """What is known of the cluster."""
+    """The cluster state that the group checker reads."""
 
     @property
     def topics(self) -> Mapping[str, TopicInfo]:
-        """All topics that there are."""
+        """All topics by name."""
 
     def golden_at(self, key: Key) -> Golden | None:
-        """The committed log of a partition."""
+        """Return the committed log of a partition, or None if it has no replica yet."""
 
     def log_start_at(self, key: Key) -> int:
-        """The highest log start of any replica, or that was ever committed."""
+        """Return the highest log start offset that the partition has ever committed."""
 
 
 class GroupJudge:
-    """Of one run (`group_twin.Told`)."""
+    """Checks the consumer groups of one run. Implements `group_model.MemberHistory`."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -62,72 +61,74 @@ class GroupJudge:
         self._failed: dict[tuple[Key, int], set[str]] = defaultdict(set)
         self._given_back: dict[tuple[Key, int], set[str]] = defaultdict(set)
 
-    # -- told by members ---------------------------------------------------------------------
+    # -- reports from members ----------------------------------------------------------------
 
     def note_acked(self, key: Key, offset: int, member_id: str) -> None:
-        """A member acked a record that it held."""
+        """Record that a member acked an in-flight record."""
         self._acked[key, offset].add(member_id)
 
     def note_rejected(self, key: Key, offset: int, member_id: str) -> None:
-        """A member rejected it."""
+        """Record that a member rejected a record."""
         self._rejected[key, offset].add(member_id)
 
     def note_failed(self, key: Key, offset: int, member_id: str) -> None:
-        """A member nacked it, or holds it without a verdict so that its time may run out."""
+        """Record that a member nacked a record or let its ack timeout expire."""
         self._failed[key, offset].add(member_id)
 
     def note_given_back(self, key: Key, offset: int, member_id: str) -> None:
-        """A member was busy with another record of the same list for too long."""
+        """Record that a member returned a record because another in the poll took too long."""
         self._given_back[key, offset].add(member_id)
 
     def note_told(self, group_id: str, key: Key, committed: int) -> None:
-        """A member was told a committed offset."""
+        """Check a committed offset that a member received from the coordinator (GR8)."""
         twin = self.twins.get(group_id)
         ledger = twin.ledger(key) if twin is not None else Ledger()
         stands = max(ledger.committed, ledger.highest)
         if committed > stands:
             raise Broken(
-                "GR8", f"group {group_id} was told {committed} of {key[1]}, it is {stands}"
+                "GR8",
+                f"group {group_id} reported committed offset {committed} for partition "
+                f"{key[1]}, but its log only reached {stands}",
             )
 
-    # -- asked by twins ----------------------------------------------------------------------
+    # -- queries from the group models -------------------------------------------------------
 
     def acked(self, key: Key, offset: int) -> set[str]:
-        """See `Told`."""
+        """Return the ids of the members that acked the record."""
         return self._acked.get((key, offset), set())
 
     def rejected(self, key: Key, offset: int) -> set[str]:
-        """See `Told`."""
+        """Return the ids of the members that rejected the record."""
         return self._rejected.get((key, offset), set())
 
     def failed(self, key: Key, offset: int) -> set[str]:
-        """See `Told`."""
+        """Return the ids of the members that nacked the record or let it time out."""
         return self._failed.get((key, offset), set())
 
     def given_back(self, key: Key, offset: int) -> set[str]:
-        """See `Told`."""
+        """Return the ids of the members that returned the record unprocessed."""
         return self._given_back.get((key, offset), set())
 
     def is_reset(self, key: Key, offset: int) -> None:
-        """See `Told`."""
+        """Forget all acknowledgements from `offset` on, after an offset reset."""
         for told in (self._acked, self._rejected, self._failed, self._given_back):
             for place in [one for one in told if one[0] == key and one[1] >= offset]:
                 del told[place]
 
     def log_start(self, key: Key) -> int:
-        """See `Told`."""
+        """Return the highest log start offset that the partition has ever committed."""
         return self._place.log_start_at(key)
 
-    # -- told by the world -------------------------------------------------------------------
+    # -- broker events -----------------------------------------------------------------------
 
     def on_event(self, broker: BrokerProcess) -> None:
-        """Read what was committed, and look at the coordinators of a broker."""
+        """Apply newly committed commands to the models and check the broker's coordinators."""
         topic = self._place.topics.get(GROUPS_TOPIC)
         if topic is None:
             return
         if topic.topic_uuid != self._topic_uuid:
-            # The one before was given up while it was being made.
-            assert not self.twins, "groups are never lost"
+            # An earlier attempt to create the topic, if any, was rolled back.
+            assert not self.twins, "the groups topic was replaced while groups existed"
             self._topic_uuid = topic.topic_uuid
             self._read_to.clear()
         for number in range(len(topic.partitions)):
@@ -139,13 +140,13 @@ class GroupJudge:
             read_to = self._read_to.get(number)
             if end == read_to and self._compared.get((broker.place, number)) != end:
                 self._compared[broker.place, number] = end
-                self._compare(f"the coordinator {broker.place}", groups, number)
+                self._compare(f"coordinator {broker.place}", groups, number)
 
     def on_ended(self, broker: BrokerProcess) -> None:
-        """A life is over: the next one is looked at anew."""
+        """Forget a dead broker's comparisons, so that they are repeated after its restart."""
         self._compared = {k: end for k, end in self._compared.items() if k[0] != broker.place}
 
-    # -- the log -----------------------------------------------------------------------------
+    # -- the group log -----------------------------------------------------------------------
 
     def _follow(self, number: int, golden: Golden) -> None:
         position = self._read_to.get(number, LOG_BEGIN)
@@ -180,7 +181,7 @@ class GroupJudge:
         if twin is None:
             settings = settings_of(commands)
             if settings is None:
-                raise Broken("GR7", f"group {group_id} has commands and was not made")
+                raise Broken("GR7", f"group {group_id} has commands but was never created")
             twin = self.twins[group_id] = Twin(group_id, settings, self, number)
             commands = commands[1:]
         if any(is_end(command) for command in commands):
@@ -194,18 +195,20 @@ class GroupJudge:
         self.counts["group states compared"] += 1
         wanted = {name for name, twin in self.twins.items() if twin.number == number}
         if set(groups) != wanted:
-            raise Broken("GR7", f"{who} has groups {list(groups)}, not {sorted(wanted)}")
+            raise Broken("GR7", f"{who} has groups {list(groups)}, expected {sorted(wanted)}")
         for group_id in groups:
             group = groups.get(group_id)
             assert group is not None
             for name, has, should in _differences(group, self.twins[group_id]):
                 if has != should:
-                    raise Broken("GR7", f"{who} of {group_id}: {name} is {has}, not {should}")
+                    raise Broken(
+                        "GR7", f"{who}, group {group_id}: {name} is {has}, expected {should}"
+                    )
 
-    # -- the end -----------------------------------------------------------------------------
+    # -- final accounting --------------------------------------------------------------------
 
     def judge_end(self, group_id: str, topics: Iterable[str]) -> None:
-        """Account for every record (GR9)."""
+        """Check that every record of the topics is accounted for (GR9)."""
         twin = self.twins[group_id]
         for name in topics:
             topic = self._place.topics[name]
@@ -227,15 +230,16 @@ class GroupJudge:
             headers = dict(copy.headers)
             offset = int(headers[f"{PREFIX}offset"] or b"-1")
             record = records.get(offset)
-            # Retention may take a record while its copy is under way: it counts as lost then.
+            # Retention may remove a record while it is being copied. It then counts as lost.
             is_due = found[offset] < ledger.parked[offset] + (offset in ledger.lost)
             if record is None or not is_due:
-                raise twin.broken("GR9", f"{key[1]}@{offset} is in the dead letters, once more or "
-                                  f"for no reason: {record}")  # fmt: skip
+                raise twin.broken(
+                    "GR9", f"unexpected or duplicate dead letter for {key[1]}@{offset}: {record}"
+                )
             found[offset] += 1
             same = (copy.key, copy.value) == (record.key, record.value)
             if not same or list(copy.headers[: len(record.headers)]) != list(record.headers):
-                raise twin.broken("GR9", f"{copy} is not {record}")
+                raise twin.broken("GR9", f"dead letter {copy} differs from its original {record}")
         self.counts["dead letters"] += found.total()
         if not found >= ledger.parked:
             raise twin.broken("GR9", f"dead letters are missing: {ledger.parked - found}")
@@ -245,7 +249,7 @@ class GroupJudge:
             fate = fate or offset in ledger.lost or offset in ledger.passed
             dropped = not twin.settings.dead_letters and self.rejected(key, offset)
             if offset >= start and not (fate or dropped):
-                raise twin.broken("GR9", f"nobody acked {key[1]}@{offset}")
+                raise twin.broken("GR9", f"record {key[1]}@{offset} was never acked")
             self.counts["group records"] += 1
 
     def _records(self, key: Key) -> dict[int, Record]:
@@ -273,13 +277,13 @@ def _differences(group: Group, twin: Twin) -> Iterable[tuple[str, object, object
     for key, ledger in group.ledgers.items():
         other, name = twin.ledger(key), f"partition {key[1]}"
         yield f"{name} committed", ledger.committed, other.committed
-        yield f"{name} settled", ledger.settled.flat(), flat(other.settled)
-        yield f"{name} parking", ledger.parking.flat(), flat(other.parking)
+        yield f"{name} finished records", ledger.settled.flat(), flat(other.settled)
+        yield f"{name} pending dead letters", ledger.parking.flat(), flat(other.parking)
         waiting = {
             offset: one.attempt for low, high, one in ledger.retries for offset in range(low, high)
         }
         yield f"{name} retries", waiting, dict(sorted(other.attempts.items()))
         copies = {at: (one.producer_id, one.sequence) for at, one in ledger.copies.items()}
-        yield f"{name} copies", copies, other.numbered
+        yield f"{name} dead-letter sequence numbers", copies, other.numbered
         leases = {at: one.member_id for low, high, one in ledger.leases for at in range(low, high)}
         yield f"{name} leases", leases, dict(sorted(other.leases.items()))

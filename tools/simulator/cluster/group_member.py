@@ -1,12 +1,8 @@
-"""One consumer of a group in the simulated cluster: the shipped member in a process that can die.
+"""A simulated application that consumes as a member of a group.
 
-Owns the application around it: it takes records, is busy with them, gives verdicts, and leaves
-with a goodbye or without. Must not know the other members, nor coordinators.
-
-Invariants:
-    SGM1 Agents, cores, fetchers, hand-out and the calls for verdicts are the shipped ones.
-    SGM2 The judge hears of each verdict that the member took, in the event in which it was given.
-    SGM3 A process ends once; whoever owns it is told.
+The application takes records, spends time on each one and acknowledges it. Eventually it closes or
+crashes. The group, fetch and acknowledgement code underneath is the production code. Every
+acknowledgement that the consumer accepts is reported to the checker within the same event.
 """
 
 import random
@@ -40,7 +36,7 @@ POLL_RECORDS = 20
 
 
 class Fate(Enum):
-    """What an application does with a record."""
+    """The application's reaction to a record. `SILENCE` means that it never acknowledges."""
 
     ACK = auto()
     NACK = auto()
@@ -50,7 +46,7 @@ class Fate(Enum):
 
 
 class Habits(Enum):
-    """How an application takes records."""
+    """Whether the application polls or iterates, and in which order it processes a poll."""
 
     POLL = auto()
     POLL_SHUFFLED = auto()
@@ -58,11 +54,11 @@ class Habits(Enum):
 
 
 class _Consumer(Reader):
-    """The shipped calls on a simulated client."""
+    """The production acknowledgement methods, wired to a simulated client."""
 
     def __init__(self, client: ClientProcess, config: ConsumerConfig, rng: random.Random) -> None:
         group = config.group
-        assert group is not None, "in a group"
+        assert group is not None, "the consumer must have a group"
         self._client = client.as_client
         self._config = config
         self._fetcher = config.fetcher(client.config, rng)
@@ -99,20 +95,20 @@ class _Consumer(Reader):
         self.ahead = self.core.stock.ahead = self._ahead
 
     def _check_open(self) -> None:
-        """Nobody waits here."""
+        """Skip the check for a closed consumer, which the simulation does not need."""
 
     def nudge(self) -> None:
-        """As the thread that polls does."""
-        assert self._group is not None, "in a group"
+        """Wake the group agent, as the polling thread of a real consumer does."""
+        assert self._group is not None, "the consumer must have a group"
         self._group.driver.nudge()
 
 
 class GroupMember:
-    """See the module.
+    """One group member and the application that drives it.
 
     Attributes:
-        client: its process.
-        is_gone: whether that has ended.
+        client: The process that the member runs in.
+        is_gone: Whether that process has exited.
     """
 
     def __init__(
@@ -128,18 +124,18 @@ class GroupMember:
         busy_us: int,
         on_gone: Callable[["GroupMember"], None],
     ) -> None:
-        """Join.
+        """Create the member and start joining the group.
 
         Args:
-            client: a process of its own.
-            config: names the group.
-            judge: is told what it does.
-            rng: of its own.
-            topics: UUID and number of partitions of what it subscribes to.
-            habits: how it takes records.
-            fate: what it does with one.
-            busy_us: mean time that takes.
-            on_gone: hears of its end.
+            client: A process for this member alone.
+            config: The consumer settings, which must include a group.
+            judge: The checker that receives the member's acknowledgements.
+            rng: A random generator for this member alone.
+            topics: The UUID and partition count of each subscribed topic, by name.
+            habits: How the application takes records.
+            fate: Decides the outcome of each record.
+            busy_us: The mean processing time of a record.
+            on_gone: Called once, when the process exits.
         """
         self.client = client
         self.is_gone = False
@@ -157,22 +153,22 @@ class GroupMember:
         self._closes = False
         self._flushing: dict[TopicPartition, int] = {}
         self._seen: dict[tuple[str, int, int], int] = {}
-        """When the application got a record last: by topic, partition, offset."""
-        assert config.group is not None, "in a group"
+        """The time of each record's last delivery, by (topic, partition, offset)."""
+        assert config.group is not None, "the consumer must have a group"
         self._group_id = config.group.group_id
         self.core.join(sorted(topics), dict(topics.values()))
         client.after_turn = self._turn
         client.call(lambda: None)
 
-    # -- ends --------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------
 
     @property
     def is_in(self) -> bool:
-        """Whether the coordinator has let it in, and it does not leave."""
+        """Whether the member has joined the group and is not leaving."""
         return not (self.is_gone or self._closes) and self.core.member.state is MemberState.IN
 
     def crash(self) -> None:
-        """End without a goodbye."""
+        """Exit without sending a leave request."""
         if not self.is_gone:
             self.is_gone = True
             self.client.after_turn = lambda: False
@@ -180,7 +176,7 @@ class GroupMember:
             self._on_gone(self)
 
     def close(self) -> None:
-        """Leave in order: `Group.leave` on virtual time."""
+        """Flush the acknowledgements and leave the group, as `Consumer.close` does."""
         if self._closes or self.is_gone:
             return
         self._closes = True
@@ -203,7 +199,7 @@ class GroupMember:
     # -- the application ---------------------------------------------------------------------
 
     def _turn(self) -> bool:
-        """What the thread of the application does, when there is nothing left for the other."""
+        """Run the application while the I/O loop is idle. Return True to rerun the loop."""
         self._tell_judge()
         if self._closes:
             return self._go_on_closing()
@@ -260,9 +256,9 @@ class GroupMember:
         lost, fetcher.lost = fetcher.lost, []
         for event in lost:
             if isinstance(event, BehindEnd):
-                raise Broken("GR8", f"{self.client.place} was sent back: {event}")
+                raise Broken("GR8", f"{self.client.place} was past the end of the log: {event}")
         if fetcher.take_error() is not None:
-            # What a person would do: look at it, and start again.
+            # React to a fetch error as an operator would, by restarting the consumer.
             self.client.later(200_000, Kind.CALL, lambda _: self.close())
 
     def _next(self) -> None:
@@ -297,10 +293,10 @@ class GroupMember:
     def _now_ms(self) -> int:
         return self.client.clock.monotonic_ms()
 
-    # -- the judge ---------------------------------------------------------------------------
+    # -- reports to the checker --------------------------------------------------------------
 
     def _tell_judge(self) -> None:
-        """What it was told, and what it let run out."""
+        """Report committed offsets, ack timeouts and returned records to the checker."""
         for holding in self.core.holdings.values():
             self._judge.note_told(self._group_id, holding.key, holding.committed)
             failures = [*holding.handed.failures, *(holding.sent.failed if holding.sent else ())]
@@ -316,5 +312,7 @@ class GroupMember:
         for offset in range(start, end):
             seen_ms = self._seen.get((*partition, offset))
             if seen_ms is None or self._now_ms() < seen_ms + timeout_ms:
-                raise Broken("GR3", f"{partition}@{offset} timed out, it was seen at {seen_ms}")
+                raise Broken(
+                    "GR3", f"{partition}@{offset} timed out too early (delivery time: {seen_ms})"
+                )
             self._judge.note_failed(key, offset, self.core.member.member_id)

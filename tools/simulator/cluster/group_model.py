@@ -1,22 +1,21 @@
-"""A group as one who reads its committed commands knows it: the dumb twin of `broker.groups`.
+"""A simple reference model of a consumer group, built from its committed commands.
 
-Owns the state of each record by its offset, members and owners, and the rules that each command
-has to keep. Must not know coordinators, brokers or time; nothing of the product's state machine
-is used. `Told` says what members did.
+The model tracks members, partition owners and the state of each single record. It shares no logic
+with the state machine in `broker.groups`, and has no notion of brokers or time. Each command must
+obey these rules:
 
-Invariants judged:
-    GR1 A partition is granted only while it has no owner, to a member that is in, in a new epoch;
-        only its owner gives it back. In mode `exclusive` there is one member at most.
-    GR2 A record is settled only because its owner of that moment (in mode `shared`: who has the
-        lease) acked it, or rejected it where there are no dead letters.
-    GR3 A delivery counts once: the attempt of a record grows by one, for a failure that a member
-        told of or for a member that was lost, up to the most there may be. What a member did not
-        get to comes again as it was.
-    GR4 What goes to the dead letters was rejected, or has failed as often as it may; its copy is
-        numbered before it is stored.
-    GR5 A lease is given of records that nobody has and that are not done with.
-    GR6 A group begins to read where the log begins; retention takes only what is gone. No log of
-        this world loses what was committed, so no change of leaders takes a group back.
+- GR1: A partition is granted only when it has no owner, only to a current member, and in a new
+  epoch. Only its owner releases it. An `exclusive` group has at most one member.
+- GR2: A record is finished only if its current owner (in `shared` mode, its lease holder) acked it,
+  or rejected it in a group without a dead-letter topic.
+- GR3: Each delivery counts once. A record's attempt number grows by one, up to the maximum, when a
+  member reports a failure or expires. A record that was returned unprocessed keeps its attempt
+  number.
+- GR4: A record is dead-lettered only after a reject or after its last attempt. The copy gets its
+  producer sequence number before it is stored.
+- GR5: Only unfinished records that no member holds are leased.
+- GR6: A group starts at the log start offset, and skips only records that retention has removed.
+  Simulated logs never lose committed records, so a leader change never rewinds a group.
 """
 
 from collections import Counter
@@ -53,58 +52,58 @@ from ringlog.broker.groups.state.settings import Settings
 from ringlog.tools.simulator.raft.violation import Broken
 
 Key = tuple[bytes, int]
-"""(topic UUID, partition)."""
+"""A partition, identified by topic UUID and partition number."""
 
 
 class Told(Protocol):
-    """What members of a group did, and where logs begin."""
+    """The members' acknowledgements and the log start offsets, as the model needs them."""
 
     def acked(self, key: Key, offset: int) -> set[str]:
-        """Members that acked a record."""
+        """Return the ids of the members that acked the record."""
 
     def rejected(self, key: Key, offset: int) -> set[str]:
-        """Members that rejected it."""
+        """Return the ids of the members that rejected the record."""
 
     def failed(self, key: Key, offset: int) -> set[str]:
-        """Members that told of a failure, or let its time run out."""
+        """Return the ids of the members that nacked the record or let it time out."""
 
     def given_back(self, key: Key, offset: int) -> set[str]:
-        """Members that did not get to it."""
+        """Return the ids of the members that returned the record unprocessed."""
 
     def is_reset(self, key: Key, offset: int) -> None:
-        """Records from there on are to be processed again, whatever was said of them."""
+        """Forget all acknowledgements from `offset` on, after an offset reset."""
 
     def log_start(self, key: Key) -> int:
-        """The highest log start that anybody may know."""
+        """Return the highest log start offset that any broker can have seen."""
 
 
 class Ledger:
-    """One partition, record by record."""
+    """A group's progress on one partition, tracked record by record."""
 
     def __init__(self) -> None:
         self.committed = -1
         self.highest = -1
-        """The highest committed offset before the last reset."""
+        """The highest committed offset before the last offset reset."""
         self.settled: set[int] = set()
         self.attempts: dict[int, int] = {}
-        """Number of the next delivery of records that failed."""
+        """The next attempt number of each failed record, by offset."""
         self.parking: dict[int, int] = {}
-        """Deliveries made of records on their way to the dead letters."""
+        """The attempt count of each record that is being dead-lettered, by offset."""
         self.numbered: dict[int, tuple[int, int]] = {}
-        """(producer id, sequence) of their copies."""
+        """The (producer id, sequence) of each pending dead letter, by offset."""
         self.leases: dict[int, str] = {}
         self.parked: Counter[int] = Counter()
-        """Copies that are stored of each record: one for each time that the group gave it up."""
+        """The number of times that each record was dead-lettered, by offset."""
         self.lost: set[int] = set()
         self.passed: set[int] = set()
-        """Records that a reset passed over."""
+        """The offsets that an offset reset skipped."""
 
     def is_settled(self, offset: int) -> bool:
-        """Whether a record is done with."""
+        """Return True if the record is finished and needs no further delivery."""
         return offset < self.committed or offset in self.settled
 
     def settle(self, offset: int) -> None:
-        """A record is done with."""
+        """Mark a record as finished and advance the committed offset if possible."""
         self.attempts.pop(offset, None)
         self.parking.pop(offset, None)
         self.numbered.pop(offset, None)
@@ -117,21 +116,21 @@ class Ledger:
 
 
 class Member(NamedTuple):
-    """One that is in."""
+    """A member's epoch, and the epoch in which it was granted each partition."""
 
     epoch: int
     owned: dict[Key, int]
 
 
 class Twin:
-    """One group.
+    """The reference model of one group.
 
     Attributes:
-        moves: how many grants and releases there were.
+        moves: The number of commands that granted or released partitions.
     """
 
     def __init__(self, group_id: str, settings: Settings, told: Told, number: int) -> None:
-        """A group that begins, in partition `number` of `__groups`."""
+        """Create the model of a new group that is stored in partition `number` of `__groups`."""
         self.group_id = group_id
         self.number = number
         self.settings = settings
@@ -141,7 +140,7 @@ class Twin:
         self.moves = 0
         self._told = told
         self._lost: set[str] = set()
-        """Members that were lost by the commands under way."""
+        """The members that expire in the list of commands that is being applied."""
         self._rules: dict[type, Callable[..., None]] = {
             MemberJoined: self._joined,
             MemberSubscribed: lambda _command: None,
@@ -166,15 +165,15 @@ class Twin:
 
     @property
     def is_shared(self) -> bool:
-        """Whether leases say who has what."""
+        """Whether the group is in `shared` mode, where members lease records."""
         return self.settings.group_mode == "shared"
 
     def ledger(self, key: Key) -> Ledger:
-        """The ledger of a partition."""
+        """Return the group's state for a partition, creating it if needed."""
         return self.ledgers.setdefault(key, Ledger())
 
     def read(self, commands: Sequence[Command]) -> None:
-        """Commands that were logged together. Raises Broken."""
+        """Apply commands that were logged together. Raise `Violation` if one breaks a rule."""
         self._lost = {
             row.member_id for row in commands if isinstance(row, MemberLeft) and row.reason != LEFT
         }
@@ -182,67 +181,71 @@ class Twin:
             self._rules[type(command)](command)
 
     def broken(self, rule: str, text: str) -> Broken:
-        """The error to be raised."""
+        """Return a `Violation` whose message names this group."""
         return Broken(rule, f"group {self.group_id}: {text}")
 
     # -- members -----------------------------------------------------------------------------
 
     def _joined(self, command: MemberJoined) -> None:
         if command.member_id in self.members:
-            raise self.broken("GR1", f"{command.member_id} joins twice")
+            raise self.broken("GR1", f"{command.member_id} joined twice")
         if self.members and self.settings.group_mode == "exclusive":
-            raise self.broken("GR1", f"{command.member_id} joins beside {list(self.members)}")
+            raise self.broken(
+                "GR1", f"{command.member_id} joined an exclusive group with {list(self.members)}"
+            )
         self.members[command.member_id] = Member(1, {})
 
     def _left(self, command: MemberLeft) -> None:
         member = self.members.pop(command.member_id, None)
         if member is None:
-            raise self.broken("GR1", f"{command.member_id} leaves and was not in")
+            raise self.broken("GR1", f"{command.member_id} left but was not a member")
         for key in member.owned:
             del self.owners[key]
 
     def _granted(self, command: PartitionsGranted) -> None:
         member = self.members.get(command.member_id)
         if member is None or command.epoch <= member.epoch:
-            raise self.broken("GR1", f"{command} goes to {member}")
+            raise self.broken("GR1", f"{command} has an unknown member or a stale epoch: {member}")
         self.members[command.member_id] = Member(command.epoch, member.owned)
         self.moves += 1
         if self.is_shared and command.topics:
-            raise self.broken("GR1", f"{command} in mode shared")
+            raise self.broken("GR1", f"{command} grants partitions in shared mode")
         for key in _keys(command.topics):
             owner = self.owners.setdefault(key, command.member_id)
             if key in member.owned or owner != command.member_id:
-                raise self.broken("GR1", f"{command} grants what {owner} has")
+                raise self.broken("GR1", f"{command} grants a partition that {owner} owns")
             member.owned[key] = command.epoch
 
     def _released(self, command: PartitionsReleased) -> None:
         self.moves += 1
         for key in _keys(command.topics):
             if self.owners.pop(key, None) != command.member_id:
-                raise self.broken("GR1", f"{command} releases what it has not")
+                raise self.broken("GR1", f"{command} releases a partition it does not own")
             del self.members[command.member_id].owned[key]
 
     def _altered(self, command: GroupAltered) -> None:
         self.settings = command.settings
 
-    # -- verdicts ----------------------------------------------------------------------------
+    # -- acknowledgements --------------------------------------------------------------------
 
     def _begun(self, command: Begun) -> None:
         ledger = self.ledger(_key(command))
         if ledger.committed >= 0:
-            raise self.broken("GR6", f"{command} begins anew at {ledger.committed}")
+            raise self.broken(
+                "GR6", f"{command}, but offset {ledger.committed} is already committed"
+            )
         if command.offset > self._told.log_start(_key(command)):
-            raise self.broken("GR6", f"{command} begins behind the log start")
+            raise self.broken("GR6", f"{command} starts after the log start offset")
         ledger.committed = command.offset
 
     def _offset_committed(self, command: OffsetCommitted) -> None:
         key, ledger = _key(command), self.ledger(_key(command))
-        assert not command.keeps, "no application of this world commits by name"
+        assert not command.keeps, "simulated applications never commit explicit offsets"
         if command.cut is not None:
-            raise self.broken("GR6", f"{command} goes back, and nothing was lost")
+            raise self.broken("GR6", f"{command} rewinds, but the log lost no records")
         ledger.highest = max(ledger.highest, ledger.committed)
         if not self.is_shared:
-            # There no epoch tells a verdict that is under way from a later one.
+            # In shared mode, no epoch separates in-flight acknowledgements from later ones.
             self._told.is_reset(key, command.offset)
         for offset in range(max(0, ledger.committed), command.offset):
             if not ledger.is_settled(offset):
@@ -260,11 +263,13 @@ class Twin:
             holder = self._holder(key, offset)
             by = self._told.rejected(key, offset) if command.rejected else set()
             if command.rejected and self.settings.dead_letters:
-                raise self.broken("GR2", f"{command} drops what was rejected")
+                raise self.broken("GR2", f"{command} drops a record that needs a dead letter")
             if holder not in by | (set() if command.rejected else self._told.acked(key, offset)):
                 raise self.broken("GR2", f"{holder} never acked {key[1]}@{offset}: {command}")
             if offset in ledger.parking:
-                raise self.broken("GR2", f"{command} settles {offset}, which is being parked")
+                raise self.broken(
+                    "GR2", f"{command} finishes {offset} while it is being dead-lettered"
+                )
             ledger.settle(offset)
 
     def _retried(self, command: Retried) -> None:
@@ -275,9 +280,11 @@ class Twin:
             self._check_failed(key, ledger, offset, command)
             is_spared = (now >= most and self._lost) or self._is_given_back(key, offset)
             if command.attempt != now + 1 and not (is_spared and command.attempt == now):
-                raise self.broken("GR3", f"{command} after delivery {now} of {offset}")
+                raise self.broken(
+                    "GR3", f"{command} cannot follow attempt {now} of offset {offset}"
+                )
             if self.settings.dead_letters and command.attempt > most:
-                raise self.broken("GR3", f"{command}, at most {most}")
+                raise self.broken("GR3", f"{command} exceeds max_attempts of {most}")
             ledger.attempts[offset] = command.attempt
             ledger.leases.pop(offset, None)
 
@@ -286,13 +293,13 @@ class Twin:
         for offset in _offsets(command.ranges):
             now = ledger.attempts.get(offset, 1)
             if not self.settings.dead_letters:
-                raise self.broken("GR4", f"{command} without dead letters")
+                raise self.broken("GR4", f"{command}, but the group has no dead-letter topic")
             if not self._told.rejected(key, offset):
                 self._check_failed(key, ledger, offset, command)
                 if now < self.settings.max_attempts:
-                    raise self.broken("GR4", f"{command} after delivery {now}")
+                    raise self.broken("GR4", f"{command} after only {now} attempts")
             if command.attempts != now:
-                raise self.broken("GR4", f"{command} after delivery {now}")
+                raise self.broken("GR4", f"{command}, but the record had {now} attempts")
             ledger.parking[offset] = command.attempts
             ledger.attempts.pop(offset, None)
             ledger.leases.pop(offset, None)
@@ -301,12 +308,16 @@ class Twin:
         self, key: Key, ledger: Ledger, offset: int, command: Retried | ParkingStarted
     ) -> None:
         if ledger.is_settled(offset) or offset in ledger.parking:
-            raise self.broken("GR3", f"{command} about {offset}, which is done with")
+            raise self.broken(
+                "GR3", f"{command} fails {offset}, which is finished or being dead-lettered"
+            )
         holder = self._holder(key, offset)
         failed = self._told.failed(key, offset) | self._told.rejected(key, offset)
         is_told = holder in failed or self._is_given_back(key, offset)
         if not (self._lost or is_told):
-            raise self.broken("GR3", f"{holder} told of no failure of {key[1]}@{offset}: {command}")
+            raise self.broken(
+                "GR3", f"{holder} reported no failure of {key[1]}@{offset}: {command}"
+            )
 
     def _is_given_back(self, key: Key, offset: int) -> bool:
         return self._holder(key, offset) in self._told.given_back(key, offset)
@@ -322,24 +333,26 @@ class Twin:
         ledger = self.ledger(_key(command))
         numbers = (command.producer_id, command.sequence)
         if command.offset not in ledger.parking or command.offset in ledger.numbered:
-            raise self.broken("GR4", f"{command} of a record that waits for none")
+            raise self.broken("GR4", f"{command} for a record that needs no sequence number")
         if numbers in ledger.numbered.values():
-            raise self.broken("GR4", f"{command} numbers two records alike")
+            raise self.broken("GR4", f"{command} reuses a sequence number")
         ledger.numbered[command.offset] = numbers
 
     def _parked(self, command: Parked) -> None:
         ledger = self.ledger(_key(command))
         if command.offset not in ledger.numbered:
-            raise self.broken("GR4", f"{command} without numbers")
+            raise self.broken("GR4", f"{command} before the copy had a sequence number")
         ledger.parked[command.offset] += 1
         ledger.settle(command.offset)
 
-    # -- the rest ----------------------------------------------------------------------------
+    # -- retention and leases ----------------------------------------------------------------
 
     def _gone(self, command: Gone) -> None:
         key, ledger = _key(command), self.ledger(_key(command))
         if command.log_start > self._told.log_start(key):
-            raise self.broken("GR6", f"{command}: it begins at {self._told.log_start(key)}")
+            raise self.broken(
+                "GR6", f"{command}, but the log starts at {self._told.log_start(key)}"
+            )
         for offset in range(max(0, ledger.committed), command.log_start):
             if not ledger.is_settled(offset):
                 ledger.lost.add(offset)
@@ -350,15 +363,15 @@ class Twin:
     def _leased(self, command: Leased) -> None:
         ledger = self._begun_ledger(command)
         if command.member_id not in self.members:
-            raise self.broken("GR5", f"{command} to one that is not in")
+            raise self.broken("GR5", f"{command} leases to an unknown member")
         for offset in range(command.start, command.end):
             free = self.is_shared and offset not in ledger.leases
             if not self.is_shared:
                 free = self.owners.get(_key(command)) == command.member_id
             if not free or ledger.is_settled(offset) or offset in ledger.parking:
-                raise self.broken("GR5", f"{command}: {offset} is not free")
+                raise self.broken("GR5", f"{command}: offset {offset} cannot be leased")
             if command.attempt != ledger.attempts.get(offset, 1):
-                raise self.broken("GR5", f"{command}: {offset} has another attempt")
+                raise self.broken("GR5", f"{command}: wrong attempt number for offset {offset}")
             ledger.leases[offset] = command.member_id
 
     def _let_go(self, command: LetGo) -> None:
@@ -369,12 +382,12 @@ class Twin:
     def _begun_ledger(self, command: Settled | Retried | ParkingStarted | Leased) -> Ledger:
         ledger = self.ledger(_key(command))
         if ledger.committed < 0:
-            raise self.broken("GR6", f"{command} before the beginning")
+            raise self.broken("GR6", f"{command} before the partition has a committed offset")
         return ledger
 
 
 def flat(offsets: Iterable[int]) -> list[int]:
-    """Offsets as flat ranges."""
+    """Return the offsets as half-open ranges in one flat list: [start, end, start, end, ...]."""
     found: list[int] = []
     for offset in sorted(offsets):
         if found and found[-1] == offset:
@@ -385,12 +398,12 @@ def flat(offsets: Iterable[int]) -> list[int]:
 
 
 def is_end(command: Command) -> bool:
-    """Whether a command ends its group."""
+    """Return True if the command deletes its group."""
     return isinstance(command, GroupDeleted)
 
 
 def settings_of(commands: Sequence[Command]) -> Settings | None:
-    """The settings of a group that begins with these commands."""
+    """Return the group's settings if the first command creates the group, otherwise None."""
     first = commands[0]
     return first.settings if isinstance(first, GroupMade) else None
 

@@ -1,9 +1,6 @@
-"""What a consumer group of a simulated run is like: drawn from the seed, beside everything else.
+"""The consumer group parameters of a simulated run, drawn from its seed.
 
-Owns the swarm of groups. Must not know members or brokers.
-
-Invariants:
-    SGP1 Whether a seed has a group, and which, changes nothing else of its options.
+The group has its own random generator, so it does not affect the run's other options.
 """
 
 import random
@@ -11,11 +8,11 @@ import random
 import msgspec
 
 SHARE = 0.25
-"""Of the seeds, these have a group."""
+"""The fraction of seeds that have a consumer group."""
 
 
 class GroupPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """One group. Times in milliseconds of the world, shares of records per thousand."""
+    """The settings and workload of a group. Shares of records are given per thousand."""
 
     mode: str
     assignor: str
@@ -28,26 +25,26 @@ class GroupPlan(msgspec.Struct, frozen=True, kw_only=True):
     dead_letters: bool
     fetch_bytes: int
     busy_us: int
-    """Mean time that a record takes."""
+    """The mean processing time of a record."""
     life_ms: int
-    """Mean time until something becomes of a member."""
+    """The mean time until a member crashes, leaves or is paused."""
     ends: tuple[int, int, int, int]
-    """Weights: it dies, leaves, stands still, or stays."""
+    """The relative weights with which a member crashes, leaves, is paused or keeps running."""
     poison: int
-    """Records that always fail."""
+    """The share of records that are nacked on every attempt."""
     reject: int
     killer: int
-    """Records that end the process which has them."""
+    """The share of records that crash the consumer."""
     flaky: int
-    """Records that fail once."""
+    """The share of records that are nacked on their first attempt only."""
     silent: int
-    """Records whose first delivery gets no verdict."""
+    """The share of records whose first delivery is never acknowledged."""
     reset_ms: int
-    """Mean time between two resets; 0: there is none before calm."""
+    """The mean time between offset resets during the fault phase, or 0 for no resets."""
 
 
 def draw_group(seed: int, *, always: bool = False) -> GroupPlan | None:
-    """The group of a seed; None: it has none."""
+    """Return the group parameters for a seed, or None if the seed has no group."""
     rng = random.Random(f"group {seed}")  # noqa: S311  a simulation must be repeatable
     if rng.random() >= SHARE and not always:
         return None

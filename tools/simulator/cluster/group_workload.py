@@ -1,13 +1,8 @@
-"""All members of a group in the simulated cluster, while it is in trouble and after.
+"""The consumer group workload: starts and stops members and resets the group's offsets.
 
-Owns how many there are, when one comes, dies, pauses or leaves, what becomes of which record, and
-when the group is to read again.
-Must not know what is right (`group_judge`).
-
-Invariants:
-    SGF1 What becomes of a record follows from its bytes, its attempt and the plan: equal in every
-        member, and in every run of a seed.
-    SGF2 In calm nobody is lost but by a record that kills, and everything is acked that can be.
+The outcome of a record depends on its value, its attempt number and the plan, so it is the same in
+every member and in every run of a seed. After the fault phase, only poison records crash members,
+and every record that can be acked is acked.
 """
 
 import random
@@ -34,7 +29,7 @@ CALM_COME_BACK_US = (10_000, 300_000)
 
 
 class Fleet:
-    """See the module. Of one run."""
+    """Keeps the planned number of members running, and crashes, closes and pauses them."""
 
     def __init__(self, world: "ClusterWorld", plan: GroupPlan) -> None:
         self._world = world
@@ -68,7 +63,7 @@ class Fleet:
             self._come(self._rng.randrange(*COME_BACK_US))
         self._reset_later()
 
-    # -- coming and going --------------------------------------------------------------------
+    # -- starting and stopping members -------------------------------------------------------
 
     def _come(self, in_us: int) -> None:
         self._world.events.after(in_us, self._start, None)
@@ -135,15 +130,15 @@ class Fleet:
             member.client.go_on()
 
     def close_all(self) -> None:
-        """Let all leave in order, and nobody come."""
+        """Close all members gracefully and stop replacing them."""
         self.is_closing = True
         for member in list(self.members):
             member.client.call(member.close)
 
-    # -- resets ------------------------------------------------------------------------------
+    # -- offset resets -----------------------------------------------------------------------
 
     def reset(self) -> None:
-        """Have a topic read again, from anywhere below where the group stands."""
+        """Rewind the group to random earlier offsets in a random topic."""
         topic = self._rng.choice(self._world.options.topics)
         uuid = self._world.topics[topic.name].topic_uuid
         twin = self._world.group_judge.twins.get(GROUP_ID)
@@ -167,7 +162,7 @@ class Fleet:
             self.reset()
             self._reset_later()
 
-    # -- what becomes of a record ------------------------------------------------------------
+    # -- record outcomes ---------------------------------------------------------------------
 
     def _fate(self, record: Record) -> Fate:
         plan, is_calm = self.plan, self._world.is_calm
@@ -188,13 +183,13 @@ class Fleet:
                 return Fate.SILENCE
         return Fate.ACK
 
-    # -- calm --------------------------------------------------------------------------------
+    # -- liveness ----------------------------------------------------------------------------
 
     @property
     def settled(self) -> int:
-        """Records below the committed offsets: it changes while the group gets on.
+        """The sum of the committed offsets, which changes while the group makes progress.
 
-        A reset takes it back to the begin.
+        An offset reset lowers the sum.
         """
         twin = self._world.group_judge.twins.get(GROUP_ID)
         if twin is None:
@@ -207,7 +202,7 @@ class Fleet:
         )
 
     def reasons(self) -> Sequence[str]:
-        """Why the group has not come to rest."""
+        """Return the reasons why the group is not quiescent yet."""
         world = self._world
         twin = world.group_judge.twins.get(GROUP_ID)
         if twin is None:
@@ -217,15 +212,19 @@ class Fleet:
         present = sum(member.is_in for member in self.members)
         if self.is_closing:
             wanted = 0
-            found += [f"{len(self.members)} members do not go"] if self.members else []
+            found += [f"{len(self.members)} members have not left"] if self.members else []
         if present != wanted or len(twin.members) != wanted:
-            found.append(f"{present} members are in, {len(twin.members)} known, {wanted} wanted")
-        # An attempt that was begun behind a cut lasts to its timeout, which may exceed a session.
+            found.append(
+                f"{present} members have joined, the group log has {len(twin.members)}, "
+                f"expected {wanted}"
+            )
+        # A connection attempt that began during a network cut lasts until its timeout, which may be
+        # longer than the session timeout.
         if any(is_connecting(member.client.session) for member in self.members):
             found.append("a member is still connecting")
         cores = [broker.core for broker in world.brokers.values() if broker.core is not None]
         if any(is_reconciling(core, GROUP_ID) for core in cores):
-            found.append("the group is not at its target")
+            found.append("the group is still rebalancing")
         for topic in world.options.topics:
             uuid = world.topics[topic.name].topic_uuid
             for number in range(topic.partitions):
@@ -233,8 +232,10 @@ class Fleet:
                 golden, ledger = world.golden_at(key), twin.ledger(key)
                 end = golden.end.offset if golden is not None else 0
                 if ledger.committed != end or ledger.parking:
-                    found.append(f"{topic.name}-{number} is read to {ledger.committed} of {end}, "
-                                 f"{len(ledger.parking)} parking")  # fmt: skip
+                    found.append(
+                        f"{topic.name}-{number} is committed up to {ledger.committed} of "
+                        f"{end}, with {len(ledger.parking)} pending dead letters"
+                    )
                 if not (twin.is_shared or self.is_closing) and key not in twin.owners:
                     found.append(f"{topic.name}-{number} has no owner")
         return found

@@ -1,12 +1,8 @@
-"""The client inside a simulated broker: how its coordinators ask the leaders of other partitions.
+"""The client inside a simulated broker, which coordinators use to reach partition leaders.
 
-Owns one client per life of the broker, and the way of its answers back. Must not know what is
-asked, nor why.
-
-Invariants:
-    SCO1 Each question is answered at most once, as an event of the broker of its own, and never
-        to another life of it (`broker.network.internal_client`, CO1).
-    SCO2 The client shares the broker's place, clock and pauses, and dies with it.
+The client shares the broker's network name and clock, pauses with it and dies with it. Each
+response is delivered at most once, as a separate event of the broker, and never after the broker
+has restarted.
 """
 
 import random
@@ -23,11 +19,11 @@ from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.process import Process
 
 HAND_OVER_US = 20
-"""From one thread of a broker to another."""
+"""The time to pass a call from one thread of a broker to another."""
 
 
 class SimulatedCourier:
-    """See the module (`broker.network.internal_client.Courier`)."""
+    """Implements the broker's `InternalClient` interface on a simulated client process."""
 
     def __init__(
         self, broker: Process, net: ClientNet, rng: random.Random, watcher: BugWatcher
@@ -47,7 +43,7 @@ class SimulatedCourier:
         timeout_ms: int,
         on_done: OnAnswer,
     ) -> None:
-        """See `Courier`."""
+        """Send a request and call `on_done` with the response, as an event of the broker."""
         client, broker, life = self._started(), self._broker, self._broker.life
 
         def answered(answer: Answer, now_ms: int) -> None:
@@ -59,7 +55,7 @@ class SimulatedCourier:
         client.later(HAND_OVER_US, Kind.CALL, lambda _: client.submit(request))
 
     def refresh(self, topics: Sequence[str]) -> None:
-        """See `Courier`."""
+        """Refresh the client's metadata for these topics."""
         client = self._client
         if client is not None:
             client.later(
@@ -69,18 +65,18 @@ class SimulatedCourier:
             )
 
     def close(self) -> None:
-        """See `Courier`."""
+        """Close the client and drop its pending requests."""
         if self._client is not None:
             self._client.vanish()
             self._client = None
 
     def pause(self) -> None:
-        """The broker's process stands still."""
+        """Pause the client together with its broker."""
         if self._client is not None:
             self._client.pause()
 
     def go_on(self) -> None:
-        """It goes on."""
+        """Resume the client together with its broker."""
         if self._client is not None:
             self._client.go_on()
 

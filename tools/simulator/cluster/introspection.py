@@ -1,7 +1,6 @@
-"""What the judges see of a broker or a client that it shows nobody.
+"""Read-only access to private broker and client state, for the invariant checkers.
 
-Owns every look into private parts of the product, so that there is one place that follows them.
-Must not change anything there.
+All such access is kept in this module, so that only one place has to follow internal changes.
 """
 
 from collections.abc import Mapping
@@ -18,49 +17,49 @@ from ringlog.replication.raft import Raft
 from ringlog.storage.types import Position
 
 Key = tuple[bytes, int]
-"""(topic UUID, partition)."""
+"""A partition, identified by topic UUID and partition number."""
 
 
 def groups_of(core: BrokerCore) -> Mapping[Key, ReplicaGroup]:
-    """Every replica that takes part, also of topics that are still being created."""
-    links = core.cluster._replica_links  # noqa: SLF001  see the module
-    return cast("Mapping[Key, ReplicaGroup]", links._replicas)  # noqa: SLF001  see the module
+    """Return the broker's active replicas, including those of topics still being created."""
+    links = core.cluster._replica_links  # noqa: SLF001
+    return cast("Mapping[Key, ReplicaGroup]", links._replicas)  # noqa: SLF001
 
 
 def partition_of(group: ReplicaGroup) -> Partition:
-    """The partition of a replica."""
-    return cast("Partition", group._member)  # noqa: SLF001  see the module
+    """Return the partition that a replica belongs to."""
+    return cast("Partition", group._member)  # noqa: SLF001
 
 
 def raft_of(group: ReplicaGroup) -> Raft:
-    """Its Raft object."""
-    return group._raft  # noqa: SLF001  see the module
+    """Return the Raft state machine of a replica."""
+    return group._raft  # noqa: SLF001
 
 
 def seed_of(partition: Partition) -> int:
-    """What the checksums of its files start with."""
-    return partition.log._disk.place.seed  # noqa: SLF001  see the module
+    """Return the initial value of the checksums in the partition's files."""
+    return partition.log._disk.place.seed  # noqa: SLF001
 
 
 def coordinators_of(core: BrokerCore) -> Mapping[int, tuple[Position, Groups]]:
-    """What each coordinator of a broker has appended and applied, by partition of `__groups`."""
+    """Return the log end and groups of each coordinator, by partition of `__groups`."""
     found = {}
-    for number, coordinator in core._groups._host.coordinators().items():  # noqa: SLF001  see the module
+    for number, coordinator in core._groups._host.coordinators().items():  # noqa: SLF001
         assert type(coordinator) is GroupCoordinator
         found[number] = (coordinator.desk.log.end, coordinator.desk.groups)
     return found
 
 
 def is_reconciling(core: BrokerCore, group_id: str) -> bool:
-    """Whether a coordinator of this broker is still bringing a group to its target."""
-    for coordinator in core._groups._host.coordinators().values():  # noqa: SLF001  see the module
-        attendance = cast("GroupCoordinator", coordinator)._attendance(group_id)  # noqa: SLF001  as above
+    """Return True if a coordinator on this broker is still rebalancing the group."""
+    for coordinator in core._groups._host.coordinators().values():  # noqa: SLF001
+        attendance = cast("GroupCoordinator", coordinator)._attendance(group_id)  # noqa: SLF001
         if attendance is not None and attendance.reconciler.state == "reconciling":
             return True
     return False
 
 
 def is_connecting(session: Session) -> bool:
-    """Whether an attempt to reach a broker is under way."""
-    links = session._pool.links  # noqa: SLF001  see the module
+    """Return True if the session is connecting to a broker or is in the handshake."""
+    links = session._pool.links  # noqa: SLF001
     return any(link.state in {LinkState.OPENING, LinkState.GREETING} for link in links)

@@ -1,26 +1,23 @@
-"""What must hold in a cluster after every event, whatever failed.
+"""Checks the Raft safety properties of a simulated cluster after every event.
 
-Owns the committed log of each partition as one who sees everything knows it, and what each
-replica has said. Must not know how agreement is reached, nor clients (`history`).
+The checker sees every replica and every message, and builds the committed log of each partition
+from them. It enforces these rules, based on figure 3 of the Raft paper:
 
-Invariants judged:
-    GO1 At most one leader in a term of a partition; at most one vote of a replica in it, which is
-        durable before it is told; nobody speaks in an earlier term again.
-    GO2 Committed logs agree, entry by entry; what is committed is durable on a majority of the
-        voters at that moment, by the bytes of their disks. Not so of a topic that is being deleted,
-        or was given up while it was made: some have put their directories aside by then.
-    GO3 A leader holds every entry that was committed in an earlier term.
-    GO4 The commit position of a replica never goes back while it lives, its log never ends below,
-        and its log start is never above.
-
-Source: Raft figure 3.
+- GO1: A term has at most one leader. A replica votes at most once per term, and the vote is durable
+  before it is sent. A replica never goes back to an earlier term.
+- GO2: All replicas commit the same entries. When an entry commits, it is durable on the disks of a
+  majority of the voters. Topics that are being deleted or rolled back are exempt from the majority
+  rule, because some brokers have already removed their directories.
+- GO3: A leader has every entry that was committed in an earlier term.
+- GO4: A replica's commit position never decreases while the replica is open, and its log never ends
+  before that position. The log start offset never decreases, and on a leader it never exceeds the
+  commit position.
 """
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple
-
-import msgspec
 
 from ringlog.broker.peers.gossip import REPLICA_MARK
 from ringlog.broker.replicas.partition import Partition
@@ -50,7 +47,7 @@ _CHUNK_BYTES = 1 << 16
 
 
 class Entry(NamedTuple):
-    """One entry of a log: a batch (`kind` None) or an own entry."""
+    """A log entry: a record batch if `kind` is None, otherwise a Raft control entry."""
 
     end: Position
     term: int
@@ -59,7 +56,7 @@ class Entry(NamedTuple):
 
 
 class Golden:
-    """The committed log of one partition."""
+    """The reference copy of one partition's committed log."""
 
     __slots__ = ("committed", "end", "leaders", "name", "seed", "terms")
 
@@ -68,13 +65,14 @@ class Golden:
         self.seed = seed
         self.committed: dict[Position, Entry] = {}
         self.terms: dict[Position, int] = {}
-        """In which term each entry was committed."""
+        """The term in which each entry was committed."""
         self.end = LOG_BEGIN
         self.leaders: dict[int, str] = {}
 
 
-class _Seen(msgspec.Struct):
-    """A replica as it was after the last event."""
+@dataclass(slots=True)
+class _Seen:
+    """The state of a replica after the previous event."""
 
     group: ReplicaGroup
     partition: Partition
@@ -87,46 +85,49 @@ class _Seen(msgspec.Struct):
 
 
 class Judge:
-    """Of one run."""
+    """Checks the replicas of all brokers in one run."""
 
     def __init__(
         self, disk_of: Callable[[str], SimulatedDisk | None], is_kept: Callable[[bytes], bool]
     ) -> None:
-        """Nothing has happened yet.
+        """Create a checker.
 
-        `disk_of`: the disk that has a data directory now; `is_kept`: whether a topic, named by its
-        UUID, is to stay.
+        Args:
+            disk_of: Returns the disk that holds the data directory with a given id.
+            is_kept: Returns True if the topic with a given UUID exists and is not being deleted.
         """
         self._disk_of = disk_of
         self._is_kept = is_kept
         self._seen: dict[str, dict[Key, _Seen]] = {}
         self._votes: dict[tuple[str, Key, int], str] = {}
         self._asked: dict[tuple[str, Key, int], str] = {}
-        """The data directory for which a broker asked for votes in a term: it may have another
-        by the time an answer leaves."""
+        """The data directory that requested votes, by (broker, partition, term).
+
+        The broker's disk may have been wiped by the time a vote is granted.
+        """
         self._spoken: dict[tuple[str, Key], int] = {}
         self.damaged: set[tuple[str, str]] = set()
-        """Directories and partitions that were flushed and then damaged: they are believed."""
+        """The corrupted (directory id, partition) pairs. Their entries are assumed durable."""
         self.view = DurableView()
         self.goldens: dict[Key, Golden] = {}
         self.counts: Counter[str] = Counter()
 
-    # -- told by the world -------------------------------------------------------------------
+    # -- broker events -----------------------------------------------------------------------
 
     def on_ended(self, broker: BrokerProcess) -> None:
-        """A life is over."""
+        """Forget the in-memory state of a broker that has exited."""
         self._seen.pop(broker.place, None)
         self.view.forget()
 
     def on_event(self, broker: BrokerProcess) -> None:
-        """Judge the replicas of a broker that has had an event."""
+        """Check all replicas of a broker after it has processed an event."""
         assert broker.core is not None
         seen = self._seen.get(broker.place)
         if seen is None:
             seen = self._seen[broker.place] = {}
         groups = groups_of(broker.core)
         for key in [key for key in seen if key not in groups]:
-            # It has left in this event, and may have committed and answered before.
+            # The replica closed during this event, but may have committed entries first.
             self._look(seen.pop(key))
         for key, group in groups.items():
             known = seen.get(key)
@@ -135,7 +136,7 @@ class Judge:
             self._look(known)
 
     def on_sent(self, broker: BrokerProcess, to: str, frames: list[Buffer]) -> None:
-        """Judge what replicas of a broker say; `to` is the other's place."""
+        """Check the Raft messages that a broker sends to the broker named `to`."""
         if frames[0][:1] != REPLICA_MARK:
             return
         for addressed in decode(frames):
@@ -144,12 +145,16 @@ class Judge:
     # -- replicas ----------------------------------------------------------------------------
 
     def _meet(self, broker: BrokerProcess, key: Key, group: ReplicaGroup) -> _Seen:
-        """A replica takes part from now on."""
+        """Start tracking a newly opened replica, and check that it has kept its term."""
         raft, partition = raft_of(group), partition_of(group)
         golden = self._golden(key, partition)
         spoken = self._spoken.get((broker.directory_id, key), 0)
         if raft.term < spoken:
-            raise Broken("GO1", f"{_name(partition)} spoke in term {spoken}, has {raft.term}")
+            raise Broken(
+                "GO1",
+                f"{_name(partition)} sent messages in term {spoken} but reopened in term "
+                f"{raft.term}",
+            )
         log = partition.log
         return _Seen(
             group, partition, raft, golden, log.base, raft.term, RoleName.FOLLOWER, log.log_start
@@ -168,13 +173,15 @@ class Judge:
             self._on_commit(partition, seen, commit)
         log = partition.log
         if log.end < commit:
-            raise Broken("GO4", f"{_name(partition)} ends at {log.end}, below its commit {commit}")
+            raise Broken(
+                "GO4", f"{_name(partition)} ends at {log.end}, before its commit position {commit}"
+            )
         if log.log_start != seen.log_start:
             if log.log_start < seen.log_start and not log.is_blank:
-                raise Broken("GO4", f"the log start of {_name(partition)} went back")
+                raise Broken("GO4", f"the log start offset of {_name(partition)} decreased")
             seen.log_start = log.log_start
             if raft.role is RoleName.LEADER and log.log_start > commit.offset:
-                raise Broken("GO4", f"{_name(partition)} begins above its commit position")
+                raise Broken("GO4", f"{_name(partition)} starts after its commit position")
         if raft.role is not seen.role or raft.term != seen.term:
             if raft.term < seen.term:
                 raise Broken("GO1", f"{_name(partition)} went back to term {raft.term}")
@@ -190,7 +197,7 @@ class Judge:
                 "GO1", f"{other} and {raft.me} both lead {golden.name} in term {raft.term}"
             )
         self.counts["election"] += 1
-        # Votes may come late: what a later term has committed meanwhile it cannot know.
+        # Votes may arrive late, so the leader need not have entries committed in later terms.
         needed = [begin for begin, term in golden.terms.items() if term < raft.term]
         if not needed:
             return
@@ -204,13 +211,13 @@ class Judge:
 
     def _on_commit(self, partition: Partition, seen: _Seen, commit: Position) -> None:
         if commit < seen.commit:
-            raise Broken("GO4", f"commit of {_name(partition)} went back to {commit}")
+            raise Broken("GO4", f"the commit position of {_name(partition)} decreased to {commit}")
         golden, begin = seen.golden, max(seen.commit, partition.log.base)
         try:
             entries = entries_between(partition, seen.raft, begin, commit)
         except StorageError:
-            # A flipped bit that the broker has not met yet: the other replicas are compared, and
-            # what this one has committed is known once one of them has.
+            # The log has a flipped bit that the broker has not noticed yet. Skip this replica. The
+            # checker learns the entries when another replica commits them.
             self.counts[DAMAGE_MET] += 1
             return
         seen.commit = commit
@@ -218,16 +225,26 @@ class Judge:
             known = golden.committed.get(position)
             if known is None:
                 if position != golden.end:
-                    raise Broken("GO2", f"{_name(partition)} commits {position}, not {golden.end}")
+                    raise Broken(
+                        "GO2",
+                        f"{_name(partition)} committed {position}, but the committed log "
+                        f"ends at {golden.end}",
+                    )
                 self._check_durable(partition, seen, position, entry)
                 golden.committed[position] = entry
                 golden.terms[position] = seen.raft.term
                 golden.end = entry.end
                 self.counts["entry"] += 1
             elif known != entry:
-                raise Broken("GO2", f"{_name(partition)} commits another entry at {position}")
+                raise Broken(
+                    "GO2", f"{_name(partition)} committed a conflicting entry at {position}"
+                )
         if commit > golden.end:
-            raise Broken("GO2", f"{_name(partition)} commits {commit}, not {golden.end}")
+            raise Broken(
+                "GO2",
+                f"{_name(partition)} committed {commit}, but the committed log ends at "
+                f"{golden.end}",
+            )
 
     def _check_durable(
         self, partition: Partition, seen: _Seen, begin: Position, entry: Entry
@@ -251,7 +268,9 @@ class Judge:
                 holders += self.view.holds_batch(disk, name, begin.offset, entry.content)
         if 2 * holders <= len(voters) and self._is_kept(partition.topic_uuid):
             raise Broken(
-                "GO2", f"{_name(partition)} commits {begin}, durable on {holders} of {len(voters)}"
+                "GO2",
+                f"{_name(partition)} committed {begin}, which is durable on only "
+                f"{holders} of {len(voters)} voters",
             )
 
     # -- messages ----------------------------------------------------------------------------
@@ -271,11 +290,11 @@ class Judge:
             else:
                 return
         spoken = self._spoken.get(place, 0)
-        # What waited for the bulk link may leave late, as it may arrive late.
+        # Vote responses and messages queued for the bulk connection may be sent late.
         is_late = isinstance(message, VoteAnswer) or addressed.payload
         if message.term < spoken and not is_late:
             raise Broken(
-                "GO1", f"{broker.place} speaks in term {message.term} again, after {spoken}"
+                "GO1", f"{broker.place} sent a message in term {message.term} after term {spoken}"
             )
         if message.term > spoken:
             self._spoken[place] = message.term
@@ -286,24 +305,29 @@ class Judge:
         assert broker.core is not None
         group = groups_of(broker.core).get(key)
         if group is None:
-            return  # it was said in the turn in which the replica left; its files may be gone
+            return  # the replica closed during this event, and its files may be gone
         golden = self._golden(key, partition_of(group))
         if other != candidate:
-            raise Broken("GO1", f"{voter} votes for {other} and {candidate} in term {term}")
+            raise Broken("GO1", f"{voter} voted for both {other} and {candidate} in term {term}")
         state = durable_state(broker.disk, golden.name)
         if state is None or state.term < term:
-            raise Broken("GO1", f"{voter} votes in term {term} of {golden.name}, durable: {state}")
+            raise Broken(
+                "GO1",
+                f"{voter} voted in term {term} of {golden.name}, but its durable state is {state}",
+            )
         if state.term == term and state.voted_for != candidate:
-            raise Broken("GO1", f"{voter} votes for {candidate}, durable is {state}")
+            raise Broken("GO1", f"{voter} voted for {candidate}, but its durable state is {state}")
 
 
 def entries_between(
     partition: Partition, raft: Raft, begin: Position, end: Position
 ) -> list[tuple[Position, Entry]]:
-    """The entries of a replica's log from `begin` up to `end`, both edges of it, and their begins.
+    """Return a replica's entries from `begin` to `end`, each with its start position.
+
+    Both positions must be entry boundaries.
 
     Raises:
-        Broken: they cannot be read.
+        Violation: The entries cannot be read.
     """
     log = partition.log
     own = [e for e in log.raft_log.entries if begin.own <= e.n < end.own]
@@ -323,7 +347,7 @@ def entries_between(
 
 
 def batch_of(begin: Position, entry: Entry) -> bytes:
-    """A committed batch, whole again."""
+    """Rebuild the complete record batch from a committed entry."""
     size_bytes = _SKIPPED_BYTES + len(entry.content)
     head = assign(begin.offset, LeaderEpoch(entry.term), size_bytes)
     return head + MAGIC.to_bytes() + entry.content
@@ -338,7 +362,7 @@ def _add_own(found: list[tuple[Position, Entry]], position: Position, entry: Own
 def _batches(
     partition: Partition, raft: Raft, begin: Offset, end: Offset
 ) -> list[tuple[Offset, bytes]]:
-    """End offset and content of each batch, from memory or from the disk."""
+    """Return the end offset and content of each batch, read from memory or from disk."""
     log, offset = partition.log, begin
     found: list[tuple[Offset, bytes]] = []
     while offset < end:
@@ -349,7 +373,7 @@ def _batches(
             limit = min(end, log.written.offset)
             result = log.read(offset, _CHUNK_BYTES, end=limit, from_base=True)
             if result is None or not result.data:
-                raise Broken("GO2", f"{_name(partition)} cannot read {offset} up to {limit}")
+                raise Broken("GO2", f"{_name(partition)} cannot read offsets {offset} to {limit}")
             frames = [result.data]
         for frame in frames:
             for at, header in iter_batches(frame):

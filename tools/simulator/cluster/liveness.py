@@ -1,7 +1,4 @@
-"""Whether a simulated cluster has come to rest, and what it still waits for.
-
-Owns the conditions. Must not change anything.
-"""
+"""Decides whether a simulated cluster is quiescent, and explains why it is not."""
 
 from operator import eq
 from typing import TYPE_CHECKING
@@ -15,17 +12,17 @@ if TYPE_CHECKING:
 
 
 def is_settled(world: "ClusterWorld") -> bool:
-    """Every client call has ended, and the replicas of each partition are equal and durable."""
+    """Return True if all client calls are complete and all replicas are equal and durable."""
     return next(iter(_reasons(world)), None) is None
 
 
 def unsettled(world: "ClusterWorld") -> str:
-    """What is still waited for, in a line."""
-    return "not at rest: " + "; ".join(_reasons(world)[:6])
+    """Return a one-line description of the work that is still pending."""
+    return "not quiescent: " + "; ".join(_reasons(world)[:6])
 
 
 def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partition]:
-    """The open replicas of a partition."""
+    """Return the open replicas of a partition."""
     found = []
     for broker in world.brokers.values():
         if broker.core is None:
@@ -38,13 +35,13 @@ def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partit
 
 
 def _reasons(world: "ClusterWorld") -> list[str]:
-    reasons = [f"{b.place} does not serve" for b in world.brokers.values() if not b.is_serving]
+    reasons = [f"{b.place} is not serving" for b in world.brokers.values() if not b.is_serving]
     if world.history.open:
-        reasons.append(f"{world.history.open} writes have not ended")
+        reasons.append(f"{world.history.open} writes are pending")
     if world.admin.waiting:
-        reasons.append(f"{world.admin.waiting} requests of the administrator have not ended")
+        reasons.append(f"{world.admin.waiting} admin requests are pending")
     if world.looker is not None and world.looker.waiting:
-        reasons.append(f"{world.looker.waiting} questions for an end are not answered")
+        reasons.append(f"{world.looker.waiting} end offset requests are pending")
     if world.fleet is not None:
         reasons += world.fleet.reasons()
     reasons += _moves(world)
@@ -58,7 +55,7 @@ def _reasons(world: "ClusterWorld") -> list[str]:
 
 
 def _moves(world: "ClusterWorld") -> list[str]:
-    """Plans that have not ended, and partitions that are not on their way home."""
+    """Describe the unfinished plans and the partitions that still have to be reassigned."""
     reasons, is_lost = [], False
     for topic in world.topics.values():
         for number, row in enumerate(topic.partitions):
@@ -66,7 +63,8 @@ def _moves(world: "ClusterWorld") -> list[str]:
             named = [world.brokers[broker].directory_id for broker in row.replicas]
             left = sum(map(eq, named, row.directories))
             if 2 * left <= len(named):
-                # Disks of half its voters were wiped: it comes home no more, nor ends a plan.
+                # At least half of the voters were wiped, so neither this partition nor any plan
+                # that moves it can make progress.
                 is_lost = True
             elif row.moving is not None or left < len(named):
                 reasons.append(f"{place} has the assignment {row}")
@@ -89,10 +87,13 @@ def _partition_reason(world: "ClusterWorld", place: TopicPartition, factor: int)
         return f"has {len(leaders)} leaders"
     members = leaders[0].group.configuration
     if sorted(replica.group.me for replica in replicas) != list(members.voters) or members.learners:
-        return f"has the members {members}"
+        return f"has the unexpected Raft configuration {members}"
     for replica in replicas:
         log = replica.log
         ends = (replica.high_watermark, log.end.offset, log.durable.offset)
         if set(ends) != {golden.end.offset} or log.end != golden.end:
-            return f"of {replica.group.me} ends at {ends} {log.end}, committed is {golden.end}"
+            return (
+                f"on {replica.group.me} ends at {ends} {log.end}, but the committed log "
+                f"ends at {golden.end}"
+            )
     return ""

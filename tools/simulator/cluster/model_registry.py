@@ -1,7 +1,8 @@
-"""The registry of a simulated cluster: one state shared by all brokers, each with its own view.
+"""An in-memory stand-in for ZooKeeper, with a separate view for each broker.
 
-`SharedRegistry` is the service; `ModelRegistry` one broker's client of it. A client sees a change
-when it `catches_up`, so that tests choose who knows what. `away` cuts a client off.
+`SharedRegistry` is the service, and `ModelRegistry` is one broker's client. A client sees changes
+when its `catch_up` is called, so tests control what each broker knows. Setting `is_disconnected`
+disconnects a client.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +17,7 @@ from ringlog.registry.topic_changes import Change, TopicChanges
 
 
 class SharedRegistry:
-    """What ZooKeeper would hold."""
+    """The cluster metadata that ZooKeeper would store."""
 
     def __init__(self) -> None:
         self.state = RegistryState()
@@ -26,16 +27,16 @@ class SharedRegistry:
         self.plans: list[Plan] = []
         self.clients: dict[int, ModelRegistry] = {}
         self.on_change: Callable[[], None] = _pass_over
-        """Called after each change of topics, brokers or controller."""
+        """Called after each change to the topics, the brokers or the controller."""
 
     def register(self, broker: BrokerInfo) -> None:
-        """A broker is there."""
+        """Register a live broker, and elect a controller if there is none."""
         self.brokers[broker.broker_id] = broker
         self.elect()
         self.on_change()
 
     def expire(self, broker_id: int) -> None:
-        """A session ends."""
+        """Expire a broker's session, and elect a new controller if needed."""
         self.brokers.pop(broker_id, None)
         if self.controller_id == broker_id:
             self.controller_id = NOBODY
@@ -43,14 +44,14 @@ class SharedRegistry:
         self.on_change()
 
     def elect(self, broker_id: int | None = None) -> None:
-        """Whoever is there becomes controller when nobody is, or the one named does."""
+        """Make `broker_id` the controller. By default, fill a vacancy with the lowest live id."""
         if broker_id is not None or (self.controller_id == NOBODY and self.brokers):
             self.controller_id = min(self.brokers) if broker_id is None else broker_id
             self.controller_epoch += 1
 
 
 class ModelRegistry(TopicChanges):
-    """`registry.interface.Registry` of one broker."""
+    """One broker's client of a `SharedRegistry`. Implements `registry.interface.Registry`."""
 
     def __init__(self, shared: SharedRegistry, broker_id: int) -> None:
         self._shared = shared
@@ -61,14 +62,16 @@ class ModelRegistry(TopicChanges):
         self.away = False
         self.broken: Exception | None = None
         self.troubles: list[str] = []
-        """What befalls the next changes, each: `away` (not made), `unknown` (made), or `none`."""
+        """The faults for the next changes, in order: `away` fails before the change is made,
+        `unknown` fails after it is made, and `none` succeeds.
+        """
         self.is_lazy = False
-        """Whether changes are seen only by an explicit `catch_up`."""
+        """Whether other brokers' changes become visible only on an explicit `catch_up`."""
         shared.clients[broker_id] = self
         self.catch_up()
 
     def catch_up(self) -> None:
-        """See what there is now."""
+        """Update this broker's view from the shared state and notify the subscribers."""
         shared = self._shared
         if self.away:
             self._members = msgspec.structs.replace(
@@ -85,30 +88,30 @@ class ModelRegistry(TopicChanges):
             subscriber()
 
     def view(self) -> RegistryState:
-        """See `Registry.view`."""
+        """Return the topic metadata as this broker last saw it."""
         return self._view
 
     def membership(self) -> Membership:
-        """See `Registry.membership`."""
+        """Return the live brokers and the controller as this broker last saw them."""
         return self._members
 
     def look_at_brokers(self) -> None:
-        """See `Registry.look_at_brokers`."""
+        """Refresh the list of live brokers. Raise `RegistryAway` while disconnected."""
         if self.away:
             raise RegistryAway("ZooKeeper is away")
         self.catch_up()
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
-        """See `Registry.subscribe`."""
+        """Call `on_change` whenever this broker's view is updated."""
         self._subscribers.append(on_change)
 
     def store_plan(self, plan: Plan) -> None:
-        """See `Registry.store_plan`."""
+        """Store a new reassignment plan. Only the controller may call this."""
         self._check_controller()
         self._shared.plans.insert(0, plan)
 
     def update_plan(self, plan: Plan) -> None:
-        """See `Registry.update_plan`."""
+        """Replace a stored plan. Only the controller may call this."""
         self._check_controller()
         plans = self._shared.plans
         kept = [number for number, one in enumerate(plans) if one.plan_id == plan.plan_id]
@@ -117,21 +120,21 @@ class ModelRegistry(TopicChanges):
         plans[kept[0]] = plan
 
     def plans(self) -> Sequence[Plan]:
-        """See `Registry.plans`."""
+        """Return the stored plans, newest first."""
         if self.away:
             raise RegistryAway("ZooKeeper is away")
         return tuple(self._shared.plans)
 
     def republish(self) -> None:
-        """See `Registry.republish`."""
-        raise RegistryAway("a model has nothing to put right")
+        """Raise `RegistryAway`, because the model does not support republishing."""
+        raise RegistryAway("the model registry does not support republishing")
 
     def failure(self) -> Exception | None:
-        """See `Registry.failure`."""
+        """Return the fatal error that a test has injected, if any."""
         return self.broken
 
     def close(self) -> None:
-        """See `Registry.close`; the session is the service's."""
+        """Stop receiving changes. The session stays until `SharedRegistry.expire` is called."""
         self._shared.clients.pop(self._broker_id, None)
 
     def _check_controller(self) -> None:
@@ -153,9 +156,9 @@ class ModelRegistry(TopicChanges):
                 client.catch_up()
         shared.on_change()
         if trouble == "unknown":
-            raise ChangeUnknown("the answer was lost")
+            raise ChangeUnknown("the response was lost")
         return shared.state
 
 
 def _pass_over() -> None:
-    """Nobody cares."""
+    """Do nothing. This is the default `on_change` callback."""

@@ -1,13 +1,8 @@
-"""The network between processes: how long bytes take, and which way is cut.
+"""The TCP-like network of the cluster simulator, with latency, cuts and congestion.
 
-Owns latency, cuts, clogs, and the one direction of a connection (`Pipe`). Must not know what the
-bytes say, nor who makes connections.
-
-Invariants:
-    WI1 A pipe keeps the order and loses nothing, until it dies; then its tail is lost, and nothing
-        that was sent on it ever arrives later.
-    WI2 What is sent into a cut waits, as in TCP, and arrives once the cut is mended, if the
-        connection still lives.
+A `Pipe` is one direction of a connection. It delivers every message in order until it is closed,
+and then loses the messages that are still in flight. Messages that reach a cut are held. They
+arrive when the cut heals, provided that the connection is still open.
 """
 
 import random
@@ -21,11 +16,11 @@ Way = tuple[str, str]
 
 
 class Weather:
-    """What the network is like now.
+    """The current condition of the network, for each (sender, receiver) direction.
 
     Attributes:
-        cuts: way -> since when nothing passes (microseconds).
-        clogs: way -> how many times slower it is.
+        cuts: The directions that are cut, each with the time of the cut in microseconds.
+        clogs: The congested directions, each with the factor by which its latency is multiplied.
     """
 
     def __init__(self, events: EventLoop, rng: random.Random, latency_us: int) -> None:
@@ -37,42 +32,42 @@ class Weather:
         self._stalled: dict[Way, list[Pipe]] = {}
 
     def delay_us(self, way: Way) -> int:
-        """How long one message takes."""
+        """Draw the latency of one message."""
         delay_us = self.latency_us + int(self._rng.expovariate(1.0) * self.latency_us)
         return delay_us * self.clogs.get(way, 1) if self.clogs else delay_us
 
     def is_cut(self, one: str, other: str) -> bool:
-        """Whether nothing passes in one of the two directions: no connection lives long so."""
+        """Return True if either direction between the two processes is cut."""
         return (one, other) in self.cuts or (other, one) in self.cuts
 
     def cut_since_us(self, one: str, other: str) -> int:
-        """Since when they cannot hear each other; -1: they can."""
+        """Return the time of the oldest cut between the two processes, or -1 if there is none."""
         since = [self.cuts[way] for way in ((one, other), (other, one)) if way in self.cuts]
         return min(since, default=-1)
 
     def cut(self, way: Way) -> None:
-        """Let nothing pass."""
+        """Block all traffic in one direction."""
         self.cuts.setdefault(way, self.events.now_us)
 
     def mend(self, way: Way) -> None:
-        """Let it pass again, what has waited first."""
+        """Remove the cut in one direction and deliver the messages that it held."""
         if self.cuts.pop(way, None) is not None:
             for pipe in self._stalled.pop(way, []):
                 pipe.go_on()
 
     def mend_all(self) -> None:
-        """The weather is fine."""
+        """Remove all cuts and all congestion."""
         for way in list(self.cuts):
             self.mend(way)
         self.clogs.clear()
 
     def stall(self, pipe: "Pipe") -> None:
-        """A pipe waits for its way to be mended."""
+        """Register a pipe to be resumed when the cut in its direction heals."""
         self._stalled.setdefault(pipe.way, []).append(pipe)
 
 
 class Pipe:
-    """One direction of one connection."""
+    """One direction of a connection."""
 
     __slots__ = ("_arrived", "_last_us", "_stalled", "_weather", "dead_us", "in_flight", "way")
 
@@ -83,26 +78,26 @@ class Pipe:
         self._stalled: list[Frames] = []
         self.way = way
         self.dead_us = -1
-        """From when on nothing arrives; -1: it lives."""
+        """The time from which messages are lost, or -1 while the pipe is open."""
         self.in_flight = 0
-        """Messages sent and not read."""
+        """The number of messages that were sent but not read."""
 
     def send(self, frames: Sequence[Buffer]) -> None:
-        """Send one message."""
+        """Send one multipart message."""
         self.in_flight += 1
         self._go(list(frames))
 
     def taken(self) -> None:
-        """Whoever listens has read one message."""
+        """Record that the receiver has read one message."""
         self.in_flight -= 1
 
     def die(self, in_us: int) -> None:
-        """The connection is no more: what arrives later than that is lost."""
+        """Close the pipe in `in_us` microseconds. Messages that arrive later are lost."""
         if self.dead_us < 0:
             self.dead_us = self._weather.events.now_us + in_us
 
     def go_on(self) -> None:
-        """The way is open again: what waits comes in a moment, before all that was sent since."""
+        """Schedule delivery of the held messages, ahead of any that were sent after them."""
         delay_us = self._weather.delay_us(self.way)
         self._weather.events.after(delay_us, self._drain, None)
 

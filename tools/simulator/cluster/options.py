@@ -1,13 +1,8 @@
-"""What a run of the simulator is like: drawn from its seed before anything happens.
+"""The parameters of a cluster simulation, drawn from its seed before the run starts.
 
-Owns the swarm: sizes, times, load, and which kinds of trouble there are at all. Must not know how
-trouble is made.
-
-Invariants:
-    OP1 Equal seeds give equal options; leaving a kind of trouble out changes nothing else.
-    OP2 Damage to a disk is drawn only where each partition has replicas enough to survive it.
-
-Source: swarm testing (Groce et al., ISSTA 2012).
+Each seed selects a cluster size, a workload, latencies and a subset of the fault kinds. This is
+swarm testing (Groce et al., ISSTA 2012). Disabling a kind of fault changes no other option. Disks
+are corrupted or wiped only if every partition has at least three replicas.
 """
 
 import random
@@ -24,17 +19,20 @@ TROUBLES: Final = (
     "registry-lag", "registry-away", "session-loss", "transfer", "client-cut", "delete-records",
     "churn", "move",
 )  # fmt: skip
-"""Every kind, in the order in which they are drawn."""
+"""All kinds of fault, in the order in which they are drawn."""
 
 MOVE: Final = "move"
-"""Plans made, carried out and cancelled: drawn by itself, and with a broker more where each would
-hold everything."""
+"""The fault that creates, applies and cancels reassignment plans.
+
+It is drawn from a separate generator, and adds a fourth broker to a cluster of three so that
+replicas can move.
+"""
 
 DAMAGE: Final = frozenset({"flip", "wipe"})
 
 
 class Topic(msgspec.Struct, frozen=True):
-    """One topic that clients use from the beginning to the end."""
+    """A topic that the clients use throughout the run."""
 
     name: str
     partitions: int
@@ -43,32 +41,32 @@ class Topic(msgspec.Struct, frozen=True):
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """One run. Times in milliseconds of the world, rates per thousand."""
+    """The parameters of one run. All durations are in simulated time."""
 
     brokers: int
     topics: tuple[Topic, ...]
     producers: int
     consumers: int
     send_ms: int
-    """Mean time between two sends of a producer."""
+    """The mean time between two sends of a producer."""
     value_bytes: int
     acks: int
     latency_us: int
-    """Least time that a message takes; the mean of what comes on top."""
+    """The minimum latency of a message, and also the mean of the random delay added to it."""
     sync_us: int
-    """Mean time of a flush."""
+    """The mean duration of a flush."""
     clock_rates: tuple[int, ...]
-    """Of each broker's monotonic clock, per thousand of the world's."""
+    """The speed of each broker's monotonic clock, in milliseconds per simulated second."""
     ends_dark: bool
-    """Whether the power of all goes off at once at the end."""
+    """Whether all brokers lose power simultaneously at the end of the run."""
     troubles: dict[str, int]
-    """Kind -> mean time between two of them."""
+    """The enabled kinds of fault, each with its mean interval in milliseconds."""
     group: GroupPlan | None = None
-    """The consumer group that reads the topics; None: there is none."""
+    """The consumer group that reads the topics, or None."""
 
 
 def draw_options(seed: int, without: Collection[str] = ()) -> Options:
-    """The options of a seed, some kinds of trouble left out."""
+    """Return the options for a seed, with the fault kinds in `without` disabled."""
     rng = random.Random(f"options {seed}")  # noqa: S311  a simulation must be repeatable
     brokers = rng.choice((1, 3, 3, 3, 5))
     topics = tuple(_topic(rng, number, brokers) for number in range(rng.choice((1, 1, 2))))
@@ -78,7 +76,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         is_on, mean_ms = rng.random() < 0.4, rng.choice((700, 2_000, 5_000, 12_000))
         if is_on and is_hostile:
             troubles[kind] = mean_ms
-    moves = random.Random(f"moves {seed}")  # noqa: S311  likewise
+    moves = random.Random(f"moves {seed}")  # noqa: S311  must be repeatable
     if brokers > 1 and is_hostile and moves.random() < 0.5:
         troubles[MOVE] = moves.choice((1_500, 4_000, 10_000))
     if min(topic.replication_factor for topic in topics) < 3:
@@ -98,7 +96,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         troubles=troubles,
         group=draw_group(seed),
     )
-    if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  likewise
+    if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  must be repeatable
         options = msgspec.structs.replace(options, acks=0)
     if MOVE in troubles and brokers == 3:
         rates = (*options.clock_rates, _rate(moves))

@@ -1,11 +1,7 @@
-"""The links between simulated brokers (`links.Links`), as ZeroMQ's sockets would give them.
+"""Simulated connections between brokers, modelled on ZeroMQ sockets.
 
-Owns dialling, connections that die, and the bound of what a link takes. Must not know what is said.
-
-Invariants:
-    BW1 A link that is up belongs to one life of each of both brokers, and to one connection, whose
-        name nothing else ever has.
-    BW2 Of a connection that died, whoever dialled is told once, and dials again after a pause.
+Each connection has a unique id and ends when either broker process exits. The broker that opened a
+connection is notified once when it ends, and reconnects after a backoff. Send queues are bounded.
 """
 
 import random
@@ -23,26 +19,26 @@ from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 
 HEARTBEATS_US = (1_000_000, 1_500_000)
-"""Silence after which a connection between brokers counts as dead."""
+"""The range of times after which a silent connection between brokers is considered dead."""
 
 KERNEL_MESSAGES = 8
-"""What lies in the buffers of TCP, beside ZeroMQ's own queue."""
+"""The number of messages that the TCP buffers hold in addition to ZeroMQ's queue."""
 
 
 class Listener(Protocol):
-    """A broker as others dial it."""
+    """The interface of a broker that other brokers connect to."""
 
     place: str
     peer_events: PeerEvents | None
-    """Who hears what comes; None: nothing listens there."""
+    """The receiver of incoming messages, or None if the broker is not listening."""
     paused_us: int
 
     def deliver(self, kind: Kind, action: Action, argument: object) -> None:
-        """Let something happen to it now."""
+        """Run `action(argument)` as an event of the broker process."""
 
 
 class BrokerNet:
-    """All links of the cluster."""
+    """All connections between the brokers of a cluster."""
 
     def __init__(self, weather: Weather, rng: random.Random) -> None:
         self.weather = weather
@@ -51,37 +47,40 @@ class BrokerNet:
         self.links: list[DialledLink] = []
         self._connections = 0
         self.on_sent: Callable[[Process, int, Sequence[Buffer]], None] = lambda *_: None
-        """Sees each message that a broker gives to a link: sender, receiver, frames."""
+        """Called with the sender, receiver id and frames of each message that a broker sends."""
 
     def new_connection(self) -> bytes:
-        """A name that no connection had before."""
+        """Return a connection id that has not been used before."""
         self._connections += 1
         return self._connections.to_bytes(5, "big")
 
     def lose(self, place: str, *, is_silent: bool) -> None:
-        """A process has died; `is_silent`: its machine too, so that nobody is told."""
+        """End all connections to and from a broker that has died.
+
+        If `is_silent` is true, the machine died too, and peers notice only after a timeout.
+        """
         for link in list(self.links):
             if link.owner.place == place:
                 link.forget(self.rng.randrange(self.weather.latency_us * 2))
             elif link.to_place == place:
                 wait = self.rng.randrange(*HEARTBEATS_US) if is_silent else None
-                link.break_off(wait, "it has died")
+                link.break_off(wait, "the broker died")
 
     def watch(self, place: str) -> None:
-        """A process hears or is heard no longer: its links die unless that ends soon."""
+        """Start heartbeat timeouts on the connections of a broker that is paused or cut off."""
         for link in list(self.links):
             if place in {link.owner.place, link.to_place}:
                 link.watch()
 
     def drop(self, place: str) -> None:
-        """A connection of a process ends for no reason."""
+        """Reset one random connection of a broker."""
         links = [ln for ln in self.links if ln.pipe and place in {ln.owner.place, ln.to_place}]
         if links:
             self.rng.choice(links).break_off(None, "reset")
 
 
 class DialledLink:
-    """One link that a broker has dialled, through all its connections."""
+    """An outgoing socket from one broker to another, which reconnects automatically."""
 
     __slots__ = ("_attempts", "_heard", "_lost", "_net", "_room", "closed", "owner", "pipe", "to",
                  "to_place", "waiting")  # fmt: skip
@@ -106,17 +105,17 @@ class DialledLink:
         self.pipe: Pipe | None = None
         self.closed = False
         self.waiting = 0
-        """Which attempt or end is waited for; others are stale."""
+        """A token for the pending connect or disconnect event. Other tokens are stale."""
         net.links.append(self)
 
     def dial(self) -> None:
-        """Try to connect."""
+        """Start a connection attempt."""
         weather = self._net.weather
         delay_us = 3 * weather.delay_us((self.owner.place, self.to_place))
         self.owner.later(delay_us, Kind.LINK, self._try, self.waiting)
 
     def send(self, frames: Sequence[Buffer]) -> bool:
-        """Send one message; False: it is down or takes no more."""
+        """Send one message. Return False if the link is down or its queue is full."""
         pipe = self.pipe
         if pipe is None or pipe.in_flight >= self._room + KERNEL_MESSAGES:
             return False
@@ -124,7 +123,10 @@ class DialledLink:
         return True
 
     def break_off(self, wait_us: int | None, reason: str) -> None:
-        """The connection dies now; the owner is told in `wait_us`, None: as soon as may be."""
+        """Break the connection, and notify the owner after `wait_us`.
+
+        If `wait_us` is None, the owner is notified after one network delay.
+        """
         pipe = self.pipe
         if pipe is None or pipe.dead_us >= 0:
             return
@@ -135,7 +137,7 @@ class DialledLink:
         self.owner.later(wait_us, Kind.LINK, partial(self._ended, reason), self.waiting)
 
     def forget(self, in_us: int) -> None:
-        """The owner has hung up or died."""
+        """Close the link for good. Messages in flight may arrive for another `in_us`."""
         self.closed = True
         self.waiting += 1
         if self in self._net.links:
@@ -145,7 +147,7 @@ class DialledLink:
             self.pipe = None
 
     def watch(self) -> None:
-        """Look, after as long as heartbeats take, whether both sides still hear each other."""
+        """Schedule a check that breaks the connection if heartbeats have timed out."""
         if self.pipe is not None:
             wait_us = self._net.rng.randrange(*HEARTBEATS_US)
             self._net.weather.events.after(wait_us, self._look, (self.pipe, wait_us))
@@ -159,7 +161,7 @@ class DialledLink:
         pauses = [p.paused_us for p in (there, self.owner) if p.paused_us >= 0]
         since = min([since, *pauses] if since >= 0 else pauses, default=-1)
         if 0 <= since <= weather.events.now_us - wait_us:
-            self.break_off(1, "nothing came on it for too long")
+            self.break_off(1, "connection timed out")
 
     def _ended(self, reason: str, token: int) -> None:
         if token != self.waiting or self.closed:
@@ -175,11 +177,13 @@ class DialledLink:
         if is_cut or there.paused_us >= 0:
             self.waiting += 1
             wait_us = net.rng.randrange(200_000, 3_000_000)
-            self.owner.later(wait_us, Kind.LINK, partial(self._ended, "no answer"), self.waiting)
+            self.owner.later(
+                wait_us, Kind.LINK, partial(self._ended, "connect timed out"), self.waiting
+            )
             return
         events: PeerEvents | None = getattr(there, "peer_events", None)
         if events is None:
-            self._fail("nothing listens there")
+            self._fail("connection refused")
             return
         connection = net.new_connection()
         life = there.life
@@ -205,7 +209,7 @@ class DialledLink:
 
 
 class BrokerWires:
-    """The links of one life of a broker (`broker.runtime.links.Links`)."""
+    """The peer connections of one broker process. Implements `broker.runtime.links.Links`."""
 
     def __init__(self, net: BrokerNet, owner: Process) -> None:
         self._net = net
@@ -215,11 +219,11 @@ class BrokerWires:
         self.events: PeerEvents | None = None
 
     def attach(self, events: PeerEvents) -> None:
-        """See `Links.attach`."""
+        """Set the receiver of connection events and incoming messages."""
         self.events = events
 
     def dial(self, broker_id: int, endpoint: str) -> None:
-        """See `PeerLinks.dial`."""
+        """Open a control connection and a bulk connection to a broker."""
         assert endpoint == f"b{broker_id}:5556", endpoint
         events = self.events
         assert events is not None
@@ -244,18 +248,18 @@ class BrokerWires:
         bulk.dial()
 
     def hang_up(self, broker_id: int) -> None:
-        """See `PeerLinks.hang_up`."""
+        """Close both connections to a broker."""
         for links in (self._control, self._bulk):
             link = links.pop(broker_id, None)
             if link is not None:
                 link.forget(0)
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """See `PeerLinks.send`."""
+        """Send on the control connection. Return False if it is down or full."""
         return self._send(self._control, broker_id, frames)
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        """See `PeerLinks.send_bulk`."""
+        """Send on the bulk connection. Return False if it is down or full."""
         return self._send(self._bulk, broker_id, frames)
 
     def _send(

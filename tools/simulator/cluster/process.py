@@ -1,10 +1,7 @@
-"""Something that lives, is paused and dies: a broker or a client of the simulated cluster.
+"""Base class for the broker and client processes of a simulated cluster.
 
-Owns which of the events meant for a process reach it. Must not know what it does with them.
-
-Invariants:
-    PR1 What was meant for one life never reaches the next.
-    PR2 Nothing happens to a paused process; what was to happen comes in its order when it goes on.
+Events that were scheduled before a process exited are dropped, even if it has since restarted.
+Events for a paused process are queued, and run in order when it resumes.
 """
 
 from abc import ABC, abstractmethod
@@ -24,12 +21,12 @@ class _Entry(NamedTuple):
 
 
 class Process(ABC):
-    """See the module. `happen` is overridden.
+    """A process that can be paused, killed and restarted. Subclasses implement `run_event`.
 
     Attributes:
-        place: its name in traces.
-        life: grows with every start and end.
-        paused_us: since when it is paused; -1: it is not.
+        place: The name of the process on the network and in traces, such as `b1`.
+        life: The process generation, which is incremented on every start and exit.
+        paused_us: The time at which the process was paused, or -1 if it is not paused.
     """
 
     def __init__(self, place: str, events: EventLoop, clock: Clock) -> None:
@@ -41,20 +38,20 @@ class Process(ABC):
         self._backlog: list[_Entry] = []
 
     def later(self, delay_us: int, kind: Kind, action: Action, argument: object = None) -> None:
-        """Let something happen to this life of it."""
+        """Schedule `action(argument)` as an event of this process, after `delay_us`."""
         entry = _Entry(self.life, kind, action, argument)
         self.events.after(delay_us, self.receive, entry)
 
     def later_at(self, time_us: int, kind: Kind, action: Action, argument: object = None) -> None:
-        """Let something happen to this life of it at a time of the world."""
+        """Schedule `action(argument)` as an event of this process, at `time_us`."""
         self.events.at(time_us, self.receive, _Entry(self.life, kind, action, argument))
 
     def deliver(self, kind: Kind, action: Action, argument: object = None) -> None:
-        """Let something happen to this life of it now."""
+        """Run `action(argument)` as an event of this process now, or when it resumes."""
         self.receive(_Entry(self.life, kind, action, argument))
 
     def receive(self, entry: _Entry) -> None:
-        """Something is to happen."""
+        """Run a due event, queue it if the process is paused, or drop it if it is stale."""
         if entry.life != self.life:
             return
         if self.paused_us >= 0:
@@ -64,15 +61,15 @@ class Process(ABC):
 
     @abstractmethod
     def happen(self, kind: Kind, action: Action, argument: object) -> None:
-        """Let an event happen."""
+        """Run one event in this process."""
 
     def pause(self) -> None:
-        """Stop it, as SIGSTOP does."""
+        """Pause the process, as SIGSTOP does."""
         if self.paused_us < 0:
             self.paused_us = self.events.now_us
 
     def go_on(self) -> None:
-        """Let it go on: everything that waited comes at once."""
+        """Resume the process and run all queued events."""
         if self.paused_us < 0:
             return
         self.paused_us = -1
@@ -81,7 +78,7 @@ class Process(ABC):
             self.receive(entry)
 
     def end_life(self) -> None:
-        """What is under way for it is lost."""
+        """Start a new generation, which discards all pending events of this process."""
         self.life += 1
         self.paused_us = -1
         self._backlog.clear()

@@ -1,17 +1,13 @@
-"""ZooKeeper as simulated brokers see it: late, sometimes away, sometimes forgetful.
+"""Simulates ZooKeeper sessions, delayed notifications and disconnections.
 
-Owns sessions, and when each broker sees a change. Must not know topics (`model_registry` keeps
-the state), nor what brokers do about it.
-
-Invariants:
-    RS1 A broker sees a state that there was, and never an older one than it saw in the same life.
-    RS2 A session of a broker that is gone ends by itself; a broker that lives registers again.
+The metadata itself is kept by `model_registry`. A broker's view may lag, but it is always a state
+that really existed, and it never goes backwards while the broker runs. The session of a dead broker
+expires by itself. A live broker that loses its session registers again.
 """
 
 import random
+from dataclasses import dataclass
 from functools import partial
-
-import msgspec
 
 from ringlog.registry.model import BrokerInfo
 from ringlog.tools.simulator.cluster.events import EventLoop, Kind
@@ -21,7 +17,8 @@ from ringlog.tools.simulator.cluster.process import Process
 SESSION_US = 6_000_000
 
 
-class _Member(msgspec.Struct):
+@dataclass(slots=True)
+class _Member:
     process: Process
     info: BrokerInfo
     registry: ModelRegistry
@@ -29,11 +26,11 @@ class _Member(msgspec.Struct):
 
 
 class RegistryService:
-    """One per world.
+    """The simulated ZooKeeper service of one cluster.
 
     Attributes:
-        shared: what is true.
-        lag_us: longest time until a broker sees a change.
+        shared: The authoritative metadata.
+        lag_us: The maximum delay before a broker sees a change.
     """
 
     def __init__(self, events: EventLoop, rng: random.Random) -> None:
@@ -45,7 +42,7 @@ class RegistryService:
         self.lag_us = 20_000
 
     def join(self, process: Process, info: BrokerInfo) -> ModelRegistry:
-        """A broker starts: it sees the state, and is registered in a moment."""
+        """Return a registry client for a starting broker, and register the broker shortly."""
         registry = ModelRegistry(self.shared, info.broker_id)
         registry.is_lazy = True
         self._members[info.broker_id] = _Member(process, info, registry, process.life)
@@ -53,7 +50,7 @@ class RegistryService:
         return registry
 
     def leave(self, process: Process, *, at_once: bool) -> None:
-        """A broker is gone; `at_once`: it says so, else its session runs out."""
+        """End an exited broker's session, immediately if `at_once` or else after a timeout."""
         for number, member in list(self._members.items()):
             if member.process is process:
                 member.registry.close()
@@ -62,22 +59,22 @@ class RegistryService:
                 self._events.after(wait_us, self._run_out, member.info)
 
     def lose_session(self, number: int) -> None:
-        """A session ends although its broker lives; it comes back a while later."""
+        """Expire the session of a running broker, which registers again after a delay."""
         self.shared.expire(number)
         self._register_later(number, self._rng.randrange(50_000, 3_000_000))
 
     def set_away(self, number: int, *, is_away: bool) -> None:
-        """Cut a broker off the registry, or let it back."""
+        """Disconnect a broker from the registry, or reconnect it."""
         member = self._members.get(number)
         if member is not None and member.registry.away != is_away:
             member.registry.away = is_away
             member.process.deliver(Kind.LINK, _catch_up, member.registry)
             if not is_away:
-                # What is there may be of its last life, and run out yet.
+                # The current registration may belong to the previous process and still expire.
                 self._register_later(number, 1_000)
 
     def calm_down(self) -> None:
-        """Everybody is back and sees changes soon."""
+        """Reconnect all brokers and restore the normal notification delay."""
         self.lag_us = 20_000
         for number in list(self._members):
             self.set_away(number, is_away=False)

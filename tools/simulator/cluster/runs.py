@@ -1,10 +1,6 @@
-"""Running seeds: once, twice, and smaller while they fail in the same way.
+"""Runs a cluster simulation for one seed, and shrinks runs that fail.
 
-Owns what a run comes to and the command that repeats it. Must not know what happens in it.
-
-Invariants:
-    RN1 Whatever a run fails with becomes a `Result`; its first word names the invariant.
-    RN2 A shrunk run fails with the same invariant.
+Every failure, including an exception in the simulator itself, is returned as a `Result`.
 """
 
 import gc
@@ -19,7 +15,7 @@ from ringlog.tools.simulator.raft.violation import Broken
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run came to."""
+    """The outcome of one run."""
 
     seed: int
     steps: int
@@ -30,18 +26,18 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     crc: int
     counts: dict[str, int]
     failure: str = ""
-    """Why it failed, the invariant first; empty: it did not."""
+    """The failure message, starting with the invariant's identifier. Empty if the run passed."""
     details: str = ""
-    """Where in the program."""
+    """The end of the failure's traceback."""
 
     @property
     def invariant(self) -> str:
-        """What failed, in a word."""
+        """The identifier of the violated invariant, or "" if the run passed."""
         return self.failure.split(" ", 1)[0]
 
     @property
     def command(self) -> str:
-        """The command that repeats it."""
+        """The command line that reproduces this run."""
         left_out = "".join(f" --without {kind}" for kind in self.without)
         return f"ringlog simulate --seed {self.seed} --steps {self.steps}{left_out}"
 
@@ -52,19 +48,19 @@ def run_seed(
     without: Iterable[str] = (),
     trace: Callable[[str], None] | None = None,
 ) -> Result:
-    """Run one seed."""
+    """Simulate one seed for `steps` events, with the fault kinds in `without` disabled."""
     left_out = tuple(sorted(set(without)))
     world = ClusterWorld(seed, without=left_out, trace=trace)
     failure = details = ""
     was_enabled = gc.isenabled()
-    # What a run makes dies with it: looking for it meanwhile costs a tenth of the time.
+    # A run's objects are freed when it ends. Collecting earlier would cost 10% of the run time.
     gc.disable()
     try:
         world.run(steps)
     except Broken as broken:
         failure = str(broken)
         details = "".join(traceback.format_exception(broken.__cause__ or broken)[-8:])
-    # Whatever else comes out of a run fails it too.
+    # Any other exception also fails the run.
     except Exception as error:  # noqa: BLE001
         failure = f"SIMULATOR {error!r}"
         details = "".join(traceback.format_exception(error)[-8:])
@@ -86,7 +82,7 @@ def run_seed(
 
 
 def shrink(result: Result, tell: Callable[[str], None]) -> Result:
-    """Leave kinds of trouble out, and end earlier, while the same invariant fails."""
+    """Return a run with fewer fault kinds and steps that violates the same invariant."""
     best = result
 
     def attempt(steps: int, without: tuple[str, ...]) -> bool:
@@ -101,7 +97,7 @@ def shrink(result: Result, tell: Callable[[str], None]) -> Result:
     for kind in result.options.troubles:
         attempt(best.steps, (*best.without, kind))
     if best.events < best.steps:
-        attempt(best.events, best.without)  # nothing behind the failure matters
+        attempt(best.events, best.without)  # steps after the failure do not matter
     low, high = 0, min(best.steps, best.events)
     while high - low > max(10, high // 50):
         middle = (low + high) // 2

@@ -1,16 +1,12 @@
-"""The shell of one life of a simulated broker (`interface.Shell`): virtual time, slow disks.
+"""The broker's `Runtime` interface, implemented on simulated time.
 
-Owns timers, posts, workers and the flusher's rounds. Must not know what any of them leads to.
+Timers, posted callbacks, worker jobs and flushes run as later events of the broker process, in the
+order that `broker.runtime.interface` specifies. Disk latencies are drawn from the seed.
 
-One round of the flusher, as in `broker.runtime.flusher`: take all jobs that wait, write them, flush
-their
-files, mark, call back, flush the marks. While it runs, the next collects.
-
-Invariants:
-    VS1 What the core asks for happens on a later event, in the order that
-    `broker.runtime.interface` promises.
-    VS2 After a failed flush nothing is written or reported as done any more.
-    VS3 Equal seeds give equal latencies: each kind of wait has a random stream of its own.
+A flush round follows `broker.runtime.flusher`. It takes all waiting jobs, writes them, flushes
+their files, updates their durable marks, runs their callbacks and flushes the marks. Jobs that
+arrive during a round wait for the next one. After a failed flush, nothing more is written or
+reported as successful.
 """
 
 import random
@@ -30,14 +26,14 @@ from ringlog.tools.simulator.cluster.process import Process
 T = TypeVar("T")
 
 _ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
-"""Errors that say nothing about the bytes of other jobs, as in `broker.runtime.flusher`."""
+"""Errors that fail only their own job and not the whole round, as in the real flusher."""
 
 WRITE_US = 60
 LONGEST_SYNC_US = 2_000_000
 
 
 class DiskSpeed:
-    """How slow one broker's disk is. May be changed at any time."""
+    """The latency model of one broker's disk. Faults may change `slowness` at any time."""
 
     __slots__ = ("_random", "slowness", "sync_us")
 
@@ -47,12 +43,12 @@ class DiskSpeed:
         self.slowness = 1
 
     def flush_us(self) -> int:
-        """How long the next flush takes."""
+        """Draw the duration of a flush."""
         mean_us = self.sync_us * self.slowness
         return min(LONGEST_SYNC_US, 20 + int(self._random.expovariate(1.0) * mean_us))
 
     def write_us(self) -> int:
-        """How long the next write, or small piece of work, takes."""
+        """Draw the duration of a write."""
         return 5 + int(self._random.random() * 2 * WRITE_US * self.slowness)
 
 
@@ -63,10 +59,10 @@ class _Job(NamedTuple):
 
 
 class VirtualShell:
-    """See the module.
+    """The runtime of one broker process, from its start to its exit.
 
     Attributes:
-        failure: what stopped the broker, or None.
+        failure: The fatal error that stopped the broker, or None.
     """
 
     def __init__(
@@ -88,31 +84,31 @@ class VirtualShell:
         self.monotonic_ms = process.clock.monotonic_ms
 
     def attach(self, marks: DurableMarks) -> None:
-        """Name the marks that each round flushes."""
+        """Set the durable marks that each flush round flushes."""
         self._marks = marks
 
     # -- the reactor -------------------------------------------------------------------------
 
     def behind_ms(self) -> int:
-        """Requests take no time here: none waits behind another."""
+        """Return 0, because simulated requests take no time and the reactor never lags."""
         return 0
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
-        """See `Shell.call_at`."""
+        """Schedule a callback for a time on the broker's monotonic clock."""
         return self._timers.call_at(monotonic_ms, callback)
 
     def post(self, callback: Callable[[], None]) -> None:
-        """See `Shell.post`."""
+        """Queue a callback for the next event-loop iteration."""
         self._posts.append(callback)
 
     def fatal(self, error: Exception) -> None:
-        """See `Shell.fatal`."""
+        """Stop the broker because of an error. Only the first error is reported."""
         if self.failure is None:
             self.failure = error
             self._on_fatal(error)
 
     def arm(self) -> None:
-        """After each event: see that the next turn comes in time."""
+        """Schedule the next event-loop iteration. Call this after every event."""
         process = self._process
         if self._posts:
             due_us = process.events.now_us
@@ -126,11 +122,11 @@ class VirtualShell:
             process.later_at(due_us, Kind.TIMER, self.turn, due_us)
 
     def is_due(self, wake_us: object) -> bool:
-        """Whether a turn that was asked for is still wanted then."""
+        """Return True if the wake-up for `wake_us` has not been superseded."""
         return wake_us == self._wake_us
 
     def turn(self, _wake_us: int) -> None:
-        """Run what was posted, and every timer that is due."""
+        """Run one event-loop iteration: the posted callbacks, then the timers that are due."""
         self._wake_us = -1
         for _ in range(len(self._posts)):
             self._posts.popleft()()
@@ -141,7 +137,7 @@ class VirtualShell:
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
-        """See `Shell.run`."""
+        """Run `fn` after a disk delay, as a worker would, and pass its outcome to `on_done`."""
         delay_us = self._speed.flush_us()
         self._process.later(delay_us, Kind.DISK, self._work, (fn, on_done))
 
@@ -151,7 +147,7 @@ class VirtualShell:
         fn, on_done = call
         try:
             result = fn()
-        except Exception as error:  # noqa: BLE001  as a worker
+        except Exception as error:  # noqa: BLE001  real workers also pass on every exception
             on_done(None, error)
         else:
             on_done(result, None)
@@ -166,7 +162,7 @@ class VirtualShell:
         *,
         sync: bool = True,
     ) -> None:
-        """See `Shell.flush`."""
+        """Add a job to the next flush round, and start a round if none is running."""
         del partition
         self._waiting.append(_Job(job, on_done, sync))
         if not self._round_runs:
@@ -199,7 +195,7 @@ class VirtualShell:
             problem = self._flush_failure or refused.get(place)
             self._posts.append(partial(entry.on_done, entry.job, problem))
         if self._waiting:
-            # The marks of this round are flushed beside the next one.
+            # The next round flushes the marks of this one.
             self._process.later(self._speed.write_us(), Kind.DISK, self._write)
             return
         self._round_runs = False
@@ -220,7 +216,7 @@ class VirtualShell:
                 self._marks_put = True
 
     def flush_marks(self) -> None:
-        """Flush the marks that were put; a failure counts as any other."""
+        """Flush the updated durable marks. A failure is fatal, like any failed flush."""
         if not self._marks_put or self._flush_failure is not None:
             return
         self._marks_put = False

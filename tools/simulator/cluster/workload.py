@@ -1,11 +1,7 @@
-"""What the clients of a simulated cluster do: produce, read, and administer.
+"""The producers and standalone consumers of a simulated cluster.
 
-Owns producers and readers made of the shipped parts, and who tells the history what. Must not know
-brokers or faults.
-
-Invariants:
-    WL1 Each value is written once, and its end is told to the history exactly once.
-    WL2 A reader begins at the earliest offset and takes whatever comes, in order.
+They are built from the production client code and report everything to the history checker. Each
+value is unique, is sent once, and has its outcome recorded exactly once.
 """
 
 import random
@@ -47,7 +43,7 @@ LIMITS = FetchLimits(1, 500, 1 << 20, 64 << 10, 4 << 20)
 
 
 class Producer:
-    """Sends records at random intervals until it is told to stop."""
+    """Sends records at random intervals until `is_stopped` is set."""
 
     def __init__(
         self,
@@ -61,7 +57,7 @@ class Producer:
         value_bytes: int,
         has_keys: bool = False,
     ) -> None:
-        """`has_keys`: whether records have keys and headers too."""
+        """Start producing. If `has_keys` is true, records also get keys and headers."""
         self._client = client
         self._has_keys = has_keys
         self._history = history
@@ -134,10 +130,10 @@ class Producer:
 
 
 class Looker:
-    """Asks where partitions end, again and again, until it is told to stop.
+    """Requests the end offsets of random partitions until `is_stopped` is set.
 
     Attributes:
-        waiting: questions that are not answered yet.
+        waiting: The number of requests that have not completed yet.
     """
 
     def __init__(
@@ -182,10 +178,10 @@ class Looker:
 
 
 class Reader:
-    """Reads partitions from their beginning on.
+    """Consumes partitions from the earliest offset, without a group.
 
     Attributes:
-        records: what it was given, by partition and offset.
+        records: The values that were read, by partition and offset.
     """
 
     def __init__(
@@ -209,7 +205,7 @@ class Reader:
         client.call(lambda: None)
 
     def position(self, partition: TopicPartition) -> int:
-        """Offset of the next record; below 0: not known yet."""
+        """Return the offset of the next record, or a negative number if it is not known yet."""
         return self.fetcher.slots[partition].position
 
     def _take(self) -> bool:
@@ -219,7 +215,7 @@ class Reader:
             count = self._hand_out.take(POLL_RECORDS, self._read)
         error = self.fetcher.take_error()
         if error is not None:
-            # What a person would do: look at it, and go on.
+            # React to a fetch error as an operator would: note it and start over.
             self.errors.append(error)
             partitions = list(self.fetcher.slots)
             self._client.later(200_000, Kind.CALL, partial(self._again, partitions))

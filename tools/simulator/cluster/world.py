@@ -1,12 +1,17 @@
-"""A whole simulated cluster: brokers, clients, network, disks, registry, and who judges them.
+"""Builds a simulated cluster and runs it through a fault phase and a recovery phase.
 
-Owns what there is, and the run: first safety, with trouble; then calm, in which everything has to
-end, and a last reading. Must not know how trouble is made (`troubles`), or what is right (`golden`,
-`history`).
+The brokers and clients are the production classes. A run depends only on its seed, its options and
+its number of steps. Safety invariants are checked after every event. When the faults end, the
+cluster must become quiescent. Finally, all files are verified and all records are read back.
 
-Invariants:
-    CW1 A run is a function of its seed, its options and its number of steps.
-    CW2 The objects of the product are the shipped ones: nothing of them is replaced or wrapped.
+Besides the rules in `invariants`, `group_invariants` and `group_model`, a run can report:
+
+- BOOT: The cluster did not start in time.
+- LIVE: The cluster did not become quiescent in time.
+- BP3, CP: A broker or a client raised an unexpected exception.
+- GR10: A quiescent group changed its members or its assignment.
+- FILES: The verifier found damage that no fault had injected.
+- HISTORY: The results that clients received contradict the final logs.
 """
 
 import dataclasses
@@ -54,24 +59,27 @@ if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster.faults import Troubles
 
 BOOT_US = 20_000_000
-"""Until this time topics have to be there."""
+"""The time limit for starting the brokers, and again for creating the topics."""
 
 CALM_US = 90_000_000
-"""Within this time everything has to come to rest once trouble is over. It begins anew with each
-record that the group settles: what a dead member may have had comes one at a time."""
+"""The time limit for becoming quiescent after the faults end.
+
+It restarts whenever the group commits an offset, because an expired member's records may be
+redelivered one at a time.
+"""
 
 STILL_US = 5_000_000
-"""For so long a group at rest is watched."""
+"""How long a quiescent group is watched for needless rebalances."""
 
 LOOK_US = 200_000
 RESTART_US = (20_000, 2_500_000)
 
 
 class ClusterWorld:
-    """One run. `run` raises `Broken`.
+    """The brokers, clients, network, registry and checkers of one run.
 
     Attributes:
-        is_calm: whether trouble is over.
+        is_calm: Whether the fault phase has ended.
     """
 
     def __init__(
@@ -92,7 +100,7 @@ class ClusterWorld:
         self.service = RegistryService(self.events, self.stream("registry"))
         self.judge = Judge(self.disk_of, self._is_kept)
         self.lost_disks: dict[str, SimulatedDisk] = {}
-        """Of data directories that were wiped: what was acked from them may still be under way."""
+        """The wiped disks by directory id. Acks that were sent from them may still arrive."""
         self.history = History()
         self.history.committed_end = self._committed_end
         self.is_calm = False
@@ -109,18 +117,18 @@ class ClusterWorld:
         self.group_judge = GroupJudge(self)
         self.fleet: Fleet | None = None
         self._log_starts: dict[Key, tuple[int, int]] = {}
-        """(entries looked at, the highest log start in them)."""
+        """For each partition, the number of entries scanned and the highest log start in them."""
         self._restarts = self.stream("restarts")
 
     def stream(self, name: str) -> random.Random:
-        """A random stream of its own: one kind of trouble may change without the others."""
+        """Return the run's random generator called `name`, which is independent of the others."""
         return random.Random(f"{self.seed} {name}")  # noqa: S311  must be repeatable
 
-    # -- what there is -----------------------------------------------------------------------
+    # -- cluster state -----------------------------------------------------------------------
 
     @property
     def partitions(self) -> list[TopicPartition]:
-        """Partitions that clients use from the beginning to the end."""
+        """The partitions that the clients use throughout the run."""
         return [
             TopicPartition(topic.name, number)
             for topic in self.options.topics
@@ -128,7 +136,7 @@ class ClusterWorld:
         ]
 
     def disk_of(self, directory_id: str) -> SimulatedDisk | None:
-        """The disk that has a data directory, or had it when it was lost."""
+        """Return the disk that holds a data directory, or that held it before a wipe."""
         for broker in self.brokers.values():
             if broker.directory_id == directory_id:
                 return broker.disk
@@ -143,11 +151,11 @@ class ClusterWorld:
     def _committed_end(self, partition: TopicPartition) -> int:
         golden = self.golden(partition)
         if golden is None or self.judge.counts[DAMAGE_MET]:
-            return 1 << 62  # a damaged leader may know more than the judge could read
+            return 1 << 62  # a corrupted leader may have committed more than the checker could read
         return golden.end.offset
 
     def golden(self, partition: TopicPartition) -> Golden | None:
-        """The committed log of a partition of today's topic of that name."""
+        """Return the committed log of a partition of the current topic with that name."""
         topic = self.service.shared.state.topics.get(partition.topic)
         if topic is None:
             return None
@@ -155,15 +163,15 @@ class ClusterWorld:
 
     @property
     def topics(self) -> Mapping[str, TopicInfo]:
-        """All topics that there are."""
+        """All topics in the registry, by name."""
         return self.service.shared.state.topics
 
     def golden_at(self, key: Key) -> Golden | None:
-        """The committed log of a partition, by its topic's UUID."""
+        """Return the committed log of a partition that is identified by topic UUID."""
         return self.judge.goldens.get(key)
 
     def log_start_at(self, key: Key) -> int:
-        """The highest log start that was ever committed."""
+        """Return the highest log start offset that the partition has ever committed."""
         golden = self.golden_at(key)
         if golden is None:
             return 0
@@ -191,7 +199,7 @@ class ClusterWorld:
         )
 
     def client(self, place: str) -> ClientProcess:
-        """Make a client that knows all brokers."""
+        """Create a client process that has the addresses of all brokers."""
         client = ClientProcess(
             place,
             self.events,
@@ -203,19 +211,19 @@ class ClusterWorld:
         self.processes[place] = client
         return client
 
-    # -- told by processes -------------------------------------------------------------------
+    # -- process events ----------------------------------------------------------------------
 
     def on_opened(self, broker: BrokerProcess) -> None:
-        """A broker serves."""
+        """Do nothing: a broker's start-up needs no separate check."""
 
     def on_event(self, broker: BrokerProcess) -> None:
-        """Judge an event."""
+        """Check the invariants after a broker has processed an event."""
         self.judge.on_event(broker)
         if self.options.group is not None:
             self.group_judge.on_event(broker)
 
     def on_ended(self, broker: BrokerProcess, mode: CrashMode) -> None:
-        """A broker's process is no more; it is started again in a while."""
+        """Count a broker's exit and schedule its restart."""
         self.judge.on_ended(broker)
         self.group_judge.on_ended(broker)
         self.judge.counts[f"end by {mode.value}"] += 1
@@ -225,28 +233,32 @@ class ClusterWorld:
         self.events.after(delay_us, self.restart, broker)
 
     def restart(self, broker: BrokerProcess) -> None:
-        """Start a broker that is down."""
+        """Start the broker unless it is already running."""
         if not broker.is_up:
             broker.start()
 
     def on_bug(self, broker: BrokerProcess, error: BaseException) -> None:
-        """A broker did what it never should."""
+        """Fail the run because of an unexpected exception in a broker."""
         if isinstance(error, Broken):
             raise error
         raise Broken("BP3", f"{broker.place}: {error!r}") from error
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
-        """A client did what it never should."""
+        """Fail the run because of an unexpected exception in a client."""
         raise Broken("CP", f"{client.place}: {error!r}") from error
 
     def _sent(self, sender: Process, to: int, frames: Sequence[Buffer]) -> None:
         assert isinstance(sender, BrokerProcess)
         self.judge.on_sent(sender, self.brokers[to].place, list(frames))
 
-    # -- the run -----------------------------------------------------------------------------
+    # -- phases of a run ---------------------------------------------------------------------
 
     def run(self, steps: int) -> None:
-        """`steps` events with trouble, then calm until everything has ended."""
+        """Inject faults for `steps` events, then let the cluster recover and check the result.
+
+        Raises:
+            Violation: An invariant does not hold.
+        """
         with lowered_limits(), silence():
             self._begin()
             while self.events.ran < steps and self.events.step():
@@ -276,7 +288,7 @@ class ClusterWorld:
                 and all(broker.is_serving for broker in self.brokers.values())
             ),
             BOOT_US,
-            lambda: "not all brokers serve",
+            lambda: "not all brokers have started",
             "BOOT",
         )
         for topic in self.options.topics:
@@ -339,13 +351,13 @@ class ClusterWorld:
             self.restart(broker)
 
     def _blackout(self) -> None:
-        """Cut the power of all at once; what was acknowledged is there all the same."""
+        """Cut the power of all brokers at once, to check that acked records survive."""
         for broker in self.brokers.values():
             broker.crash(CrashMode.LOSE_ALL)
         self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
 
     def _stand_still(self) -> None:
-        """A group at rest stays as it is: whoever loses nothing is told nothing."""
+        """Check that a quiescent group keeps its members and its assignment (GR10)."""
         if self.fleet is None:
             return
         twin = self.group_judge.twins[GROUP_ID]
@@ -354,17 +366,20 @@ class ClusterWorld:
         while self.events.now_us < end_us and self.events.step():
             pass
         if (moves, members) != (twin.moves, set(twin.members)):
-            raise Broken("GR10", f"the group moved in calm: {moves} {members}, {twin.moves} "
-                         f"{set(twin.members)}")  # fmt: skip
+            raise Broken(
+                "GR10",
+                f"a quiescent group rebalanced: from {moves} moves and {members} to "
+                f"{twin.moves} moves and {set(twin.members)}",
+            )
 
     def _take_leave(self) -> None:
-        """Everybody leaves the group in order."""
+        """Close all group members gracefully and wait until they have left."""
         if self.fleet is not None:
             self.fleet.close_all()
             self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
 
     def _check_files(self) -> None:
-        """Let the shipped verifier read every file of every broker."""
+        """Run the production verifier on the durable files of every broker."""
         assert self.troubles is not None
         flipped = self.troubles.flipped
         for broker in self.brokers.values():
@@ -372,13 +387,13 @@ class ClusterWorld:
             for verdict in verify_data_directory(image.directory()):
                 name = verdict.path.rsplit("/", 1)[-1]
                 if name.endswith(DELETED_SUFFIX) or (broker.place, name) in flipped:
-                    continue  # half of it may be gone; nobody may have met it yet
+                    continue  # partly deleted, or corrupted on purpose and perhaps not repaired yet
                 for finding in verdict.findings:
                     if finding.severity is Severity.DAMAGE:
                         raise Broken("FILES", f"{broker.place} {verdict.path}: {finding}")
 
     def _read_all(self) -> None:
-        """Read everything that is there, as a client, and judge what clients were told."""
+        """Read all partitions with a new client and check the client history against them."""
         partitions = self.partitions
         ends = {p: golden.end.offset for p in partitions if (golden := self.golden(p))}
         reader = Reader(self.client("last"), self.history, self.stream("last"), partitions)
@@ -386,9 +401,8 @@ class ClusterWorld:
             lambda: all(reader.position(p) >= end for p, end in ends.items()),
             CALM_US,
             lambda: (
-                f"the last reading stands at "
-                f"{[reader.position(p) for p in partitions]} of {list(ends.values())}: "
-                f"{reader.errors[-1:]}"
+                f"the final read stopped at {[reader.position(p) for p in partitions]} "
+                f"of {list(ends.values())}: {reader.errors[-1:]}"
             ),
         )
         final = {p: Final(self.log_start(p), ends.get(p, 0), reader.records[p]) for p in partitions}
@@ -399,7 +413,7 @@ class ClusterWorld:
             raise Broken("HISTORY", f"{anomalies[0]} (and {len(anomalies) - 1} more)")
 
     def log_start(self, partition: TopicPartition) -> int:
-        """The log start of a partition, as its leader has it."""
+        """Return the highest log start offset among the partition's replicas."""
         starts = [
             slot.partition.log.log_start
             for broker in self.brokers.values()
@@ -413,7 +427,7 @@ class ClusterWorld:
     def _until(
         self, holds: Callable[[], bool], wait_us: int, why: Callable[[], str], rule: str = "LIVE"
     ) -> None:
-        """Run until something holds; it has to, within a time."""
+        """Run until `holds()` is true. Raise a `Violation` if that takes more than `wait_us`."""
         end_us = self.events.now_us + wait_us
         look_us = self.events.now_us
         settled = 0
@@ -428,10 +442,10 @@ class ClusterWorld:
             if self.events.now_us >= end_us:
                 raise Broken(rule, why())
             if not self.events.step():
-                raise Broken("LIVE", f"nothing happens any more: {why()}")
+                raise Broken("LIVE", f"no events are left: {why()}")
 
     def summary(self) -> dict[str, int]:
-        """What the run was worth."""
+        """Return counters that show what the run exercised: events, faults, writes and reads."""
         counts = {kind.name.lower(): count for kind, count in sorted(self.events.kinds.items())}
         counts |= dict(sorted(self.judge.counts.items()))
         states: dict[str, int] = {}
@@ -447,7 +461,7 @@ class ClusterWorld:
 
 @contextmanager
 def lowered_limits() -> Iterator[None]:
-    """Tiny segments, snapshots of groups after a few commands: no user can ask for them."""
+    """Temporarily allow tiny segments and frequent group snapshots, which no setting offers."""
     kept = SETTINGS["segment.bytes"]
     assert kept.limits is not None
     SETTINGS["segment.bytes"] = dataclasses.replace(kept, limits=(1, kept.limits[1]))
@@ -462,7 +476,7 @@ def lowered_limits() -> Iterator[None]:
 
 @contextmanager
 def silence() -> Iterator[None]:
-    """The product's log lines are of no use in a run that is seen event by event."""
+    """Temporarily disable logging. The event trace is more useful for debugging a run."""
     before = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:

@@ -1,16 +1,13 @@
-"""What a crash leaves: nodes that know what is durable, and the images a crash may make of them.
+"""Tracks the unflushed state of simulated files, and computes what survives a crash.
 
-Owns the durable and pending state of simulated files and directories, and the choice of what
-survives. Must not know calls, faults or when a crash happens (`tools.simulator.disk.files`).
+The model follows ALICE (Pillai et al., OSDI 2014). In a power cut:
 
-Invariants:
-    CI1 A power cut never loses what was made durable by `flush`.
-    CI2 Pending operations of a file survive as a prefix or as any subset, the last one torn at
-        sectors of 512 bytes (a sector itself is old or new; beyond the old end also zeros or
-        garbage). Different files, and files and names, are independent.
-    CI3 Pending name changes of a directory survive as a prefix. A rename is one change.
-
-Source: ALICE (Pillai et al., OSDI 2014).
+- Flushed data always survives.
+- A prefix or an arbitrary subset of a file's unflushed operations survives. The last of them may be
+  torn at 512-byte sector boundaries. Each sector is then entirely old or entirely new. Beyond the
+  old end of the file, it may also hold zeros or garbage.
+- A prefix of a directory's unflushed changes survives. A rename is a single change.
+- The outcomes of different files and directories are independent.
 """
 
 import enum
@@ -25,53 +22,53 @@ PAGE_BYTES: Final = 4096
 
 
 class CrashMode(enum.Enum):
-    """What a crash keeps."""
+    """The kind of crash, which decides the fate of unflushed changes."""
 
     KILL = "kill"
-    """The process dies; the page cache and with it every write survives, durable or not."""
+    """Only the process dies. The page cache survives, including its unflushed writes."""
     POWER_CUT = "power cut"
-    """Each pending operation may survive or not (CI2, CI3)."""
+    """A power cut in which each unflushed operation may or may not survive."""
     LOSE_ALL = "lose all"
-    """A power cut that keeps nothing but what is durable."""
+    """A power cut that loses every unflushed operation."""
     SURVIVE_ALL = "survive all"
-    """A power cut just after the disk wrote everything that was pending."""
+    """A power cut that happens just after all unflushed operations have reached the disk."""
 
 
 class Write(NamedTuple):
-    """Bytes written at a position, not flushed."""
+    """An unflushed write."""
 
     position: int
     data: bytes
 
 
 class Truncate(NamedTuple):
-    """A size set, not flushed."""
+    """An unflushed change of a file's size."""
 
     size_bytes: int
 
 
 class Link(NamedTuple):
-    """An entry made."""
+    """An unflushed creation of a directory entry."""
 
     name: str
     node: Node
 
 
 class Unlink(NamedTuple):
-    """An entry removed."""
+    """An unflushed removal of a directory entry."""
 
     name: str
 
 
 class Move(NamedTuple):
-    """An entry renamed."""
+    """An unflushed rename within a directory."""
 
     old: str
     new: str
 
 
 class SimulatedFileNode(FileNode):
-    """`content` is the page cache, `durable` what the disk holds for certain."""
+    """A file. `content` is the page cache, and `durable` is the data that has been flushed."""
 
     __slots__ = ("bad_pages", "durable", "failed", "pending")
 
@@ -81,10 +78,10 @@ class SimulatedFileNode(FileNode):
         self.pending: list[Write | Truncate] = []
         self.failed = False
         self.bad_pages: set[int] = set()
-        """Numbers of those that cannot be read, until one is written as a whole."""
+        """The numbers of the unreadable pages. Overwriting a whole page repairs it."""
 
     def reads(self, position: int, size_bytes: int) -> bool:
-        """Whether the disk gives these bytes back."""
+        """Return True if the byte range touches no unreadable page."""
         end = position + size_bytes
         return not any(
             page * PAGE_BYTES < end and position < (page + 1) * PAGE_BYTES
@@ -92,7 +89,7 @@ class SimulatedFileNode(FileNode):
         )
 
     def note_written(self, position: int, size_bytes: int) -> None:
-        """These bytes are written: of a page the disk reads what is not among them."""
+        """Repair the unreadable pages that a write of this range covers completely."""
         end = position + size_bytes
         self.bad_pages = {
             page
@@ -107,13 +104,13 @@ class SimulatedFileNode(FileNode):
         self.pending.clear()
 
     def lose_pages(self) -> None:
-        """Forget pending operations as a failed flush does: `content` still shows them."""
+        """Simulate a failed flush: drop the pending operations but keep them in `content`."""
         self.pending.clear()
         self.failed = True
 
 
 class SimulatedDirectoryNode(DirectoryNode):
-    """`entries` is what calls see, `durable` what the disk holds for certain."""
+    """A directory. `entries` is the visible state, and `durable` is the flushed state."""
 
     __slots__ = ("durable", "failed", "pending")
 
@@ -124,37 +121,37 @@ class SimulatedDirectoryNode(DirectoryNode):
         self.failed = False
 
     def link(self, name: str, node: Node) -> None:
-        """Add an entry."""
+        """Add an entry, which is not durable until the next flush."""
         super().link(name, node)
         self.pending.append(Link(name, node))
 
     def unlink(self, name: str) -> None:
-        """Remove an entry."""
+        """Remove an entry. The removal is not durable until the next flush."""
         super().unlink(name)
         self.pending.append(Unlink(name))
 
     def move(self, old: str, new: str) -> None:
-        """Rename an entry over `new`."""
+        """Rename an entry, replacing `new`. The rename is not durable until the next flush."""
         super().move(old, new)
         self.pending.append(Move(old, new))
 
     def flush(self) -> None:
-        """Make all pending name changes durable."""
+        """Make all pending changes to the entries durable."""
         self.durable = dict(self.entries)
         self.pending.clear()
 
     def lose_pages(self) -> None:
-        """Forget pending name changes as a failed flush does: `entries` still shows them."""
+        """Simulate a failed flush: drop the pending changes but keep them in `entries`."""
         self.pending.clear()
         self.failed = True
 
 
 def after_kill(node: Node, copies: dict[int, Node]) -> Node:
-    """A copy of a tree as the next process finds it: nothing is lost, nothing more durable.
+    """Copy a tree as it is after a process kill: nothing is lost and nothing is flushed.
 
     Args:
-        node: root of the tree.
-        copies: copies made so far by identity of the original; pass an empty one.
+        node: The root of the tree.
+        copies: The nodes copied so far, by `id` of the original. Pass an empty dict.
     """
     known = copies.get(id(node))
     if known is not None:
@@ -180,7 +177,7 @@ def after_kill(node: Node, copies: dict[int, Node]) -> Node:
 
 
 def after_power_cut(node: Node, path: str, rng: random.Random, mode: CrashMode) -> Node:
-    """A copy of a tree as the next boot finds it, chosen by `rng`. `path` is that of `node`."""
+    """Copy the tree at `path` as it is after a power cut, using `rng` to choose what survives."""
     if isinstance(node, SimulatedFileNode):
         file = SimulatedFileNode(path)
         file.durable = _surviving_bytes(node, rng, mode)
@@ -242,10 +239,10 @@ def _apply(image: bytearray, operation: Write | Truncate) -> None:
 
 
 def _apply_torn(image: bytearray, write: Write, rng: random.Random, *, ordered: bool) -> None:
-    """Write some sectors of a write: the first ones, or (not `ordered`) any of them.
+    """Apply some sectors of a write: a prefix if `ordered`, otherwise any subset.
 
-    Where a lost sector lies behind the old end, but the size was written out, the file holds
-    zeros or whatever was on the disk before.
+    The new file size may have reached the disk without the data. Lost sectors beyond the old end of
+    the file then contain zeros or garbage.
     """
     sectors = _sectors(write)
     if ordered:
@@ -253,7 +250,7 @@ def _apply_torn(image: bytearray, write: Write, rng: random.Random, *, ordered: 
     else:
         kept = [sector for sector in sectors if rng.getrandbits(1)]
     old_end = len(image)
-    if rng.getrandbits(1):  # the size was written out, for some of the sectors or all
+    if rng.getrandbits(1):  # the new size reached the disk, for some or all sectors
         end = rng.choice(sectors)
         new_end = max(old_end, end.position + len(end.data))
         fill = rng.randbytes if rng.getrandbits(1) else bytes

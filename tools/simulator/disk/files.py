@@ -1,17 +1,12 @@
-"""A disk that can be cut, filled and broken on command: the file seam for tests and simulation.
+"""An in-memory implementation of the file interface that can crash, fill up and fail.
 
-Owns the numbering of calls, the faults that wait for them, and the files and directories that
-obey. What a crash leaves is `tools.simulator.disk.crash_images`. Must not know a clock, a thread,
-or any
-randomness but the one passed to `crash`.
+The disk numbers every mutating call, so a test can crash it at any one of them. After a
+`SimulatedCrash`, every call except `close` raises the exception again. The module `crash_images`
+decides what survives. The same calls and the same seed always produce the same disk.
 
-Invariants (CI1 to CI3 are those of `tools.simulator.disk.crash_images`):
-    SF1 A failed flush loses its pages for good, while reads still show them (a clean lie). They
-        outlive a kill of the process, not a power cut.
-    SF2 After `SimulatedCrash` nothing changes any more: each call but `close` raises it again.
-    SF3 Equal calls and seeds give equal disks.
-
-Source: "Can applications recover from fsync failures?" (Rebello et al., ATC 2020).
+A failed flush discards the dirty pages, although reads still return them. The pages stay visible
+after a process kill but are gone after a power cut. See "Can applications recover from fsync
+failures?" (Rebello et al., ATC 2020).
 """
 
 import contextlib
@@ -45,11 +40,11 @@ from ringlog.tools.simulator.disk.crash_images import (
 
 
 class SimulatedCrash(BaseException):
-    """The machine stopped at a chosen call. No handler of errors may catch it."""
+    """The machine crashed during a call. Not an `Exception`, so error handlers miss it."""
 
 
 class Call(enum.Enum):
-    """The calls of the seam that can fail. All but READ are counted and can crash."""
+    """The file operations that can fail. All except READ are numbered and can crash."""
 
     CREATE = "creating"
     WRITE = "writing"
@@ -64,7 +59,7 @@ class Call(enum.Enum):
 
 
 class _Fault:
-    """A failure that waits for its call."""
+    """An injected fault that is waiting for a matching call."""
 
     __slots__ = ("amount", "call", "code", "name", "skip")
 
@@ -74,10 +69,10 @@ class _Fault:
         self.skip = skip
         self.code = code
         self.amount = amount
-        """Bytes a failing write still writes; the bit that a damaged read turns over."""
+        """The bytes that a failing write still writes, or the bit that a bad read flips."""
 
     def error(self, path: str) -> StorageError:
-        """What the seam raises for it."""
+        """Return the exception that the real file interface would raise for this fault."""
         text = f"{self.call.value} {path} failed: simulated {errno.errorcode[self.code]}"
         if self.call is Call.READ:
             return ReadFailed(text)
@@ -88,12 +83,12 @@ class _Fault:
 
 
 class SimulatedDisk(MemoryTree):
-    """One machine's disk. `directory()` is the data directory, absent until its `create`.
+    """The disk of one machine. Call `directory().create()` to create the data directory.
 
     Attributes:
-        call_count: mutating calls so far; the first one has number 1.
-        flush_count: those of them that flushed something.
-        cold: while true, `pread_cached` answers None.
+        call_count: The number of mutating calls so far. The first call has number 1.
+        flush_count: The number of those calls that were flushes.
+        cold: If true, `pread_cached` returns None, as if the page cache were empty.
     """
 
     def __init__(self, *, capacity_bytes: int = DEFAULT_CAPACITY_BYTES) -> None:
@@ -106,54 +101,55 @@ class SimulatedDisk(MemoryTree):
         self._dead = ""
 
     def directory(self) -> "SimulatedDirectory":
-        """The root directory."""
+        """Return the root directory."""
         return SimulatedDirectory(self)
 
     def crash_at(self, call_number: int, *, after: bool) -> None:
-        """Raise SimulatedCrash at the mutating call of that number, before or after its effect."""
+        """Raise `SimulatedCrash` at that mutating call, before or after it takes effect."""
         self._crash_number = call_number
         self._crash_after = after
 
     def fail(
         self, call: Call, *, name: str = "", skip: int = 0, code: int = errno.EIO, short: int = 0
     ) -> None:
-        """Let one later call fail.
+        """Make one future call fail.
 
         Args:
-            call: kind of call.
-            name: only calls on paths that contain this count.
-            skip: how many such calls still succeed.
-            code: errno; ENOSPC makes DiskFull where the seam says so.
-            short: how many bytes a failing write writes all the same.
+            call: The kind of call.
+            name: Only calls whose path contains this text match.
+            skip: The number of matching calls that succeed first.
+            code: The errno. ENOSPC and EDQUOT raise `DiskFull`, except in reads, flushes and
+                truncations.
+            short: The number of bytes that a failing write still writes.
         """
         self._faults.append(_Fault(call, name, skip, code, short))
 
     def forgive(self) -> None:
-        """Forget the failures that still wait for their calls."""
+        """Cancel the injected faults that have not happened yet, but not a pending crash."""
         self._faults.clear()
 
     def flip_read(self, bit: int, *, name: str = "", skip: int = 0) -> None:
-        """Let one later read return its data with one bit turned over (counted modulo)."""
+        """Flip one bit in the result of a future read. `bit` wraps around the data's length."""
         self._faults.append(_Fault(Call.READ, name, skip, 0, bit))
 
     def heal(self) -> None:
-        """Forget every failure and crash that waits for its call."""
+        """Cancel the injected faults and the crash that have not happened yet."""
         self._faults.clear()
         self._crash_number = 0
 
     def damage(self, path: str, position: int, data: bytes) -> None:
-        """Put bytes into a file behind everybody's back: flips, stale or misdirected blocks."""
+        """Overwrite bytes in both the cache and the durable image, without changing the size."""
         node = self._file(path)
         for image in (node.content, node.durable):
             kept = data[: max(0, len(image) - position)]
             image[position : position + len(kept)] = kept
 
     def lose_page(self, path: str, position: int) -> None:
-        """Let the page of a file at `position` be unreadable until it is written as a whole."""
+        """Make the page at `position` unreadable until it is completely overwritten."""
         self._file(path).bad_pages.add(position // PAGE_BYTES)
 
     def durable_bytes(self, path: str) -> bytes | None:
-        """What LOSE_ALL would leave of a file; None if not even its name."""
+        """Return the flushed content of a file, or None if its name is not durable."""
         node: Node | None = self.root
         for step in path.split("/"):
             if not isinstance(node, SimulatedDirectoryNode):
@@ -162,15 +158,15 @@ class SimulatedDisk(MemoryTree):
         return bytes(node.durable) if isinstance(node, SimulatedFileNode) else None
 
     def crash(self, rng: random.Random, mode: CrashMode) -> "SimulatedDisk":
-        """End this life; return the disk the next one finds.
+        """Crash this disk and return a new disk with the surviving state.
 
-        May be called again on the same disk for another outcome of the same crash.
+        Call the method again on the same disk to draw another outcome of the same crash.
         """
         self._dead = self._dead or f"crash ({mode.value})"
         return self.image(rng, mode)
 
     def image(self, rng: random.Random, mode: CrashMode) -> "SimulatedDisk":
-        """The disk that a crash at this moment would leave. This life goes on."""
+        """Return the disk that a crash would leave now, without crashing this one."""
         survivor = SimulatedDisk(capacity_bytes=self.capacity_bytes)
         if self.root is not None:
             kill = mode is CrashMode.KILL
@@ -181,21 +177,21 @@ class SimulatedDisk(MemoryTree):
         return survivor
 
     def new_file(self, path: str) -> SimulatedFileNode:
-        """A node for a file about to be linked."""
+        """Return a new file node that is not yet linked into a directory."""
         return SimulatedFileNode(path)
 
     def new_directory(self) -> SimulatedDirectoryNode:
-        """A node for a directory about to be linked."""
+        """Return a new directory node that is not yet linked into its parent."""
         return SimulatedDirectoryNode()
 
     def check_alive(self) -> None:
-        """Raise SimulatedCrash after a crash (SF2)."""
+        """Raise `SimulatedCrash` if the disk has crashed."""
         if self._dead:
             raise SimulatedCrash(self._dead)
 
     @contextlib.contextmanager
     def counted(self, call: Call, path: str) -> Iterator[_Fault | None]:
-        """Number one mutating call and crash at its number. Gives the fault that is due."""
+        """Count a mutating call, crash if its number is due, and yield its fault, if any."""
         self.check_alive()
         self.call_count += 1
         self.flush_count += call in {Call.SYNC, Call.SYNC_DIRECTORY}
@@ -217,7 +213,7 @@ class SimulatedDisk(MemoryTree):
             yield
 
     def due(self, call: Call, path: str) -> _Fault | None:
-        """Take the fault whose turn is this call."""
+        """Remove and return the injected fault that applies to this call, if any."""
         due = None
         for fault in [f for f in self._faults if f.call is call and f.name in path]:
             if fault.skip:
@@ -248,7 +244,7 @@ def _content_bytes(node: Node) -> int:
 
 
 class SimulatedFile(MemoryFile):
-    """One open file of a simulated disk (`storage.fs.interface.File`)."""
+    """An open file on a simulated disk. Implements `storage.fs.interface.File`."""
 
     __slots__ = ("_disk", "_file")
 
@@ -258,11 +254,11 @@ class SimulatedFile(MemoryFile):
         self._file = node
 
     def pread(self, size_bytes: int, position: int) -> bytes:
-        """See `File.pread`."""
+        """Read bytes at a position, subject to bad pages and injected read faults."""
         self._disk.check_alive()
         data = super().pread(size_bytes, position)
         if not self._file.reads(position, len(data)):
-            raise ReadFailed(f"reading {self.name} at byte {position} failed: a page is bad")
+            raise ReadFailed(f"reading {self.name} at byte {position} failed: bad page")
         fault = self._disk.due(Call.READ, self.name)
         if fault is None:
             return data
@@ -274,18 +270,18 @@ class SimulatedFile(MemoryFile):
         return bytes(flipped)
 
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
-        """See `File.pread_cached`."""
+        """Read like `pread`, or return None if the disk is `cold`."""
         self._disk.check_alive()
         return None if self._disk.cold else self.pread(size_bytes, position)
 
     def pwrite(self, buffers: Sequence[Buffer], position: int) -> None:
-        """See `File.pwrite`."""
+        """Write to the page cache. An injected fault may cause a short write."""
         data = b"".join(buffers)
         with self._disk.counted(Call.WRITE, self.name) as fault:
             self._check_not_failed()
             self._file.note_written(position, len(data))
             if not self._file.reads(position, len(data)):
-                raise LogDirFailed(f"writing {self.name} at byte {position} failed: a page is bad")
+                raise LogDirFailed(f"writing {self.name} at byte {position} failed: bad page")
             if fault is None:
                 self._write(data, position)
                 return
@@ -293,7 +289,7 @@ class SimulatedFile(MemoryFile):
             raise fault.error(self.name)
 
     def sync(self) -> None:
-        """See `File.sync`."""
+        """Make the pending writes durable. If the flush fails, they never reach the disk."""
         with self._disk.counted(Call.SYNC, self.name) as fault:
             self._live()
             self._check_not_failed()
@@ -303,14 +299,14 @@ class SimulatedFile(MemoryFile):
             self._file.flush()
 
     def truncate(self, size_bytes: int) -> None:
-        """See `File.truncate`."""
+        """Set the file's size. The change is not durable until the next `sync`."""
         with self._disk.all_or_nothing(Call.TRUNCATE, self.name):
             self._check_not_failed()
             super().truncate(size_bytes)
             self._file.pending.append(Truncate(size_bytes))
 
     def size_bytes(self) -> int:
-        """See `File.size_bytes`."""
+        """Return the file's size, including unflushed writes."""
         self._disk.check_alive()
         return super().size_bytes()
 
@@ -330,7 +326,7 @@ class SimulatedFile(MemoryFile):
 
 
 class SimulatedDirectory(MemoryDirectory):
-    """A directory of a simulated disk (`storage.fs.interface.Directory`)."""
+    """A directory on a simulated disk. Implements `storage.fs.interface.Directory`."""
 
     def __init__(self, disk: SimulatedDisk, steps: tuple[str, ...] = ()) -> None:
         super().__init__(disk, steps)
@@ -338,42 +334,42 @@ class SimulatedDirectory(MemoryDirectory):
 
     @property
     def path(self) -> str:
-        """A made-up path."""
+        """A fictitious path for use in messages."""
         return "/".join(("/simulated", *self._steps))
 
     def subdirectory(self, name: str) -> "SimulatedDirectory":
-        """See `Directory.subdirectory`."""
+        """Return a handle for a subdirectory, which need not exist yet."""
         return SimulatedDirectory(self._disk, self._below(name))
 
     def make_directory(self, name: str) -> None:
-        """See `Directory.make_directory`."""
+        """Create a subdirectory."""
         with self._disk.all_or_nothing(Call.MAKE_DIRECTORY, f"{self.path}/{name}"):
             super().make_directory(name)
 
     def rename(self, old: str, new: str) -> None:
-        """See `Directory.rename`."""
+        """Rename an entry, replacing `new` if it exists."""
         with self._disk.all_or_nothing(Call.RENAME, f"{self.path}/{old}"):
             super().rename(old, new)
 
     def unlink(self, name: str) -> None:
-        """See `Directory.unlink`."""
+        """Remove a file."""
         with self._disk.all_or_nothing(Call.UNLINK, f"{self.path}/{name}"):
             super().unlink(name)
 
     def sync(self) -> None:
-        """See `Directory.sync`."""
+        """Make the changes to the entries durable. If the flush fails, they are lost."""
         with self._disk.counted(Call.SYNC_DIRECTORY, self.path) as fault:
             node = self._node()
             assert isinstance(node, SimulatedDirectoryNode)
             if node.failed:
-                raise LogDirFailed(f"names in {self.path}: an earlier flush failed")
+                raise LogDirFailed(f"cannot flush directory {self.path}: an earlier flush failed")
             if fault is not None:
                 node.lose_pages()
                 raise fault.error(self.path)
             node.flush()
 
     def lock(self) -> MemoryLock:
-        """See `Directory.lock`."""
+        """Take the directory's exclusive lock."""
         self._disk.check_alive()
         return super().lock()
 

@@ -1,1 +1,1 @@
-"""Simulation of a single Raft group."""
+"""Simulation of a few Raft groups on a few nodes, without the rest of the broker."""

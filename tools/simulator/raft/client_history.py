@@ -1,17 +1,15 @@
-"""What clients of one partition were told, judged against what was committed.
+"""Checks the results that clients received against the committed log of a partition.
 
-Owns the outcome of every value that was sent, everything that was read, and what was deleted.
-Must not know replicas.
+This module and `clients` enforce these guarantees:
 
-Invariants judged (in brackets: the promise to users):
-    HI1 What was acknowledged is at the offset that was told (nothing is lost), and each value
-        once (nothing is doubled).
-    HI2 What definitely failed is never there.
-    HI3 The values of one producer are in the order in which they were sent.
-    HI4 An offset that was read had one value, and it is the committed one.
-    HI5 A log start that was acknowledged never moves back.
-    HI6 Whoever is sure that it leads knows all that was committed when it was asked.
-    HI7 Whoever is asked whether it leads answers once, unless it dies.
+- HI1: An acked record is committed exactly once, at the offset in the ack.
+- HI2: A record whose produce request definitely failed is not in the log.
+- HI3: The records of one producer are in the order in which they were sent.
+- HI4: Every read of an offset returns the committed value.
+- HI5: An acked log start offset never decreases.
+- HI6: A replica that confirms its leadership knows everything that was committed when it received
+  the request.
+- HI7: A replica answers each leadership confirmation exactly once, unless it dies first.
 """
 
 from collections.abc import Iterable
@@ -19,15 +17,15 @@ from collections.abc import Iterable
 from ringlog.tools.simulator.raft.violation import Broken
 
 Batch = tuple[int, list[bytes]]
-"""Base offset and values."""
+"""The base offset and the record values of a batch."""
 
 
 class Told:
-    """Of one partition.
+    """The results that the clients of one partition have received.
 
     Attributes:
-        acked: offset by value, of what was acknowledged.
-        deleted_to: highest log start that was acknowledged.
+        acked: The offset of each acked value.
+        deleted_to: The highest log start offset that was acked.
     """
 
     def __init__(self) -> None:
@@ -38,32 +36,32 @@ class Told:
         self._sent: dict[bytes, tuple[int, int]] = {}
 
     def sent(self, producer: int, place: int, value: bytes) -> None:
-        """`value` is number `place` of what a producer sends."""
+        """Record a sent value and its position in the producer's send order."""
         self._sent[value] = (producer, place)
 
     def ok(self, offset: int, values: Iterable[bytes]) -> None:
-        """A batch was acknowledged, at `offset`."""
+        """Record that a batch was acked with base offset `offset`."""
         for place, value in enumerate(values):
             told = self.acked.setdefault(value, offset + place)
             if told != offset + place:
-                raise Broken("HI1", f"{value!r} was told to be at {told} and {offset + place}")
+                raise Broken("HI1", f"{value!r} was acked at both {told} and {offset + place}")
 
     def failed(self, values: Iterable[bytes]) -> None:
-        """A batch was refused before anything was done with it, and will not be sent again."""
+        """Record that a batch was rejected without being appended, and will not be retried."""
         self._failed.update(values)
 
     def read(self, offset: int, value: bytes) -> None:
-        """A reader has got `value` (HI4)."""
+        """Record a value that was read, and compare it with earlier reads of the offset (HI4)."""
         known = self._read.setdefault(offset, value)
         if known != value:
-            raise Broken("HI4", f"offset {offset} had {known!r} and then {value!r}")
+            raise Broken("HI4", f"offset {offset} was read as {known!r} and then as {value!r}")
 
     def deleted(self, log_start: int) -> None:
-        """A move of the log start was acknowledged."""
+        """Record that a request to delete records below `log_start` was acked."""
         self.deleted_to = max(self.deleted_to, log_start)
 
     def judge(self, batches: Iterable[Batch], log_start: int) -> None:
-        """Compare with all that was ever committed, and with the log start of the leader."""
+        """Check the history against all committed batches and the leader's log start offset."""
         places: dict[int, bytes] = {}
         last: dict[int, int] = {}
         seen: set[bytes] = set()
@@ -71,22 +69,25 @@ class Told:
             for place, value in enumerate(values):
                 places[base + place] = value
                 if value in seen:
-                    raise Broken("HI1", f"{value!r} is there twice, once at {base + place}")
+                    raise Broken("HI1", f"{value!r} is duplicated at offset {base + place}")
                 seen.add(value)
                 producer, number = self._sent[value]
                 if last.get(producer, -1) >= number:
-                    raise Broken("HI3", f"{value!r} comes behind a later one of its producer")
+                    raise Broken("HI3", f"{value!r} follows a later record of its producer")
                 last[producer] = number
         self._judge_places(places)
         if phantoms := seen & self._failed:
-            raise Broken("HI2", f"{min(phantoms)!r} failed and is there")
+            raise Broken("HI2", f"{min(phantoms)!r} was rejected but is in the log")
         if log_start < self.deleted_to:
-            raise Broken("HI5", f"the log starts at {log_start}, deleted up to {self.deleted_to}")
+            raise Broken(
+                "HI5",
+                f"the log starts at {log_start}, but a deletion up to {self.deleted_to} was acked",
+            )
 
     def _judge_places(self, places: dict[int, bytes]) -> None:
         for value, offset in self.acked.items():
             if places.get(offset) != value:
-                raise Broken("HI1", f"{value!r} was acknowledged at {offset} and is not there")
+                raise Broken("HI1", f"{value!r} was acked at {offset} but is missing")
         for offset, value in self._read.items():
             if places.get(offset) != value:
-                raise Broken("HI4", f"{value!r} was read at {offset} and is not there")
+                raise Broken("HI4", f"{value!r} was read at {offset} but is missing")

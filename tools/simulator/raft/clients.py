@@ -1,12 +1,11 @@
-"""Clients of one partition: producers that repeat what may be lost, readers, and askers.
+"""The simulated clients of one partition in the Raft simulator.
 
-Owns what is sent to whom, and when it is sent again. Must not know how replicas work: a client
-guesses who leads, asks, and believes the answer.
+Clients produce, read, look up timestamps, delete records and request leadership confirmations. They
+usually pick the current leader, but sometimes a random replica. Requests and responses may be lost.
 
-Invariants:
-    CL1 An idempotent producer has one request under way and repeats it, same sequences, until it
-        is acknowledged; one without sequences sends each value once.
-    CL2 Only the answer to the latest attempt counts; an attempt may arrive long after it.
+An idempotent producer has one request in flight, and retries it with the same sequence numbers
+until it is acked. A non-idempotent producer sends each value once. A producer ignores responses to
+all but its latest attempt, although an earlier attempt may still reach a replica much later.
 """
 
 import random
@@ -36,25 +35,25 @@ Failed = Callable[[BrokerError], None]
 
 
 class Place(Protocol):
-    """The world as clients see it."""
+    """The parts of the simulation that the clients use."""
 
     schedule: Scheduler
 
     def replicas_of(self, number: int) -> list[Replica]:
-        """All of one partition, up or not."""
+        """Return all replicas of a partition, including those that are down."""
 
     def leader_of(self, number: int) -> Replica | None:
-        """Who leads the latest term."""
+        """Return the running leader with the highest term, or None."""
 
     def trouble_disk(self, replica: Replica) -> None:
-        """Its disk is about to change names: perhaps the machine ends in the middle."""
+        """Possibly crash the replica's node during one of its next disk calls."""
 
     def is_lost(self) -> bool:
-        """Whether the next request or answer is lost on its way."""
+        """Draw whether the next request or response is lost."""
 
 
 class Ending:
-    """`broker.replicas.partition.Wait` by a function."""
+    """Adapts a callback to the `broker.replicas.partition.Wait` interface."""
 
     __slots__ = ("ended",)
 
@@ -63,11 +62,11 @@ class Ending:
 
 
 class Clients:
-    """Of one partition.
+    """All clients of one partition.
 
     Attributes:
-        told: what they were told.
-        counts: what happened.
+        told: The results that the clients have received.
+        counts: The event counters of the run.
     """
 
     def __init__(
@@ -87,19 +86,19 @@ class Clients:
             Producer(self, n + 1, is_idempotent=n != 1 or producers == 1) for n in range(producers)
         ]
 
-    # -- what happens now and then
+    # -- workload
 
     def send(self) -> None:
-        """Let one producer send something."""
+        """Have a random producer send new records."""
         self.rng.choice(self._producers).send()
 
     def look(self) -> None:
-        """Let somebody read, ask, or delete."""
+        """Send a random read, leadership confirmation, timestamp lookup or retention check."""
         x = self.rng.random()
         if x < 0.5:
             self.ask("read", self._read)
         elif x < 0.75:
-            # Also of one that has been replaced and does not know.
+            # Include deposed leaders that have not noticed yet.
             leaders = [r for r in self.place.replicas_of(self.number) if r.believes_to_lead]
             self.ask("confirm", self.confirm, to=self.rng.choice(leaders) if leaders else None)
         elif x < 0.9:
@@ -108,30 +107,30 @@ class Clients:
             self.ask("retain", lambda r: r.partition.retain(r.node.clock.wall_ms()))
 
     def ask_leaders(self) -> None:
-        """Ask all who believe to lead whether they do: somebody has just been elected."""
+        """Request a leadership confirmation from every replica that thinks it is the leader."""
         for replica in self.place.replicas_of(self.number):
             if replica.believes_to_lead:
                 self.ask("confirm", self.confirm, to=replica)
 
     def delete(self) -> None:
-        """Move the log start somewhere."""
+        """Delete the records below a random offset."""
         self.ask("delete", self._delete)
 
     @property
     def is_done(self) -> bool:
-        """Whether every producer has its answer."""
+        """Whether no producer has a request in flight."""
         return all(producer.is_done for producer in self._producers)
 
     def judge_owed(self) -> None:
-        """Who was asked whether it leads has answered, unless it died meanwhile (HI7)."""
+        """Check that no running replica still owes a leadership confirmation (HI7)."""
         for replica, partition, _needed in self._owed.values():
             if replica.is_up and replica.partition is partition:
-                raise Broken("HI7", f"{replica.name} never said whether it leads")
+                raise Broken("HI7", f"{replica.name} never answered a leadership confirmation")
 
     def acked(self, base: int, values: list[bytes]) -> None:
-        """A batch was acknowledged at `base`: then it is committed (HI1)."""
+        """Record an acked batch, and check that it is committed (HI1)."""
         if base + len(values) > self._judge.end.offset:
-            raise Broken("HI1", f"{values} at {base} are acknowledged and not committed")
+            raise Broken("HI1", f"{values} at {base} were acked but are not committed")
         self.told.ok(base, values)
 
     # -- requests
@@ -143,7 +142,7 @@ class Clients:
         failed: Failed | None = None,
         to: Replica | None = None,
     ) -> None:
-        """Send a request to whoever may lead; `failed` hears of a refusal, if that arrives."""
+        """Send a request to `to`, or to the likely leader. An error response goes to `failed`."""
         to = to or self.place.leader_of(self.number)
         if to is None or self.rng.random() > LEADER_GUESSED:
             to = self.rng.choice(self.place.replicas_of(self.number))
@@ -173,14 +172,14 @@ class Clients:
         if to.is_up:
             to.node.run(kind, serve, replica=to)
         elif failed is not None:
-            failed(NotLeader("nobody listens there", hint="try another broker"))
+            failed(NotLeader("the broker is down", hint="try another broker"))
 
     def answer(self, answered: Callable[[], None]) -> None:
-        """Send an answer on its way back."""
+        """Deliver a response after a random delay, unless it is lost."""
         if not self.place.is_lost():
             self.place.schedule.after_ms(self.rng.randint(1, 10), answered)
 
-    # -- readers and askers
+    # -- reads, confirmations and deletions
 
     def _read(self, replica: Replica) -> None:
         partition = replica.partition
@@ -191,7 +190,7 @@ class Clients:
             if self._position < partition.log.log_start:
                 self._position = partition.log.log_start
             else:
-                # Its leader may be one of an earlier term, which does not know it yet.
+                # The replica may be a deposed leader that has not noticed yet.
                 self.counts["refused: beyond the end"] += 1
             del error
             return
@@ -207,17 +206,20 @@ class Clients:
         self.counts["read"] += 1
 
     def confirm(self, replica: Replica) -> None:
-        """Ask a replica whether it leads, and what is committed (HI6)."""
+        """Have a replica confirm its leadership, and check its commit position (HI6)."""
         self._tickets += 1
         ticket, needed = self._tickets, self._judge.end
         self._owed[ticket] = (replica, replica.partition, needed)
 
         def ended(error: BrokerError | None) -> None:
             if self._owed.pop(ticket, None) is None:
-                raise Broken("HI7", f"{replica.name} says twice whether it leads")
+                raise Broken("HI7", f"{replica.name} answered a confirmation twice")
             self.counts["not sure" if error else "sure"] += 1
             if error is None and replica.driver.committed < needed:
-                raise Broken("HI6", f"{replica.name} is sure of {replica.driver.committed}")
+                raise Broken(
+                    "HI6",
+                    f"{replica.name} confirmed a stale commit position {replica.driver.committed}",
+                )
 
         replica.partition.confirm(Ending(ended))
 
@@ -228,7 +230,7 @@ class Clients:
         if found is not None and not (
             partition.log.log_start <= found[0] < partition.high_watermark and found[1] >= wanted_ms
         ):
-            raise Broken("HI4", f"{found} was found by time {wanted_ms}")
+            raise Broken("HI4", f"the lookup of timestamp {wanted_ms} wrongly returned {found}")
 
     def _delete(self, replica: Replica) -> None:
         partition = replica.partition
@@ -245,7 +247,7 @@ class Clients:
 
 
 class Producer:
-    """One of the producers of a partition."""
+    """A simulated producer with at most one request in flight."""
 
     def __init__(self, clients: Clients, number: int, *, is_idempotent: bool) -> None:
         self._clients = clients
@@ -258,11 +260,11 @@ class Producer:
 
     @property
     def is_done(self) -> bool:
-        """Whether everything it has sent was answered, or is given up."""
+        """Whether all sent batches have been acked or abandoned."""
         return not self._batches
 
     def send(self) -> None:
-        """Send something new, unless it still waits."""
+        """Send new batches, unless a request is still in flight."""
         if self._batches:
             return
         rng = self._clients.rng
@@ -288,7 +290,7 @@ class Producer:
         )  # fmt: skip
 
     def _try(self) -> None:
-        """Send all that waits to whoever may lead."""
+        """Send the pending batches as a new attempt, and start its timeout."""
         self._attempt += 1
         clients, attempt = self._clients, self._attempt
         batches = [batch for _values, batch in self._batches]
@@ -326,7 +328,7 @@ class Producer:
             replica.partition.await_commit(produced.end, Ending(ended))
         replica.partition.pump()
 
-    # -- answers
+    # -- responses
 
     def _acked(self, attempt: int, bases: list[int]) -> None:
         if attempt != self._attempt or not self._batches:

@@ -1,22 +1,22 @@
-"""What must hold of elections and of changes of members, whatever failed.
+"""Checks the rules of Raft elections and membership changes.
 
-Owns who granted what to whom, and when a leader was last heard of, by the clock of each replica.
-Must not know how a candidate decides.
+- JV1: A replica votes at most once per term.
+- JV2: A replica campaigns only after a majority has granted its pre-vote for that term. The
+  exceptions are leadership transfers and the first term, whose votes are preset when the replicas
+  are created.
+- JV3: A replica requests votes only if it is a voter in the configuration at its commit position or
+  in a later one, and is not rebuilding a discarded log. A replica that is rebuilding its log votes
+  only if it knows where the discarded log ended.
+- JV4: A replica that has heard from a leader within the minimum election timeout, by its own clock,
+  grants no pre-vote or vote, except in a leadership transfer.
+- JV5: A leader changes the membership one step at a time, and only after the opening entry of its
+  term has committed. As an exception, one of two voters may remove the other while a change to the
+  learners is pending.
+- JV6: A vote is flushed before it is sent, including a candidate's vote for itself.
+- JV7: A leader steps down once it knows that its removal has committed.
 
-Invariants judged:
-    JV1 One vote of a replica in a term.
-    JV2 Nobody campaigns without a majority of trials granted for that term, but for whom the
-        leader has told to, and whom all replicas were made with a vote for.
-    JV3 Only who votes in a configuration from its known commit on asks for votes, and only with
-        a log that a vote may be based on. Who gave its log up votes only where its end is known.
-    JV4 While a leader lives, by the clock of the voter, neither a trial nor a vote is granted,
-        unless the leader hands over.
-    JV5 A leader changes members only behind its own opening, committed, and one at a time; one of
-        two voters may remove the other behind a change of learners.
-    JV6 A vote that is sent, also the one of a candidate for itself, is flushed.
-    JV7 Who knows that it was removed leads no more.
-
-Source: Raft sections 5.2 and 6; thesis sections 4.1 to 4.2.3 and 9.6; Ongaro's correction.
+Sources: sections 5.2 and 6 of the Raft paper, sections 4.1 to 4.2.3 and 9.6 of Ongaro's thesis, and
+his later correction to single-server membership changes.
 """
 
 from ringlog.replication.configuration import Configuration
@@ -39,7 +39,7 @@ CAMPAIGNING = set(RoleName) - {RoleName.FOLLOWER, RoleName.LEADER}
 
 
 class JudgeOfVotes:
-    """Of one group."""
+    """Checks the elections and membership changes of one Raft group."""
 
     def __init__(self, election_min_ms: int) -> None:
         self._election_min_ms = election_min_ms
@@ -47,19 +47,20 @@ class JudgeOfVotes:
         self._trials: dict[tuple[str, int], set[str]] = {}
         self._told_to_campaign: set[tuple[str, int]] = set()
         self._heard_ms: dict[str, int] = {}
-        # Whether a leader lived whenever a vote was asked for: (voter, candidate, term, trial).
+        # Whether the voter had a live leader every time that it received this request. The key is
+        # (voter, candidate, term, is pre-vote).
         self._was_led: dict[tuple[str, str, int, bool], bool] = {}
 
     def on_opened(self, replica: Replica) -> None:
-        """Who starts again has heard nobody."""
+        """Forget when a restarted replica last heard from a leader."""
         self._heard_ms.pop(replica.name, None)
 
     def on_peer_gone(self, replica: Replica) -> None:
-        """It was told that a broker is dead, perhaps its leader's."""
+        """Forget the replica's last leader contact, since the dead peer may be its leader."""
         self._heard_ms.pop(replica.name, None)
 
     def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
-        """A message is about to be handed to it."""
+        """Record a message that is about to be delivered to the replica."""
         now_ms, name = replica.node.clock.monotonic_ms(), replica.name
         if isinstance(message, TimeoutNow):
             self._told_to_campaign.add((name, message.term + 1))
@@ -70,11 +71,11 @@ class JudgeOfVotes:
             heard_ms = self._heard_ms.get(name)
             is_led = heard_ms is not None and now_ms - heard_ms < self._election_min_ms
             key = (name, sender, message.term, message.is_trial)
-            # A vote may wait for a state, and be granted for the first of two equal requests.
+            # A granted vote waits for a flush, so it may answer the first of two equal requests.
             self._was_led[key] = is_led and self._was_led.get(key, True)
 
     def on_sent(self, replica: Replica, to: str, message: Message) -> None:
-        """Judge what a replica says."""
+        """Check a vote request or a granted vote that the replica sends."""
         match message:
             case VoteAnswer(granted=True):
                 self._granted(replica, to, message)
@@ -84,55 +85,57 @@ class JudgeOfVotes:
                 pass
 
     def on_configuration(self, replica: Replica) -> None:
-        """Judge a change that a leader has appended (JV5)."""
+        """Check the membership changes that a leader has appended (JV5)."""
         raft = replica.raft
         if raft.role is not RoleName.LEADER:
             return
         entries = [e for e in replica.log.raft_log.entries if e.term == raft.term]
-        # What an earlier leader appended may be committed without this one knowing it.
+        # Count only this term's entries. Earlier ones may be committed without this leader knowing.
         pending = [
             e for e in entries if e.kind is EntryKind.CONFIGURATION and e.n >= raft.committed.own
         ]
         if len(pending) > 1 and not _is_left_alone(replica):
-            raise Broken("JV5", f"{replica.name} has {len(pending)} changes under way")
+            raise Broken("JV5", f"{replica.name} has {len(pending)} uncommitted membership changes")
         if not pending:
             return
         openings = [e for e in entries if e.kind is EntryKind.TERM_OPENING]
         if openings and openings[0].n >= raft.committed.own:
-            raise Broken("JV5", f"{replica.name} changes members before its opening is committed")
+            raise Broken(
+                "JV5", f"{replica.name} changed the membership before committing in its term"
+            )
 
     def on_leader(self, replica: Replica) -> None:
-        """Judge a leader that is no voter (JV7)."""
+        """Check a leader that is not a voter in its latest configuration (JV7)."""
         if not self._may_campaign(replica):
-            raise Broken("JV7", f"{replica.name} was removed and leads")
+            raise Broken("JV7", f"{replica.name} still leads after its removal")
 
-    # -- judged
+    # -- checks
 
     def _granted(self, replica: Replica, to: str, answer: VoteAnswer) -> None:
         name, term = replica.name, answer.term
         state = replica.raft.state
         if state.no_vote_up_to != MAY_VOTE and state.given_up_end is None:
-            raise Broken("JV3", f"{name} votes without a log to base it on")
+            raise Broken("JV3", f"{name} voted without knowing where its discarded log ended")
         if answer.is_trial:
             self._trials.setdefault((to, term), set()).add(name)
         elif self._votes.setdefault((name, term), to) != to:
-            raise Broken("JV1", f"{name} votes twice in term {term}")
+            raise Broken("JV1", f"{name} voted twice in term {term}")
         else:
             self._judge_flushed(replica, term, to)
         handed_over = (to, term) in self._told_to_campaign and not answer.is_trial
         if self._was_led.get((name, to, term, answer.is_trial)) and not handed_over:
-            raise Broken("JV4", f"{name} helps {to} to depose a leader that lives")
+            raise Broken("JV4", f"{name} voted for {to} although it has a live leader")
 
     def _asked(self, replica: Replica, request: Vote) -> None:
         name, raft = replica.name, replica.raft
         if raft.role not in CAMPAIGNING:
-            return  # it was asked for in an earlier role, and waited for a state
+            return  # the request is from an earlier role and was waiting for a flush
         if raft.state.no_vote_up_to != MAY_VOTE or not self._may_campaign(replica):
-            raise Broken("JV3", f"{name} campaigns and may not")
+            raise Broken("JV3", f"{name} campaigned although it is not eligible")
         if request.is_trial:
             return
         if self._votes.setdefault((name, request.term), name) != name:
-            raise Broken("JV1", f"{name} votes twice in term {request.term}")
+            raise Broken("JV1", f"{name} voted twice in term {request.term}")
         self._judge_flushed(replica, request.term, name)
         if request.term == FIRST_TERM:
             return
@@ -141,17 +144,21 @@ class JudgeOfVotes:
         voters = raft.configuration.voters
         trials = self._trials.get((name, request.term), set()) | {name}
         if 2 * len(trials.intersection(voters)) <= len(voters):
-            raise Broken("JV2", f"{name} campaigns for term {request.term} without trials")
+            raise Broken(
+                "JV2", f"{name} campaigned in term {request.term} without a pre-vote majority"
+            )
 
     @staticmethod
     def _judge_flushed(replica: Replica, term: int, candidate: str) -> None:
-        """JV6: what a power cut would leave."""
+        """Check that the vote would survive a power cut (JV6)."""
         state = replica.flushed_state()
         if (state.term, state.voted_for) != (term, candidate) and state.term <= term:
-            raise Broken("JV6", f"{replica.name} votes in term {term}, flushed is {state}")
+            raise Broken(
+                "JV6", f"{replica.name} voted in term {term}, but its durable state is {state}"
+            )
 
     def _may_campaign(self, replica: Replica) -> bool:
-        """JV3, from the log itself: the configuration at the commit, and all behind it."""
+        """Return True if the log lists the replica as a voter at or after its commit position."""
         log, raft = replica.log, replica.raft
         start = log.start_state
         at_commit = Configuration.at_base(start)
@@ -162,15 +169,15 @@ class JudgeOfVotes:
                     at_commit = configuration
                 elif replica.name in configuration.voters:
                     return True
-        # While a job moves the base nobody can read the configuration there.
+        # The configuration at the log's base is unavailable while a write job moves the base.
         return start is None or replica.name in at_commit.voters
 
 
 def _is_left_alone(replica: Replica) -> bool:
-    """Whether its last two changes kept two voters as they were, and then removed the other."""
+    """Return True if the last two changes kept both voters and then removed the other one."""
     log = replica.log
     told = [e.body for e in log.raft_log.entries if e.kind is EntryKind.CONFIGURATION]
     configurations = [Configuration.at_base(log.start_state), *map(Configuration.decode, told)]
     before, between, now = (one.voters for one in configurations[-3:])
-    # While a job moves the base nobody can read the configuration there.
+    # The configuration at the log's base is unavailable while a write job moves the base.
     return before in {between, ()} and len(between) == 2 and now == (replica.name,)

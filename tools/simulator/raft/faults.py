@@ -1,12 +1,10 @@
-"""What goes wrong in the raft world: crashes, cuts, pauses, bad disks, changes of members.
+"""Injects crashes, network faults, disk faults and membership changes into Raft groups.
 
-Owns the choice of the next fault, and that trouble comes where something has just begun. Must
-not know what is right.
+Besides faults at random times, the injector targets the moments when Raft is most vulnerable: just
+after an election, a truncation or the rebuilding of a log.
 
-Invariants:
-    FT1 Faults leave a majority of intact logs, and of two voters one that leads: a loss is an
-        error and not bad luck.
-    FT2 Once the world is calm no new fault comes, and all that was out of order is mended.
+A majority of the logs always stays intact. In a group of two voters, only the follower is
+corrupted. Any loss of committed data is therefore a bug and not bad luck.
 """
 
 import random
@@ -32,7 +30,7 @@ CRASHES = (CrashMode.KILL, CrashMode.POWER_CUT, CrashMode.POWER_CUT, CrashMode.L
 
 
 class Faults:
-    """Of one world."""
+    """Injects the faults of one run."""
 
     def __init__(self, world: "World", plan: Plan, rng: random.Random) -> None:
         self._world = world
@@ -57,7 +55,7 @@ class Faults:
         }
 
     def begin(self) -> None:
-        """Let faults come, until the world is calm."""
+        """Inject a random fault and schedule the next one, until the fault phase ends."""
         if self._world.is_calm:
             return
         rng, world = self._rng, self._world
@@ -70,7 +68,7 @@ class Faults:
         self._do[kind](node)
 
     def mend(self) -> None:
-        """Put everything in order, for good (FT2)."""
+        """Undo all network and disk faults and resume all paused nodes."""
         network = self._world.network
         network.cuts = set()
         network.free()
@@ -98,7 +96,7 @@ class Faults:
             self.crash(one, rng.choice(CRASHES))
 
     def crash(self, node: Node, mode: CrashMode) -> None:
-        """End a node, and perhaps damage its disk."""
+        """Crash a node, and possibly corrupt its disk."""
         if not node.is_up:
             return
         node.crash(mode)
@@ -107,26 +105,26 @@ class Faults:
             self.flip(node)
 
     def flip(self, node: Node) -> None:
-        """Damage the logs of a node that is down, where the others have everything."""
+        """Corrupt those logs of a stopped node that their groups can afford to lose."""
         for replica in node.replicas.values():
             self._flip(replica)
 
     def _damage(self, node: Node) -> None:
-        """Damage `node`, or once more one that is still fetching what it has lost."""
+        """Kill and corrupt `node`, or preferably a node that is still rebuilding a log."""
         nodes = self._world.node_list
         barred = [n for n in nodes if any(not may_vote(r) for r in n.replicas.values())]
         victim = self._rng.choice(barred) if barred and self._rng.random() < 0.7 else node
         if victim.is_up and not (self._led_by(victim) and self._rng.random() < 0.8):
             victim.crash(CrashMode.KILL)
             self.flip(victim)
-            # What was on its way to it before meets a log that is fetched again.
+            # Restart quickly, so that messages for the old log reach the new, empty one.
             soon_ms = self._rng.randint(1, 40)
             self._world.schedule.after_ms(soon_ms, partial(self._world.restart, victim))
 
     def _stop(self, node: Node) -> None:
         if node.is_up and not node.is_paused and not node.is_stopping:
             node.run("stop", node.stop)
-            # One that finds no space or is slow is killed in the end.
+            # Kill the node if a full or slow disk delays its shutdown.
             node.later(3_000, "kill", partial(self.crash, node, CrashMode.KILL))
 
     def _pause(self, node: Node) -> None:
@@ -163,7 +161,7 @@ class Faults:
         node.clock.wall_skew_ms = self._rng.randint(-60_000, 60_000)
 
     def _flip(self, replica: Replica) -> None:
-        """Damage a byte below the mark: above it, it would be taken for a torn tail."""
+        """Corrupt a byte below the durable mark. Above it, recovery would see a torn tail."""
         node, group = replica.node, self._world.groups[replica.number]
         mark = replica.durable_mark()
         if mark is None or not self._may_lose(group, replica):
@@ -171,7 +169,7 @@ class Faults:
         name = segment_name(mark.segment_base)
         size_bytes = mark.position_bytes
         if self._rng.random() < 0.3 and mark.position.own > replica.log.base.own:
-            # In the first own entry that is kept: below the mark, if there is one there.
+            # Hit the first retained control entry, which lies below the mark.
             name, size_bytes = RAFT_LOG_NAME, 30
         path = f"{replica.directory_name}/{name}"
         data = node.disk.durable_bytes(path)
@@ -183,9 +181,10 @@ class Faults:
         self._world.counts["flip"] += 1
 
     def _may_lose(self, group: "Group", replica: Replica) -> bool:
-        """Whether every other voter of a group is whole, though perhaps behind or down (FT1).
+        """Return True if the group can afford to lose this replica's log.
 
-        A majority that holds an entry and one that may vote share one of them.
+        All other voters must have intact logs, although they may lag or be down. A majority that
+        stored an entry and a majority that can vote then have an intact replica in common.
         """
         voters = group.judge.first.voters
         others = [r for r in self._world.replicas_of(group.number) if r is not replica]
@@ -196,14 +195,14 @@ class Faults:
         )
 
     def _is_led_alone(self, voters: tuple[str, ...], replica: Replica) -> bool:
-        """Whether the other of two voters leads, and nothing will end that."""
+        """Return True if the other of two voters is the leader and no fault can depose it."""
         leader = self._world.leader_of(replica.number)
         return len(voters) == 2 and leader not in {None, replica} and self._world.is_calm
 
-    # -- links
+    # -- network
 
     def split(self, side: set[str]) -> None:
-        """Cut those of `side` off for a while."""
+        """Partition the nodes in `side` from the others for a random time."""
         world = self._world
         if not world.is_calm:
             world.network.split(side, world.nodes)
@@ -233,7 +232,7 @@ class Faults:
                 network.block(other, node.name)
         self._world.schedule.after_ms(rng.randint(100, 2_500), network.free)
 
-    # -- groups
+    # -- leadership and membership
 
     def _led_by(self, node: Node) -> list[Replica]:
         return [r for r in node.replicas.values() if r.is_up and r.raft.role is RoleName.LEADER]
@@ -258,7 +257,7 @@ class Faults:
                 self.change(leader)
 
     def change(self, leader: Replica) -> None:
-        """Ask a leader for some change of members."""
+        """Request a random membership change from a leader."""
         rng, current = self._rng, leader.raft.configuration
         outside = [name for name in self._world.nodes if name not in current.members]
         steps: list[Callable[[Configuration], Configuration]] = []
@@ -276,7 +275,7 @@ class Faults:
             self.ask(leader, lambda r: r.group.change(step))
 
     def ask(self, replica: Replica, what: Callable[[Replica], None]) -> None:
-        """Ask a replica for something that it may refuse."""
+        """Run an admin operation on a replica, and count whether it was accepted."""
 
         def asked() -> None:
             try:
@@ -288,10 +287,10 @@ class Faults:
 
         replica.node.run("ask", asked, replica=replica)
 
-    # -- trouble where something has just begun
+    # -- targeted faults
 
     def trouble_leader(self, leader: Replica) -> None:
-        """A replica has just been elected."""
+        """Possibly reconfigure, isolate or crash a leader that has just been elected."""
         rng, chance, node = self._rng, self._plan.trouble, leader.node
         if self._world.is_calm:
             return
@@ -306,14 +305,14 @@ class Faults:
             )
 
     def trouble_whole(self, replica: Replica) -> None:
-        """A replica that had lost its log may vote again: it loses it again."""
+        """Possibly corrupt a replica again just after it has regained its vote."""
         self._world.counts["votes again"] += 1
         is_calm, node = self._world.is_calm, replica.node
         if Fault.DAMAGE in self._plan.weights and not is_calm and self._rng.random() < 0.5:
             node.later(self._rng.randint(0, 300), "trouble", lambda: self._damage(node))
 
     def trouble_cut(self, replica: Replica) -> None:
-        """A replica has just cut its log back, or was reset: after that crashes matter most."""
+        """Possibly crash a replica that has just truncated or reset its log."""
         rng, node, chance = self._rng, replica.node, self._plan.trouble / 3
         if replica.log.is_resetting:
             self._world.counts["reset"] += 1
@@ -327,7 +326,7 @@ class Faults:
             node.later(rng.randint(0, delay_ms), "trouble", lambda: self.crash(node, mode))
 
     def trouble_disk(self, node: Node) -> None:
-        """Its disk is about to change: perhaps the machine ends in the middle."""
+        """Possibly crash the node during one of its next 20 disk calls."""
         rng = self._rng
         if not self._world.is_calm and rng.random() < self._plan.trouble:
             call = node.disk.call_count + rng.randint(1, 20)
@@ -335,11 +334,11 @@ class Faults:
 
 
 def may_vote(replica: Replica) -> bool:
-    """Whether it may vote now, and after a power cut too."""
+    """Return True if the replica's durable state allows it to vote."""
     return replica.flushed_state().no_vote_up_to == MAY_VOTE
 
 
 def _begin_transfer(target: str, leader: Replica) -> None:
-    # Not by `ReplicaGroup.transfer`: that refuses a target whose broker is known to be gone.
+    # Bypass `ReplicaGroup.transfer`, which rejects a target that is known to be down.
     now_ms = leader.node.clock.monotonic_ms()
     leader.driver.perform(leader.raft.transfer(target, now_ms))

@@ -1,11 +1,8 @@
-"""Group commit of one node without a thread: the rounds of `broker.runtime.flusher`, step by step.
+"""Simulates the group commit of `broker.runtime.flusher` as a series of events.
 
-Owns when jobs are written, flushed and marked. Must not know what a job writes.
-
-Invariants:
-    FR1 As FL1 to FL4 of `broker.runtime.flusher`: write, flush, mark of the round before, mark,
-    answer.
-    FR2 Between any two steps the machine may end.
+A round has the same steps as in the real flusher: write the jobs, flush their files, flush the
+durable marks of the previous round, update the marks, and run the callbacks. The node can crash
+between any two steps.
 """
 
 from collections.abc import Callable
@@ -26,11 +23,11 @@ if TYPE_CHECKING:
     from ringlog.tools.simulator.raft.replica import Replica
 
 ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
-"""Errors that say nothing about the bytes of other jobs."""
+"""Errors that fail only their own job and not the whole round."""
 
 
 class Entry(NamedTuple):
-    """A job that waits for a round, or is in one."""
+    """A flush job with its replica and its completion callback."""
 
     replica: "Replica"
     job: FlushJob
@@ -39,7 +36,7 @@ class Entry(NamedTuple):
 
 
 class FlushRounds:
-    """Of one node."""
+    """The flusher of one node."""
 
     def __init__(self, node: "Node") -> None:
         self._node = node
@@ -48,18 +45,18 @@ class FlushRounds:
         self._marks_put = False
 
     def reset(self) -> None:
-        """The process has ended."""
+        """Drop all pending work when the process exits."""
         self._waiting.clear()
         self._is_busy = self._marks_put = False
 
     def submit(self, entry: Entry) -> None:
-        """Put a job into the next round."""
+        """Add a job to the next round, and start a round if none is running."""
         self._waiting.append(entry)
         if not self._is_busy:
             self._begin()
 
     def flush_marks(self) -> None:
-        """Flush the marks of the round before, unless the next one has done it."""
+        """Flush the durable marks if they have changed since they were last flushed."""
         if self._marks_put:
             self._marks_put = False
             try:

@@ -1,25 +1,24 @@
-"""What must hold after every event, whatever failed.
+"""Checks the safety properties of a Raft group after every event.
 
-Owns the history of the group as one who sees everything knows it: entries committed, leaders,
-votes, acks. Must not know how replicas reach agreement.
+The checker sees every replica and every message. It enforces these rules, which extend figure 3 of
+the Raft paper:
 
-Invariants judged (design, "what users can count on", and Raft figure 3):
-    JU1 At most one leader in a term, and one vote of a replica in it.
-    JU2 Committed logs agree: one entry per position, and every replica commits the same ones.
-    JU3 A leader holds every entry that was committed in an earlier term.
-    JU4 What a replica acked is in its log after a restart, unless it was cut off or damaged.
-    JU5 The commit position of a replica never goes back, nor passes what is committed.
-    JU6 The configuration in force is the last one in the log, else that at its base.
-    JU7 A log is given up only where it was damaged.
-    JU8 Terms never go back.
-    JU9 What a leader commits ends with an entry of its term, which a majority of the voters in
-        force has acked in that term, the leader itself as far as its log is flushed.
-    JU10 A log is flushed no further than written, and written no further than its end.
-    JU11 Nothing that a replica knows to be committed is cut off, nor dropped by a reset.
-    JU12 A reset is acked once it is durable.
+- JU1: A term has at most one leader.
+- JU2: All replicas commit the same entry at each position.
+- JU3: A leader has every entry that was committed in an earlier term.
+- JU4: Entries that a replica acked survive its restart, unless they were truncated or corrupted.
+- JU5: A replica's commit position never decreases and never passes the committed log's end.
+- JU6: A replica uses the last configuration in its log, or else the one at the log's base.
+- JU7: A replica discards its log only if the log was corrupted.
+- JU8: A replica's term never decreases.
+- JU9: A leader commits only up to an entry of its own term that a majority of the current voters
+  has acked in that term. The leader counts itself only as far as it has flushed.
+- JU10: The flushed position is at most the written position, which is at most the log end.
+- JU11: No truncation or reset removes entries that the replica knows to be committed.
+- JU12: A reset is acked only after it is durable.
 
-Rules of elections and changes are judged by `judge_of_votes`, those of logs that were given up by
-`judge_of_lives`.
+See `election_invariants` for elections and membership changes, and `rebuild_invariants` for
+replicas that have discarded their log.
 """
 
 from collections import Counter
@@ -40,7 +39,7 @@ from ringlog.tools.simulator.raft.violation import Broken
 
 
 class Seen(NamedTuple):
-    """An entry of some log."""
+    """A log entry: a record batch if `kind` is None, otherwise a Raft control entry."""
 
     begin: Position
     end: Position
@@ -50,14 +49,14 @@ class Seen(NamedTuple):
 
 
 class Judge:
-    """Sees all replicas.
+    """Checks all replicas of one Raft group.
 
     Attributes:
-        committed: entries by the position where they begin.
-        end: where the last one ends.
-        counts: what happened, to see that a run was worth something.
-        elections: how many leaders there were.
-        damaged: replicas whose disk was damaged and not met yet.
+        committed: The committed entries by start position.
+        end: The end of the last committed entry.
+        counts: Event counters that show what the run exercised.
+        elections: The number of leaders elected so far.
+        damaged: The replicas that were corrupted and have not discarded their log yet.
     """
 
     def __init__(self, voters: tuple[str, ...], counts: Counter[str], election_min_ms: int) -> None:
@@ -78,63 +77,66 @@ class Judge:
         self._blank: set[str] = set()
         self._seen_configurations: dict[str, tuple[Position, Position, int, Configuration]] = {}
 
-    # -- told by replicas
+    # -- replica events
 
     def on_sent(self, replica: Replica, to: str, message: Message) -> None:
-        """Judge what a replica says."""
+        """Check a message that the replica sends, and record the position that it acks."""
         name, term = replica.name, message.term
         if term < self._terms.get(name, 0) and not isinstance(message, VoteAnswer):
-            raise Broken("JU8", f"{name} speaks in term {term} again")
+            raise Broken("JU8", f"{name} sent a message in the past term {term}")
         if isinstance(message, Accepted | HeartbeatAnswer):
             log = replica.log
             if log.is_resetting and message.stored >= log.base > LOG_BEGIN:
-                raise Broken("JU12", f"{name} acks {message.stored} while its reset is under way")
+                raise Broken("JU12", f"{name} acked {message.stored} before its reset was durable")
             key = (name, term)
             self._acked_in[key] = max(self._acked_in.get(key, LOG_BEGIN), message.stored)
             if term == replica.raft.term:
-                # One of an earlier term was true when it was made, and waited for a state.
+                # An ack from an earlier term was delayed by a flush, and may be out of date.
                 self._acked[name] = max(self._acked.get(name, LOG_BEGIN), message.stored)
         self.votes.on_sent(replica, to, message)
         if not getattr(message, "is_trial", False):
             self._terms[name] = max(term, self._terms.get(name, 0))
 
     def on_cut(self, replica: Replica, end: Position) -> None:
-        """What was acked behind `end` was another leader's."""
+        """Check a truncation, and forget the replica's acks beyond the new log end."""
         known = self._commits.get(replica.name, LOG_BEGIN)
         if end < known:
-            raise Broken("JU11", f"{replica.name} cuts {end}, {known} is committed")
+            raise Broken("JU11", f"{replica.name} truncated to {end}, but {known} is committed")
         self._acked[replica.name] = min(self._acked.get(replica.name, LOG_BEGIN), end)
         self.counts["cut"] += 1
 
     def on_opened(self, replica: Replica, damage: StorageError | None) -> None:
-        """Judge what recovery found."""
+        """Check the state that the replica recovered from its disk."""
         name, log = replica.name, replica.log
         self._commits[name] = LOG_BEGIN
         self._seen_configurations.pop(name, None)
         self.votes.on_opened(replica)
-        # It may have died in the middle of giving its log up, and finds itself blank.
+        # A replica that crashed while discarding its log finds the log blank, with no error.
         if damage is not None or (name in self.damaged and log.is_blank):
-            # A blank one has nothing to lose: the mark of the log it gave up may come back.
+            # A blank replica has nothing to lose, and the durable mark of its discarded log may
+            # reappear after a crash.
             if name not in self.damaged and not self._has_nothing(name):
-                raise Broken("JU7", f"{name} gave up a good log: {damage}")
+                raise Broken("JU7", f"{name} discarded an intact log: {damage}")
             self.counts["quarantine"] += 1
             self.damaged.discard(name)
             self._acked[name] = LOG_BEGIN
         (self._blank.add if log.is_blank else self._blank.discard)(name)
         if log.end < self._acked.get(name, LOG_BEGIN):
-            raise Broken("JU4", f"{name} acked {self._acked[name]} and has {log.end}")
+            raise Broken("JU4", f"{name} acked {self._acked[name]} but recovered only {log.end}")
         if replica.raft.term < self._terms.get(name, 0):
             raise Broken("JU8", f"{name} forgot its term")
 
     def on_event(self, replica: Replica) -> None:
-        """Judge the state of a replica after an event."""
+        """Check the replica's state after an event."""
         raft, name = replica.raft, replica.name
         leads = raft.role is RoleName.LEADER
         if leads and self._leaders.get(raft.term) != name:
             self._elected(replica)
         known = self._commits.get(name, LOG_BEGIN)
         if raft.committed < known:
-            raise Broken("JU5", f"commit of {name} goes back from {known} to {raft.committed}")
+            raise Broken(
+                "JU5", f"the commit position of {name} decreased from {known} to {raft.committed}"
+            )
         if raft.committed > known:
             is_first = raft.committed > self.end
             self._commit(replica, max(known, replica.log.base))
@@ -152,32 +154,36 @@ class Judge:
             places = f"{log.end}, written {log.written}, flushed {log.durable}"
             raise Broken("JU10", f"{name} ends at {places}")
 
-    # -- judged
+    # -- checks
 
     def _judge_majority(self, replica: Replica) -> None:
-        """JU9: what nobody else has committed yet, counted by who sees everything."""
+        """Check a new commit position against the acks that were really sent (JU9)."""
         raft, end = replica.raft, replica.raft.committed
         if replica.log.raft_log.term_before(end) != raft.term:
-            raise Broken("JU9", f"{replica.name} commits an entry of another term by counting")
+            raise Broken(
+                "JU9", f"{replica.name} committed an entry of an earlier term by counting replicas"
+            )
         voters = raft.configuration.voters
         told = [n for n in voters if self._acked_in.get((n, raft.term), LOG_BEGIN) >= end]
         if replica.name in voters and replica.log.durable >= end and replica.name not in told:
             told.append(replica.name)
         if 2 * len(told) <= len(voters):
-            raise Broken("JU9", f"{replica.name} commits {end}, held by {told} of {voters}")
+            raise Broken(
+                "JU9", f"{replica.name} committed {end}, which only {told} of {voters} have stored"
+            )
 
     def _has_nothing(self, name: str) -> bool:
-        """Whether a replica was blank when it was opened last, and has acked nothing since."""
+        """Return True if the replica was blank when last opened and has acked nothing since."""
         return name in self._blank and self._acked.get(name, LOG_BEGIN) == LOG_BEGIN
 
     def _judge_configuration(self, replica: Replica) -> None:
-        """JU6."""
+        """Check that the replica uses the configuration that its log implies (JU6)."""
         log, current = replica.log, replica.raft.configuration
         key = (log.end, log.base, log.truncations, current)
         if self._seen_configurations.get(replica.name) == key:
             return
         if current != self._configuration_of(replica):
-            raise Broken("JU6", f"{replica.name} is in a wrong configuration")
+            raise Broken("JU6", f"{replica.name} uses a configuration that differs from its log")
         self.votes.on_configuration(replica)
         self._seen_configurations[replica.name] = key
 
@@ -188,35 +194,43 @@ class Judge:
         self.counts["election"] += 1
         self.elections += 1
         log, term = replica.log, replica.raft.term
-        # Votes may come late: what a later term has committed meanwhile it cannot know.
+        # Votes may arrive late, so the leader need not have entries committed in later terms.
         needed = [
             seen for begin, seen in self.committed.items() if self._commit_terms[begin] < term
         ]
         end = needed[-1].end if needed else LOG_BEGIN
         if log.base > self.end:
-            raise Broken("JU3", f"{replica.name} begins behind what is committed")
+            raise Broken("JU3", f"the log of {replica.name} starts after the committed log ends")
         if end > log.base and not log.raft_log.holds(end, log.end):
-            raise Broken("JU3", f"{replica.name} leads without {end}")
+            raise Broken("JU3", f"{replica.name} leads without the committed position {end}")
         mine = {seen.begin: seen for seen in entries_between(replica, log.base, max(end, log.base))}
         for seen in needed:
             if seen.begin >= log.base and mine.get(seen.begin) != seen:
                 raise Broken("JU3", f"{replica.name} leads without the entry at {seen.begin}")
 
     def _commit(self, replica: Replica, begin: Position) -> None:
-        """Compare what a replica commits with what was committed before, or learn it."""
+        """Compare a replica's newly committed entries with the committed log, and extend it."""
         for seen in entries_between(replica, begin, replica.raft.committed):
             golden = self.committed.get(seen.begin)
             if golden is None:
                 if seen.begin != self.end:
-                    raise Broken("JU2", f"{replica.name} commits {seen.begin} behind {self.end}")
+                    raise Broken(
+                        "JU2",
+                        f"{replica.name} committed {seen.begin}, but the committed log ends "
+                        f"at {self.end}",
+                    )
                 self.committed[seen.begin] = seen
                 self._commit_terms[seen.begin] = replica.raft.term
                 self.end = seen.end
             elif golden != seen:
-                raise Broken("JU2", f"{replica.name} commits {seen}, others {golden}")
+                raise Broken(
+                    "JU2", f"{replica.name} committed {seen}, but others committed {golden}"
+                )
         if replica.raft.committed > self.end:
             raise Broken(
-                "JU5", f"{replica.name} commits up to {replica.raft.committed}, not {self.end}"
+                "JU5",
+                f"{replica.name} committed {replica.raft.committed}, but the committed "
+                f"log ends at {self.end}",
             )
 
     def _configuration_of(self, replica: Replica) -> Configuration:
@@ -226,7 +240,7 @@ class Judge:
         return Configuration.decode(told.body) if told else self.configuration_at(replica.log.base)
 
     def configuration_at(self, position: Position) -> Configuration:
-        """The one that holds at a committed position."""
+        """Return the Raft configuration that applies at a committed position."""
         best = self.first
         for seen in self.committed.values():
             if seen.kind is EntryKind.CONFIGURATION and seen.begin < position:
@@ -235,7 +249,7 @@ class Judge:
 
 
 def entries_between(replica: Replica, begin: Position, end: Position) -> Iterator[Seen]:
-    """The entries of a replica's log from `begin` up to `end`, both edges of it."""
+    """Yield a replica's entries from `begin` to `end`, which must be entry boundaries."""
     own = iter([e for e in replica.log.raft_log.entries if begin.own <= e.n < end.own])
     entry = next(own, None)
     position = begin
@@ -257,7 +271,7 @@ def entries_between(replica: Replica, begin: Position, end: Position) -> Iterato
 def _batches_between(
     replica: Replica, begin: Offset, end: Offset
 ) -> Iterator[tuple[Offset, bytes]]:
-    """End offset and bytes behind the first 16 of each batch, in memory or on the disk."""
+    """Yield the end offset and the bytes after the first 16 of each batch in the range."""
     offset = begin
     while offset < end:
         written = replica.log.written.offset
@@ -270,7 +284,7 @@ def _batches_between(
             assert piece is not None
             frames = [bytes(batch) for batch in piece.batches]
         if not any(frames):
-            raise Broken("JU2", f"{replica.name} commits {end}, which lies inside a batch")
+            raise Broken("JU2", f"{replica.name} committed {end}, which is inside a batch")
         for frame in frames:
             for at, header in iter_batches(frame):
                 offset = Offset(offset + header.last_offset_delta + 1)

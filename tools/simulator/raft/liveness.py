@@ -1,23 +1,21 @@
-"""The end of a run: nothing fails any more, so everything has to settle, soon.
+"""Checks that the Raft groups recover promptly once the faults have stopped.
 
-Owns what must hold in calm, and how long that may take. Must not know how replicas get there.
+- CA1: Every group becomes quiescent. It has a leader that knows the commit position, all members
+  have flushed the same log, and all clients have their responses.
+- CA2: Every member has every committed entry that has not been deleted.
+- CA3: A leader confirms its leadership within four heartbeat intervals.
+- CA4: No memory stays reserved for data that has been stored.
+- CA5: A node that was cut off, or that is not a member, deposes no leader when it reconnects.
+- CA6: A leader that is cut off from the majority steps down, and the others elect a new one. This
+  includes replicas whose log was rebuilt in the current term.
+- CA8: All members have the same producer state.
+- CA9: The leader of two voters keeps and confirms its leadership while the other is unreachable,
+  but accepts no batches. The group continues when the other voter returns.
 
-Invariants judged:
-    CA1 Every group settles: one leader that knows what is committed, all members equal, all
-        stored, every client answered.
-    CA2 Every committed entry that was not dropped is on every member.
-    CA3 A leader is sure that it leads within a round, and nobody owes an answer.
-    CA4 Nothing takes memory for bytes that are stored.
-    CA5 Who was cut off, or is no member, deposes nobody when it is back.
-    CA6 A leader that is cut off from the majority ceases to lead; the others elect and go on, also
-        those that have lost their log and were given it again in this very term.
-    CA7 Who has lost its log gets it again and may vote, from the leader that was there before,
-        too. When one after the other has, and the leaders start again, all is as it was.
-    CA8 All members remember the same producers.
-    CA9 One of two voters leads on while it does not hear the other, and knows that it leads; it
-        takes nothing, and all goes on when the other is back.
+The checker also corrupts up to two followers in turn, and may then restart the leaders. The groups
+must become quiescent after each step, which requires the logs to be rebuilt.
 
-Source: Raft section 5.2; thesis sections 4.2.3, 6.2 and 9.6.
+Sources: section 5.2 of the Raft paper, and sections 4.2.3, 6.2 and 9.6 of Ongaro's thesis.
 """
 
 import random
@@ -43,16 +41,16 @@ AWAY_MS = 3 * SETTINGS.election_max_ms
 
 
 class Calm:
-    """Of one world."""
+    """Runs the recovery phase of a simulation and checks its outcome."""
 
     def __init__(self, world: "World", rng: random.Random) -> None:
         self._world = world
         self._rng = rng
 
     def run(self) -> None:
-        """Judge everything that has to come right."""
+        """Wait for quiescence, then run the liveness scenarios and the final checks."""
         world = self._world
-        self._pass(1_000)  # whoever is down starts again
+        self._pass(1_000)  # crashed nodes restart within this time
         world.note_links()
         self._settle()
         for group in world.groups:
@@ -75,13 +73,13 @@ class Calm:
     def _pass(self, time_ms: int) -> None:
         self._world.schedule.run_until(self._world.schedule.now_ms + time_ms)
 
-    # -- settling
+    # -- quiescence
 
     def _settle(self) -> None:
         end_ms = self._world.schedule.now_ms + SETTLE_MS
         while not all(self._is_settled(group) for group in self._world.groups):
             if self._world.schedule.now_ms >= end_ms:
-                raise Broken("CA1", f"not settled: {self._summary()}")
+                raise Broken("CA1", f"not quiescent: {self._summary()}")
             self._pass(100)
 
     def _is_settled(self, group: "Group") -> bool:
@@ -119,10 +117,10 @@ class Calm:
     def _leader(self, group: "Group") -> Replica:
         leader = self._world.leader_of(group.number)
         if leader is None:
-            raise Broken("CA1", f"nobody leads: {self._summary()}")
+            raise Broken("CA1", f"no leader: {self._summary()}")
         return leader
 
-    # -- what is there in the end
+    # -- final checks
 
     def _compare(self, group: "Group") -> None:
         for replica in self._members(self._leader(group)):
@@ -132,20 +130,22 @@ class Calm:
                 if begin >= base and mine.get(begin) != seen:
                     raise Broken("CA2", f"{replica.name} lost the entry at {begin}")
             if replica.log.producers.snapshot() != self._leader(group).log.producers.snapshot():
-                raise Broken("CA8", f"{replica.name} remembers other producers")
+                raise Broken(
+                    "CA8", f"the producer state of {replica.name} differs from the leader's"
+                )
             if replica.unstored_bytes:
-                raise Broken("CA4", f"{replica.name} keeps {replica.unstored_bytes} bytes")
+                raise Broken("CA4", f"{replica.name} still reserves {replica.unstored_bytes} bytes")
 
     def _confirm(self, group: "Group") -> None:
         leader, sure = self._leader(group), self._world.counts["sure"]
         leader.node.run("confirm", lambda: group.clients.confirm(leader), replica=leader)
         self._pass(4 * SETTINGS.heartbeat_ms)
         if self._world.counts["sure"] == sure:
-            raise Broken("CA3", f"{leader.name} is not sure: {self._summary()}")
+            raise Broken("CA3", f"{leader.name} did not confirm its leadership: {self._summary()}")
         group.clients.judge_owed()
 
     def _leave_alone(self, group: "Group") -> None:
-        """CA9."""
+        """Isolate the leader of a group with two voters, and check that it stays leader (CA9)."""
         leader = self._leader(group)
         if len(leader.raft.configuration.voters) != 2:
             return
@@ -154,9 +154,12 @@ class Calm:
         self._pass(AWAY_MS)
         raft = leader.raft
         if raft.role is not RoleName.LEADER or raft.term != term or not raft.knows_commit:
-            raise Broken("CA9", f"{leader.name} of two does not lead on: {self._line(leader)}")
+            raise Broken(
+                "CA9",
+                f"{leader.name}, one of two voters, lost its leadership: {self._line(leader)}",
+            )
         if raft.leads:
-            raise Broken("CA9", f"{leader.name} of two takes batches alone")
+            raise Broken("CA9", f"{leader.name}, one of two voters, accepts batches while isolated")
         self._confirm(group)
         self._world.network.cuts = set()
         self._settle()
@@ -166,7 +169,7 @@ class Calm:
         group.clients.told.judge(_batches(group.judge), leader.log.log_start)
 
     def _damage_in_turn(self) -> None:
-        """CA7."""
+        """Corrupt up to two followers in turn, and wait for each to rebuild its log."""
         world = self._world
         led = {self._leader(group).name for group in world.groups}
         for node in [node for node in world.node_list if node.name not in led][:2]:
@@ -180,10 +183,10 @@ class Calm:
             self._pass(1_000)
             self._settle()
 
-    # -- bounds of time, where all clocks run alike
+    # -- timing checks, which need all clocks to run at the same rate
 
     def _bring_back(self) -> None:
-        """CA5."""
+        """Isolate and reconnect a follower, and check that no leader is deposed (CA5)."""
         world = self._world
         led = {self._leader(group).name for group in world.groups}
         away = self._rng.choice([name for name in world.nodes if name not in led] or [""])
@@ -195,14 +198,14 @@ class Calm:
         self._pass(AWAY_MS)
         now = [(leader.name, leader.raft.term) for leader in map(self._leader, judged)]
         if terms != now:
-            raise Broken("CA5", f"{away} came back and deposed a leader: {terms} {now}")
+            raise Broken("CA5", f"{away} reconnected and deposed a leader: {terms} became {now}")
 
     def _can_spare(self, group: "Group", name: str) -> bool:
         voters = self._leader(group).raft.configuration.voters
         return name not in voters or len(voters) >= 3
 
     def _cut_leader_off(self) -> None:
-        """CA6."""
+        """Isolate the leader, and check that it steps down and is replaced (CA6)."""
         world = self._world
         old = self._leader(world.groups[0])
         voters = [r for r in self._members(old) if r.name in old.raft.configuration.voters]
@@ -216,12 +219,12 @@ class Calm:
         self._pass(2 * SETTINGS.election_max_ms)
         new = self._leader(world.groups[0])
         if new is old or new.raft.term <= term or not new.raft.knows_commit:
-            raise Broken("CA6", f"nobody leads without {old.name}: {self._summary()}")
+            raise Broken("CA6", f"no new leader replaced {old.name}: {self._summary()}")
         world.network.cuts = set()
 
 
 def _batches(judge: Judge) -> list[Batch]:
-    """Every batch that was ever committed."""
+    """Return every batch that was ever committed."""
     found: list[Batch] = []
     for begin, seen in judge.committed.items():
         if seen.kind is None:

@@ -1,12 +1,8 @@
-"""A network between nodes that loses, delays, reorders, doubles, holds up and splits.
+"""The network of the Raft simulator, which loses, delays, reorders and duplicates messages.
 
-Owns the fate of each message, which crosses as the bytes a real link would carry. Must not know
-what a message says.
-
-Invariants:
-    NE1 What arrives was sent, whole, perhaps late or twice.
-    NE2 Nothing crosses a cut; what is under way when a link is cut is judged when it arrives.
-    NE3 What is held up on a blocked link arrives once the link is free, in a burst.
+Messages travel in their real wire encoding and are never altered. A message is dropped if its link
+is cut at the time of arrival. A blocked link holds its messages, and delivers them in a burst when
+it is unblocked.
 """
 
 import random
@@ -22,19 +18,19 @@ Deliver = Callable[[str, str, Sequence[Buffer]], None]
 
 
 class NetworkFaults(msgspec.Struct):
-    """How bad it is. May be changed at any time."""
+    """The probabilities of message loss, duplication and delay, which may change at any time."""
 
     loss: float = 0.0
     doubling: float = 0.0
     slow: float = 0.0
-    """Share of messages that take far longer than the others."""
+    """The fraction of messages that take far longer than usual."""
 
 
 class Network:
-    """Between every two nodes.
+    """The links between all pairs of nodes.
 
     Attributes:
-        cuts: ordered pairs (from, to) that nothing crosses.
+        cuts: The (sender, receiver) pairs between which messages are dropped.
     """
 
     def __init__(
@@ -50,7 +46,7 @@ class Network:
     def send(
         self, sender: str, to: str, partition: int, message: Message, payload: Payload
     ) -> None:
-        """Send one message; whatever happens to it."""
+        """Send a message, which may be lost, delayed or duplicated."""
         frames = encode([Addressed(bytes(16), partition, message, payload)])
         rng, faults = self._rng, self.faults
         for _ in range(1 + (rng.random() < faults.doubling)):
@@ -60,17 +56,17 @@ class Network:
                 self._schedule.after_ms(delay_ms, lambda: self._arrive(sender, to, list(frames)))
 
     def split(self, side: Iterable[str], everybody: Iterable[str]) -> None:
-        """Cut those of `side` off from the others, both ways."""
+        """Replace all cuts with a two-way partition between `side` and the other nodes."""
         inside = set(side)
         names = sorted(everybody)
         self.cuts = {(a, b) for a in names for b in names if (a in inside) != (b in inside)}
 
     def block(self, sender: str, to: str) -> None:
-        """Hold up what goes from `sender` to `to`, until `free`."""
+        """Hold all messages from `sender` to `to` until `unblock_all` is called."""
         self._held.setdefault((sender, to), [])
 
     def free(self) -> None:
-        """Let everything arrive that was held up."""
+        """Unblock all links and deliver the messages that they held."""
         held, self._held = self._held, {}
         for (sender, to), messages in held.items():
             for frames in messages:

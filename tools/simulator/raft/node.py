@@ -1,14 +1,10 @@
-"""One machine: a disk, clocks, a process that dies and starts again, and the replicas on it.
+"""A simulated machine with a disk, a clock and a process that hosts Raft replicas.
 
-Owns life and death of the process, its pauses, and who is reachable from it. Must not know what
-is right: a `Watcher` is told of everything that it judges.
+The node can crash before or after any disk call. Events that were scheduled before a crash never
+run after the restart. Events for a paused node are queued, and run in order when it resumes.
 
-Invariants:
-    ND1 A crash may come before or after every single call of the disk; what was under way in an
-        earlier life never calls back into a later one.
-    ND2 Damage is met as the broker meets it: the replica becomes blank, with a higher life.
-    ND3 A process that meets a failed write or flush dies: nothing more of that life leaves it.
-    ND4 What comes to a paused process waits, and then happens in a burst, in order.
+Storage errors are handled as in the broker. A replica with a corrupted log discards it and starts a
+new incarnation. A failed write or flush ends the process.
 """
 
 import random
@@ -34,44 +30,44 @@ from ringlog.tools.simulator.scheduler import Scheduler
 
 
 class Watcher(Protocol):
-    """Who judges what replicas do, and lets dead nodes live again."""
+    """Receives the events of all nodes in order to check invariants and restart dead nodes."""
 
     def on_sent(self, replica: Replica, to: str, message: Message, payload: Payload) -> None:
-        """It has given a message to its link."""
+        """Check and transmit a message that a replica sends."""
 
     def on_event(self, replica: Replica) -> None:
-        """An event of it is over."""
+        """Check a replica after it has processed an event."""
 
     def on_opened(self, replica: Replica, damage: StorageError | None) -> None:
-        """It has recovered, or given its log up because of `damage`."""
+        """Check a replica after recovery. `damage` is the error that cost it its log, if any."""
 
     def on_cut(self, replica: Replica, end: Position) -> None:
-        """It dropped what was behind `end`."""
+        """Handle the removal of a replica's entries after `end`."""
 
     def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
-        """A message is about to be handed to it."""
+        """Record a message that is about to be delivered to a replica."""
 
     def on_down(self, node: "Node", error: Exception | None) -> None:
-        """The process is gone; because of `error`, or nobody knows why."""
+        """Handle the exit of a node. `error` is the storage error that caused it, if any."""
 
 
 class DiskTimes(msgspec.Struct):
-    """How slow the disk of one node is. May be changed at any time."""
+    """The latency model of one node's disk, which faults may change at any time."""
 
     slow: float = 0.0
-    """Share of calls that take far longer than the others."""
+    """The fraction of disk calls that take far longer than usual."""
 
 
 class Node:
-    """A broker as far as replicas know it.
+    """The parts of a broker that its replicas depend on.
 
     Attributes:
-        life: grows with each start and end; events of an earlier one are dropped.
-        is_up: whether it runs.
-        may_fail: whether its disk was told to fail.
-        has_room: whether its replicas take batches of their leaders.
-        replicas: by number of the partition.
-        links: what its replicas hear of others.
+        life: The process generation, which is incremented on every start and exit.
+        is_up: Whether the process is running.
+        may_fail: Whether a disk fault was injected that may legitimately stop the process.
+        has_room: Whether the replicas have disk space for batches from their leaders.
+        replicas: The replicas by partition number.
+        links: The transport that the replicas use to reach other nodes.
     """
 
     def __init__(
@@ -100,10 +96,10 @@ class Node:
         self.disk.directory().create()
         self.marks = DurableMarks.open(self.disk.directory())
 
-    # -- life and death
+    # -- start, stop and crash
 
     def start(self) -> None:
-        """Open all logs and begin. What goes wrong meanwhile leaves the node down."""
+        """Recover and start all replicas. A disk failure or crash leaves the node down."""
         self._reset()
         self.is_up = True
         try:
@@ -121,13 +117,13 @@ class Node:
             self.run("start", replica.begin, replica=replica)
 
     def crash(self, mode: CrashMode, error: Exception | None = None) -> None:
-        """Die at once; the disk is what `mode` leaves."""
+        """End the process immediately, and replace the disk with its crash image."""
         self._reset()
         self.disk = self.disk.crash(self.rng, mode)
         self.watcher.on_down(self, error)
 
     def stop(self) -> None:
-        """End in order: every log is stored and closed, then the process ends."""
+        """Shut down gracefully: flush and close every log, then exit."""
         self.is_stopping = True
         left = set(self.replicas)
 
@@ -142,11 +138,11 @@ class Node:
                 replica.stop(partial(closed, number))
 
     def fatal(self, error: Exception) -> None:
-        """The process dies as soon as the event under way is over (ND3)."""
+        """Make the process exit at the end of the current event."""
         self._failure = self._failure or error
 
     def pause(self, pause_ms: int) -> None:
-        """Stand still for `pause_ms` of simulated time (ND4)."""
+        """Pause the process for `pause_ms` of simulated time."""
         if not self.is_up or self.is_paused:
             return
         self.is_paused = True
@@ -154,7 +150,7 @@ class Node:
         self.schedule.after_ms(pause_ms, lambda: self.resume() if life == self.life else None)
 
     def resume(self) -> None:
-        """Go on with what has waited."""
+        """Resume the process and run the queued events."""
         self.is_paused = False
         waiting, self._waiting = self._waiting, []
         life = self.life
@@ -181,7 +177,7 @@ class Node:
         data: Buffer = b"",
         replica: Replica | None = None,
     ) -> None:
-        """Let one event happen to it, if it is up. `replica` is the one it is about."""
+        """Run an event if the node is up, then check `replica` if one is given."""
         if not self.is_up:
             return
         if self.is_paused:
@@ -209,7 +205,7 @@ class Node:
         event: Callable[[], None],
         replica: Replica | None = None,
     ) -> None:
-        """Let an event of this life happen in `delay_ms`."""
+        """Schedule an event after `delay_ms`. It is dropped if the process exits first."""
         life = self.life
 
         def due() -> None:
@@ -219,7 +215,7 @@ class Node:
         self.schedule.after_ms(delay_ms, due)
 
     def receive(self, sender: str, frames: Sequence[Buffer]) -> None:
-        """A message has arrived, as the bytes of its link."""
+        """Decode a message from the network and deliver it to its replica."""
         (addressed,) = decode(frames)
         replica = self.replicas[addressed.partition]
 
@@ -232,37 +228,36 @@ class Node:
         self.run(MESSAGE, heard, b"".join(frames), replica)
 
     def note_peer(self, peer: str, *, is_up: bool) -> None:
-        """The link to `peer` came up, or its death was noticed."""
+        """Notify the replicas that `peer` has become reachable or has died."""
         if self.is_up:
             for replica in list(self.replicas.values()):
                 self.run("peer", lambda: self.links.note(peer, is_up=is_up), b"", replica)
 
     def disk_ms(self) -> int:
-        """How long the next call of the disk takes."""
+        """Draw the duration of a disk call."""
         slow = self.rng.random() < self.times.slow
         return self.rng.randint(20, 700) if slow else self.rng.randint(1, 12)
 
 
 class NodeLinks:
-    """`broker.replicas.raft_group.Links` of all replicas of one node.
+    """Implements `broker.replicas.raft_group.Links` for all replicas of one node.
 
     Attributes:
-        joined: who hears what comes, by number of the partition.
+        joined: The receivers of incoming messages, by partition number.
     """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.joined: dict[int, Hearer] = {}
         self._up: set[str] = set()
-        self._told: set[tuple[int, str, bool]] = set()
 
     def reset(self) -> None:
-        """The process has ended."""
+        """Forget all replicas and peers when the process exits."""
         self.joined.clear()
         self._up.clear()
 
     def note(self, peer: str, *, is_up: bool) -> None:
-        """Tell every replica that has joined."""
+        """Record whether a peer is up, and notify every registered replica."""
         if is_up:
             self._up.add(peer)
         else:
@@ -271,7 +266,7 @@ class NodeLinks:
             hearer.on_peer(peer, is_up=is_up)
 
     def join(self, topic_uuid: bytes, partition: int, replica: Hearer) -> None:
-        """See `Links.join`; on a later turn it hears who is up."""
+        """Register a replica, and notify it of the reachable peers in a later event."""
         del topic_uuid
         self.joined[partition] = replica
 
@@ -283,18 +278,18 @@ class NodeLinks:
         self._node.later(0, "join", tell, self._node.replicas[partition])
 
     def leave(self, topic_uuid: bytes, partition: int) -> None:
-        """See `Links.leave`."""
+        """Unregister the replica of a partition."""
         del topic_uuid
         self.joined.pop(partition, None)
 
     def send(
         self, to: str, topic_uuid: bytes, partition: int, message: Message, payload: Payload
     ) -> None:
-        """See `Links.send`."""
+        """Pass a message to the observer, which checks it and puts it on the network."""
         del topic_uuid
         node = self._node
         node.watcher.on_sent(node.replicas[partition], to, message, payload)
 
     def is_up(self, directory: str) -> bool:
-        """See `Links.is_up`."""
+        """Return True if `directory` names this node or a peer that is known to be up."""
         return directory == self._node.name or directory in self._up

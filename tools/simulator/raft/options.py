@@ -1,19 +1,15 @@
-"""What a run of the raft world is like: drawn from its seed before anything happens.
+"""The parameters of a Raft simulation, drawn from its seed before the run starts.
 
-Owns sizes, faults and how often they come. Must not know how a fault is done.
+Each seed selects the group sizes, the workload and a subset of the faults. This is swarm testing
+(Groce et al., ISSTA 2012).
 
-Invariants:
-    PN1 Equal seeds give equal plans.
-    PN2 Logs are damaged only in groups in which nobody is added or removed: a new voter that may
-        not vote yet would be one too many.
-
-Source: swarm testing (Groce et al., ISSTA 2012).
+A run never combines log corruption with membership changes. A new voter that may not vote yet,
+together with a corrupted one, could leave a group without a majority.
 """
 
 import enum
 import random
-
-import msgspec
+from dataclasses import dataclass
 
 from ringlog.replication.state import RaftSettings
 from ringlog.tools.simulator.raft.network import NetworkFaults
@@ -26,7 +22,7 @@ NAMES = "abcdefg"
 
 
 class Fault(enum.StrEnum):
-    """What may go wrong at any time."""
+    """The kinds of fault that are injected at random times."""
 
     CRASH = "crash"
     STOP = "stop in order"
@@ -52,7 +48,7 @@ WEIGHTS = {
     "quiet": {"crash": 1, "stop": 1, "transfer": 1, "change": 1},
     "damage": {"damage": 6, "block": 1, "crash": 1, "cut": 1, "transfer": 1},
 }
-"""How often each kind of fault comes, by profile."""
+"""The relative frequency of each kind of fault, by profile."""
 
 PROFILES = (
     "storm", "storm", "storm", "members", "members", "disk", "links", "clocks", "quiet", "damage",
@@ -60,29 +56,30 @@ PROFILES = (
 )  # fmt: skip
 
 
-class Plan(msgspec.Struct, kw_only=True):
-    """What a run does."""
+@dataclass(kw_only=True, slots=True)
+class Plan:
+    """The parameters of one run."""
 
     profile: str
     names: list[str]
     groups: list[list[str]]
-    """First voters of each group."""
+    """The initial voters of each group."""
     weights: dict[Fault, int]
     fault_ms: int
-    """Longest time between two faults."""
+    """The maximum time between two faults."""
     load_ms: int
     look_ms: int
     producers: int
     crash_inside: float
-    """Chance that a crash comes inside a call of the disk."""
+    """The probability that a crash happens during a disk call."""
     flips: bool
     log_starts: bool
     fewest_voters: int
-    """A change leaves no fewer."""
+    """The minimum number of voters that a membership change must leave."""
     trouble: float
-    """Chance of each kind of trouble where something has just begun: a term, a reset, a change."""
+    """The probability of each targeted fault, such as a crash just after an election."""
     rates: list[float]
-    """Of the monotonic clocks, by node."""
+    """The speed of each node's monotonic clock, relative to simulated time."""
     segment_bytes: int
     retention_bytes: int
     network: NetworkFaults
@@ -90,12 +87,12 @@ class Plan(msgspec.Struct, kw_only=True):
 
     @property
     def is_even(self) -> bool:
-        """Whether all clocks run alike, so that bounds of time can be judged."""
+        """Whether all clocks run at the same rate, so that time limits can be checked."""
         return len(set(self.rates)) == 1
 
 
 def draw(rng: random.Random, profile: str | None = None) -> Plan:
-    """Draw a plan; `profile` is one of `WEIGHTS`, or drawn too."""
+    """Draw a plan. `profile` is a key of `WEIGHTS`, or None to draw the profile too."""
     profile = profile or rng.choice(PROFILES)
     members = profile == "members"
     voters = rng.choice((2, 3, 3, 4) if members else (3, 3, 3, 4, 5))

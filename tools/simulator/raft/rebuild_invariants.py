@@ -1,14 +1,13 @@
-"""What must hold of replicas that gave their log up: of their acks, and of their votes.
+"""Checks the acks and votes of replicas that have discarded their log.
 
-Owns on which acks of which life a commit rests, as one who sees every message knows it. Must not
-know when a replica takes itself to be whole again.
+The checker tracks which log incarnation sent the acks that each commit relies on.
 
-Invariants judged:
-    JL1 Who may vote again holds, flushed, all that was committed in earlier terms, and all that
-        was committed in this term with an ack of an earlier life of its log.
-    JL2 Nothing is committed later with an ack of an earlier life, unless it is held there.
+- JL1: A replica regains its vote only after it has flushed everything that was committed in earlier
+  terms, or in this term with an ack from an earlier incarnation of its log.
+- JL2: After that, an ack from an earlier incarnation supports a commit only if the current log also
+  has the entries.
 
-Source: ringlog's raft-log rules, "A log that is given up".
+See "Discarding and re-replicating a log" in docs/replication.md.
 """
 
 from typing import NamedTuple
@@ -22,19 +21,21 @@ from ringlog.tools.simulator.raft.violation import Broken
 
 
 class Commit(NamedTuple):
-    """A commit position that nobody knew before."""
+    """An advance of the group's commit position."""
 
     end: Position
     term: int
     lives: dict[str, int]
-    """Whose acks its leader had heard, each of the newest life that it had heard of."""
+    """The followers whose acks covered the commit, each with the newest incarnation that the leader
+    knew of.
+    """
 
 
 class JudgeOfLives:
-    """Of one group.
+    """Checks the replicas of one Raft group while they rebuild discarded logs.
 
     Attributes:
-        lifted: how often a replica was allowed to vote again.
+        lifted: The number of times that a replica has regained its vote.
     """
 
     def __init__(self) -> None:
@@ -43,10 +44,10 @@ class JudgeOfLives:
         self._commits: list[Commit] = []
         self._barred: set[str] = set()
         self._whole: dict[str, tuple[int, Replica]] = {}
-        """Who may vote again, and since which life."""
+        """The replicas that have regained their vote, each with its incarnation at the time."""
 
     def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
-        """A message is about to be handed to it."""
+        """Record the incarnation and acked position in a response that a leader receives."""
         if not isinstance(message, Accepted | HeartbeatAnswer | Refused):
             return
         told = self._heard.setdefault((replica.name, message.term), {})
@@ -58,7 +59,7 @@ class JudgeOfLives:
         told[sender] = life, stored
 
     def on_commit(self, replica: Replica) -> None:
-        """It knows more to be committed than anybody did."""
+        """Record and check a commit position that no other replica has reached yet (JL2)."""
         end, term = replica.raft.committed, replica.raft.term
         lives: dict[str, int] = {}
         if replica.raft.role is RoleName.LEADER:
@@ -68,10 +69,13 @@ class JudgeOfLives:
         for name, life in lives.items():
             now, other = self._whole.get(name, (life, replica))
             if now > life and other.log.durable < end:
-                raise Broken("JL2", f"{end} rests on an ack of {name} from before its loss")
+                raise Broken(
+                    "JL2",
+                    f"the commit of {end} relies on an ack that {name} sent before losing its log",
+                )
 
     def on_event(self, replica: Replica) -> None:
-        """See whether it may vote again (JL1)."""
+        """Check the log of a replica that has just regained its vote (JL1)."""
         name, state = replica.name, replica.raft.state
         if state.no_vote_up_to != MAY_VOTE:
             self._barred.add(name)
@@ -83,4 +87,6 @@ class JudgeOfLives:
             for commit in self._commits:
                 rests = commit.term < state.term or commit.lives.get(name, state.life) < state.life
                 if rests and commit.end > replica.log.durable:
-                    raise Broken("JL1", f"{name} votes again without {commit.end}")
+                    raise Broken(
+                        "JL1", f"{name} regained its vote without having flushed {commit.end}"
+                    )

@@ -1,11 +1,8 @@
-"""One replica of one partition on a node: the shipped log, Raft core, driver and partition.
+"""A replica in the Raft simulator, built from the production classes.
 
-Owns how they are put together, as `broker.replicas.loader` does, and what becomes of the
-replica when its disk is full, fails or is damaged. Must not know what is right.
-
-Invariants:
-    RE1 Everything between a client's call and the disk is the object that the broker runs.
-    RE2 What a replica takes of the memory for unstored bytes it gives back.
+The log, Raft state machine, driver and partition are assembled as in `broker.replicas.loader`, so
+everything between a client's call and the disk is the code that a broker runs. This module also
+reacts to full, failed and corrupted disks.
 """
 
 import random
@@ -44,11 +41,11 @@ RETRY_MS = 40
 
 
 class Replica:
-    """Opens a replica again and again, and is the `Listener` of its partition.
+    """One replica across all of its restarts. It is also the `Listener` of its partition.
 
     Attributes:
-        is_open: whether requests and messages get through to it.
-        unstored_bytes: what it has taken of the memory for bytes that are not stored.
+        is_open: Whether the replica receives requests and messages.
+        unstored_bytes: The memory reserved for batches that have not been stored yet.
     """
 
     raft: Raft
@@ -66,7 +63,11 @@ class Replica:
         topic: TopicSettings,
         settings: RaftSettings,
     ) -> None:
-        """Make its files; `voters`, who is to lead first, is None for a blank replica."""
+        """Create the replica's files.
+
+        `voters` lists the initial voters, starting with the first leader. None creates a blank
+        replica.
+        """
         self.node = node
         self.number = number
         self.name = node.name
@@ -86,42 +87,45 @@ class Replica:
 
     @property
     def directory_name(self) -> str:
-        """Name of its directory."""
+        """The name of the partition directory."""
         return str(self.identity.topic_partition)
 
     @property
     def is_up(self) -> bool:
-        """Whether it takes part."""
+        """Whether the replica is open and its node is running."""
         return self.is_open and self.node.is_up
 
     @property
     def believes_to_lead(self) -> bool:
-        """Whether it leads as far as it knows."""
+        """Whether the replica considers itself the leader. It may have been deposed."""
         return self.is_up and self.partition.is_leader
 
     @property
     def life(self) -> int:
-        """Life of its process."""
+        """The process generation of the replica's node."""
         return self.node.life
 
     def durable_mark(self) -> Mark | None:
-        """Its mark as it is on the disk."""
+        """Read the replica's durable mark from the disk."""
         return type(self.node.marks).open(self.node.disk.directory()).get(self.identity.mark_key)
 
     def flushed_state(self) -> RaftState:
-        """Term and vote as a power cut at this moment would leave them."""
+        """Return the Raft term and vote that would survive a power cut now."""
         image = self.node.disk.image(random.Random(0), CrashMode.LOSE_ALL)  # noqa: S311 unused
         directory = image.directory().subdirectory(self.directory_name)
         return load_raft_state(directory, seed=self.identity.checksum_seed)
 
-    # -- begin and end
+    # -- opening and closing
 
     def open(self, damage: StorageError | None = None) -> StorageError | None:
-        """Recover; gives the damage that cost the log. `damage` was met while it ran."""
+        """Recover the replica, and return the error that made it discard its log, if any.
+
+        Pass `damage` to discard the log because of corruption that was found at run time.
+        """
         node = self.node
         directory = node.disk.directory().subdirectory(self.directory_name)
-        # Brokers know it only of damage that they met while they ran. Here every second process
-        # knows it, so that votes are judged with and without it.
+        # A real broker knows where a discarded log ended only if it found the corruption at run
+        # time. Here, every second restart knows it too, so that voting is tested in both cases.
         knows_end = damage is not None or (self.life % 4 == 3 and not self._is_new)
         end = self.log.end if knows_end else None
         try:
@@ -165,16 +169,19 @@ class Replica:
         ).log
 
     def begin(self) -> None:
-        """Take part, as `broker.cluster.topic_lifecycle` has it begin."""
+        """Start the partition and its elections, as `broker.cluster.topic_lifecycle` does."""
         self.partition.start()
         self.group.begin_elections(is_first=self._is_preferred)
 
     def stop(self, on_done: Callable[[], None]) -> None:
-        """Store everything and close with a clean mark, as far as there is space."""
+        """Flush the log and close it cleanly. If the disk is full, drop the pending writes."""
         if not self.is_open:
             on_done()
             return
-        partition, error = self.partition, BrokerStopping("this broker stops", hint="ask another")
+        partition, error = (
+            self.partition,
+            BrokerStopping("the broker is stopping", hint="try another broker"),
+        )
 
         def closed(_job: LogJob, failure: Exception | None) -> None:
             if failure is not None and not isinstance(failure, StorageError):
@@ -194,7 +201,7 @@ class Replica:
         partition.when_idle(idle)
 
     def damage(self, error: Exception) -> None:
-        """Give the replica up, and open it blank once the disk is done with it (ND2)."""
+        """Close a corrupted replica, and reopen it with a blank log once its I/O has finished."""
         if not self.is_up:
             return
         if self.node.is_stopping:
@@ -202,7 +209,7 @@ class Replica:
             return
         self.is_open = False
         partition = self.partition
-        partition.close(PartitionDamaged(str(error), hint="it is fetched anew"))
+        partition.close(PartitionDamaged(str(error), hint="it is being re-replicated"))
         partition.abandon()
         assert isinstance(error, StorageError)
         partition.when_idle(
@@ -216,22 +223,22 @@ class Replica:
     # -- Listener
 
     def on_released(self, size_bytes: int) -> None:
-        """See `Listener`."""
+        """Release the memory that was reserved for batches."""
         self.unstored_bytes -= size_bytes
 
     def on_taken(self, partition: Partition, size_bytes: int) -> None:
-        """See `Listener`."""
+        """Reserve memory for batches that were received from the leader."""
         del partition
         self.unstored_bytes += size_bytes
 
     def on_readable(self, partition: Partition, size_bytes: int) -> None:
-        """Nobody sleeps: readers come again."""
+        """Do nothing, because simulated readers poll instead of waiting."""
 
     def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
-        """Nobody is told."""
+        """Ignore a change of the log start offset."""
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:
-        """Try again in a while."""
+        """Retry the write later, or abandon it if the node is shutting down."""
         del error
         if self.node.is_stopping:
             partition.abandon()
@@ -239,7 +246,7 @@ class Replica:
         self.node.later(RETRY_MS, "retry", partition.retry, self)
 
     def on_storage_failed(self, partition: Partition, error: Exception) -> None:
-        """Damage costs the replica, anything else the process."""
+        """Discard the log if it is corrupted. Any other storage error ends the process."""
         del partition
         if isinstance(error, DAMAGE):
             self.damage(error)
@@ -247,18 +254,18 @@ class Replica:
             self.node.fatal(error)
 
     def on_leader(self, partition: Partition) -> None:
-        """The watcher sees it in the core."""
+        """Do nothing, because the checker reads the role from the Raft state machine."""
 
     def on_damaged(self, partition: Partition, error: Exception) -> BrokerError:
-        """This replica is given up."""
+        """Discard the corrupted log and return the error for the client."""
         del partition
         self.damage(error)
         return broker_error(error)
 
-    # -- what clients ask
+    # -- client requests
 
     def produce(self, batch: bytes) -> Produced:
-        """Append a batch. Raises BrokerError."""
+        """Append a batch. Raise `BrokerError` if it is rejected."""
         try:
             produced = self.partition.produce(batch, self.node.clock.wall_ms())
         except StorageError as error:
@@ -268,14 +275,14 @@ class Replica:
         return produced
 
     def check_leads(self) -> None:
-        """Do as the look-up of the broker does. Raises BrokerError."""
+        """Raise `BrokerError` unless the partition is open and this replica is its leader."""
         self.partition.check_open()
         if not self.partition.is_leader:
-            raise NotLeader("another broker leads", hint="ask it")
+            raise NotLeader("this broker is not the leader", hint="send the request to the leader")
 
 
 class CutWatch:
-    """`Member` in front of the partition: tells of cuts before the partition hears of them."""
+    """Wraps a partition's `Member` callbacks, so that the checker sees each truncation first."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -286,14 +293,14 @@ class CutWatch:
         self.on_storage_failed = partition.on_storage_failed
 
     def on_cut(self, end: Position) -> None:
-        """Tell who remembers what was acked."""
+        """Report a truncation to the node's observer and then to the partition."""
         replica = self._replica
         replica.node.watcher.on_cut(replica, end)
         replica.partition.on_cut(end)
 
 
 class ReplicaTimer:
-    """`broker.runtime.interface.Timer`."""
+    """A cancellable timer. Implements `broker.runtime.interface.Timer`."""
 
     __slots__ = ("is_pending",)
 
@@ -301,23 +308,23 @@ class ReplicaTimer:
         self.is_pending = True
 
     def cancel(self) -> None:
-        """See `Timer.cancel`."""
+        """Prevent the callback from running."""
         self.is_pending = False
 
 
 class ReplicaShell:
-    """`broker.runtime.interface.Shell` of one life of a replica, in simulated time."""
+    """The broker's `Runtime` interface for one open replica, implemented on simulated time."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._node = replica.node
 
     def now_ms(self) -> int:
-        """See `Shell`."""
+        """Return the node's wall-clock time."""
         return self._node.clock.wall_ms()
 
     def monotonic_ms(self) -> int:
-        """See `Shell`."""
+        """Return the node's monotonic time."""
         return self._node.clock.monotonic_ms()
 
     def flush(
@@ -328,14 +335,14 @@ class ReplicaShell:
         *,
         sync: bool = True,
     ) -> None:
-        """See `Shell`."""
+        """Add a job to the node's next flush round."""
         del partition
         self._node.rounds.submit(Entry(self._replica, job, on_done, sync))
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
-        """See `Shell`."""
+        """Run `fn` after a disk delay, as a worker would, and pass its outcome to `on_done`."""
 
         def work() -> None:
             try:
@@ -348,11 +355,11 @@ class ReplicaShell:
         self._node.later(self._node.disk_ms(), "work", work, self._replica)
 
     def behind_ms(self) -> int:
-        """No requests wait here."""
+        """Return 0, because a simulated node never lags."""
         return 0
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> ReplicaTimer:
-        """See `Shell`."""
+        """Schedule a callback for a time on the node's monotonic clock."""
         node, replica, timer = self._node, self._replica, ReplicaTimer()
         life = node.life
 
@@ -369,9 +376,9 @@ class ReplicaShell:
         return timer
 
     def post(self, callback: Callable[[], None]) -> None:
-        """See `Shell`."""
+        """Run a callback as a separate event, without delay."""
         self._node.later(0, "post", callback, self._replica)
 
     def fatal(self, error: Exception) -> None:
-        """See `Shell`."""
+        """End the node's process because of an error."""
         self._node.fatal(error)

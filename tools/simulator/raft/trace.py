@@ -1,9 +1,6 @@
-"""What happened in a run: how much of what, and a checksum over all of it.
+"""Counts the events of a Raft simulation and computes a checksum over them.
 
-Owns the counts and the checksum. Must not know what an event means.
-
-Invariants:
-    TR1 Two runs with one checksum did the same things at the same times, byte for byte.
+Comparing the checksums of two runs shows whether they behaved identically.
 """
 
 from collections import Counter
@@ -16,13 +13,13 @@ MESSAGE = "message"
 
 
 class Trace:
-    """Told of every event of a world.
+    """The record of all events in a run.
 
     Attributes:
-        crc: running checksum of time, place, kind and bytes of every event.
-        events: how many there were.
-        kinds: how many of each kind.
-        line: called with the text of each event; None: nobody looks.
+        crc: The running checksum of each event's time, node, kind and data.
+        events: The number of events.
+        kinds: The number of events of each kind.
+        line: An optional callback that receives one line of text for each event.
     """
 
     __slots__ = ("crc", "events", "kinds", "line")
@@ -34,7 +31,7 @@ class Trace:
         self.line = line
 
     def note(self, now_ms: int, place: str, kind: str, data: Buffer = b"") -> None:
-        """Something of `kind` happens at `place`; `data` tells it from others of its kind."""
+        """Record an event on the node named `place`. `data` is its payload, if it has one."""
         self.events += 1
         self.kinds[kind] += 1
         text = f"{now_ms} {place} {kind}"
@@ -44,5 +41,5 @@ class Trace:
 
     @property
     def messages(self) -> int:
-        """How many events were messages that arrived."""
+        """The number of events that delivered a message."""
         return self.kinds[MESSAGE]

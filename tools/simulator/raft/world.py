@@ -1,20 +1,20 @@
-"""Groups of replicas on a few machines, in a world that is against them.
+"""Builds a Raft simulation and runs it through a fault phase and a recovery phase.
 
-Owns the phases of a run: faults and load, then calm, in which everything has to settle. Must not
-know how anything is done right: judges look on.
+The split into a safety phase and a liveness phase follows the simulators of FoundationDB and
+TigerBeetle. A run depends only on its seed and its options. Every message, timer, disk completion
+and client call is one event, and the invariants are checked before the next.
 
-Invariants:
-    WO1 A run is a function of its seed and its options.
-    WO2 Every message, timer, answer of a disk and call of a client is an event of the trace, and
-        is judged before the next one.
-    WO3 An event says no more than a bounded number of things.
+Besides the rules in the checker modules, a run can report:
 
-Source: the shape of FoundationDB's and TigerBeetle's simulators; phases of safety and liveness.
+- WO3: One event sent so many messages that it is probably in an endless loop.
+- ND3: A node stopped with a storage error although no disk fault was injected.
+- ERR: The code under test raised an unexpected exception.
 """
 
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import msgspec
 
@@ -38,37 +38,38 @@ from ringlog.tools.simulator.raft.violation import Broken
 from ringlog.tools.simulator.scheduler import Scheduler
 
 MOST_SAID = 2_000
-"""Messages that one event may send."""
+"""The maximum number of messages that one event may send."""
 
 
 class Options(msgspec.Struct, kw_only=True, frozen=True):
-    """How to run a seed."""
+    """Optional settings for a run."""
 
     profile: str | None = None
-    """One of `plan.WEIGHTS`; None: drawn from the seed."""
+    """A key of `options.WEIGHTS`, or None to draw the profile from the seed."""
     line: Callable[[str], None] | None = None
-    """Called with the text of every event."""
+    """A callback that receives one line of text for each event."""
     plan: Plan | None = None
-    """What to do instead of what is drawn from the seed."""
+    """A plan to use instead of the one drawn from the seed."""
     full_disks: bool = False
-    """Whether nodes have no room for their leaders' batches now and then, besides."""
+    """Whether followers also run out of space for their leader's batches at random times."""
 
 
 class Report(msgspec.Struct, kw_only=True, frozen=True):
-    """What a run was."""
+    """The statistics of a successful run."""
 
     seed: int
     profile: str
     events: int
     messages: int
-    """Events that were messages which arrived."""
+    """The number of events that delivered a message."""
     crc: int
     counts: Counter[str]
-    """What happened: faults, elections, cuts, answers."""
+    """Counters of faults, elections, truncations and client responses."""
 
 
-class Group(msgspec.Struct):
-    """The replicas of one partition, and who looks at them."""
+@dataclass(slots=True)
+class Group:
+    """The checker and the clients of one partition's Raft group."""
 
     number: int
     judge: Judge
@@ -84,10 +85,10 @@ def stream(seed: int, name: str) -> random.Random:
 
 
 def run(seed: int, ms: int = 10_000, options: Options | None = None) -> Report:
-    """Run one seed: `ms` of faults, then calm.
+    """Simulate one seed: `ms` milliseconds of faults, followed by the recovery phase.
 
     Raises:
-        Broken: something does not hold that must, or an object failed in a way it never should.
+        Violation: An invariant does not hold, or the code raised an unexpected exception.
     """
     world = World(seed, options or Options())
     try:
@@ -104,7 +105,10 @@ def run(seed: int, ms: int = 10_000, options: Options | None = None) -> Report:
 
 
 class World:
-    """One run (`Watcher` of all nodes, `Place` of all clients)."""
+    """The nodes, network, clients and checkers of one run.
+
+    Implements `NodeObserver` for the nodes and `ClientEnvironment` for the clients.
+    """
 
     def __init__(self, seed: int, options: Options) -> None:
         self._seed = seed
@@ -165,17 +169,17 @@ class World:
         )  # fmt: skip
         return Group(number, judge, clients)
 
-    # -- the run
+    # -- phases of a run
 
     def run(self, chaos_ms: int) -> None:
-        """Faults first, then calm."""
+        """Inject faults for `chaos_ms`, then run the recovery phase."""
         self.begin()
         self.faults.begin()
         self.schedule.run_until(chaos_ms)
         self.settle()
 
     def begin(self) -> None:
-        """Start all nodes and the load. What goes wrong is up to the caller."""
+        """Start the nodes and the workload, but not the random faults."""
         for node in self.node_list:
             node.start()
         self.note_links()
@@ -185,7 +189,7 @@ class World:
             self._fill_disks(self._room_rng, self._room_rng.choice((10, 300, 2_000, 5_000)))
 
     def settle(self) -> None:
-        """End all faults and judge everything that has to come right then."""
+        """End all faults, and check that every group recovers."""
         self.is_calm = True
         for node in self.node_list:
             node.has_room = True
@@ -220,54 +224,57 @@ class World:
             clients.delete()
 
     def note_links(self) -> None:
-        """All who are up can reach one another again."""
+        """Notify all running nodes that they can reach each other."""
         for node in self.node_list:
             for other in self.node_list:
                 if node is not other and other.is_up:
                     node.note_peer(other.name, is_up=True)
 
-    # -- Place
+    # -- ClientEnvironment
 
     def replicas_of(self, number: int) -> list[Replica]:
-        """See `Place`."""
+        """Return all replicas of a partition, including those that are down."""
         return [node.replicas[number] for node in self.node_list]
 
     def leader_of(self, number: int) -> Replica | None:
-        """See `Place`."""
+        """Return the running leader with the highest term, or None."""
         leaders = [
             r for r in self.replicas_of(number) if r.is_up and r.raft.role is RoleName.LEADER
         ]
         return max(leaders, key=lambda replica: replica.raft.term, default=None)
 
     def trouble_disk(self, replica: Replica) -> None:
-        """See `Place`."""
+        """Possibly crash the replica's node during one of its next disk calls."""
         self.faults.trouble_disk(replica.node)
 
     def is_lost(self) -> bool:
-        """See `Place`."""
+        """Draw whether the next client request or response is lost."""
         return self._loss_rng.random() < self.network.faults.loss
 
-    # -- Watcher
+    # -- NodeObserver
 
     def on_sent(self, replica: Replica, to: str, message: Message, payload: Payload) -> None:
-        """Judge a message and let it go its way."""
+        """Check a message and put it on the network."""
         if self.trace.events != self._saying:
             self._saying, self._said = self.trace.events, 0
         self._said += 1
         if self._said > MOST_SAID:
-            raise Broken("WO3", f"{replica.name} says {message} and does not come to an end")
+            raise Broken(
+                "WO3",
+                f"{replica.name} sent too many messages in one event, the last being {message}",
+            )
         self.groups[replica.number].judge.on_sent(replica, to, message)
         if to in self.nodes:
             self.network.send(replica.name, to, replica.number, message, payload)
 
     def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
-        """Remember who has heard what of whom."""
+        """Show the checkers a message that is about to be delivered."""
         judge = self.groups[replica.number].judge
         judge.votes.on_heard(replica, sender, message)
         judge.lives.on_heard(replica, sender, message)
 
     def on_event(self, replica: Replica) -> None:
-        """Judge a replica, and trouble a leader that has just been elected."""
+        """Check a replica, and target it with faults if it was just elected or rebuilt."""
         group = self.groups[replica.number]
         group.judge.on_event(replica)
         if group.judge.elections > group.elections:
@@ -280,21 +287,21 @@ class World:
             self.faults.trouble_whole(replica)
 
     def on_opened(self, replica: Replica, damage: StorageError | None) -> None:
-        """Judge a recovery."""
+        """Check the state that a replica recovered from its disk."""
         self.groups[replica.number].judge.on_opened(replica, damage)
 
     def on_cut(self, replica: Replica, end: Position) -> None:
-        """Take note of a truncation or reset."""
+        """Check a truncation or reset, and possibly crash the replica soon after it."""
         self.groups[replica.number].judge.on_cut(replica, end)
         self.faults.trouble_cut(replica)
 
     def on_down(self, node: Node, error: Exception | None) -> None:
-        """Others notice, sooner or later or never; then the node starts again."""
+        """Schedule the node's restart. Each peer may or may not notice that it died."""
         rng = self._life_rng
         if error is not None:
             self.counts["stopped by its disk"] += 1
             if not node.may_fail:
-                raise Broken("ND3", f"{node.name} stops for no reason: {error}")
+                raise Broken("ND3", f"{node.name} stopped without an injected disk fault: {error}")
         for other in self.node_list:
             if other is not node and other.is_up and rng.random() < 0.7:
                 other.later(rng.randint(1, 100), "death", self._death_of(node, other))
@@ -309,7 +316,7 @@ class World:
         return noticed
 
     def restart(self, node: Node) -> None:
-        """Start a node that is down; soon all who are up can reach one another."""
+        """Start a node if it is down, and connect it to its peers shortly afterwards."""
         if node.is_up:
             return
         node.start()

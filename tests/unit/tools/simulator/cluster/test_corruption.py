@@ -1,4 +1,4 @@
-"""Where bits are turned over: below the mark, so that recovery meets damage and no torn tail."""
+"""Bits are flipped below the durable mark, so recovery sees corruption and not a torn tail."""
 
 import random
 from uuid import UUID
@@ -23,7 +23,7 @@ LOG_CONFIG = LogConfig(segment_size_bytes=200)
 
 
 def filled(batches: int) -> SimulatedDisk:
-    """A disk with a flushed log of that many batches."""
+    """Return a disk with a flushed log of the given number of batches."""
     disk = SimulatedDisk()
     root = disk.directory()
     root.create()
@@ -50,7 +50,7 @@ def recover(disk: SimulatedDisk) -> None:
     open_partition_log(root.subdirectory(DIRECTORY), marks, IDENTITY, LOG_CONFIG, now_ms=2)
 
 
-def test_a_flipped_batch_is_damage_to_recovery() -> None:
+def test_recovery_reports_a_flipped_bit_as_corruption() -> None:
     hits = 0
     for seed in range(40):
         disk = filled(3)
@@ -62,11 +62,11 @@ def test_a_flipped_batch_is_damage_to_recovery() -> None:
             with pytest.raises(DamagedLog):
                 recover(survivor)
         else:
-            recover(survivor)  # one copy of two
+            recover(survivor)  # the second copy is intact
     assert hits > 5
 
 
-def test_nothing_is_hit_where_there_is_nothing_flushed() -> None:
+def test_nothing_is_flipped_without_flushed_data() -> None:
     assert flip(SimulatedDisk(), DIRECTORY, random.Random(0)) == ""
     for seed in range(10):
         assert flip(filled(0), DIRECTORY, random.Random(seed)) in {"", "raft-state"}

@@ -1,4 +1,4 @@
-"""One direction of a connection: in order, whole, and never after it died."""
+"""A simulated pipe delivers messages in order, and delivers none after it is closed."""
 
 import random
 
@@ -7,7 +7,7 @@ from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
 
 
 class Net:
-    """A pipe from a to b and what has arrived on it."""
+    """A pipe from `a` to `b` and the messages that it has delivered."""
 
     def __init__(self, seed: int = 0) -> None:
         self.events = EventLoop(random.Random(seed))
@@ -27,14 +27,14 @@ class Net:
             self.pipe.send([word])
 
     def run(self, until_us: int = 1 << 60) -> None:
-        """Let everything happen before a time."""
+        """Run all events up to `until_us`."""
         marks: list[object] = []
         self.events.at(until_us, marks.append, None)
         while not marks:
             self.events.step()
 
 
-def test_messages_arrive_in_the_order_sent_whatever_they_take() -> None:
+def test_messages_arrive_in_order_despite_random_latency() -> None:
     words = [b"%d" % number for number in range(100)]
     for seed in range(20):
         net = Net(seed)
@@ -45,7 +45,7 @@ def test_messages_arrive_in_the_order_sent_whatever_they_take() -> None:
         assert net.pipe.in_flight == 0
 
 
-def test_the_tail_of_a_connection_that_dies_is_lost() -> None:
+def test_closing_a_pipe_loses_only_its_last_messages() -> None:
     some = 0
     for seed in range(20):
         net = Net(seed)
@@ -57,7 +57,7 @@ def test_the_tail_of_a_connection_that_dies_is_lost() -> None:
     assert some
 
 
-def test_nothing_arrives_after_death() -> None:
+def test_closed_pipe_delivers_nothing() -> None:
     net = Net()
     net.pipe.die(0)
     net.send(b"late")
@@ -65,7 +65,7 @@ def test_nothing_arrives_after_death() -> None:
     assert net.arrived == []
 
 
-def test_what_is_sent_into_a_cut_waits_for_its_end_in_order() -> None:
+def test_messages_held_by_a_cut_arrive_in_order_when_it_heals() -> None:
     net = Net()
     net.send(b"0")
     net.weather.cut(("a", "b"))
@@ -79,7 +79,7 @@ def test_what_is_sent_into_a_cut_waits_for_its_end_in_order() -> None:
     assert net.arrived == [b"0", b"1", b"2"]
 
 
-def test_a_connection_that_died_in_a_cut_brings_nothing() -> None:
+def test_pipe_closed_during_a_cut_delivers_nothing() -> None:
     net = Net()
     net.weather.cut(("a", "b"))
     net.send(b"0")
@@ -90,7 +90,7 @@ def test_a_connection_that_died_in_a_cut_brings_nothing() -> None:
     assert net.arrived == []
 
 
-def test_a_cut_of_one_way_ends_both_ways_of_hearing_but_stops_one() -> None:
+def test_one_way_cut_is_reported_for_both_directions_but_blocks_one() -> None:
     net = Net()
     net.weather.cut(("b", "a"))
     assert net.weather.is_cut("a", "b")
@@ -100,7 +100,7 @@ def test_a_cut_of_one_way_ends_both_ways_of_hearing_but_stops_one() -> None:
     assert net.arrived == [b"still"]
 
 
-def test_since_when_two_do_not_hear_each_other() -> None:
+def test_cut_since_returns_the_time_of_the_oldest_cut() -> None:
     net = Net()
     assert net.weather.cut_since_us("a", "b") == -1
     net.run(7_000)
@@ -112,7 +112,7 @@ def test_since_when_two_do_not_hear_each_other() -> None:
     assert net.weather.cut_since_us("a", "b") == -1
 
 
-def test_a_clog_makes_one_way_slower() -> None:
+def test_congestion_slows_only_one_direction() -> None:
     net = Net()
     net.weather.clogs["a", "b"] = 100
     assert net.weather.delay_us(("a", "b")) >= 100_000

@@ -1,15 +1,15 @@
-"""Lives, pauses and clocks of simulated processes."""
+"""Restarts, pauses, clocks and event order of simulated processes."""
 
 import random
 
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.process import Process
-from ringlog.tools.simulator.scheduler import Action
+from ringlog.tools.simulator.scheduler import Action, Scheduler
 
 
 class Recorder(Process):
-    """Writes down what happens to it."""
+    """A process that records the time and argument of each event."""
 
     def __init__(self, events: EventLoop) -> None:
         super().__init__("p", events, Clock(events, 1_000, 0))
@@ -25,7 +25,7 @@ def make() -> tuple[EventLoop, Recorder]:
 
 
 def nothing(_: object) -> None:
-    """An action."""
+    """Do nothing."""
 
 
 def run(events: EventLoop) -> None:
@@ -33,7 +33,7 @@ def run(events: EventLoop) -> None:
         pass
 
 
-def test_what_is_meant_for_a_life_does_not_reach_the_next() -> None:
+def test_events_scheduled_before_a_restart_are_dropped() -> None:
     events, process = make()
     process.later(10, Kind.TIMER, nothing, "old")
     process.end_life()
@@ -42,7 +42,7 @@ def test_what_is_meant_for_a_life_does_not_reach_the_next() -> None:
     assert process.seen == [(20, "new")]
 
 
-def test_what_comes_in_a_pause_happens_at_its_end_in_order() -> None:
+def test_events_during_a_pause_run_in_order_on_resume() -> None:
     events, process = make()
     for number in range(3):
         process.later(10 + number, Kind.MESSAGE, nothing, number)
@@ -52,7 +52,7 @@ def test_what_comes_in_a_pause_happens_at_its_end_in_order() -> None:
     assert process.seen == [(100, 0), (100, 1), (100, 2)]
 
 
-def test_a_death_in_a_pause_forgets_what_waited() -> None:
+def test_exit_during_a_pause_drops_the_queued_events() -> None:
     events, process = make()
     process.later(10, Kind.MESSAGE, nothing, "lost")
     process.pause()
@@ -62,7 +62,7 @@ def test_a_death_in_a_pause_forgets_what_waited() -> None:
     assert process.seen == []
 
 
-def test_a_clock_of_another_rate_reaches_a_deadline_never_early() -> None:
+def test_deadline_is_exact_at_any_clock_rate() -> None:
     for rate in (500, 633, 1_000, 1_999):
         events = EventLoop(random.Random(0))
         clock = Clock(events, rate, 12_345)
@@ -73,7 +73,20 @@ def test_a_clock_of_another_rate_reaches_a_deadline_never_early() -> None:
             assert clock.monotonic_ms() == due_ms - 1
 
 
-def test_a_wall_clock_jumps_and_the_monotonic_one_does_not() -> None:
+def test_delay_in_milliseconds_is_the_shortest_that_reaches_the_deadline() -> None:
+    for rate in (500.0, 733.3, 1_000.0, 1_999.9):
+        scheduler = Scheduler(random.Random(0))
+        clock = Clock(scheduler, rate, 12_345)
+        for due_ms in (12_400, 13_001, 99_999):
+            delay_ms = clock.delay_ms(due_ms)
+            scheduler.run_until(scheduler.now_ms + delay_ms - 1)
+            assert clock.monotonic_ms() < due_ms
+            scheduler.run_until(scheduler.now_ms + 1)
+            assert clock.monotonic_ms() >= due_ms
+            assert clock.delay_ms(due_ms - 10) == 0
+
+
+def test_wall_clock_jump_does_not_affect_the_monotonic_clock() -> None:
     events = EventLoop(random.Random(0))
     clock = Clock(events, 1_000, 5)
     before = clock.wall_ms()
@@ -82,7 +95,7 @@ def test_a_wall_clock_jumps_and_the_monotonic_one_does_not() -> None:
     assert clock.monotonic_ms() == 5
 
 
-def test_events_of_one_moment_are_shuffled_by_the_seed_alone() -> None:
+def test_order_of_simultaneous_events_depends_only_on_the_seed() -> None:
     orders = set()
     for seed in range(10):
         for _ in range(2):
@@ -95,7 +108,7 @@ def test_events_of_one_moment_are_shuffled_by_the_seed_alone() -> None:
     assert len({order for _, order in orders}) > 5
 
 
-def test_the_checksum_covers_time_place_kind_and_effect() -> None:
+def test_checksum_covers_time_process_kind_and_output() -> None:
     sums = set()
     for time_us, kind, place, data in (
         (1, Kind.DISK, "b1", b"x"),

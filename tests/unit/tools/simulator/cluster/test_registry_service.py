@@ -1,4 +1,4 @@
-"""Sessions of simulated brokers at their registry."""
+"""Broker sessions in the simulated ZooKeeper service."""
 
 import random
 
@@ -11,7 +11,7 @@ from ringlog.tools.simulator.scheduler import Action
 
 
 class Broker(Process):
-    """A process that does what it is told."""
+    """A process that simply runs each event."""
 
     def __init__(self, events: EventLoop) -> None:
         super().__init__("b1", events, Clock(events, 1_000, 0))
@@ -32,7 +32,7 @@ def info(life: int) -> BrokerInfo:
     return BrokerInfo(1, "b1:5555", peer_endpoint="b1:5556", boot_id=f"{life}", directory_id="d1")
 
 
-def test_who_was_cut_off_while_its_last_session_ran_out_is_registered_again() -> None:
+def test_restarted_broker_registers_after_reconnecting_while_its_old_session_exists() -> None:
     for seed in range(20):
         events = EventLoop(random.Random(seed))
         service, broker = RegistryService(events, random.Random(seed)), Broker(events)

@@ -1,4 +1,4 @@
-"""Which images a power cut makes of pending writes, and which it never makes."""
+"""The disk states that a crash can and cannot produce from unflushed writes."""
 
 import itertools
 import random
@@ -36,14 +36,14 @@ def images(node: SimulatedFileNode, count: int = 300) -> list[bytes]:
     return found
 
 
-def test_what_is_durable_is_in_every_image() -> None:
+def test_flushed_data_survives_every_crash() -> None:
     node = file_of(b"d" * 1000, Write(1000, b"a" * 700), Write(1700, b"b" * 700))
     for image in images(node):
         assert image[:1000] == b"d" * 1000
 
 
 def test_every_kind_of_loss_occurs() -> None:
-    """A disk that is too kind would prove nothing."""
+    """Crash tests would prove little if the disk never produced the bad outcomes."""
     old, one, two = b"d" * 1000, b"a" * 1000, b"b" * 1000
     found = images(file_of(old, Write(1000, one), Write(2000, two)))
     assert old in found, "all lost"
@@ -59,7 +59,7 @@ def test_every_kind_of_loss_occurs() -> None:
     assert any(set(i) - known for i in found), "garbage behind the old end"
 
 
-def test_a_sector_is_old_or_new_where_the_file_was() -> None:
+def test_overwritten_sector_is_entirely_old_or_new() -> None:
     old = bytes(range(4)) * SECTOR_BYTES
     new = b"\xff" * (3 * SECTOR_BYTES)
     found = images(file_of(old, Write(100, new)))
@@ -76,13 +76,13 @@ def test_a_sector_is_old_or_new_where_the_file_was() -> None:
     assert len(mixtures) == 16, "any of the sectors may be the ones that survive"
 
 
-def test_a_pending_truncation_survives_or_not() -> None:
+def test_unflushed_truncation_may_or_may_not_survive() -> None:
     node = file_of(b"abcdef", Truncate(2), Write(2, b"XY"))
     found = set(images(node))
     assert {b"abcdef", b"ab", b"abXY", b"abXYef"} <= found
 
 
-def test_two_files_lose_independently() -> None:
+def test_files_lose_writes_independently() -> None:
     root = SimulatedDirectoryNode()
     for name in ("a", "b"):
         node = file_of(b"", Write(0, b"x"))
@@ -97,7 +97,7 @@ def test_two_files_lose_independently() -> None:
     assert len(found) == 4
 
 
-def test_names_survive_as_a_prefix() -> None:
+def test_directory_changes_survive_as_a_prefix() -> None:
     root = SimulatedDirectoryNode()
     root.link("old", file_of(b"old"))
     root.flush()
@@ -127,7 +127,7 @@ def test_names_survive_as_a_prefix() -> None:
         (CrashMode.SURVIVE_ALL, b"old-new", ["a", "b"]),
     ],
 )
-def test_the_two_extremes(mode: CrashMode, content: bytes, names: list[str]) -> None:
+def test_lose_all_and_survive_all(mode: CrashMode, content: bytes, names: list[str]) -> None:
     root = SimulatedDirectoryNode()
     root.link("a", file_of(b"old", Write(3, b"-new")))
     root.flush()
@@ -140,7 +140,7 @@ def test_the_two_extremes(mode: CrashMode, content: bytes, names: list[str]) -> 
     assert bytes(node.content) == content
 
 
-def test_a_kill_loses_nothing_and_makes_nothing_durable() -> None:
+def test_kill_loses_nothing_and_flushes_nothing() -> None:
     root = SimulatedDirectoryNode()
     node = file_of(b"old", Write(3, b"-new"))
     node.content = bytearray(b"old-new")
@@ -158,6 +158,6 @@ def test_a_kill_loses_nothing_and_makes_nothing_durable() -> None:
     assert image.durable == {"a": copy}, "one copy, however often it is reached"
 
 
-def test_equal_seeds_give_equal_images() -> None:
+def test_same_seed_gives_the_same_image() -> None:
     node = file_of(b"d" * 100, *(Write(100 * n, b"%d" % n * 1000) for n in range(9)))
     assert images(node, 50) == images(node, 50)

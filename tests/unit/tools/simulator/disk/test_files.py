@@ -1,4 +1,4 @@
-"""Calls that are counted, cut and broken on command."""
+"""Call counting, crashes, durability and fault injection on the simulated disk."""
 
 import errno
 import random
@@ -47,7 +47,7 @@ def content(disk: SimulatedDisk, name: str) -> bytes:
 # Counting and crashing
 
 
-def test_every_mutating_call_is_counted_and_no_other() -> None:
+def test_only_mutating_calls_are_counted() -> None:
     disk, root = make()
     file = opened(root, "a", create=True)
     acts: list[Callable[[], object]] = [
@@ -85,7 +85,7 @@ def test_every_mutating_call_is_counted_and_no_other() -> None:
 
 
 @pytest.mark.parametrize(("after", "expected"), [(False, b"ab"), (True, b"abcd")])
-def test_a_crash_before_or_after_a_call(after: bool, expected: bytes) -> None:
+def test_crash_before_or_after_a_call(after: bool, expected: bytes) -> None:
     disk, root = make()
     file = opened(root, "a", create=True)
     file.pwrite([b"ab"], 0)
@@ -95,7 +95,7 @@ def test_a_crash_before_or_after_a_call(after: bool, expected: bytes) -> None:
     assert content(disk.crash(RNG, CrashMode.KILL), "a") == expected
 
 
-def test_after_a_crash_nothing_changes_any_more() -> None:
+def test_crashed_disk_no_longer_changes() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"abc")
     disk.crash_at(disk.call_count + 1, after=False)
@@ -125,7 +125,7 @@ def test_after_a_crash_nothing_changes_any_more() -> None:
     assert content(disk.crash(RNG, CrashMode.LOSE_ALL), "a") == b"abc"
 
 
-def test_one_crash_has_many_outcomes_and_each_is_a_life_of_its_own() -> None:
+def test_one_crash_yields_many_independent_disks() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"old")
     file.pwrite([b"new"], 0)
@@ -138,7 +138,7 @@ def test_one_crash_has_many_outcomes_and_each_is_a_life_of_its_own() -> None:
         file.sync()
 
 
-def test_a_new_life_counts_from_one_and_holds_no_lock_and_no_fault() -> None:
+def test_crash_resets_the_call_count_locks_and_faults() -> None:
     disk, root = make()
     root.lock()
     disk.fail(Call.WRITE)
@@ -148,11 +148,11 @@ def test_a_new_life_counts_from_one_and_holds_no_lock_and_no_fault() -> None:
     assert survivor.call_count == 2
 
 
-def test_a_crash_of_a_disk_never_used() -> None:
+def test_crash_of_an_unused_disk() -> None:
     assert SimulatedDisk().crash(RNG, CrashMode.POWER_CUT).root is None
 
 
-def test_free_space_is_that_of_the_surviving_bytes() -> None:
+def test_free_space_after_a_crash_reflects_the_surviving_bytes() -> None:
     disk, root = make(capacity_bytes=1000)
     file = durable_file(root, "a", b"x" * 100)
     file.pwrite([b"x" * 100], 100)
@@ -163,7 +163,7 @@ def test_free_space_is_that_of_the_surviving_bytes() -> None:
 # Durability
 
 
-def test_a_file_needs_its_own_flush_and_that_of_its_name() -> None:
+def test_durable_file_needs_a_file_flush_and_a_directory_flush() -> None:
     disk, root = make()
     file = opened(root, "a", create=True)
     file.pwrite([b"abc"], 0)
@@ -176,14 +176,14 @@ def test_a_file_needs_its_own_flush_and_that_of_its_name() -> None:
     assert content(disk.image(RNG, CrashMode.LOSE_ALL), "a") == b"abc"
 
 
-def test_a_name_may_be_durable_before_the_bytes() -> None:
+def test_name_can_be_durable_before_the_content() -> None:
     disk, root = make()
     opened(root, "a", create=True).pwrite([b"abc"], 0)
     root.sync()
     assert disk.durable_bytes("a") == b""
 
 
-def test_an_unflushed_removal_may_come_back_with_its_bytes() -> None:
+def test_unflushed_unlink_can_be_undone_with_the_content_intact() -> None:
     disk, root = make()
     durable_file(root, "a", b"abc")
     root.unlink("a")
@@ -192,7 +192,7 @@ def test_an_unflushed_removal_may_come_back_with_its_bytes() -> None:
     assert disk.image(RNG, CrashMode.SURVIVE_ALL).directory().names() == []
 
 
-def test_an_unflushed_replacement_is_undone() -> None:
+def test_unflushed_replacement_is_undone() -> None:
     disk, root = make()
     durable_file(root, "a", b"old")
     durable_file(root, "b", b"new")
@@ -203,7 +203,7 @@ def test_an_unflushed_replacement_is_undone() -> None:
     assert root_again.names() == ["a"]
 
 
-def test_paths_after_a_crash_are_those_of_the_surviving_names() -> None:
+def test_paths_after_a_crash_follow_the_surviving_names() -> None:
     disk, root = make()
     root.make_directory("d")
     root.sync()
@@ -213,7 +213,7 @@ def test_paths_after_a_crash_are_those_of_the_surviving_names() -> None:
     assert lost.directory().subdirectory("d").open("a").name == "d/a"
 
 
-def test_a_directory_lost_takes_its_flushed_files_with_it() -> None:
+def test_lost_directory_loses_its_flushed_files() -> None:
     disk, root = make()
     root.make_directory("d")
     durable_file(root.subdirectory("d"), "a", b"abc")
@@ -228,7 +228,7 @@ def test_create_is_durable() -> None:
     assert lost.subdirectory("a").names() == ["b"]
 
 
-def test_what_a_kill_leaves_can_still_be_lost_by_a_power_cut() -> None:
+def test_writes_that_survive_a_kill_can_be_lost_in_a_power_cut() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"old")
     file.pwrite([b"new"], 0)
@@ -259,7 +259,7 @@ FAILING: list[tuple[Call, Callable[[SimulatedDirectory, SimulatedFile], object]]
 
 @pytest.mark.parametrize(("call", "act"), FAILING, ids=[row[0].name for row in FAILING])
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-def test_each_call_fails_on_command_once_and_without_effect(
+def test_injected_fault_fails_one_call_without_effect(
     call: Call, act: Callable[[SimulatedDirectory, SimulatedFile], object], code: int
 ) -> None:
     disk, root = make()
@@ -282,7 +282,7 @@ def test_each_call_fails_on_command_once_and_without_effect(
         act(root, file)
 
 
-def test_a_fault_waits_for_its_file_and_its_turn() -> None:
+def test_fault_respects_its_name_and_skip_count() -> None:
     disk, root = make()
     one, two = opened(root, "one", create=True), opened(root, "two", create=True)
     disk.fail(Call.WRITE, name="two", skip=1)
@@ -295,7 +295,7 @@ def test_a_fault_waits_for_its_file_and_its_turn() -> None:
     assert two.pread(9, 0) == b"13"
 
 
-def test_two_faults_on_one_call_strike_one_after_the_other() -> None:
+def test_two_faults_hit_consecutive_calls() -> None:
     disk, root = make()
     file = opened(root, "a", create=True)
     disk.fail(Call.WRITE, skip=1)
@@ -308,7 +308,7 @@ def test_two_faults_on_one_call_strike_one_after_the_other() -> None:
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-def test_a_short_write_leaves_its_first_bytes(code: int) -> None:
+def test_short_write_keeps_its_first_bytes(code: int) -> None:
     disk, root = make()
     file = durable_file(root, "a", b"abc")
     disk.fail(Call.WRITE, code=code, short=2)
@@ -320,7 +320,7 @@ def test_a_short_write_leaves_its_first_bytes(code: int) -> None:
     assert disk.durable_bytes("a") == b"abcde"
 
 
-def test_a_full_disk_takes_what_fits() -> None:
+def test_full_disk_writes_the_bytes_that_fit() -> None:
     disk, root = make(capacity_bytes=5)
     file = durable_file(root, "a", b"abc")
     with pytest.raises(DiskFull):
@@ -335,7 +335,7 @@ def test_a_full_disk_takes_what_fits() -> None:
     assert disk.durable_bytes("a") == b"aXYZ"
 
 
-def test_a_failed_flush_loses_the_pages_and_lies_about_it() -> None:
+def test_failed_flush_loses_pages_that_reads_still_return() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"old")
     file.pwrite([b"new"], 0)
@@ -358,7 +358,7 @@ def test_a_failed_flush_loses_the_pages_and_lies_about_it() -> None:
     assert killed.durable_bytes("a") == b"new"
 
 
-def test_a_failed_flush_of_names_loses_them() -> None:
+def test_failed_directory_flush_loses_the_pending_entries() -> None:
     disk, root = make()
     opened(root, "a", create=True)
     disk.fail(Call.SYNC_DIRECTORY)
@@ -370,7 +370,7 @@ def test_a_failed_flush_of_names_loses_them() -> None:
     assert disk.crash(RNG, CrashMode.SURVIVE_ALL).directory().names() == []
 
 
-def test_a_read_turns_one_bit_over_once() -> None:
+def test_flip_read_flips_one_bit_once() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"\0\0\0")
     disk.flip_read(8 + 3, name="a")
@@ -382,7 +382,7 @@ def test_a_read_turns_one_bit_over_once() -> None:
     assert file.pread(3, 3) == b""
 
 
-def test_damage_changes_the_bytes_for_good_and_never_the_size() -> None:
+def test_damage_is_permanent_and_keeps_the_file_size() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"abcdef")
     disk.damage("a", 4, b"XYZ")
@@ -392,7 +392,7 @@ def test_damage_changes_the_bytes_for_good_and_never_the_size() -> None:
     assert file.size_bytes() == 6
 
 
-def test_a_cold_disk_answers_no_cached_read() -> None:
+def test_cached_read_of_a_cold_disk_returns_none() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"abc")
     assert file.pread_cached(3, 0) == b"abc"
@@ -401,7 +401,7 @@ def test_a_cold_disk_answers_no_cached_read() -> None:
     assert file.pread(3, 0) == b"abc"
 
 
-def test_a_failure_that_is_forgiven_does_not_come() -> None:
+def test_cancelled_fault_does_not_occur() -> None:
     disk = SimulatedDisk()
     root = disk.directory()
     root.create()

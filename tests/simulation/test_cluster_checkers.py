@@ -1,4 +1,4 @@
-"""The judges of whole clusters can see: broken products are caught, and by the right judge."""
+"""The cluster simulator detects deliberate bugs and reports the expected invariant."""
 
 from collections.abc import Callable
 from typing import Any
@@ -21,7 +21,7 @@ from ringlog.tools.simulator.raft.violation import Broken
 
 STEPS = 3_000
 BUDGET = 40
-"""Seeds within which each has to be caught."""
+"""The number of seeds within which each bug must be detected."""
 
 
 def _forget_votes(
@@ -45,7 +45,7 @@ BROKEN: list[tuple[type, str, object, set[str]]] = [
     (PartitionLog, "truncate", lambda _self, _position: None, {"BP3", "GO2"}),
     (Driver, "retry", lambda _self: None, {"LIVE"}),
 ]
-"""Part of the product, what it is replaced by, and which judges may speak first."""
+"""Each bug as (class, attribute, replacement, invariants that may report it)."""
 
 
 def _hunt(owner: type, name: str, broken: object) -> Result:
@@ -54,13 +54,13 @@ def _hunt(owner: type, name: str, broken: object) -> Result:
             result = run_seed(seed, STEPS)
             if result.failure:
                 return result
-    pytest.fail(f"{owner.__name__}.{name} is broken, and nobody has seen it")
+    pytest.fail(f"{owner.__name__}.{name} is broken, but no seed detected it")
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "broken", "judges"), BROKEN, ids=[f"{o.__name__}.{n}" for o, n, *_ in BROKEN]
 )
-def test_a_broken_product_is_caught(
+def test_deliberate_bug_is_detected(
     owner: type, name: str, broken: object, judges: set[str]
 ) -> None:
     result = _hunt(owner, name, broken)
@@ -68,7 +68,7 @@ def test_a_broken_product_is_caught(
     assert f"--seed {result.seed} --steps {STEPS}" in result.command
 
 
-def test_a_failing_run_shrinks_to_less_trouble_and_fewer_steps() -> None:
+def test_failing_run_shrinks_to_fewer_steps() -> None:
     told: list[str] = []
     with mock.patch.object(Driver, "stored", property(lambda self: self._log.end)):
         result = run_seed(0, STEPS)
@@ -79,8 +79,8 @@ def test_a_failing_run_shrinks_to_less_trouble_and_fewer_steps() -> None:
     assert told
 
 
-def test_an_end_told_by_a_leader_that_was_replaced_is_caught() -> None:
-    """One off the others, with a slow clock: it takes longest to notice."""
+def test_stale_end_offset_from_a_deposed_leader_is_detected() -> None:
+    """An isolated leader with a slow clock takes longest to notice that it was deposed."""
     replaced = {
         "brokers": 3, "topics": (Topic("t0", 1, 3, {"segment.bytes": "4096"}),), "acks": -1,
         "producers": 2, "send_ms": 15, "value_bytes": 30, "latency_us": 500, "sync_us": 300,
@@ -93,7 +93,7 @@ def test_an_end_told_by_a_leader_that_was_replaced_is_caught() -> None:
             if failure:
                 assert failure.startswith("HISTORY stale")
                 return
-    pytest.fail("nobody has seen it")
+    pytest.fail("no seed detected the stale end offset")
 
 
 def _failure_of(world: ClusterWorld) -> str:

@@ -1,7 +1,7 @@
-"""Replicas are given up on demand all the time, while everything else goes wrong, too.
+"""An operator keeps forcing replicas to discard their logs while other faults are injected.
 
-Whatever an operator asks for, in which order and of whom: no acknowledged record is lost, and every
-group goes on.
+Regardless of the order and the targets of these requests, no acked record may be lost and every
+group must recover.
 """
 
 import random
@@ -21,7 +21,7 @@ SEEDS = 60
 
 
 class Operator:
-    """Asks leaders to have replicas fetched anew, and looks at what is left whenever one agrees."""
+    """Asks leaders to re-replicate a replica, and checks that a majority stays intact (LD9)."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
@@ -29,7 +29,7 @@ class Operator:
         self.look()
 
     def look(self) -> None:
-        """Ask some leader now; it decides when it has heard of the others."""
+        """Send a request to a random leader, which decides after a delay for follower responses."""
         world, rng = self._world, self._rng
         if world.is_calm:
             return
@@ -49,11 +49,11 @@ class Operator:
             leader.check_leads()
             leader.group.give_up(target, asked_ms)
         except BrokerError:
-            self._world.counts["not spared"] += 1
+            self._world.counts["rebuild refused"] += 1
             return
         if is_known:
             return
-        self._world.counts["spared"] += 1
+        self._world.counts["rebuild accepted"] += 1
         group.judge.damaged.add(target)
         voters = leader.raft.configuration.voters
         whole = [
@@ -65,11 +65,13 @@ class Operator:
             and replica.log.durable >= leader.raft.committed
         ]
         if 2 * len(whole) <= len(voters):
-            raise Broken("LD9", f"without {target} only {len(whole)} of {len(voters)} hold it all")
+            raise Broken(
+                "LD9", f"without {target}, {len(whole)} of {len(voters)} logs are complete"
+            )
 
 
 def run(seed: int) -> Counter[str]:
-    """A run in which no disk errs, and nobody is added or removed."""
+    """Run one seed without disk errors, corruption or membership changes."""
     plan = draw(stream(seed, "plan"))
     plan.flips = False
     for fault in (Fault.CHANGE, Fault.DAMAGE, Fault.FLUSH, Fault.FULL):
@@ -84,12 +86,19 @@ def run(seed: int) -> Counter[str]:
     return world.counts
 
 
-def test_replicas_given_up_on_demand_cost_no_record() -> None:
+def test_forced_rebuilds_lose_no_acked_records() -> None:
     counts: Counter[str] = Counter()
     for seed in range(SEEDS):
         try:
             counts += run(seed)
         except Broken as error:
             pytest.fail(f"seed {seed}: {error}")
-    for what in ("spared", "not spared", "quarantine", "votes again", "acked", "power cut"):
+    for what in (
+        "rebuild accepted",
+        "rebuild refused",
+        "quarantine",
+        "votes again",
+        "acked",
+        "power cut",
+    ):
         assert counts[what] >= SEEDS // 2, f"{what}: {counts[what]}"
