@@ -1,4 +1,4 @@
-"""The admin API."""
+"""The admin API for topics, brokers, consumer groups and dead letters."""
 
 from ringlog._moved import forward_attributes
 

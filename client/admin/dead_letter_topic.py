@@ -1,12 +1,8 @@
-"""The dead-letter topic of a topic and a group: where it is, how it is read.
+"""Find and read the dead-letter topics of a source topic and a consumer group.
 
-Owns how it is found, and how its records become letters. Must not know what is done with them,
-nor who waits (`client.network.operations`).
-
-Invariants:
-    LB1 A topic is read, changed or emptied here only if its broker says that it holds the dead
-        letters of that topic and that group: how it is called does not matter, nor what the
-        group's settings are by now, nor whether there still is one.
+A dead-letter topic is identified only by its `ringlog.dead_letter_of` setting, never by its name or
+by the group's current settings. Dead letters therefore stay accessible after the group is
+reconfigured or deleted, and an unrelated topic with a matching name is never read or purged.
 """
 
 import hashlib
@@ -37,11 +33,11 @@ from ringlog.storage.records.codec import decode_as
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
 DEAD_LETTER_OF = "ringlog.dead_letter_of"
-"""Setting of a dead-letter topic: whose letters it holds, as `<topic UUID in hex>:<group id>`."""
+"""Topic setting that marks a dead-letter topic: `<source topic UUID in hex>:<group id>`."""
 AUTO = "auto"
 DEAD_LETTER_SUFFIX = ".dlq"
 REDRIVE_SUFFIX = ".redrive"
-"""Behind a group's id: the group whose ledger says which letters were brought back."""
+"""Appended to a group id to name the group that tracks which dead letters were redriven."""
 
 FETCH_BYTES = 1 << 20
 FETCH_WAIT_MS = 500
@@ -49,7 +45,7 @@ MAX_EMPTY_FETCHES = 20
 
 
 class LetterBox(NamedTuple):
-    """A dead-letter topic."""
+    """A dead-letter topic, with the source `topic` and the group whose failed records it holds."""
 
     name: str
     topic_uuid: bytes
@@ -59,49 +55,57 @@ class LetterBox(NamedTuple):
 
     @property
     def redrive_group(self) -> str:
-        """Whose ledger says what was brought back."""
+        """The id of the group that tracks which of these dead letters were redriven."""
         room = MAX_TOPIC_NAME_LENGTH - len(REDRIVE_SUFFIX)
         if len(self.group_id) <= room:
             return self.group_id + REDRIVE_SUFFIX
-        # The digest keeps apart two ids that differ only in what is cut off.
+        # Add a hash so that ids that differ only in the truncated part stay distinct.
         digest = "-" + hashlib.blake2b(self.group_id.encode(), digest_size=8).hexdigest()
         return self.group_id[: room - len(digest)] + digest + REDRIVE_SUFFIX
 
 
 class Brought(NamedTuple):
-    """Letters of one partition that were brought back: below `committed`, and `settled` ranges."""
+    """The offsets in one dead-letter partition that have been redriven.
+
+    These are all offsets below `committed`, plus the half-open ranges in `settled`, which is a flat
+    list: `[start, end, start, end, ...]`.
+    """
 
     committed: int = 0
     settled: Sequence[int] = ()
 
     def __contains__(self, offset: object) -> bool:
-        """Whether the letter at that offset was."""
+        """Return True if the dead letter at `offset` has been redriven."""
         if not isinstance(offset, int):
             return False
         return offset < self.committed or bisect_right(self.settled, offset) % 2 == 1
 
     def left_of(self, start: int, end: int) -> int:
-        """How many letters of [start, end) were not."""
+        """Return the number of offsets in [start, end) that have not been redriven."""
         start = min(end, max(start, self.committed))
         edges = [min(end, max(start, edge)) for edge in self.settled]
         return end - start - sum(edges[1::2]) + sum(edges[::2])
 
 
 class Piece(NamedTuple):
-    """Records [first offset asked, end) of a partition."""
+    """Records fetched from one partition, from the requested offset up to `end` (exclusive)."""
 
     records: list[Record]
     end: int
 
 
 Ends = Mapping[int, tuple[int, int]]
-"""Log start and end (exclusive), by partition."""
+"""The log start offset and the end offset (exclusive), by partition number."""
 Faults = dict[int, RinglogError]
-"""What hinders partitions, by their numbers."""
+"""The error of each failed partition, by partition number."""
 
 
 def box_name(setting: str | int | None, topic: str, group_id: str) -> str:
-    """Name of the dead-letter topic, by the group's setting; one that is off may have been on."""
+    """Return the dead-letter topic name for a group's `dead_letter_topic` setting.
+
+    A disabled setting yields the default name, because dead-lettering may have been enabled
+    earlier.
+    """
     if isinstance(setting, str) and setting not in {"", AUTO}:
         return setting
     return f"{topic}.{group_id}{DEAD_LETTER_SUFFIX}"
@@ -110,10 +114,9 @@ def box_name(setting: str | int | None, topic: str, group_id: str) -> str:
 def boxes_of(
     topics: Sequence[TopicMetadata], topic: str, group_id: str, timeout_ms: int
 ) -> Steps[list[LetterBox]]:
-    """Find the dead-letter topics of a topic and a group among all `topics` (LB1).
+    """Return those of `topics` that hold the dead letters of `topic` and `group_id`.
 
-    There are several where the group's setting was changed between two letters, or the topic was
-    made again. Whose letters are of a topic that was deleted, they say themselves.
+    There can be several if the group's setting was changed or the source topic was recreated.
     """
     found = []
     for row in topics:
@@ -128,7 +131,11 @@ def boxes_of(
 def box_of(
     row: TopicMetadata, topics: Sequence[TopicMetadata], timeout_ms: int
 ) -> Steps[LetterBox]:
-    """Whose letters the dead-letter topic `row` holds; `topic` empty: nobody knows any more."""
+    """Identify the source topic and the group of the dead-letter topic `row`.
+
+    If the source topic was deleted, its name is read from the headers of a dead letter. If there is
+    no dead letter either, the result's `topic` is empty.
+    """
     source, _, owner = row.dead_letter_of.partition(":")
     name = next((one.name for one in topics if one.topic_uuid.hex() == source), "")
     box = LetterBox(row.name, row.topic_uuid, len(row.partitions), name, owner)
@@ -136,7 +143,7 @@ def box_of(
 
 
 def _source_of(box: LetterBox, timeout_ms: int) -> Steps[str]:
-    """Where the letters say that they failed; empty: there are none."""
+    """Return the source topic named in a dead letter's headers, or "" if there is none."""
     ends = yield from ends_of(box, timeout_ms)
     for number, (start, end) in enumerate(ends):
         if start < end:
@@ -149,7 +156,7 @@ def _source_of(box: LetterBox, timeout_ms: int) -> Steps[str]:
 
 
 def ends_of(box: LetterBox, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
-    """Log start and end (exclusive) of each partition. Raises what a leader answers."""
+    """Return the start and end offset of each partition, or raise the first partition error."""
     ends, faults = yield from ask_ends(box.name, box.topic_uuid, range(box.partitions), timeout_ms)
     if faults:
         raise faults[min(faults)]
@@ -159,7 +166,10 @@ def ends_of(box: LetterBox, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
 def ask_ends(
     topic: str, topic_uuid: bytes, numbers: Sequence[int], timeout_ms: int
 ) -> Steps[tuple[Ends, Faults]]:
-    """Ask partitions side by side: those that are away take `timeout_ms` together."""
+    """Return the start and end offsets of partitions, and the errors of those that failed.
+
+    The requests run in parallel, so all unavailable partitions together cost one `timeout_ms`.
+    """
     answers = yield Ask(
         [
             (
@@ -190,11 +200,12 @@ def ask_ends(
 
 
 def read_pieces(box: LetterBox, places: dict[int, int], timeout_ms: int) -> Steps[dict[int, Piece]]:
-    """Records from an offset in each partition named, side by side; at least one of each.
+    """Fetch at least one batch from each given partition and offset, in parallel.
 
     Raises:
-        OffsetNotAvailable: nothing came although it is there.
-        CorruptRecord: and what a leader answers.
+        OffsetNotAvailable: Repeated fetches returned nothing although the offset exists.
+        CorruptRecord: A batch could not be verified or decoded.
+        RinglogError: A partition leader returned an error.
     """
     pieces: dict[int, Piece] = {}
     for _ in range(MAX_EMPTY_FETCHES):
@@ -215,7 +226,7 @@ def read_pieces(box: LetterBox, places: dict[int, int], timeout_ms: int) -> Step
     if len(pieces) < len(places):
         number = min(places.keys() - pieces.keys())
         raise OffsetNotAvailable(
-            f"{box.name}-{number} gives nothing at offset {places[number]}", hint="try again"
+            f"{box.name}-{number} returned no records at offset {places[number]}", hint="try again"
         )
     return pieces
 

@@ -1,12 +1,10 @@
-"""What `Admin` and `AsyncAdmin` do with dead letters: list, redrive, purge.
+"""Admin operations that list, count, redrive and purge dead letters.
 
-Owns those calls, as `client.admin.operations` owns the others. Must not know who waits.
+The acks of the group `<group id>.redrive` are the only record of which dead letters have been
+redriven. A redrive does not remove dead letters; only a purge does.
 
-Invariants:
-    DC1 What was brought back is told by the ledger of the redrive's own group, and by it alone.
-    DC2 Letters are removed by a purge, and by nothing else here.
-    DC3 "No letters" is said of a group that reads the topic; of any other it would be a false
-        all-clear.
+An empty result is returned only for a group that reads the topic. For any other group it would
+falsely suggest that all is well, so an error is raised instead.
 """
 
 import logging
@@ -53,7 +51,7 @@ USUAL_LETTERS = 500
 
 
 class DeadLetterCalls(GroupAdminCalls):
-    """A base class of `client.admin.operations.AdminCalls`."""
+    """The dead-letter operations of `client.admin.operations.AdminCalls`."""
 
     _clock: Callable[[], int]
     _wall_ms: Callable[[], int]
@@ -62,7 +60,7 @@ class DeadLetterCalls(GroupAdminCalls):
     def list_dead_letters(
         self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> Steps[list[DeadLetter]]:
-        """See `Admin.list_dead_letters`."""
+        """Implement `Admin.list_dead_letters`."""
         most = USUAL_LETTERS if max_records is None else max_records
         check_number("max_records", most, 1, MOST_LETTERS)
         letters: list[DeadLetter] = []
@@ -72,17 +70,19 @@ class DeadLetterCalls(GroupAdminCalls):
         if max_records is None and len(letters) >= most:
             count = yield from self._count(boxes, pending=pending)
             if count > most:
-                text = "the oldest %d of %d dead letters of %s are listed: give max_records"
+                text = (
+                    "listing only the oldest %d of %d dead letters of %s; pass max_records for more"
+                )
                 log.warning(text, most, count, topic)
         return sorted(letters, key=lambda letter: letter.parked_ms)[:most]
 
     def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> Steps[int]:
-        """See `Admin.count_dead_letters`."""
+        """Implement `Admin.count_dead_letters`."""
         boxes = yield from self._letter_boxes(topic, group_id)
         return (yield from self._count(boxes, pending=pending))
 
     def purge_dead_letters(self, topic: str, group_id: str) -> Steps[int]:
-        """See `Admin.purge_dead_letters`."""
+        """Implement `Admin.purge_dead_letters`."""
         count = 0
         for box in (yield from self._letter_boxes(topic, group_id, "purge")):
             count += yield from self._purge(box)
@@ -98,15 +98,17 @@ class DeadLetterCalls(GroupAdminCalls):
         dry_run: bool = False,
         on_progress: Callable[[int, int], object] | None = None,
     ) -> Steps[RedriveResult]:
-        """See `Admin.redrive`."""
+        """Implement `Admin.redrive`."""
         _refuse_text(match)
         check_functions(match=match, on_progress=on_progress)
         if rate is not None and (isinstance(rate, bool) or not 1e-9 < rate < 1e9):
-            raise InvalidArgument(f"rate is {rate!r}", hint="give records a second, 1e-9 to 1e9")
+            raise InvalidArgument(
+                f"rate is {rate!r}", hint="pass a number of records per second between 1e-9 and 1e9"
+            )
         boxes = yield from self._letter_boxes(topic, group_id, "redrive")
         if not boxes:
             return RedriveResult(0, 0, 0, 0)
-        found = yield from self._described(topic)  # one that was deleted takes nothing back
+        found = yield from self._described(topic)  # raises if the source topic was deleted
         largest = int(found.config["max.message.bytes"])
         limits = Limits(match, rate, len(found.partitions), largest)
         ends: dict[LetterBox, Ends] = {}
@@ -123,25 +125,27 @@ class DeadLetterCalls(GroupAdminCalls):
         for box, rows in ends.items():
             if not rows:
                 continue
-            # Also before a real run: the question takes the ledger back where letters were lost.
+            # A real run needs this request too: it makes the coordinator rewind the redrive group's
+            # offsets if the dead-letter topic has lost records.
             brought = yield from self._brought(box)
             if dry_run:
                 kept = [Kept(brought[number], 0) for number in range(box.partitions)]
                 yield from self._redrive(box, None, limits, counts).run(rows, kept, {})
             else:
-                # Before it joins, and all at once: else each that is away would cost a session.
+                # Probe the target partitions in parallel before joining the group. Otherwise each
+                # unavailable partition would block long enough for the session to expire.
                 due = [n for n in rows if n < limits.partitions and brought[n].left_of(*rows[n])]
                 _, away = yield from ask_ends(topic, b"", due, self._timeout_ms)
                 yield from self._bring_back(box, rows, away, limits, counts)
         counts.raise_faults(topic, dry_run=dry_run)
         return counts.result()
 
-    # -- one dead-letter topic --------------------------------------------------------------
+    # -- operations on one dead-letter topic ------------------------------------------------
 
     def _letters_in(
         self, box: LetterBox, max_records: int, *, pending: bool
     ) -> Steps[list[DeadLetter]]:
-        """The oldest letters, in the order of their parking."""
+        """Return up to `max_records` dead letters, oldest first across all partitions."""
         brought = yield from self._brought(box)
         ends = yield from ends_of(box, self._timeout_ms)
         if pending:
@@ -176,9 +180,9 @@ class DeadLetterCalls(GroupAdminCalls):
         return letters
 
     def _purge(self, box: LetterBox) -> Steps[int]:
-        """Remove all letters that are there now; returns how many."""
+        """Delete the dead letters that exist now, and return their number."""
         ends = yield from ends_of(box, self._timeout_ms)
-        # Up to the ends that were looked at: a letter that comes meanwhile stays.
+        # Delete only up to the end offsets just read, so that newer dead letters are kept.
         wanted = {number: end for number, (start, end) in enumerate(ends) if start < end}
         answers = yield Ask(
             [
@@ -197,7 +201,11 @@ class DeadLetterCalls(GroupAdminCalls):
     def _bring_back(
         self, box: LetterBox, ends: Ends, away: Faults, limits: Limits, counts: Counts
     ) -> Steps[None]:
-        """Redrive as the one member of the redrive's own group."""
+        """Join the redrive group, redrive one dead-letter topic and leave the group.
+
+        If a batch is in doubt, the member does not leave. Its session then expires, which makes the
+        coordinator remember where that batch ended, so the next run can send the same batch.
+        """
         member = RedriveMember(
             box, self._make_id().hex(), timeout_ms=self._timeout_ms, clock=self._clock
         )
@@ -211,8 +219,8 @@ class DeadLetterCalls(GroupAdminCalls):
         except BaseException:
             if kept is not None:
                 log.warning(
-                    "the redrive of %s ended early: %d records went back; the next run goes on "
-                    "behind them",
+                    "the redrive of %s ended early after %d records; the next run "
+                    "resumes from there",
                     box.topic,
                     counts.redriven,
                 )
@@ -235,10 +243,10 @@ class DeadLetterCalls(GroupAdminCalls):
             wall_ms=self._wall_ms,
         )
 
-    # -- steps ------------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------
 
     def _count(self, boxes: Sequence[LetterBox], *, pending: bool) -> Steps[int]:
-        """How many letters there are, without reading one."""
+        """Count dead letters from their offsets, without fetching them."""
         count = 0
         for box in boxes:
             brought = (yield from self._brought(box)) if pending else {}
@@ -249,12 +257,15 @@ class DeadLetterCalls(GroupAdminCalls):
     def _letter_boxes(
         self, topic: str, group_id: str, command: str = "show"
     ) -> Steps[list[LetterBox]]:
-        """Where the letters are; none: the group reads the topic, and there never was a letter.
+        """Return the dead-letter topics of `topic` and `group_id`.
 
-        `command`: that of `ringlog dlq` which does the same, for hints.
+        An empty list means that the group reads the topic and has no dead-letter topic for it.
+        `command` is the equivalent `ringlog dlq` subcommand, for use in hints.
 
         Raises:
-            UnknownTopic, UnknownGroup, InvalidArgument (DC3): and there are no letters of it.
+            UnknownTopic, UnknownGroup: The topic or group does not exist and left no dead-letter
+                topic.
+            InvalidArgument: The group has never read the topic.
         """
         topic_name(topic)
         check_text("group_id", group_id)
@@ -279,7 +290,7 @@ class DeadLetterCalls(GroupAdminCalls):
             raise InvalidArgument(
                 f"group {group_id!r} has never read {topic!r} (its topics: "
                 f"{', '.join(read) or 'none'})",
-                # Only to look: which topic was meant is a guess.
+                # The topic is only a guess, so suggest a read-only command.
                 hint=f"ringlog dlq show {read[0]} {group_id}"
                 if len(read) == 1
                 else "ringlog dlq list shows the topics and groups that have dead letters",
@@ -288,7 +299,7 @@ class DeadLetterCalls(GroupAdminCalls):
         return boxes
 
     def _refuse_box(self, topics: Sequence[TopicMetadata], name: str, command: str) -> Steps[None]:
-        """Raise InvalidArgument where `name` holds letters, instead of being where they failed."""
+        """Raise InvalidArgument if `name` is a dead-letter topic instead of a source topic."""
         for row in topics:
             if row.name == name and row.dead_letter_of:
                 box = yield from box_of(row, topics, self._timeout_ms)
@@ -299,13 +310,13 @@ class DeadLetterCalls(GroupAdminCalls):
                 )
 
     def _described(self, topic: str) -> Steps[DescribeTopicResponse]:
-        """Look a topic up without making it. Raises UnknownTopic."""
+        """Describe a topic without auto-creating it. Raise UnknownTopic if it does not exist."""
         body = DescribeTopicRequest(topic)
         answer = yield from ask(ANY_BROKER, body, timeout_ms=self._timeout_ms)
         return answer.expect(DescribeTopicResponse)
 
     def _brought(self, box: LetterBox) -> Steps[dict[int, Brought]]:
-        """What was brought back, by partition."""
+        """Return the redriven offsets of each partition of a dead-letter topic."""
         body = FetchCommittedRequest(box.redrive_group, [box.name], with_settled=True)
         answer = yield from self._ask_coordinator(box.redrive_group, body)
         found = dict.fromkeys(range(box.partitions), Brought())
@@ -316,12 +327,12 @@ class DeadLetterCalls(GroupAdminCalls):
 
 
 def _tell_of_parking(topic: str, group: GroupInfo) -> None:
-    """Who looks right after a record failed may miss its letter."""
+    """Log a warning if failed records have not reached the dead-letter topic yet."""
     count = sum(row.parking for row in group.partitions if row.topic == topic)
     if count:
         log.warning(
-            "records of %s are on their way to the dead letters of group %s (%d), and not among "
-            "them yet: look again, or see ringlog group describe %s",
+            "records of %s that failed in group %s are still being dead-lettered (%d) "
+            "and are not included yet; retry, or run ringlog group describe %s",
             topic,
             group.group_id,
             count,
@@ -330,9 +341,10 @@ def _tell_of_parking(topic: str, group: GroupInfo) -> None:
 
 
 def _refuse_text(match: object) -> None:
-    """`ringlog dlq redrive --match` takes one, so people try that here."""
+    """Reject a string as `match`, a likely mistake because the CLI's `--match` takes one."""
     if isinstance(match, str):
         raise InvalidArgument(
             f"match is {match!r}, not a function",
-            hint=f"it gets each DeadLetter: match=lambda letter: {match!r} in letter.reason",
+            hint=f"pass a function that takes a DeadLetter: match=lambda letter: {match!r} "
+            "in letter.reason",
         )

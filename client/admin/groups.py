@@ -1,11 +1,8 @@
-"""What `Admin` and `AsyncAdmin` ask about consumer groups, and what the answers mean.
+"""Admin operations that list, describe, alter, reset and delete consumer groups.
 
-Owns those calls, as `client.admin.operations` owns the others. Must not know who waits.
-
-Invariants:
-    GD1 A group's coordinator alone is asked; one that moved is followed.
-    GD2 A reset names offsets that the leaders have told, or the user: the coordinator is never
-        asked to look for one.
+Group requests go to the group's coordinator, and follow it if it moves. A reset always sends
+explicit offsets: the client resolves `earliest`, `latest` and timestamps with the partition leaders
+first.
 """
 
 import logging
@@ -56,22 +53,22 @@ from ringlog.client.runtime.config import check_number, check_text
 log = logging.getLogger("ringlog.client")
 
 ResetTarget: TypeAlias = str | int | datetime | Mapping[int, int]
-"""`earliest`, `latest`, a time (a number: milliseconds since 1970), or an offset by partition."""
+"""`earliest`, `latest`, a time (datetime or Unix milliseconds), or offsets by partition."""
 
 WHOLE = {"earliest": EARLIEST, "latest": LATEST}
 
 
 class GroupAdminCalls:
-    """A base class of `client.admin.operations.AdminCalls`."""
+    """The consumer group operations of `client.admin.operations.AdminCalls`."""
 
     _timeout_ms: int
 
     def list_groups(self) -> Steps[list[GroupListing]]:
-        """See `Admin.list_groups`."""
+        """Implement `Admin.list_groups`."""
         try:
             yield from self._known(GROUPS_TOPIC)
         except UnknownTopic:
-            return []  # nobody has ever joined one
+            return []  # the groups topic is created when the first consumer joins a group
         answers = yield Ask(
             [
                 (AtLeader(GROUPS_TOPIC, number), ListGroupsRequest(number))
@@ -83,12 +80,13 @@ class GroupAdminCalls:
         return sorted(map(GroupListing.of, rows), key=lambda row: row.group_id)
 
     def describe_group(self, group_id: str) -> Steps[GroupInfo]:
-        """See `Admin.describe_group`."""
+        """Implement `Admin.describe_group`."""
         answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
         found = answer.expect(DescribeGroupResponse)
-        # A coordinator follows the ends of what members read. Of the rest the leaders know.
-        # An end below the committed offset may be old: asked after that offset, it is not.
-        # Nobody waits for a leader that the coordinator has asked in vain.
+        # The coordinator tracks end offsets only for partitions that members read, so ask the
+        # leaders for the others. Also ask again when the end is below the committed offset, because
+        # the coordinator's value may be stale. Skip leaders that the coordinator has already failed
+        # to reach.
         unknown = [
             row
             for row in found.partitions
@@ -103,26 +101,26 @@ class GroupAdminCalls:
                 if words is not None:
                     row.trouble, row.hint = words
                     found.health, (found.why, found.hint) = "stuck", words
-        # The coordinator judges what members subscribe to, to tell them. Here the rest is
-        # judged: what nobody reads now, and leaders that only this client has asked.
+        # The coordinator's health covers only subscribed partitions. Include the partitions that no
+        # member reads, and the leaders that this client could not reach.
         for row in found.partitions:
             if (row.high_watermark < 0 or row.trouble) and found.health == "ok":
-                why = row.trouble or "its leader does not answer"
+                why = row.trouble or "its leader does not respond"
                 found.health, found.hint = "waiting", row.hint or NO_END_HINT
                 found.why = f"{row.topic}-{row.partition}: {why}"
         _count_unnoticed_losses(found)
         return GroupInfo.of(found)
 
     def alter_group(self, group_id: str, **settings: object) -> Steps[None]:
-        """See `Admin.alter_group`."""
+        """Implement `Admin.alter_group`."""
         body = AlterGroupRequest(group_id, group_settings(settings))
         (yield from self._ask_coordinator(group_id, body)).expect(Done)
 
     def delete_group(self, group_id: str) -> Steps[None]:
-        """See `Admin.delete_group`."""
+        """Implement `Admin.delete_group`."""
         answer = yield from self._ask_coordinator(group_id, DeleteGroupRequest(group_id))
         if isinstance(answer.error, UnknownGroup) and answer.lost:
-            # An attempt went unanswered: that one deleted it, or it was never there.
+            # An earlier attempt got no response. It deleted the group, or the group never existed.
             return
         answer.expect(Done)
 
@@ -135,7 +133,7 @@ class GroupAdminCalls:
         force: bool = False,
         dry_run: bool = False,
     ) -> Steps[dict[int, int]]:
-        """See `Admin.reset_group`."""
+        """Implement `Admin.reset_group`."""
         _check_target(to)
         check_text("group_id", group_id)
         try:
@@ -162,21 +160,21 @@ class GroupAdminCalls:
         if answer.error is not None and answer.lost:
             raise OutcomeUnknown(
                 f"{answer.error.cause}; it may have been carried out",
-                hint=f"look with ringlog group describe {group_id} before you repeat it",
+                hint=f"check with ringlog group describe {group_id} before you retry",
             )
         answer.expect(Done)
         if topic not in read:
-            # Not refused: this is how a group is told where to begin a topic that it will read.
+            # This is allowed: it sets the start position in a topic that the group will read later.
             log.warning(
-                "group %s had never read %s (its topics: %s): now it has offsets there, at which "
-                "it begins once it subscribes, and the topic counts in its lag",
+                "group %s had never read %s (its topics: %s); it will start at the new "
+                "offsets when it subscribes, and the topic now counts towards its lag",
                 group_id,
                 topic,
                 ", ".join(sorted(read)) or "none",
             )
         return offsets
 
-    # -- steps ------------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------
 
     def _ask_coordinator(self, group_id: str, body: Message) -> Steps[Answer]:
         check_text("group_id", group_id)
@@ -184,8 +182,8 @@ class GroupAdminCalls:
         answer = yield from ask(route, body, timeout_ms=self._timeout_ms)
         if isinstance(answer.error, UnknownTopic):
             raise UnknownGroup(
-                f"group {group_id!r} does not exist: nobody has ever joined a group here",
-                hint="ringlog group list shows all",
+                f"group {group_id!r} does not exist: no consumer has joined any group yet",
+                hint="list the groups with ringlog group list",
             )
         return answer
 
@@ -198,15 +196,21 @@ class GroupAdminCalls:
         return topic
 
     def _mistaken(self, error: UnknownTopic, group_id: str, *, first: str) -> Steps[UnknownTopic]:
-        """The error with a hint that fits a call on a group, where to make the topic is no help."""
+        """Return `error` with a hint for group calls, where creating the topic would not help.
+
+        If `group_id` is the name of a topic, the caller probably swapped the two arguments. `first`
+        says which of them comes first.
+        """
         answer = yield from ask(ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms)
-        hint = "ringlog topic list shows all"
+        hint = "list the topics with ringlog topic list"
         if any(row.name == group_id for row in answer.expect(MetadataResponse).topics):
-            hint = f"but {group_id!r} is one: name the {first} first"
+            hint = (
+                f"{group_id!r} is a topic, so the arguments may be swapped: name the {first} first"
+            )
         return UnknownTopic(error.cause, hint=hint)
 
     def _ends(self, rows: Sequence[GroupPartition]) -> Steps[list[Answer]]:
-        """What leaders say of the log starts and ends of partitions, asked once."""
+        """Ask the leaders for the start and end offsets of partitions, without retrying."""
         answers = yield Ask(
             [
                 (
@@ -226,7 +230,7 @@ class GroupAdminCalls:
         return list(answers)
 
     def _targets(self, topic: TopicMetadata, to: ResetTarget) -> Steps[dict[int, int]]:
-        """The offset that each partition goes on at. Raises what a leader answers."""
+        """Resolve a reset target to an offset for each partition."""
         if isinstance(to, Mapping):
             for number, offset in to.items():
                 check_number("partition", number, 0, len(topic.partitions) - 1)
@@ -235,12 +239,13 @@ class GroupAdminCalls:
         if isinstance(to, datetime):
             to = max(0, round(to.timestamp() * 1000))
         target = WHOLE[to] if isinstance(to, str) else check_number("to", to, 0, 2**48 - 1)
-        # Where no record is that young it goes on at the end. One request names both as of one
-        # moment, and the end only where a leader is sure to be one.
+        # Fall back to the end offset if no record is that recent. Both are looked up in one
+        # request, so no record can arrive in between. Only a confirmed leader reports the end
+        # offset.
         return (yield from self._offsets(topic, [target] if target < 0 else [target, LATEST]))
 
     def _offsets(self, topic: TopicMetadata, targets: Sequence[int]) -> Steps[dict[int, int]]:
-        """Of each partition: that of the first of `targets` that it has."""
+        """Return each partition's offset for `targets[0]`, or for `targets[-1]` if it has none."""
         name, topic_uuid = topic.name, topic.topic_uuid
         answers = yield Ask(
             [
@@ -268,37 +273,41 @@ def _check_target(to: object) -> None:
     if to not in WHOLE if isinstance(to, str) else not isinstance(to, int | datetime | Mapping):
         raise InvalidArgument(
             f"to is {to!r}",
-            hint=f"give {' or '.join(WHOLE)}, a timestamp in ms, or offsets by partition",
+            hint=f"pass {' or '.join(WHOLE)}, a timestamp in ms, or offsets by partition",
         )
     if isinstance(to, int) and is_too_early(to):
         raise InvalidArgument(
             f"to is {to}, which as milliseconds is a time before 1974",
-            hint="give milliseconds since 1970, a datetime, or offsets as {partition: offset}",
+            hint="pass Unix milliseconds, a datetime, or offsets as {partition: offset}",
         )
 
 
 def _how_to_begin(group_id: str, topic: str, to: ResetTarget) -> str:
-    """A reset makes no group: its first member does, and with that decides its settings."""
-    member = f"its first member makes it: Consumer({topic!r}, group_id={group_id!r}"
+    """Return a hint on how to start a group that does not exist yet at the position `to`.
+
+    A reset does not create a group, because the first member to join sets the group's settings.
+    """
+    member = f"a group is created by its first consumer: Consumer({topic!r}, group_id={group_id!r}"
     if isinstance(to, str):
-        way = f"{member}, auto_offset_reset={to!r}) begins there"
+        way = f"{member}, auto_offset_reset={to!r}) starts at that position"
     else:
         way = f"{member}, auto_offset_reset='latest').close(), then reset it"
-    return f"{way}; ringlog group list shows all"
+    return f"{way}; list the groups with ringlog group list"
 
 
 def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:
-    """What the coordinator would refuse, for a dry run."""
+    """Raise OffsetOutOfRange for an offset past the end, as a real reset would."""
     for number, offset in offsets.items():
         if offset > ends[number]:
             raise OffsetOutOfRange(
-                f"offset {offset} of {topic}-{number} lies behind its end, {ends[number]}",
-                hint="records to come would be passed over",
+                f"offset {offset} is beyond the end offset of {topic}-{number}, "
+                f"which is {ends[number]}",
+                hint="the group would skip future records; choose an offset up to the end offset",
             )
 
 
 def _damage_in(answer: Answer) -> tuple[str, str] | None:
-    """Why, and what to do, if the one partition of an answer is damaged."""
+    """Return the cause and hint if a ListOffsets response reports a damaged partition."""
     error = answer.error
     if isinstance(answer.body, ListOffsetsResponse) and (info := answer.body.results[0].error):
         error = error_from(info)
@@ -306,7 +315,7 @@ def _damage_in(answer: Answer) -> tuple[str, str] | None:
 
 
 def _ends_of(answer: Answer) -> tuple[int, int]:
-    """Log start and end, of an answer about one partition; -1: it is not known."""
+    """Return the start and end offset from a ListOffsets response, or -1 where unknown."""
     if not isinstance(answer.body, ListOffsetsResponse):
         return -1, -1
     start, end = answer.body.results
@@ -314,7 +323,11 @@ def _ends_of(answer: Answer) -> tuple[int, int]:
 
 
 def _count_unnoticed_losses(found: DescribeGroupResponse) -> None:
-    """A coordinator counts them when a member comes; until then lag would just melt away."""
+    """Add to `lost` the unread records that were deleted from topics without a subscriber.
+
+    The coordinator counts them only when a member subscribes. Until then the lag would shrink with
+    no sign that records were lost.
+    """
     read = {topic for member in found.members for topic in member.topics}
     for row in found.partitions:
         if row.topic not in read and 0 <= row.committed < row.log_start:

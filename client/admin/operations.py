@@ -1,23 +1,12 @@
-"""The calls of `Admin` and `AsyncAdmin`: what each asks of whom, and what the answers mean.
+"""The admin operations shared by `Admin` and `AsyncAdmin`.
 
-Owns the checks of arguments, and what a retry after a lost answer means for each call. Must not
-know who waits, nor how: a call is a generator of `client.network.operations`.
+Each operation validates its arguments, yields requests and interprets the responses. It does no I/O
+itself; see `client.network.operations`.
 
-Invariants:
-    A1  Every call ends within `request_timeout_ms` with a result or a named error; one that makes
-        or deletes partitions has `PARTITION_MS` more for each.
-    A2  A retry never does a thing twice, and never fails because the first attempt succeeded.
-    A3  When a call that changes something ends without an answer, the error says that it may
-        have been carried out.
-
-A topic in full, over all brokers that hold a part of it.
-
-Owns which broker is asked for which partition's numbers. Must not know sockets.
-
-Invariants:
-    TS1 A leader that does not answer costs its own partitions their numbers, and nothing else:
-        their rows say why.
-    TS2 Leaders are asked side by side, and all of it ends within the time given.
+- An operation returns or raises within `request_timeout_ms`, plus `PARTITION_MS` for each partition
+  that it creates or deletes.
+- A retry never applies a change twice, and never fails because the first attempt succeeded.
+- If a change gets no response, the error says that it may have been carried out.
 """
 
 from collections import defaultdict
@@ -96,24 +85,27 @@ from ringlog.client.runtime.config import check_number, check_text, parse_addres
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
 
 NOT_HERE = -1
-"""`log_start` of a partition that the broker that answers does not lead."""
+"""The `log_start` that a broker reports for a partition that it does not lead."""
 
 ROUNDS = 2
-"""Leaders are asked, and those that a leader names instead."""
+"""Rounds of requests to partition leaders. The second round follows leaders that have moved."""
 
 
 def survey_topic(
     name: str, timeout_ms: int, clock: Callable[[], int]
 ) -> Steps[DescribeTopicResponse]:
-    """Ask any broker for the topic, and each leader for the numbers of its partitions.
+    """Describe a topic, with each partition's offsets and size taken from its leader.
+
+    The leaders are queried in parallel. If one does not respond, only its partitions lack offsets
+    and sizes, and their `error` field says why.
 
     Args:
-        name: of the topic.
-        timeout_ms: for all of it.
-        clock: monotonic milliseconds.
+        name: The topic name.
+        timeout_ms: Time limit for all requests together.
+        clock: Returns monotonic milliseconds.
 
     Raises:
-        RinglogError: nobody knows the topic, or nobody answers.
+        RinglogError: The topic does not exist, or no broker responded.
     """
     until_ms = clock() + timeout_ms
     body = DescribeTopicRequest(name)
@@ -131,7 +123,7 @@ def survey_topic(
         )
         for (leader, places), answer in zip(wanted.items(), answers, strict=True):
             _take_over(found, leader, places, answer)
-    moved = NotLeader("its leader moved while it was asked", hint="ask again").info()
+    moved = NotLeader("its leader changed during the request", hint="try again").info()
     for places in _elsewhere(found.partitions).values():
         for place in places:
             found.partitions[place].error = moved
@@ -139,7 +131,7 @@ def survey_topic(
 
 
 def _elsewhere(rows: list[PartitionDescription]) -> dict[int, list[int]]:
-    """Leader -> places of the rows whose numbers it alone knows."""
+    """Return the indexes of the rows that still lack offsets, grouped by leader id."""
     wanted: dict[int, list[int]] = defaultdict(list)
     for place, row in enumerate(rows):
         if row.log_start == NOT_HERE and row.leader >= 0 and row.error is None:
@@ -167,18 +159,18 @@ def _no_numbers(leader: int, answer: Answer) -> BrokerError:
     if isinstance(error, BrokerError):
         return error
     if error is None:
-        return NotLeader(f"broker {leader} knows another topic of this name", hint="ask again")
+        return NotLeader(f"broker {leader} has a different topic with this name", hint="try again")
     return LeaderNotAvailable(
-        f"broker {leader}, its leader, does not answer: {error.cause}", hint=error.hint
+        f"its leader, broker {leader}, does not respond: {error.cause}", hint=error.hint
     )
 
 
 CLUSTER_DEFAULT = -1
 HIGH_WATERMARK = -1
-"""`before_offset` of `delete_records`: everything that is committed now."""
+"""The `before_offset` that makes `delete_records` delete all committed records."""
 
 PARTITION_MS = 50
-"""How much longer a call may take for each partition that it makes or deletes."""
+"""Extra timeout, in milliseconds, for each partition that a call creates or deletes."""
 
 _MAX_INT32 = 2**31 - 1
 _MAX_INT64 = 2**63 - 1
@@ -196,7 +188,7 @@ _Change: TypeAlias = (
 
 
 class AdminCalls(DeadLetterCalls):
-    """See the module."""
+    """All admin operations, as generators that `Admin` and `AsyncAdmin` run."""
 
     def __init__(
         self,
@@ -205,13 +197,13 @@ class AdminCalls(DeadLetterCalls):
         make_id: Callable[[], bytes],
         wall_ms: Callable[[], int],
     ) -> None:
-        """Keep what every call needs.
+        """Store the timeout and the sources of time and randomness.
 
         Args:
-            timeout_ms: whole time of a call, retries included.
-            clock: monotonic milliseconds.
-            make_id: 16 random bytes, by which a broker knows a request that is repeated.
-            wall_ms: milliseconds since 1970: the time of records that are sent back.
+            timeout_ms: Time limit for one call, including retries.
+            clock: Returns monotonic milliseconds.
+            make_id: Returns 16 random bytes, used as an id by which a broker recognizes a retry.
+            wall_ms: Returns Unix milliseconds, used as the timestamp of redriven records.
         """
         self._timeout_ms = timeout_ms
         self._clock = clock
@@ -227,7 +219,7 @@ class AdminCalls(DeadLetterCalls):
         replication_factor: int | None = None,
         config: Mapping[str, object] | None = None,
     ) -> Steps[CreatedTopic]:
-        """See `Admin.create_topic`."""
+        """Implement `Admin.create_topic`."""
         check_number("partitions", partitions, 1, _MAX_INT32)
         if replication_factor is None:
             replication_factor = CLUSTER_DEFAULT
@@ -251,17 +243,17 @@ class AdminCalls(DeadLetterCalls):
         )
 
     def list_topics(self) -> Steps[list[str]]:
-        """See `Admin.list_topics`."""
+        """Implement `Admin.list_topics`."""
         found = (yield from self._ask(ANY_BROKER, MetadataRequest(None))).expect(MetadataResponse)
         return sorted(topic.name for topic in found.topics)
 
     def describe_topic(self, name: str) -> Steps[TopicInfo]:
-        """See `Admin.describe_topic`."""
+        """Implement `Admin.describe_topic`."""
         found = yield from survey_topic(topic_name(name), self._timeout_ms, self._clock)
         return TopicInfo.of(found)
 
     def alter_topic(self, name: str, config: Mapping[str, object]) -> Steps[None]:
-        """See `Admin.alter_topic`."""
+        """Implement `Admin.alter_topic`."""
         changes = {
             check_text("setting name", key): None if value is None else _setting(key, value)
             for key, value in _settings(config).items()
@@ -270,30 +262,31 @@ class AdminCalls(DeadLetterCalls):
         (yield from self._change(AT_CONTROLLER, body)).expect(Done)
 
     def delete_topic(self, name: str) -> Steps[None]:
-        """See `Admin.delete_topic`."""
+        """Implement `Admin.delete_topic`."""
         topic = yield from self._look_up(name)
         if topic.error is not None and not topic.topic_uuid:
             raise error_from(topic.error)
-        # One that is still being made, perhaps in vain, can be deleted too.
+        # A topic can be deleted even if its creation is still in progress or stuck.
         body = DeleteTopicRequest(name, topic.topic_uuid, self._timeout_for(len(topic.partitions)))
         answer = yield from self._change(AT_CONTROLLER, body)
         if isinstance(answer.error, UnknownTopic) and answer.lost:
-            # It was there above, and an attempt went unanswered: that one deleted it.
+            # The topic existed above, so an earlier attempt that got no response deleted it.
             return
         answer.expect(Done)
 
     def add_partitions(self, name: str, total: int) -> Steps[None]:
-        """See `Admin.add_partitions`."""
+        """Implement `Admin.add_partitions`."""
         check_number("total", total, 1, _MAX_INT32)
         body = AddPartitionsRequest(topic_name(name), total, self._timeout_for(total))
         answer = yield from self._change(AT_CONTROLLER, body)
         grown = isinstance(answer.error, InvalidPartitions) and answer.lost
-        # The controller alone surely knows of it by now.
+        # An earlier attempt may have succeeded. Check with the controller, as other brokers may
+        # lag.
         if not grown or len((yield from self._metadata(name, AT_CONTROLLER)).partitions) != total:
             answer.expect(Done)
 
     def delete_records(self, topic: str, partition: int, before_offset: int) -> Steps[int]:
-        """See `Admin.delete_records`."""
+        """Implement `Admin.delete_records`."""
         check_number("partition", partition, 0, _MAX_INT32)
         check_number("before_offset", before_offset, HIGH_WATERMARK, 2**63 - 1)
         uuid = (yield from self._metadata(topic)).topic_uuid
@@ -302,13 +295,13 @@ class AdminCalls(DeadLetterCalls):
         return answer.expect(DeleteRecordsResponse).log_start
 
     def transfer_leader(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
-        """See `Admin.transfer_leader`."""
+        """Implement `Admin.transfer_leader`."""
         check_number("partition", partition, 0, _MAX_INT32)
         check_number("broker_id", broker_id, 0, _MAX_INT32)
         found = yield from self._metadata(topic)
         rows, timeout_ms = found.partitions, self._timeout_ms
         leaderless = rows[partition].error if partition < len(rows) else None
-        if leaderless is not None:  # one is elected by then, or the majority is away
+        if leaderless is not None:  # wait for one election; after that, a majority must be down
             timeout_ms = min(timeout_ms, ELECTION_MS)
         body = TransferLeaderRequest(topic, found.topic_uuid, partition, broker_id, timeout_ms)
         answer = yield from self._change(AtLeader(topic, partition), body)
@@ -316,7 +309,7 @@ class AdminCalls(DeadLetterCalls):
             raise error_from(leaderless)
         if isinstance(answer.error, InvalidRequest | PartitionDamaged) and answer.lost:
             raise OutcomeUnknown(
-                f"{answer.error.cause}; it was asked to before, and may yet lead",
+                f"{answer.error.cause}; an earlier attempt may still make it the leader",
                 hint=answer.error.hint,
             )
         answer.expect(Done)
@@ -330,7 +323,7 @@ class AdminCalls(DeadLetterCalls):
         end_offset: int = _MAX_INT64,
         max_bytes: int = 1 << 20,
     ) -> Steps[DigestReplicaResponse]:
-        """See `Admin.digest_replica`."""
+        """Implement `Admin.digest_replica`."""
         body = DigestReplicaRequest(
             topic_name(topic),
             b"",
@@ -343,12 +336,12 @@ class AdminCalls(DeadLetterCalls):
         return (yield from self._ask(route, body)).expect(DigestReplicaResponse)
 
     def refetch_replica(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
-        """See `Admin.refetch_replica`."""
+        """Implement `Admin.refetch_replica`."""
         check_number("partition", partition, 0, _MAX_INT32)
         yield from self._named(check_number("broker_id", broker_id, 0, _MAX_INT32))
         found = yield from self._metadata(topic)
         if partition < len(found.partitions) and (error := found.partitions[partition].error):
-            raise error_from(error)  # nobody leads it, and nothing is fetched from nobody
+            raise error_from(error)  # there is no leader to copy the replica from
         body = RefetchReplicaRequest(
             topic, found.topic_uuid, partition, broker_id, self._timeout_ms
         )
@@ -357,7 +350,7 @@ class AdminCalls(DeadLetterCalls):
     def force_replica(
         self, topic: str, partition: int, broker_id: int, seen: DigestReplicaResponse, reason: str
     ) -> Steps[ForceReplicaResponse]:
-        """See `Admin.force_replica`."""
+        """Implement `Admin.force_replica`."""
         body = ForceReplicaRequest(
             topic_name(topic),
             b"",
@@ -373,13 +366,13 @@ class AdminCalls(DeadLetterCalls):
     # -- brokers ----------------------------------------------------------------------------
 
     def describe_cluster(self) -> Steps[ClusterInfo]:
-        """See `Admin.describe_cluster`."""
+        """Implement `Admin.describe_cluster`."""
         found = (yield from self._ask(ANY_BROKER, MetadataRequest([]))).expect(MetadataResponse)
         brokers = (BrokerInfo(row.broker_id, row.endpoint, row.rack) for row in found.brokers)
         return ClusterInfo(found.cluster_id, found.controller_id, tuple(brokers))
 
     def cluster_status(self) -> Steps[ClusterStatus]:
-        """See `Admin.cluster_status`."""
+        """Implement `Admin.cluster_status`."""
         found = (yield from self._ask(ANY_BROKER, DescribeClusterRequest())).expect(
             DescribeClusterResponse
         )
@@ -388,13 +381,15 @@ class AdminCalls(DeadLetterCalls):
     def make_plan(
         self, kind: str, broker_id: int, by: int | None = None, weight: int | None = None
     ) -> Steps[Plan]:
-        """See `Admin.make_plan`."""
+        """Implement `Admin.make_plan`."""
         if kind not in PLAN_KINDS:
-            raise InvalidArgument(f"kind is {kind!r}", hint=f"one of {', '.join(PLAN_KINDS)}")
+            raise InvalidArgument(
+                f"kind is {kind!r}", hint=f"valid values: {', '.join(PLAN_KINDS)}"
+            )
         for name, value, wanted in (("by", by, "replace"), ("weight", weight, "weight")):
             if (value is None) == (kind == wanted):
-                given = "needs" if value is None else "takes no"
-                raise InvalidArgument(f"a plan to {kind} {given} {name}")
+                given = "needs" if value is None else "does not take"
+                raise InvalidArgument(f"a {kind!r} plan {given} the argument {name!r}")
         body = MakePlanRequest(
             kind,
             check_number("broker_id", broker_id, 0, _MAX_INT32),
@@ -405,13 +400,13 @@ class AdminCalls(DeadLetterCalls):
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 
     def list_plans(self) -> Steps[list[Plan]]:
-        """See `Admin.list_plans`."""
+        """Implement `Admin.list_plans`."""
         body = ListPlansRequest(self._timeout_ms)
         found = (yield from self._ask(ANY_BROKER, body)).expect(ListPlansResponse)
         return [Plan.of(plan) for plan in found.plans]
 
     def apply_plan(self, plan_id: str, max_bytes_per_second: int | None = None) -> Steps[Plan]:
-        """See `Admin.apply_plan`."""
+        """Implement `Admin.apply_plan`."""
         speed = 0
         if max_bytes_per_second is not None:
             speed = check_number("max_bytes_per_second", max_bytes_per_second, 1, _MAX_INT64)
@@ -419,12 +414,12 @@ class AdminCalls(DeadLetterCalls):
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 
     def cancel_plan(self, plan_id: str) -> Steps[Plan]:
-        """See `Admin.cancel_plan`."""
+        """Implement `Admin.cancel_plan`."""
         body = CancelPlanRequest(plan_id, self._timeout_ms)
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 
     def republish(self, broker: str | int) -> Steps[None]:
-        """See `Admin.republish`."""
+        """Implement `Admin.republish`."""
         body = RepublishRequest(self._timeout_ms)
         if isinstance(broker, str):
             answer = yield from self._change(AtAddress(parse_address(broker)), body, retry=False)
@@ -434,7 +429,7 @@ class AdminCalls(DeadLetterCalls):
         answer.expect(Done)
 
     def describe_broker(self, broker: str | int) -> Steps[DescribeBrokerResponse]:
-        """See `Admin.describe_broker`."""
+        """Implement `Admin.describe_broker`."""
         if isinstance(broker, str):
             route: Route = AtAddress(parse_address(broker))
             answer = yield from self._ask(route, DescribeBrokerRequest(), retry=False)
@@ -443,19 +438,19 @@ class AdminCalls(DeadLetterCalls):
             answer = yield from self._ask(route, DescribeBrokerRequest())
         return answer.expect(DescribeBrokerResponse)
 
-    # -- steps ------------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------
 
     def _timeout_for(self, partitions: int) -> int:
-        """Time for a call that makes or deletes so many partitions, each of them durable."""
+        """Return the timeout in ms for a call that creates or deletes this many partitions."""
         return self._timeout_ms + partitions * PARTITION_MS
 
     def _named(self, broker_id: int) -> Steps[AtBroker]:
-        """The way to a broker that somebody has typed: one that is not there is not waited for."""
+        """Return the route to a user-supplied broker id, failing at once if it is not live."""
         there = sorted(row.broker_id for row in (yield from self.describe_cluster()).brokers)
         if broker_id not in there:
             raise InvalidRequest(
-                f"broker {broker_id} is not there; brokers {', '.join(map(str, there))} are",
-                hint="name one of them, or start it if it does not run",
+                f"broker {broker_id} is not live; live brokers: {', '.join(map(str, there))}",
+                hint="choose a live broker, or start this one",
             )
         return AtBroker(broker_id)
 
@@ -465,11 +460,11 @@ class AdminCalls(DeadLetterCalls):
     def _change(self, route: Route, body: _Change, *, retry: bool = True) -> Steps[Answer]:
         answer = yield from ask(route, body, timeout_ms=body.timeout_ms, retry=retry)
         error = answer.error
-        # A refusal for want of space tells of the last attempt alone.
+        # DiskFull describes only the last attempt; an earlier one may have succeeded.
         if isinstance(error, DeadlineExceeded | NoBrokerReachable | DiskFull) and answer.lost:
             raise OutcomeUnknown(
                 f"{error.cause}; it may have been carried out",
-                hint="look before you repeat it",
+                hint="check the current state before you retry",
             )
         return answer
 
@@ -494,4 +489,4 @@ def _setting(key: str, value: object) -> str:
         return "true" if value else "false"
     if isinstance(value, str | int | float):
         return check_text(key, str(value))
-    raise InvalidArgument(f"{key} is {value!r}", hint="give a text, a number or a boolean")
+    raise InvalidArgument(f"{key} is {value!r}", hint="pass a string, a number or a boolean")

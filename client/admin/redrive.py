@@ -1,27 +1,23 @@
-"""Redrive: dead letters go back to the topic they failed in, each of them once.
+"""Redrive: send each dead letter back to its source topic exactly once.
 
-Owns which letters go, in what batches, as what records, and the order of send and settle. Must
-not know who waits (`client.network.operations`).
+Progress is stored as the acks of a dedicated consumer group. Each batch goes through these steps:
 
-    read letters ──▶ say that they may be sent ──▶ send them back ──▶ settle them
-                     (the redrive's own group)     (acks=all)         (in its ledger)
+    read dead letters ──▶ report the offset up to ──▶ produce them ──▶ ack them in
+                          which they may be sent      (acks=all)       the redrive group
 
-Invariants:
-    RV1 It ends at the ends that the partitions had when it began: what fails again and is parked
-        again is not brought back again by the same run.
-    RV2 A letter that is settled in the ledger is never sent again, one that `match` leaves out is
-        not settled.
-    RV3 A batch is numbered by what is in it: sent again, by this run or by the next one that cuts
-        the same batch (blocks, and where a killed run had come to), it is stored once.
-    RV4 What interrupts a run lets it end the batch under way first; a batch of which nobody knows
-        whether it was stored is not left behind as settled, nor as never sent.
-    RV5 Key, value and the headers of the original are kept, byte for byte.
-    RV6 A letter that the topic cannot take (it is too large, or the topic was made again with fewer
-        partitions) stays where it is, is told of, and holds up no other.
-    RV7 What fails at one partition, of the topic or of its dead letters, ends the work on that one
-        alone. It is raised when the others are done.
-
-Source: KIP-98 (what is numbered is stored once).
+- A run stops at the end offsets that it saw at the start. A record that fails again is not redriven
+  again by the same run.
+- An acked dead letter is never sent again. One that `match` excludes is not acked.
+- The producer id of a batch is a hash of its dead letters' offsets, so the broker deduplicates a
+  resent batch as it does for an idempotent producer (KIP-98). For this to work across runs, batches
+  end at reproducible offsets: multiples of `BLOCK`, and the offset that a killed run had reported.
+- An interrupted run finishes its current batch first. A batch with an unknown outcome is recorded
+  neither as acked nor as unsent.
+- The original key, value and headers are preserved byte for byte.
+- A dead letter that the topic cannot accept is reported and left in place, and does not block the
+  others. This happens if it is too large, or if the topic was recreated with fewer partitions.
+- An error in a source or dead-letter partition stops only that partition. It is raised after the
+  other partitions are done.
 """
 
 import hashlib
@@ -64,18 +60,18 @@ COUNT = PREFIX + "count"
 FROM = PREFIX + "from"
 TIMESTAMP = PREFIX + "timestamp_ms"
 BLOCK = 64
-"""A batch never goes past a multiple of this offset."""
+"""A batch never crosses an offset that is a multiple of this number."""
 BATCH_BYTES = 256 * 1024
 BATCHES_PER_SECOND = 4
-"""At a given rate, at least so many, so that they come evenly."""
+"""Minimum number of batches per second in a rate-limited run, to spread the records evenly."""
 
 Match = Callable[[DeadLetter], object]
 OnProgress = Callable[[int, int], object]
-"""(letters looked at, letters in all)."""
+"""Progress callback, called with (dead letters examined, total dead letters)."""
 
 
 class Limits(NamedTuple):
-    """What a redrive is told, and what the topic takes."""
+    """The caller's redrive options, and the source topic's partition count and batch size limit."""
 
     match: Match | None
     rate: float | None
@@ -84,7 +80,7 @@ class Limits(NamedTuple):
 
 
 class Counts:
-    """What became of the letters of all dead-letter topics looked at. See `RedriveResult`."""
+    """Running totals of one redrive across all dead-letter topics. See `RedriveResult`."""
 
     __slots__ = (
         "_looked_at", "_on_progress", "_total", "already", "faults", "redriven", "refused",
@@ -100,31 +96,34 @@ class Counts:
         self.faults: Faults = {}
 
     def fail(self, number: int, error: RinglogError) -> None:
-        """Letters of a partition stay, or may."""
+        """Record the error of a partition. An earlier OutcomeUnknown is never replaced."""
         if not isinstance(self.faults.get(number), OutcomeUnknown):
             self.faults[number] = error
 
     def raise_faults(self, topic: str, *, dry_run: bool) -> None:
-        """RV7. A doubt goes before the rest: it says how the next run is to be made."""
+        """Raise one error that names all failed partitions, if there are any.
+
+        OutcomeUnknown takes priority, because its hint says how the next run must be made.
+        """
         if self.faults:
             error = max(self.faults.values(), key=lambda one: isinstance(one, OutcomeUnknown))
             names = some_of([f"{topic}-{number}" for number in sorted(self.faults)])
-            done = f"{self.redriven} record(s) {'would go' if dry_run else 'went'} back"
-            raise reworded(error, about=f"{done}; not done with {names}")
+            done = f"{'would redrive' if dry_run else 'redrove'} {self.redriven} record(s)"
+            raise reworded(error, about=f"{done}; could not finish {names}")
 
     def refuse(self, letters: int, why: str) -> None:
-        """The topic cannot take so many more; `why` ends with what to do."""
+        """Count dead letters that the topic cannot accept. `why` gives the cause and the remedy."""
         self.refused += letters
         self.why = self.why or why
 
     def looked_at(self, letters: int) -> None:
-        """So many more."""
+        """Count examined dead letters and call the progress callback."""
         self._looked_at += letters
         if letters and self._on_progress is not None:
             refuse_unrun("on_progress", self._on_progress(self._looked_at, self._total))
 
     def result(self) -> RedriveResult:
-        """As it is now."""
+        """Return the current totals."""
         return RedriveResult(
             self.redriven,
             self.unmatched,
@@ -137,7 +136,7 @@ class Counts:
 
 
 class Redrive:
-    """One run over one dead-letter topic."""
+    """One redrive run over one dead-letter topic."""
 
     def __init__(
         self,
@@ -150,7 +149,7 @@ class Redrive:
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
     ) -> None:
-        """Nothing is asked yet. `member` None: a dry run; `clock`: monotonic ms."""
+        """Prepare a run. `member` is None for a dry run, and `clock` returns monotonic ms."""
         self._box = box
         self._member = member
         self._limits = limits
@@ -158,15 +157,15 @@ class Redrive:
         self._clock = clock
         self._wall_ms = wall_ms
         self.unsure: set[int] = set()
-        """Partitions to which a batch was sent of which nobody knows what became of it."""
+        """Partitions with a batch that was sent but is not known to be stored or rejected."""
         self._away: Faults = {}
         self._has_failed = False
-        """Whether that ended the work on the last partition: it may have taken long."""
+        """True if the previous partition failed, possibly slowly enough to expire the session."""
         self._counts = counts
         self._due_ms = clock()
 
     def run(self, ends: Ends, kept: Sequence[Kept], away: Faults) -> Steps[None]:
-        """Go through partitions of letters; `away`: those of the topic that are not to be tried."""
+        """Redrive each partition. `unavailable` holds the source partitions not to send to."""
         self._away = away
         for number, (start, end) in ends.items():
             if self._has_failed and self._member is not None:
@@ -182,7 +181,8 @@ class Redrive:
     def _fail(self, number: int, error: RinglogError) -> None:
         if isinstance(error, OffsetOutOfRange):
             self._counts.stopped = (
-                f"letters of {self._box.name}-{number} were deleted meanwhile; run it again"
+                f"dead letters in {self._box.name}-{number} were deleted during the "
+                "redrive; run it again"
             )
         else:
             self._has_failed = True
@@ -230,7 +230,7 @@ class Redrive:
             else:
                 chosen.append(letter)
             if match is not None and self._member is not None:
-                yield from self._member.wait(0)  # it may ask another service
+                yield from self._member.wait(0)  # heartbeat if due, because `match` may be slow
         return chosen
 
     def _is_ours(self, letter: DeadLetter) -> bool:
@@ -242,7 +242,7 @@ class Redrive:
     def _batches(
         self, number: int, letters: list[DeadLetter]
     ) -> Iterator[tuple[list[DeadLetter], bytes]]:
-        """What the topic takes (RV6): letters that go together, and their batch."""
+        """Yield (dead letters, encoded batch) pairs, and count what the topic cannot accept."""
         if number < self._limits.partitions:
             for lot in self._lots(letters):
                 yield from self._fitting(lot)
@@ -250,16 +250,16 @@ class Redrive:
             topic = self._box.topic
             self._counts.refuse(
                 len(letters),
-                f"topic {topic!r} has no partition {number} by now; "
-                f"ringlog topic add-partitions {topic} {self._box.partitions}",
+                f"topic {topic!r} no longer has partition {number}; run ringlog topic "
+                f"add-partitions {topic} {self._box.partitions}",
             )
 
     def _fitting(self, letters: list[DeadLetter]) -> Iterator[tuple[list[DeadLetter], bytes]]:
-        """A batch that the topic takes; several, or a packed one, where it takes none so large."""
+        """Yield batches within the topic's size limit, splitting or compressing as needed."""
         largest = self._limits.max_batch_bytes
         batch = self._batch(letters)
         if len(batch) > largest and len(letters) == 1:
-            batch = self._batch(letters, compression="lz4")  # as it may have come
+            batch = self._batch(letters, compression="lz4")  # the original may have been compressed
         if len(batch) <= largest:
             yield letters, batch
         elif len(letters) > 1:
@@ -270,13 +270,14 @@ class Redrive:
             topic, record = self._box.topic, letters[0].record
             self._counts.refuse(
                 1,
-                f"the letter at offset {record.offset} of {record.topic}-{record.partition} has "
-                f"{len(batch)} bytes, headers of the redrive included, and topic {topic!r} takes "
-                f"{largest}; ringlog topic alter {topic} --config max.message.bytes={len(batch)}",
+                f"the dead letter at offset {record.offset} of "
+                f"{record.topic}-{record.partition} is {len(batch)} bytes including the "
+                f"redrive headers, but the limit of topic {topic!r} is {largest}; run "
+                f"ringlog topic alter {topic} --config max.message.bytes={len(batch)}",
             )
 
     def _lots(self, letters: list[DeadLetter]) -> Iterator[list[DeadLetter]]:
-        """Letters that are to go together."""
+        """Split dead letters into chunks, limited by `BATCH_BYTES` and by the rate."""
         rate = self._limits.rate
         most = BLOCK if rate is None else max(1, int(rate / BATCHES_PER_SECOND))
         batch: list[DeadLetter] = []
@@ -294,7 +295,7 @@ class Redrive:
     def _bring_back(
         self, number: int, letters: list[DeadLetter], batch: bytes, handed_end: int
     ) -> Steps[bool]:
-        """Send a batch and settle it. True: nothing more of this partition can be settled."""
+        """Produce and ack one batch. Return True if work on this partition must stop."""
         member, counts = self._member, self._counts
         if member is None:
             counts.redriven += len(letters)
@@ -309,10 +310,11 @@ class Redrive:
         except (GeneratorExit, RinglogError):
             raise
         except BaseException:
-            # Interrupted: it may have been stored. The same once more is stored once (RV4).
+            # The interrupted batch may have been stored. Resend it to find out; the broker
+            # deduplicates it.
             outcome = yield from self._send(number, letters, batch, handed_end)
             if isinstance(outcome, RinglogError):
-                raise outcome  # noqa: B904  it is not caused by the interrupt
+                raise outcome  # noqa: B904  the error is not caused by the interrupt
             raise
         if isinstance(outcome, RinglogError):
             self._fail(number, outcome)
@@ -320,21 +322,27 @@ class Redrive:
         if self._limits.rate is not None:
             due_ms = max(self._clock(), self._due_ms)
             self._due_ms = due_ms + round(1_000 * len(letters) / self._limits.rate)
-        # A run that leaves nothing out only closes gaps.
+        # The coordinator limits the number of gaps between acked ranges. A run that skips nothing
+        # only closes gaps, so it can continue at the limit.
         is_full = outcome and bool(counts.unmatched or counts.strange or counts.refused)
         if is_full:
             counts.stopped = (
-                f"too many letters of {self._box.name}-{number} were left out between those that "
-                "were brought back; redrive or purge them"
+                f"too many dead letters in {self._box.name}-{number} were skipped "
+                "between redriven ones; redrive or purge the skipped ones"
             )
         return is_full
 
     def _send(
         self, number: int, letters: list[DeadLetter], batch: bytes, handed_end: int
     ) -> Steps[bool | RinglogError]:
-        """Returns whether the ledger is full, or what has failed at the leader."""
+        """Produce a batch and ack its dead letters.
+
+        Returns:
+            The error if the produce request failed. Otherwise, whether the coordinator's limit on
+                unacked ranges has been reached.
+        """
         topic, member = self._box.topic, self._member
-        assert member is not None, "no dry run"
+        assert member is not None, "a dry run sends nothing"
         body = ProduceRequest(ACKS_ALL, self._timeout_ms, [ProducePartition(topic, b"", number)])
         was_sent = number in self.unsure
         self.unsure.add(number)
@@ -345,8 +353,9 @@ class Redrive:
         if refusal is not None:
             if was_sent or answer.lost or isinstance(refusal, UNKNOWN_OUTCOME):
                 return OutcomeUnknown(
-                    f"{refusal.cause}; letters from offset {letters[0].record.offset} of "
-                    f"{self._box.name}-{number} may be back",
+                    f"{refusal.cause}; the dead letters from offset "
+                    f"{letters[0].record.offset} of {self._box.name}-{number} may have "
+                    "been redriven",
                     hint="run it again with the same options: the same batch is not stored twice",
                 )
             self.unsure.remove(number)
@@ -372,7 +381,7 @@ class Redrive:
 
 
 def number_of(box: LetterBox, letters: Sequence[DeadLetter], mark: str) -> int:
-    """Producer id of a batch of letters: the same for the same letters and `mark` of the ledger."""
+    """Return a batch's producer id, a hash of its dead letters' positions and `generation`."""
     record = letters[0].record
     offsets = ",".join(str(letter.record.offset) for letter in letters)
     what = f"{box.topic_uuid.hex()}:{record.partition}:{offsets}:{mark}"
@@ -381,7 +390,7 @@ def number_of(box: LetterBox, letters: Sequence[DeadLetter], mark: str) -> int:
 
 
 def redriven_headers(letter: DeadLetter) -> list[tuple[str, bytes | None]]:
-    """Headers of the original, then how often it came back, from where, and its first time."""
+    """Return the original headers plus the redrive count, origin and original timestamp."""
     own = [pair for pair in letter.headers if not pair[0].startswith(PREFIX)]
     before = dict(letter.headers)
     record = letter.record
@@ -392,12 +401,16 @@ def redriven_headers(letter: DeadLetter) -> list[tuple[str, bytes | None]]:
 
 
 def _is_yes(said: object) -> bool:
-    """What `match` gave. Raises InvalidArgument: an answer that is yet to come, and always true."""
+    """Convert the result of `match` to a bool.
+
+    Raises:
+        InvalidArgument: The result is an awaitable or a generator, which would always be true.
+    """
     refuse_unrun("match", said)
     if inspect.isawaitable(said):
         raise InvalidArgument(
-            f"match gave a {type(said).__name__}, and nobody would await it",
-            hint="give a function that returns True or False itself",
+            f"match returned a {type(said).__name__}, which would never be awaited",
+            hint="pass a synchronous function that returns True or False",
         )
     return bool(said)
 

@@ -1,13 +1,14 @@
-"""The one member of a redrive's own group: it joins, keeps what was brought back, and leaves.
+"""The consumer group member through which a redrive stores its progress.
 
-Owns what is said to the coordinator. Must not know letters. Its calls are steps
-(`client.network.operations`).
+The member joins `<group id>.redrive` and acks each dead letter that has been redriven. The group's
+mode is `exclusive`, so a second concurrent redrive is rejected.
 
-Invariants:
-    RM1 It is alone: the group's mode is `exclusive`, so of two redrives the second is refused.
-    RM2 Before a letter is sent, the coordinator has been told that it may be (`handed_end`): a
-        redrive that is killed leaves behind how far it may have come (`Kept.careful_until`).
-    RM3 It asks nothing of the leaders of partitions that it is not to work on.
+Before a batch is sent, the member reports the offset up to which dead letters may be sent
+(`handed_end`). If the redrive is killed, the coordinator passes that offset to the next one as
+`careful_until`.
+
+The member commits offsets only for the partitions to be redriven, so it does not depend on the
+leaders of the others.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -50,27 +51,27 @@ from ringlog.client.protocol.messages import Message
 
 SESSION_MS = 30_000
 SILENCE_MS = 5_000
-"""It is heard of at least this often."""
+"""A heartbeat is due after this many milliseconds without a request to the coordinator."""
 JOIN_WAIT_MS = 200
 LONGEST_WAIT_MS = 5_000
 CLIENT_ID = "ringlog-redrive"
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """What is known of one partition."""
+    """The progress of earlier redrives in one dead-letter partition."""
 
     brought: Brought
     careful_until: int
-    """Letters below may have been sent by a redrive that was killed; it ended a batch there."""
+    """A killed redrive may have sent dead letters below this offset, and ended a batch here."""
 
 
 class RedriveMember:
-    """See the module."""
+    """The only member of a redrive group. Its methods are generators that yield requests."""
 
     def __init__(
         self, box: LetterBox, member_id: str, *, timeout_ms: int, clock: Callable[[], int]
     ) -> None:
-        """Nothing is asked yet; `clock`: monotonic ms."""
+        """Prepare a member that has not joined yet. `clock` returns monotonic ms."""
         self._box = box
         self._group_id = box.redrive_group
         self._member_id = member_id
@@ -80,38 +81,46 @@ class RedriveMember:
         self._may_be_in = False
         self._starts: Mapping[int, int] = {}
         self.marks: dict[int, str] = {}
-        """By partition: tells this life of its ledger from those that were reset or deleted."""
+        """A token for each partition that changes when the redrive group is reset or deleted.
+
+        It is hashed into the producer id, so that dead letters redriven again after a reset are not
+        dropped as duplicates.
+        """
         self._ledgers: dict[int, LedgerView] = {}
         self._heard_ms = clock()
 
     def join(self, starts: Mapping[int, int]) -> Steps[list[Kept]]:
-        """Come in, hold every partition; `starts`: where the letters begin in those to work on.
+        """Join the group, wait for all partitions and return the progress of each.
+
+        `starts` holds the log start offset of each partition to be redriven.
 
         Raises:
-            GroupTaken: another redrive is under way, or was killed less than a session ago.
-            DeadlineExceeded: not every partition was granted in time.
+            GroupTaken: Another redrive is running, or was killed and its session has not expired.
+            DeadlineExceeded: Not all partitions were assigned in time.
         """
         self._starts, self._epoch, self._ledgers = starts, JOINING, {}
         until_ms = self._clock() + self._timeout_ms
         settings = GroupSettings(
             group_mode="exclusive", session_timeout_ms=SESSION_MS, dead_letter_topic=""
         )
-        self._may_be_in = True  # also if this is interrupted before its answer
+        self._may_be_in = True  # set first, so that an interrupted join still leaves the group
         try:
             yield from self._beat(0, topics=[self._box.name], settings=settings)
         except RinglogError as error:
             self._may_be_in = False
             if isinstance(error, GroupTaken):
-                about = f"another redrive holds group {self._group_id!r}"
-                hint = f"let it end; one that was killed is gone after {SESSION_MS // 1000} s"
+                about = f"another redrive is using group {self._group_id!r}"
+                hint = (
+                    f"wait for it to finish; a killed redrive expires after {SESSION_MS // 1000} s"
+                )
                 raise reworded(error, about=about, hint=hint) from None
             raise
         while len(self._ledgers) < self._box.partitions:
             if self._clock() >= until_ms:
                 raise DeadlineExceeded(
-                    f"group {self._group_id!r} was granted {len(self._ledgers)} of "
-                    f"{self._box.partitions} partitions",
-                    hint=f"look with ringlog group describe {self._group_id}",
+                    f"group {self._group_id!r} assigned only {len(self._ledgers)} of "
+                    f"{self._box.partitions} partitions in time",
+                    hint=f"inspect it with ringlog group describe {self._group_id}",
                 )
             yield from self._beat(JOIN_WAIT_MS)
         numbers = list(range(self._box.partitions))
@@ -123,7 +132,7 @@ class RedriveMember:
         return [_kept(self._ledgers[number]) for number in numbers]
 
     def rejoin(self) -> Steps[list[Kept] | None]:
-        """Come in again, if a long wait for a leader has cost the session. None: it has not."""
+        """Join again and return the progress if the session has expired. Otherwise return None."""
         try:
             yield from self._beat(0)
         except UnknownMember:
@@ -131,10 +140,10 @@ class RedriveMember:
         return None
 
     def settle(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
-        """Keep that these letters were brought back; those below `handed_end` may be next.
+        """Ack `offsets` as redriven, and report that offsets below `delivered_end` may be sent.
 
         Returns:
-            Whether so much is open that nothing more is taken behind it.
+            True if the partition has reached the coordinator's limit on unacked ranges.
         """
         row = SettlePartition(
             self._box.topic_uuid, number, ranges_of(offsets), [], handed_end=handed_end
@@ -147,7 +156,10 @@ class RedriveMember:
         return result.is_full
 
     def wait(self, until_ms: int) -> Steps[None]:
-        """Stay until then (monotonic ms), at the coordinator; at least say that it is alive."""
+        """Wait until `until_ms` (monotonic) in long-polling heartbeats.
+
+        If that time has already passed, only send a heartbeat if one is due.
+        """
         while (left_ms := until_ms - self._clock()) > 0:
             yield from self._beat(min(left_ms, LONGEST_WAIT_MS))
         if (silent_ms := self._clock() - self._heard_ms) >= SILENCE_MS:
@@ -155,13 +167,13 @@ class RedriveMember:
                 yield from self._beat(0)
             except UnknownMember as error:
                 raise DeadlineExceeded(
-                    f"the redrive stood still for {silent_ms // 1000} s, and has lost its turn",
-                    hint=f"run it again; a call of match or on_progress has "
-                    f"{(SESSION_MS - SILENCE_MS) // 1000} s",
+                    f"the redrive stalled for {silent_ms // 1000} s and its group session expired",
+                    hint="run it again; each call of match or on_progress must return "
+                    f"within {(SESSION_MS - SILENCE_MS) // 1000} s",
                 ) from error
 
     def leave(self) -> Steps[None]:
-        """Go. What does not reach the coordinator does not matter: the session ends by itself."""
+        """Leave the group. A failed request is ignored, because the session then expires."""
         if self._may_be_in:
             self._epoch = LEAVING
             yield from self._ask(self._body(0))
@@ -175,7 +187,10 @@ class RedriveMember:
         yield from self._commit(rows, only_first=True)
 
     def _mark(self) -> Steps[None]:
-        """Learn `marks`. Each is the metadata of an offset: the id of who found none there."""
+        """Load `generations` from the metadata of the committed offsets.
+
+        Where an offset has no metadata yet, commit this member's id as its metadata.
+        """
         answer = yield from self._ask(FetchCommittedRequest(self._group_id, [self._box.name]))
         found = [
             row
@@ -248,7 +263,7 @@ class RedriveMember:
 
 
 def ranges_of(offsets: Sequence[int]) -> list[int]:
-    """Ascending offsets as flat ranges."""
+    """Convert ascending offsets to half-open ranges, flattened as `[start, end, ...]`."""
     flat: list[int] = []
     for before, offset in pairwise([-2, *offsets]):
         if offset != before + 1:

@@ -1,11 +1,7 @@
-"""`Admin`: topics, partitions and brokers, one blocking call each.
+"""`Admin`, the blocking API for administering topics, brokers, groups and dead letters.
 
-Owns the public shape of administration. What a call does is `admin_calls`'s, which `AsyncAdmin`
-shares.
-
-Invariants:
-    AM1 Every public method is one call of `AdminCalls` under the same name, and nothing more.
-    AM2 One that nobody refers to any more gives its connections and threads back.
+Each public method only runs the `AdminCalls` operation of the same name, which `AsyncAdmin` shares.
+An `Admin` that is garbage-collected releases its connections and threads.
 """
 
 import os
@@ -32,7 +28,7 @@ T = TypeVar("T")
 
 
 class Admin(Uncopied):
-    """Administration of a broker or cluster. Thread-safe; usable as a context manager."""
+    """Admin client for a broker or cluster. It is thread-safe and works as a context manager."""
 
     def __init__(
         self,
@@ -43,19 +39,19 @@ class Admin(Uncopied):
         bootstrap_timeout_ms: int = 10_000,
         connect_timeout_ms: int = 5_000,
     ) -> None:
-        """Nothing is sent before the first call.
+        """Create the client. It connects on the first call.
 
         Args:
-            bootstrap_servers: list of `host:port`, or one string with commas; None takes
-                `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
-            client_id: name for the broker's logs.
-            request_timeout_ms: whole time of a call, retries included; 50 ms more for each
-                partition of a topic that is made, grown or deleted.
-            bootstrap_timeout_ms: time after which the first call gives up on finding a broker.
-            connect_timeout_ms: time for one attempt to connect.
+            bootstrap_servers: A list of `host:port` addresses, or one comma-separated string. The
+                default is `RINGLOG_BOOTSTRAP_SERVERS`, or 127.0.0.1:5555 if that is not set.
+            client_id: The name of this client in the broker's logs.
+            request_timeout_ms: Time limit for one call, including retries. Creating, growing or
+                deleting a topic gets 50 ms more for each partition.
+            bootstrap_timeout_ms: Time limit for the first call to find a broker.
+            connect_timeout_ms: Time limit for one connection attempt.
 
         Raises:
-            InvalidArgument: an address or number that no client can use.
+            InvalidArgument: An address or setting is invalid.
         """
         self._client = Client(
             ClientConfig(
@@ -70,11 +66,11 @@ class Admin(Uncopied):
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
-            return  # modules may be emptied by now
+            return  # module globals may already be cleared
         if hasattr(self, "_client") and (client := self._client).is_running:
-            # On its own thread, which waits for nobody: garbage is collected at any moment.
+            # Close on the I/O thread without waiting, because a finalizer can run at any point.
             client.post(lambda _now_ms: client.close())
-            text = "an Admin was not closed: use it in `with`, or call close()"
+            text = "an Admin was not closed: use it in a `with` block, or call close()"
             warnings.warn(text, ResourceWarning, stacklevel=2)
 
     def __enter__(self) -> Self:
@@ -89,7 +85,7 @@ class Admin(Uncopied):
         self.close()
 
     def close(self) -> None:
-        """Give the connections back. Idempotent."""
+        """Close all connections. Calling this again has no effect."""
         self._client.close(timeout=5)
 
     # -- topics -----------------------------------------------------------------------------
@@ -101,32 +97,34 @@ class Admin(Uncopied):
         replication_factor: int | None = None,
         config: Mapping[str, object] | None = None,
     ) -> CreatedTopic:
-        """Make a topic; returns once it is online, on every broker that holds a part of it.
+        """Create a topic, and wait until it is online on every broker that has a replica.
 
         Args:
-            name: 1 to 249 of `[A-Za-z0-9._-]`.
-            partitions: how many.
-            replication_factor: replicas of each partition, each on a broker of its own. None: 3,
-                or as many as there are brokers where fewer are known, and refused while too few
-                of the known ones are there; 1 with `storage=memory` or a `flush.policy` other than
-                `majority`, which go with no more. 2 draws a warning: neither may be lost.
-            config: topic settings, dotted as in Kafka, such as `retention.ms`.
+            name: 1 to 249 characters from `[A-Za-z0-9._-]`.
+            partitions: The number of partitions.
+            replication_factor: Replicas per partition, each on a different broker. The default is
+                3, or the number of known brokers if that is smaller; the call fails if too few of
+                them are live. With `storage=memory` or a `flush.policy` other than `majority`, the
+                default and the maximum are 1. A factor of 2 produces a warning, because it cannot
+                tolerate the loss of either replica.
+            config: Topic settings with Kafka's dotted names, such as `retention.ms`.
 
         Raises:
-            TopicExists, InvalidTopicName, InvalidConfig, InvalidPartitions,
-            InvalidReplicationFactor: more than brokers are there; DeadlineExceeded,
-            NoBrokerReachable.
+            InvalidReplicationFactor: The factor is larger than the number of live brokers.
+            TopicExists, InvalidTopicName, InvalidConfig, InvalidPartitions.
+            DeadlineExceeded, NoBrokerReachable.
         """
         return self._run(self._calls.create_topic(name, partitions, replication_factor, config))
 
     def list_topics(self) -> list[str]:
-        """Names of all topics but internal ones, sorted."""
+        """Return the sorted names of all topics, except internal ones."""
         return self._run(self._calls.list_topics())
 
     def describe_topic(self, name: str) -> TopicInfo:
-        """Settings and partitions of a topic; each leader is asked for its own partitions.
+        """Return a topic's settings and partitions, as reported by the partition leaders.
 
-        A partition whose leader does not answer has no numbers (-1), and `error` says why.
+        If a leader does not respond, the offsets and size of its partitions are -1, and their
+        `error` field says why.
 
         Raises:
             UnknownTopic, DeadlineExceeded, NoBrokerReachable.
@@ -134,7 +132,7 @@ class Admin(Uncopied):
         return self._run(self._calls.describe_topic(name))
 
     def alter_topic(self, name: str, config: Mapping[str, object]) -> None:
-        """Change settings; None takes a setting back to its default.
+        """Change topic settings. A value of None resets a setting to its default.
 
         Raises:
             UnknownTopic, InvalidConfig.
@@ -142,40 +140,45 @@ class Admin(Uncopied):
         self._run(self._calls.alter_topic(name, config))
 
     def delete_topic(self, name: str) -> None:
-        """Delete a topic and its records. Raises UnknownTopic."""
+        """Delete a topic and its records. Raise UnknownTopic if it does not exist."""
         self._run(self._calls.delete_topic(name))
 
     def add_partitions(self, name: str, total: int) -> None:
-        """Grow a topic to `total` partitions. Keys move: see the partitioners.
+        """Increase a topic's partition count to `total`.
+
+        This changes which partition a key maps to; see the producer's `partitioner` setting.
 
         Raises:
-            UnknownTopic, InvalidPartitions: `total` is not larger than the present number.
+            InvalidPartitions: `total` is not larger than the current count.
+            UnknownTopic.
         """
         self._run(self._calls.add_partitions(name, total))
 
     def delete_records(self, topic: str, partition: int, before_offset: int) -> int:
-        """Drop the records below `before_offset` (exclusive end; -1: all that is committed).
+        """Delete the records below `before_offset`, or all committed records if it is -1.
 
         Returns:
-            The log start offset in force, committed.
+            The committed log start offset after the deletion.
 
         Raises:
-            UnknownTopic, UnknownPartition, OffsetOutOfRange;
-            DeadlineExceeded: no leader knew in time what is committed;
-            OutcomeUnknown: it may yet happen; brokers without space that it waits for are named.
+            DeadlineExceeded: No leader could determine the high watermark in time.
+            OutcomeUnknown: The deletion may still happen. The message names any brokers whose full
+                disks are delaying it.
+            UnknownTopic, UnknownPartition, OffsetOutOfRange.
         """
         return self._run(self._calls.delete_records(topic, partition, before_offset))
 
     def transfer_leader(self, topic: str, partition: int, broker_id: int) -> None:
-        """Hand leadership of a partition to another broker; returns once that one leads.
+        """Transfer leadership of a partition to a broker, and wait until it is the leader.
 
         Raises:
-            UnknownTopic, UnknownPartition; InvalidRequest: it holds no replica of the partition, is
-                not there, or its replica has no vote yet or too few records;
-            DiskFull: it has no space for records, and would refuse them;
-            PartitionDamaged: its replica was damaged, and may not lead before it is whole again;
-            LeaderNotAvailable: nobody leads it, and nobody was elected within three seconds;
-            DeadlineExceeded, OutcomeUnknown: nobody took over in time.
+            InvalidRequest: The broker is not live, has no replica of the partition, is not a voter
+                yet, or is too far behind.
+            DiskFull: The broker has no disk space and would reject records.
+            PartitionDamaged: The broker's replica is damaged and cannot lead until it is repaired.
+            LeaderNotAvailable: The partition has no leader, and none was elected in three seconds.
+            DeadlineExceeded, OutcomeUnknown: The transfer did not complete in time.
+            UnknownTopic, UnknownPartition.
         """
         self._run(self._calls.transfer_leader(topic, partition, broker_id))
 
@@ -188,18 +191,19 @@ class Admin(Uncopied):
         end_offset: int = 2**63 - 1,
         max_bytes: int = 1 << 20,
     ) -> DigestReplicaResponse:
-        """Digest what one broker holds of a partition: equal replicas have equal digests.
+        """Return a digest of one broker's replica. Identical replicas have equal digests.
 
         Args:
-            topic: its name.
-            partition: its number.
-            broker_id: whose replica is read, whoever leads.
-            offset: the batch that contains it is the first; -1: read nothing, tell the bounds.
-            end_offset: where to stop (exclusive), at the high watermark at the latest.
-            max_bytes: stop once so much was read; a broker may stop before.
+            topic: The topic name.
+            partition: The partition number.
+            broker_id: The broker whose replica is read. It does not have to be the leader.
+            offset: Start with the batch that contains this offset. With -1, read nothing and return
+                only the bounds of the log.
+            end_offset: Stop before this offset, or at the high watermark if that is lower.
+            max_bytes: Stop after reading this many bytes. The broker may stop earlier.
 
         Raises:
-            InvalidRequest: it holds no replica, or one that is to be fetched anew.
+            InvalidRequest: The broker has no replica, or has discarded it for re-replication.
             PartitionDamaged, DeadlineExceeded.
         """
         return self._run(
@@ -207,140 +211,165 @@ class Admin(Uncopied):
         )
 
     def refetch_replica(self, topic: str, partition: int, broker_id: int) -> None:
-        """Let a broker give its replica of a partition up and fetch it anew from the leader.
+        """Make a broker discard its replica of a partition and copy it again from the leader.
 
-        Until it has caught up it does not vote.
+        The replica does not vote until it has caught up.
 
         Raises:
-            InvalidRequest: it is not there, leads the partition, holds no replica or fetches it
-                anew already, or a majority without it does not hold all acknowledged records.
-            LeaderNotAvailable: nobody leads; PartitionDamaged: it cannot know its votes any more.
+            InvalidRequest: The broker is not live, is the leader, has no replica or is already
+                re-replicating it; or the other replicas do not form a majority that holds all
+                acknowledged records.
+            LeaderNotAvailable: The partition has no leader.
+            PartitionDamaged: The replica has lost its record of how it voted.
         """
         self._run(self._calls.refetch_replica(topic, partition, broker_id))
 
     def force_replica(
         self, topic: str, partition: int, broker_id: int, seen: DigestReplicaResponse, reason: str
     ) -> ForceReplicaResponse:
-        """UNSAFE: let a partition whose majority is lost for good go on from one replica.
+        """UNSAFE: restart a partition from one replica after its majority is permanently lost.
 
-        Whatever that one does not hold is lost, acknowledged or not. `ringlog cluster recover`
-        compares the replicas that are left, and asks before it does this.
+        All records that this replica lacks are lost, even acknowledged ones. Prefer `ringlog
+        cluster recover`, which compares the surviving replicas and asks for confirmation.
 
         Args:
-            topic: its name.
-            partition: its number.
-            broker_id: who holds the replica.
-            seen: what `digest_replica` told of it; another log since is refused.
-            reason: kept in the broker's record of it.
+            topic: The topic name.
+            partition: The partition number.
+            broker_id: The broker that has the replica.
+            seen: The result of `digest_replica` for this replica. The request is rejected if the
+                log has changed since.
+            reason: An explanation, which the broker stores with its record of the recovery.
 
         Raises:
-            InvalidRequest: the partition has a leader, or the replica no log; OutcomeUnknown.
+            InvalidRequest: The partition has a leader, or the replica has no log.
+            OutcomeUnknown: No response arrived, and the recovery may have been carried out.
         """
         return self._run(self._calls.force_replica(topic, partition, broker_id, seen, reason))
 
     # -- brokers ----------------------------------------------------------------------------
 
     def describe_cluster(self) -> ClusterInfo:
-        """Who is there."""
+        """Return the cluster id, the controller's id and the live brokers."""
         return self._run(self._calls.describe_cluster())
 
     def cluster_status(self) -> ClusterStatus:
-        """How one broker, whichever can be reached, sees the cluster, its registry and topics."""
+        """Return the state of the cluster, registry and topics, as seen by any one broker."""
         return self._run(self._calls.cluster_status())
 
     def make_plan(
         self, kind: str, broker_id: int, by: int | None = None, weight: int | None = None
     ) -> Plan:
-        """Compute which replicas would move, and keep that as a plan. Nothing moves.
+        """Compute and store a replica reassignment plan, without moving any replica.
 
-        After a lost answer it is tried again, and may then be kept twice.
+        The request is retried if its response is lost, so the plan may be stored twice.
 
         Args:
             kind: `join`, `decommission`, `replace` or `weight`.
-            broker_id: who joins, leaves, is replaced or weighed anew.
-            by: `replace` only: who takes over.
-            weight: `weight` only: the new one; 1 is usual.
+            broker_id: The broker that joins, leaves, is replaced or gets a new weight.
+            by: For `replace` only: the id of the replacement broker.
+            weight: For `weight` only: the new weight. The usual weight is 1.
 
         Raises:
-            NeedsCluster: the broker stands alone; RegistryUnavailable, RegistryLost,
-            InvalidRequest: no such broker, or not as the kind wants it.
+            NeedsCluster: The broker is standalone.
+            InvalidRequest: The broker does not exist, or its state does not allow this kind of
+                plan.
+            RegistryUnavailable, RegistryLost.
         """
         return self._run(self._calls.make_plan(kind, broker_id, by, weight))
 
     def list_plans(self) -> list[Plan]:
-        """Plans that were kept, the newest first. Raises NeedsCluster, RegistryUnavailable."""
+        """Return the stored reassignment plans, newest first.
+
+        Raises:
+            NeedsCluster, RegistryUnavailable.
+        """
         return self._run(self._calls.list_plans())
 
     def apply_plan(self, plan_id: str, max_bytes_per_second: int | None = None) -> Plan:
-        """Let the cluster carry a plan out; returns once that is kept, long before it is done.
+        """Start a reassignment plan. Return once the start is stored, before replicas move.
 
-        `list_plans` tells how far it is. It goes on whoever dies meanwhile, the controller too.
-        For a plan that runs or is being taken back this changes the speed.
+        Use `list_plans` to follow the progress. The plan continues after any broker fails,
+        including the controller. If the plan is already running or being rolled back, this call
+        only changes its rate limit.
 
         Args:
-            plan_id: of a plan that `make_plan` has made.
-            max_bytes_per_second: most that one broker sends to new replicas, at least 65,536; None:
-                what that broker is set to (`replica_copy_bytes_per_second`).
+            plan_id: The id of a plan from `make_plan`.
+            max_bytes_per_second: The maximum rate at which each broker sends data to new replicas,
+                at least 65,536. The default is each broker's `replica_copy_bytes_per_second`.
 
         Raises:
-            InvalidRequest: there is no such plan, it has ended or no longer fits, another one runs,
-            a broker that is to take something is away, or a topic cannot be moved.
+            InvalidRequest: The plan does not exist, has ended or is out of date; another plan is
+                running; a destination broker is down; or a topic cannot be moved.
             NeedsCluster, RegistryUnavailable.
         """
         return self._run(self._calls.apply_plan(plan_id, max_bytes_per_second))
 
     def cancel_plan(self, plan_id: str) -> Plan:
-        """End a plan. Returns once that is kept; `list_plans` tells when all has come to rest.
+        """Cancel a reassignment plan. Return once the cancellation is stored.
 
-        What has been moved stays. What moves goes back, but for partitions that an old replica has
-        left already: those go on to their end.
+        Completed moves stay. Moves in progress are rolled back, unless an old replica has already
+        left the partition, in which case the move is completed. Use `list_plans` to see when this
+        has finished.
 
         Raises:
-            InvalidRequest: there is no such plan, or it is done.
+            InvalidRequest: The plan does not exist or has completed.
             NeedsCluster, RegistryUnavailable.
         """
         return self._run(self._calls.cancel_plan(plan_id))
 
     def republish(self, broker: str | int) -> None:
-        """Let one broker write what it knows into a registry that was wiped or put back.
+        """Make a broker write its cached metadata to a registry that was wiped or restored.
 
         Args:
-            broker: an address `host:port`, dialled once and exactly, or a broker id.
+            broker: A broker id, or a `host:port` address. An address is contacted directly, without
+                retries.
 
         Raises:
-            NeedsCluster: it stands alone; RegistryUnavailable; RegistryLost: what the registry
-            holds is another cluster's, or newer; NoBrokerReachable; InvalidRequest: no broker that
-            is there has this id.
+            NeedsCluster: The broker is standalone.
+            RegistryLost: The registry holds newer metadata, or that of another cluster.
+            InvalidRequest: No live broker has this id.
+            RegistryUnavailable, NoBrokerReachable.
         """
         self._run(self._calls.republish(broker))
 
     def describe_broker(self, broker: str | int) -> DescribeBrokerResponse:
-        """What one broker says of itself, for `ringlog doctor`.
+        """Return one broker's report on its own state, as used by `ringlog doctor`.
 
         Args:
-            broker: an address `host:port`, dialled once and exactly, or a broker id.
+            broker: A broker id, or a `host:port` address. An address is contacted directly, without
+                retries.
 
         Raises:
-            NoBrokerReachable: with the reason; UnsupportedVersion; InvalidRequest: no such broker.
+            NoBrokerReachable: The connection failed. The message says why.
+            InvalidRequest: No live broker has this id.
+            UnsupportedVersion.
         """
         return self._run(self._calls.describe_broker(broker))
 
     # -- groups -----------------------------------------------------------------------------
 
     def list_groups(self) -> list[GroupListing]:
-        """All consumer groups, sorted by id."""
+        """Return all consumer groups, sorted by id."""
         return self._run(self._calls.list_groups())
 
     def describe_group(self, group_id: str) -> GroupInfo:
-        """Members, offsets, lag, settings and health of a group. Raises UnknownGroup."""
+        """Return the members, offsets, lag, settings and health of a consumer group.
+
+        Raises:
+            UnknownGroup.
+        """
         return self._run(self._calls.describe_group(group_id))
 
     def alter_group(self, group_id: str, **settings: object) -> None:
-        """Change settings of a group, by their names; `dead_letter_topic=None` turns it off.
+        """Change group settings, passed as keyword arguments.
+
+        `dead_letter_topic=None` disables dead-lettering.
 
         Raises:
-            UnknownGroup, InvalidGroup: a value that no group can have; GroupNotEmpty:
-            `group_mode` of a group with members; InvalidArgument: there is no such setting.
+            InvalidArgument: A setting name is unknown.
+            InvalidGroup: A value is invalid.
+            GroupNotEmpty: `group_mode` cannot change while the group has members.
+            UnknownGroup.
         """
         self._run(self._calls.alter_group(group_id, **settings))
 
@@ -353,33 +382,37 @@ class Admin(Uncopied):
         force: bool = False,
         dry_run: bool = False,
     ) -> dict[int, int]:
-        """Let a group go on elsewhere in a topic: what it had settled there is forgotten.
+        """Reset a group's offsets in a topic, discarding its acks in the affected partitions.
 
         Args:
-            group_id: the group, which has no members, or with `force` may have some: they go on
-                from there within a heartbeat.
-            topic: its name. In one that the group never read this sets where it will begin, and
-                a warning in the log says so.
-            to: `earliest`, `latest`, a time (the first record at or after it, else the end), or an
-                offset by partition; partitions left out stay where they are. A time is a
-                `datetime`, or ms since 1970; before 1974 only the former or 0, for such a number
-                is rather seconds or an offset.
-            force: also while the group has members. In mode `shared` what they acknowledge just
-                then may not come again.
-            dry_run: only look where it would go on, whether or not it has members.
+            group_id: The group. It must have no members, unless `force` is set.
+            topic: The topic name. If the group has never read the topic, this sets its start
+                position and logs a warning.
+            to: `earliest`, `latest`, a time, or a mapping from partition to offset. Partitions
+                missing from a mapping are unchanged. A time is a `datetime` or Unix milliseconds,
+                and selects the first record at or after it, or the end if there is none. A number
+                before 1974, other than 0, is rejected because it is probably seconds or an offset.
+            force: Reset even if the group has members. They move to the new offsets within one
+                heartbeat. In `shared` mode, records that they ack during the reset may not be
+                redelivered.
+            dry_run: Only return the offsets. This also works while the group has members.
 
         Returns:
-            The offset each partition goes on at.
+            The new offset of each partition.
 
         Raises:
-            UnknownGroup, UnknownTopic, UnknownPartition, GroupNotEmpty, InvalidArgument,
-            OutcomeUnknown.
-            OffsetOutOfRange: an offset behind the end; records to come would be passed over.
+            OffsetOutOfRange: An offset is past the end, so future records would be skipped.
+            UnknownGroup, UnknownTopic, UnknownPartition, GroupNotEmpty.
+            InvalidArgument, OutcomeUnknown.
         """
         return self._run(self._calls.reset_group(group_id, topic, to, force=force, dry_run=dry_run))
 
     def delete_group(self, group_id: str) -> None:
-        """Forget a group without members, and its offsets. Raises UnknownGroup, GroupNotEmpty."""
+        """Delete a consumer group that has no members, together with its offsets.
+
+        Raises:
+            UnknownGroup, GroupNotEmpty.
+        """
         self._run(self._calls.delete_group(group_id))
 
     # -- dead letters -----------------------------------------------------------------------
@@ -387,34 +420,40 @@ class Admin(Uncopied):
     def list_dead_letters(
         self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> list[DeadLetter]:
-        """Dead letters of a topic and a group, the oldest first, in whatever topics they lie.
+        """Return the dead letters of a topic and group, oldest first.
 
-        Those that a redrive brought back are among them, and say so (`redriven`), until a purge.
+        All their dead-letter topics are searched. Redriven dead letters are included, with
+        `redriven` set, until they are purged.
 
         Args:
-            topic: where the records failed.
-            group_id: the group that could not process them.
-            max_records: no more than so many; None: 500, and the log warns if there are more.
-            pending: only those that no redrive has brought back.
+            topic: The source topic, in which the records failed.
+            group_id: The group that could not process the records.
+            max_records: The maximum number to return. The default is 500, with a logged warning if
+                there are more.
+            pending: Return only dead letters that have not been redriven.
 
         Raises:
-            UnknownTopic, UnknownGroup: and there are no letters of it either.
-            InvalidArgument: the group has never read the topic, as when that is the dead-letter
-                topic itself.
+            UnknownTopic, UnknownGroup: The topic or group does not exist and left no dead letters.
+            InvalidArgument: The group has never read `topic`, for example because `topic` is the
+                dead-letter topic itself.
         """
         return self._run(
             self._calls.list_dead_letters(topic, group_id, max_records, pending=pending)
         )
 
     def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> int:
-        """How many `list_dead_letters` would give without a limit. Raises as that does."""
+        """Return how many dead letters `list_dead_letters` would return without a limit.
+
+        Raises:
+            UnknownTopic, UnknownGroup, InvalidArgument: As for `list_dead_letters`.
+        """
         return self._run(self._calls.count_dead_letters(topic, group_id, pending=pending))
 
     def purge_dead_letters(self, topic: str, group_id: str) -> int:
-        """Remove the dead letters of a topic and a group, brought back or not; returns how many.
+        """Delete all dead letters of a topic and group, redriven or not, and return the count.
 
         Raises:
-            UnknownTopic, UnknownGroup, InvalidArgument: as `list_dead_letters`.
+            UnknownTopic, UnknownGroup, InvalidArgument: As for `list_dead_letters`.
         """
         return self._run(self._calls.purge_dead_letters(topic, group_id))
 
@@ -428,30 +467,34 @@ class Admin(Uncopied):
         dry_run: bool = False,
         on_progress: Callable[[int, int], object] | None = None,
     ) -> RedriveResult:
-        """Send dead letters back to the topic and partition they failed in, each of them once.
+        """Send each dead letter back to its source topic and partition, exactly once.
 
-        Every group that reads the topic gets them. It ends with the letters that were there when
-        it began. A record that fails again is a new letter, with a count in its headers
-        (`ringlog.redrive.count`). Which letters were brought back is kept in a group of its own,
-        `<group_id>.redrive`: what was left out, or interrupted, goes on with the next run. A letter
-        that the topic cannot take stays where it is; the result says why, and what to do.
+        Every group that reads the topic receives the redriven records. A run covers only the dead
+        letters that existed when it started. A record that fails again becomes a new dead letter,
+        and its `ringlog.redrive.count` header says how often it was redriven.
 
-        Partitions without a leader, of the topic or of its dead letters, are waited for until the
-        deadline. The others are done all the same; then the error of such a partition is raised,
-        and says how many records went back and which partitions are left for the next run.
+        Progress is stored in the group `<group_id>.redrive`, so the next run picks up any dead
+        letters that this one skipped or did not reach. A dead letter that the topic cannot accept
+        is left in place, and the result gives the cause and the remedy.
+
+        If a source or dead-letter partition has no leader, the call waits for it until the request
+        times out. It finishes the other partitions and then raises that partition's error, which
+        says how many records were redriven and which partitions remain.
 
         Args:
-            topic: where the records failed.
-            group_id: the group that could not process them.
-            match: which letters; None: all. It is called with each `DeadLetter`, and has 25 s.
-            rate: records a second at most; None: as fast as they go.
-            dry_run: look and count only.
-            on_progress: called with (letters looked at, letters in all).
+            topic: The source topic, in which the records failed.
+            group_id: The group that could not process the records.
+            match: Called with each `DeadLetter`; returns True to redrive it. Each call must return
+                within 25 s. By default, all dead letters are redriven.
+            rate: The maximum number of records per second. The default is no limit.
+            dry_run: Only count the dead letters that would be redriven.
+            on_progress: Called with (dead letters examined, total dead letters).
 
         Raises:
-            UnknownTopic, UnknownGroup, InvalidArgument: as `list_dead_letters`; GroupTaken:
-            another redrive is under way, or was killed less than 30 s ago; OutcomeUnknown: run it
-            again with the same arguments; what `match` raises.
+            GroupTaken: Another redrive is running, or was killed less than 30 s ago.
+            OutcomeUnknown: A batch may have been stored. Run again with the same arguments.
+            UnknownTopic, UnknownGroup, InvalidArgument: As for `list_dead_letters`.
+            Exception: Any exception that `match` raises.
         """
         return self._run(
             self._calls.redrive(
@@ -469,5 +512,5 @@ class Admin(Uncopied):
 
 
 def make_id() -> bytes:
-    """By which a broker knows a request that is repeated."""
+    """Return a random request id, by which a broker recognizes a retry."""
     return os.urandom(16)

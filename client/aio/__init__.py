@@ -1,5 +1,5 @@
-"""client.aio: the asyncio twins of `Admin`, `BatchProducer` and `Consumer`.
+"""The asyncio versions of `Admin`, `BatchProducer` and `Consumer`.
 
-Applications import them from `ringlog.client`. They share every core with the synchronous ones;
-here is only what waits in an event loop instead of blocking a thread.
+Applications import them from `ringlog.client`. They share their logic with the blocking clients.
+This package contains only the code that awaits in an event loop instead of blocking a thread.
 """

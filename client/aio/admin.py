@@ -1,11 +1,8 @@
-"""`AsyncAdmin`: topics, partitions and brokers, one awaited call each.
+"""`AsyncAdmin`, the asyncio API for administering topics, brokers, groups and dead letters.
 
-Owns the public shape in a loop. What a call does is `admin_calls`'s, which `Admin` shares.
-
-Invariants:
-    AA1 Every public method is one call of `AdminCalls` under the same name, and nothing more.
-    AA2 A call that is cancelled may have been carried out, or still be.
-    AA3 One that nobody refers to any more gives its connections and threads back.
+Each public method only runs the `AdminCalls` operation of the same name, which `Admin` shares.
+Cancelling a call does not withdraw its request, so the change may still be applied. An `AsyncAdmin`
+that is garbage-collected releases its connections and threads.
 """
 
 import functools
@@ -48,9 +45,9 @@ def _awaited(
 
 
 class AsyncAdmin(Uncopied):
-    """Administration of a broker or cluster. Usable as a context manager, in one event loop.
+    """Asyncio admin client. It belongs to one event loop and works as a context manager.
 
-    Each call does what the one of the same name of `Admin` does, and raises the same. The
+    Each method has the same behaviour and errors as the `Admin` method of the same name. The
     `match` and `on_progress` functions of `redrive` are called in the event loop.
     """
 
@@ -63,18 +60,18 @@ class AsyncAdmin(Uncopied):
         bootstrap_timeout_ms: int = 10_000,
         connect_timeout_ms: int = 5_000,
     ) -> None:
-        """Nothing is sent before the first call.
+        """Create the client. It connects on the first call.
 
         Args:
-            bootstrap_servers: list of `host:port`, or one string with commas; None takes
-                `RINGLOG_BOOTSTRAP_SERVERS`, then 127.0.0.1:5555.
-            client_id: name for the broker's logs.
-            request_timeout_ms: whole time of a call, retries included.
-            bootstrap_timeout_ms: time after which the first call gives up on finding a broker.
-            connect_timeout_ms: time for one attempt to connect.
+            bootstrap_servers: A list of `host:port` addresses, or one comma-separated string. The
+                default is `RINGLOG_BOOTSTRAP_SERVERS`, or 127.0.0.1:5555 if that is not set.
+            client_id: The name of this client in the broker's logs.
+            request_timeout_ms: Time limit for one call, including retries.
+            bootstrap_timeout_ms: Time limit for the first call to find a broker.
+            connect_timeout_ms: Time limit for one connection attempt.
 
         Raises:
-            InvalidArgument: an address or number that no client can use.
+            InvalidArgument: An address or setting is invalid.
         """
         self._client = AsyncClient(
             ClientConfig(
@@ -89,7 +86,7 @@ class AsyncAdmin(Uncopied):
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
-            return  # modules may be emptied by now
+            return  # module globals may already be cleared
         loop = self._client.loop if hasattr(self, "_client") else None
         if loop is not None and not loop.is_closed():
             loop.call_soon_threadsafe(self._client.end, closed_error())
@@ -108,7 +105,7 @@ class AsyncAdmin(Uncopied):
         await self.close()
 
     async def close(self) -> None:
-        """Give the connections back. Idempotent."""
+        """Close all connections. Calling this again has no effect."""
         await self._client.close()
 
     create_topic = _awaited(Admin.create_topic)

@@ -1,28 +1,19 @@
-"""`AsyncConsumer`: records of topics in an event loop, in offset order per partition.
+"""`AsyncConsumer`, the asyncio consumer API.
 
-Owns the façade that awaits. What it does is `client.consumer.core`'s, shared with `Consumer`.
+The logic is in `client.consumer.core`, which `Consumer` shares. This module adds these rules:
 
-Invariants:
-    ACN1 Every await ends within its deadline, by close or an error. One that is cancelled has
-         taken nothing out, and leaves nothing behind.
-    ACN2 Functions of the application may be coroutine functions: they are awaited where they are
-         told. Deserializers run in the loop.
-    ACN3 `position` is the offset of the next record this consumer hands out (or yields).
-    ACN4 Each record is handed out once, whichever tasks poll and iterate.
-    ACN5 A task that polls without a pause lets the others run once per poll; one that iterates,
-         also over a replay, after `TURN_S` at the latest.
-    ACN6 The topics that it was made with are subscribed to in a task of its own: calls that are
-         cancelled sooner than that takes would begin anew for ever.
-    ACN7 A first call that replaces them decides what is read: other calls wait until it has.
-
-A coroutine method that knows the error amid which it was called, in whichever task it runs.
-
-Owns carrying that error there: `gather`, `shield` and `wait_for` run what they are given in a task
-of its own, which handles no error. Must not know what is made of it.
-
-Invariants:
-    AMD1 To `inspect` and to mocks the method stays a coroutine function; where no error is being
-         handled it is the plain method.
+- Every await ends by its deadline, or earlier on close or an error. A cancelled call consumes no
+  record and leaves no state behind.
+- Application callbacks may be coroutine functions, and are awaited by the call that triggers them.
+  Deserializers run in the event loop.
+- Each record is delivered once, however many tasks poll or iterate. `position` is the offset of the
+  next record to be delivered.
+- `poll` yields to the event loop on every call. Iteration and replay yield at least every
+  `YIELD_INTERVAL_S`.
+- The constructor's topics are subscribed to in a separate task. Otherwise a caller that always
+  cancels early would restart the subscription forever.
+- If `subscribe` or `assign` replaces the constructor's topics, other calls wait until it has
+  succeeded or failed.
 """
 
 import asyncio
@@ -75,7 +66,7 @@ class _Amid:
         self._method = method
 
     def __getattribute__(self, name: str) -> object:
-        """Who finds it in its class, as `create_autospec` does, takes it for the function."""
+        """Forward to the wrapped function, so that `inspect` and mocks see a coroutine function."""
         method = super().__getattribute__("_method")
         return method if name == "_method" else getattr(method, name)
 
@@ -97,7 +88,13 @@ async def _run(
 
 
 def knows_its_error(method: Method) -> Method:
-    """Decorate a method, in which `at_exit.error_in_flight` is to give its caller's."""
+    """Decorate an async method to capture the exception that its caller is handling.
+
+    `gather`, `shield` and `wait_for` run a coroutine in a new task, where `sys.exception()` is
+    None. The decorator stores the exception in a context variable, from which
+    `client.network.shutdown` reads it. If no exception is being handled, the method is called
+    directly.
+    """
     return cast("Method", _Amid(method))
 
 
@@ -107,26 +104,27 @@ def _after_fork_in_child() -> None:
             consumer.on_forked()
 
 
-# Behind that of `client.aio.io_loop`, which marks the client as forked.
+# This runs after the fork hook of `client.aio.io_loop`, which marks the client as forked.
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class AsyncConsumer(Reader):
-    """Reads records. Belongs to one event loop; a context manager, and to be used in `async for`.
+    """Asyncio consumer. It belongs to one event loop and supports `async with` and `async for`.
 
-    An example::
+    Example::
 
         async with AsyncConsumer("orders", auto_offset_reset="earliest") as consumer:
             async for record in consumer:
                 print(record.offset, record.value)
 
-    Once it is at work, calls that are not awaited, as `ack` and `nack`, may come from any thread.
+    After the first awaited call, methods that are not coroutines, such as `ack` and `nack`, may be
+    called from any thread.
     """
 
     _client: AsyncClient
     _awaits = True
 
-    def __init__(  # noqa: PLR0913 the settings, by keyword
+    def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
         topics: str | Sequence[str] = (),
         *,
@@ -161,12 +159,12 @@ class AsyncConsumer(Reader):
         reconnect_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 60_000,
     ) -> None:
-        """Nothing is asked yet; the settings are those of `Consumer`.
+        """Create the consumer without connecting. The settings are the same as for `Consumer`.
 
-        `topics` are subscribed to when `async with` is entered, or by the first awaited call.
+        The consumer subscribes to `topics` on entering `async with`, or on the first awaited call.
 
         Raises:
-            InvalidArgument: an address or a setting that no consumer can use.
+            InvalidArgument: An address or setting is invalid.
         """
         config, io_config = configure(locals())
         wanted = topic_names(topics) if topics else ()
@@ -183,13 +181,13 @@ class AsyncConsumer(Reader):
         self._word = loop_waits.LoopChanged()
         self._set_up(client, config, on_lost, changed=self._word)
         self._wanted = wanted
-        """Topics to subscribe to before anything else is awaited."""
+        """The constructor's topics, until the subscription succeeds or is replaced."""
         self._subscribing: asyncio.Task[tuple[RinglogError | None, int]] | None = None
-        """Does that; kept until a call has seen how it ended."""
+        """The task that subscribes to the initial topics, kept until a call reads its result."""
         self._hindered: Health | None = None
-        """Why the last attempt has failed."""
+        """The health to report after the initial subscription has failed."""
         self._cancels: list[Callable[[], None]] = []
-        """Of each `run` that is under way, what cancels its handlers."""
+        """One function for each active `run` call, which cancels its handlers."""
         self._decided = asyncio.Event()
         self._decided.set()
         client.open_work = self._word.crowd
@@ -197,7 +195,7 @@ class AsyncConsumer(Reader):
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
-            return  # modules may be emptied by now
+            return  # module globals may already be cleared
         if not getattr(self, "_closed", True):
             at_loop_end.abandoned(self, at_loop_end.members, self._client)
 
@@ -208,29 +206,41 @@ class AsyncConsumer(Reader):
         return await self._go(call)
 
     def _is_undecided(self) -> bool:
-        """ACN7. Without a group it has decided before it tells `on_assign`, which may call."""
+        """Return True while `subscribe` or `assign` is replacing the constructor's topics.
+
+        Without a group, this ends as soon as partitions are assigned, so that `on_assign` can call
+        the consumer without a deadlock.
+        """
         if self._group is None and self._fetcher.slots:
             self._decided.set()
         return not self._decided.is_set()
 
     async def _await_subscription(self) -> None:
-        """One attempt (ACN6). Raises its error, unless that is old: its cause may be gone."""
+        """Wait for one attempt to subscribe to the constructor's topics, and raise its error.
+
+        A stale error is only logged, because its cause may be gone. The caller then retries.
+        """
         task = self._subscribing = self._subscribing or asyncio.create_task(self._subscribe())
         if not task.done():
             await asyncio.wait([task])
         if self._subscribing is task:
             self._subscribing = None
-        # An exit that has struck it has left the loop already.
+        # A KeyboardInterrupt or SystemExit in the task has already propagated out of the loop.
         if task.cancelled() or isinstance(task.exception(), KeyboardInterrupt | SystemExit):
             return
         error, ended_ms = task.result()
         if error is not None and monotonic_ms() <= ended_ms + FRESH_MS:
             raise own_copy(error)
         if error is not None:
-            at_loop_end.log.warning("%r subscribes anew: %s", self, error)
+            at_loop_end.log.warning(
+                "%r is retrying its subscription after an error: %s", self, error
+            )
 
     async def _subscribe(self) -> tuple[RinglogError | None, int]:
-        """Its error is given with its time, not raised: nobody may come for it."""
+        """Subscribe to the constructor's topics, and return (error or None, monotonic ms).
+
+        The error is returned instead of raised, because this task may never be awaited.
+        """
         try:
             await self._go(self._do_subscribe(self._wanted, None, None))
         except RinglogError as error:
@@ -247,7 +257,7 @@ class AsyncConsumer(Reader):
             give_up(self._subscribing)
 
     async def _run_instead(self, call: Waits[None]) -> None:
-        """A call that replaces the topics it was made with, unless it is refused or cancelled."""
+        """Run a call that replaces the constructor's topics. Restore them if it has no effect."""
         self._client.check_loop()
         while self._is_undecided():
             await self._decided.wait()
@@ -292,7 +302,7 @@ class AsyncConsumer(Reader):
         on_assign: Callback | None = None,
         on_revoke: Callback | None = None,
     ) -> None:
-        """See `Consumer.subscribe`; the functions may be coroutine functions."""
+        """See `Consumer.subscribe`. The callbacks may be coroutine functions."""
         await self._run_instead(self._do_subscribe(topics, on_assign, on_revoke))
 
     async def assign(self, partitions: Iterable[TopicPartition]) -> None:
@@ -302,19 +312,20 @@ class AsyncConsumer(Reader):
     # -- Reading -----------------------------------------------------------------------------
 
     async def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record]:
-        """Records as soon as there is one; empty when none came within `timeout` seconds.
+        """Return records as soon as any are available, or [] after `timeout` seconds.
 
-        Raises what `Consumer.poll` does. When it is cancelled, the records come in the next one;
-        an `on_assign`, `on_revoke` or `on_lost` that is cancelled with it is called anew first.
+        Raises the same errors as `Consumer.poll`. Cancelling loses no records: the next poll
+        returns them. If the cancellation interrupts `on_assign`, `on_revoke` or `on_lost`, the next
+        poll first calls that callback again.
         """
         await self._client.let_others_run()
         return await self._run(self._do_poll(timeout, max_records))
 
     def __aiter__(self) -> AsyncIterator[Record]:
-        """Records, for ever; ends when the consumer is closed.
+        """Iterate over records until the consumer is closed.
 
-        What `poll` raises, this raises too, and ends; so it does when a wait for the next record
-        is cancelled. A new iteration goes on behind it.
+        The iterator raises the same errors as `poll`. An error or a cancellation ends the
+        iteration, and a new iteration continues with the next record.
         """
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 
@@ -327,7 +338,7 @@ class AsyncConsumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                pass  # no wait in here: this would be the context of whatever ends it
+                pass  # wait outside this block, so errors are not chained to IndexError
             else:
                 yield record
                 continue
@@ -336,7 +347,7 @@ class AsyncConsumer(Reader):
 
     async def _iterate_in_group(self) -> AsyncIterator[Record]:
         group = self._group
-        assert group is not None, "in a group"
+        assert group is not None, "the consumer is in a group"
         pop, held, core = self._ahead.pop, self._marks, group.core
         acks, loop = group.acks_after, _loop_here()
         self._begin_loop(group, loop)
@@ -350,7 +361,7 @@ class AsyncConsumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                pass  # no wait in here: this would be the context of whatever ends it
+                pass  # wait outside this block, so errors are not chained to IndexError
             else:
                 held.current = loop.at = record
                 yield record
@@ -372,14 +383,14 @@ class AsyncConsumer(Reader):
         start: Mapping[int, int] | int | None = None,
         end: Mapping[int, int] | int | None = None,
     ) -> AsyncIterator[Record]:
-        """See `Consumer.replay`; to be used in `async for`."""
+        """See `Consumer.replay`. Use the result in `async for`."""
         self._check_open()
         patience_ms = self._client.config.request_timeout_ms
         return self._replay(Replay(topic, start, end, patience_ms=patience_ms))
 
     async def _replay(self, replay: Replay) -> AsyncIterator[Record]:
         async with self._reader() as reader:
-            run, client = reader._run, reader._client  # noqa: SLF001 another of this class
+            run, client = reader._run, reader._client  # noqa: SLF001 same class
             with self._closing_with_it(reader):
                 await run(replay.begin(reader))
                 turn_s = clock_s() + TURN_S
@@ -390,24 +401,27 @@ class AsyncConsumer(Reader):
                         yield record
 
     def _reader(self) -> "AsyncConsumer":
-        """A consumer like this one, with nothing assigned."""
+        """Return a new consumer with the same connection settings and no assignment."""
         reader = AsyncConsumer.__new__(AsyncConsumer)
         client = AsyncClient(self._client.config)
         client.session.metadata.begin_with(self._client.session.metadata)
-        reader._begin(self._reader_config(), client)  # noqa: SLF001 another of this class
+        reader._begin(self._reader_config(), client)  # noqa: SLF001 same class
         return reader
 
     async def run(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
         """Await `handler(record)` for each record, in `concurrency` tasks, until closed.
 
-        Verdicts, order and time are those of `Consumer.run`. When this is cancelled, so are the
-        handlers, and those that `close` has not waited for: what they were busy with comes again,
-        and no attempt counts. Handlers that block the loop for longer than `session_timeout_ms`,
-        all of them added up, lose their records and the session.
+        Acks, ordering and time limits are the same as for `Consumer.run`. The handlers are
+        cancelled if this call is cancelled, or if `close` stops waiting for them. Their records are
+        then redelivered without counting as a failed attempt.
+
+        If the handlers together block the event loop for longer than `session_timeout_ms`, the
+        session expires and their records are reassigned.
 
         Raises:
-            What `poll` raises, and what a handler raises that is no `Exception`, such as
-                SystemExit: then nothing more is begun. What was begun is finished.
+            RinglogError: Any error that `poll` raises.
+            BaseException: A handler raised something that is not an `Exception`, such as
+                SystemExit. Running handlers finish first, and no new ones start.
         """
         group = self._in_group("run")
         check_function("handler", handler, awaited=True)
@@ -460,12 +474,12 @@ class AsyncConsumer(Reader):
         return await self._run(self._do_lag())
 
     def health(self) -> Health:
-        """See `Consumer.health`; it also tells why its first subscription has failed."""
+        """See `Consumer.health`. This also reports a failure of the initial subscription."""
         health = super().health()
         is_hindered = self._wanted and health.state != "stuck"
         return self._hindered if is_hindered and self._hindered is not None else health
 
-    # -- Offsets of the group ----------------------------------------------------------------
+    # -- Group offsets -----------------------------------------------------------------------
 
     async def commit(
         self, offsets: Mapping[TopicPartition, int] | None = None, metadata: str = ""
@@ -479,11 +493,11 @@ class AsyncConsumer(Reader):
         """See `Consumer.committed`."""
         return await self._run(self._do_committed(topic, partition))
 
-    # -- The end -----------------------------------------------------------------------------
+    # -- Closing -----------------------------------------------------------------------------
 
     @knows_its_error
     async def close(self, timeout: float | None = None) -> None:
-        """See `Consumer.close`. A close that is cancelled counts as one whose time is up."""
+        """See `Consumer.close`. Cancelling this call has the same effect as its timeout."""
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
         self._want_nothing()
         if self._is_waited_for():
@@ -510,5 +524,5 @@ class AsyncConsumer(Reader):
 
 def _loop_here() -> "Loop[asyncio.Task[object]]":
     task = asyncio.current_task()
-    assert task is not None, "coroutines run in tasks"
+    assert task is not None, "a coroutine always runs in a task"
     return Loop(task, lambda task: not task.done())

@@ -1,11 +1,7 @@
-"""`AsyncDelivery`, the awaitable handle of one record on its way.
+"""`AsyncDelivery`, the awaitable result of sending one record.
 
-Owns the public shape of an outcome in a loop; what it is computed from is
-`client.producer.delivery`'s.
-
-Invariants:
-    AV1 Awaiting it, as often as wanted and by as many tasks, gives the one outcome; a wait that is
-        cancelled changes nothing about the delivery.
+Any number of tasks may await a delivery, repeatedly, and all get the same outcome. Cancelling a
+wait does not affect the delivery. `client.producer.delivery` computes the outcome.
 """
 
 from collections.abc import Callable, Generator
@@ -31,10 +27,11 @@ from ringlog.client.runtime.config import check_function, refuse_unrun
 
 
 class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
-    """The handle that `send` gives; `await` it for the metadata, or the error.
+    """The result of `send`. Await it to get the record's metadata, or to raise its error.
 
-    It ends within `delivery_timeout_ms`, awaited or not. Its batch is sent at once when somebody
-    awaits it. It is no `Future`: `asyncio.gather` takes it, `asyncio.wait` does not.
+    A delivery completes within `delivery_timeout_ms`, whether or not it is awaited. Awaiting it
+    sends its batch immediately. It is not a `Future`: it works with `asyncio.gather`, but not with
+    `asyncio.wait`.
     """
 
     batch: Batch
@@ -51,35 +48,40 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         return outcome(batch, self.index)
 
     def done(self) -> bool:
-        """Whether it has ended, well or not."""
+        """Return True if the delivery has succeeded or failed."""
         return self.batch.done
 
     async def result(self, timeout: float | None = None) -> RecordMetadata:
-        """Wait for the end, as `await` does, for `timeout` seconds at most.
+        """Wait up to `timeout` seconds for the delivery, and return the record's metadata.
 
         Raises:
-            DeliveryExpired: it has ended, for lack of time; the record is definitely not stored.
-            DeliveryUnknown: it has ended, and no answer came; the record may be stored.
-            DeadlineExceeded: only this wait is over; it goes on, and the record may yet be stored.
-                Catch the two above first: they are its subclasses. `exception` raises this alone.
-            RinglogError: any other: the record is definitely not stored.
+            DeliveryExpired: The delivery timed out, and the record was definitely not stored.
+            DeliveryUnknown: The delivery ended without a response. The record may be stored.
+            DeadlineExceeded: Only this wait timed out. The delivery continues and may succeed.
+                Catch the two errors above first, because they are subclasses of this one.
+            RinglogError: Any other error means that the record was definitely not stored.
         """
         if not await ended(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
         return outcome(self.batch, self.index)
 
     async def exception(self, timeout: float | None = None) -> RinglogError | None:
-        """Wait for the end; the error it ended with, or None. Raises DeadlineExceeded."""
+        """Wait up to `timeout` seconds for the delivery, and return its error or None.
+
+        Raises:
+            DeadlineExceeded: This wait timed out. The delivery continues.
+        """
         if not await ended(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
         return failure(self.batch, self.index)
 
     def add_done_callback(self, callback: Callable[["AsyncDelivery"], object]) -> None:
-        """Call `callback(delivery)` once it has ended; at once when it has.
+        """Call `callback(delivery)` when the delivery completes, or now if it already has.
 
-        Runs in the event loop, which it holds up: start a task for longer work. It sees the context
-        variables of whoever added it. An exception it raises is logged. The first `sys.exit` ends
-        the loop of the main thread, once the other deliveries that have ended are told.
+        The callback runs in the event loop and blocks it, so start a task for longer work. It sees
+        the context variables of the code that added it. Exceptions from it are logged. If the loop
+        runs in the main thread, the first `sys.exit` in a callback stops the loop, after the
+        callbacks of the other completed deliveries have run.
         """
         check_function("callback", callback)
         context = copy_context()

@@ -1,35 +1,27 @@
-"""The engine in an asyncio loop: the loop waits for the sockets, no thread does.
+"""Run the client's network engine in an asyncio event loop instead of an I/O thread.
 
-Owns the descriptors in the loop, the timer, and awaited calls. Decides nothing: `session` does,
-and the agents; the round is `engine`'s. Everything is called in the one loop that used it first::
+`AsyncClient` registers the sockets and a timer with the loop. Each event triggers one *I/O
+iteration*, in which `client.network.engine` reads the sockets and runs the protocol logic. A client
+belongs to the loop that first uses it::
 
     client = AsyncClient(config)
-    answer = await client.call(AtLeader("orders", 0), body, frames)
-    client.post(fn)                                               fn(now_ms) in the next round
-    client.attach(agent)                                          agent.turn(now_ms) after events
+    response = await client.call(AtLeader("orders", 0), body, frames)
+    client.post(fn)         # calls fn(now_ms) in the next I/O iteration
     await client.close()
 
-Invariants:
-    AC1 A round waits for nothing, and the loop's other tasks run between any two rounds.
-    AC2 A descriptor of zmq tells of changes only, so no round ends with a message that waits and
-        no next round.
-    AC3 A call that is cancelled leaves nothing behind but the request that is on its way.
-    AC4 Every wait ends with its deadline, a cancellation, or the end of the client.
-    AC5 After a fork the child's copy refuses every call; it touches neither sockets nor loop.
-    AC6 At most `CALLS_AT_ONCE` calls are under way; others wait in order, within their own time.
-    AC7 Nothing goes on from a round that was cut short, as by a signal handler that raises. A
-        producer begins anew; any other client ends at once, and the log says so.
-    AC8 Where the loop stood still while work was open, the log says so: errors would blame brokers.
-    AC9 It ends with its loop at the latest. However it ends, sockets and context are given back.
-
-Finding out whether an address can be reached, without blocking the event loop.
-
-Owns waiting for one attempt to connect. The attempt and its texts are those of
-`client.network.dial`.
-
-Invariants:
-    ADI1 Nothing of an attempt outlives it, cancelled or not, but the look-up of a name: nothing can
-         end that, and nothing waits for it, not even the end of the program.
+- An I/O iteration never blocks, and other tasks run between any two of them.
+- ZeroMQ descriptors are edge-triggered. An iteration that leaves a message unread must therefore
+  schedule another one.
+- At most `MAX_CONCURRENT_CALLS` calls are in flight. The others queue in order, and the wait counts
+  towards their timeout.
+- Every wait ends at its deadline, on cancellation, or when the client closes. A cancelled call
+  leaves nothing behind except a request that was already submitted.
+- An iteration that is interrupted, for example by a signal handler that raises, leaves inconsistent
+  state. A producer recovers with new connections. Any other client logs an error and closes.
+- A warning is logged if the loop was blocked while work was pending, because the resulting timeouts
+  would otherwise look like broker faults.
+- In a forked child, the client rejects every call and touches neither the sockets nor the loop.
+- The client closes with its loop at the latest, and always releases its sockets and ZeroMQ context.
 """
 
 import asyncio
@@ -73,7 +65,11 @@ from ringlog.storage.types import Buffer
 async def dial(
     address: str, timeout_s: float, in_vain: Sequence[str] = (), progress: Progress | None = None
 ) -> Dialled:
-    """Resolve `host:port` and try its addresses, as `client.network.dial.dial` does."""
+    """Resolve `host:port` and try to connect, like `client.network.dial.dial` but with asyncio.
+
+    Cancellation stops everything except the DNS lookup, which cannot be interrupted. The lookup
+    runs in a daemon thread, so it does not delay program exit.
+    """
     loop = asyncio.get_running_loop()
     host, port = split_address(address)
     try:
@@ -104,15 +100,18 @@ async def _writable(
 
 
 LEAVING_S = 2.0
-"""Longer than anything lingers. No thread can wake a loop that the child of a fork has closed."""
+"""Seconds that `close` waits for the sockets to close, which is longer than their linger time.
+
+The wait needs a limit because threads cannot wake a loop that a forked child has closed.
+"""
 CALLS_AT_ONCE = 64
-"""Of thousands at a broker each would be late, be asked again, and make the others later."""
+"""Limit on calls in flight. Thousands at once would time out, be retried and add more load."""
 
 CONNECTING_SHARE, CONNECTING_S = 0.05, 0.1
-"""While a connection is made a task waits for this share of its own time, and so long at most."""
+"""While connecting, a yielding task sleeps for this share of its run time, up to this cap."""
 
 STALLED_MS = 3_000
-"""A round that comes so late is told of."""
+"""A warning is logged if an I/O iteration starts this many milliseconds late."""
 
 log = logging.getLogger("ringlog.client")
 
@@ -128,57 +127,59 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class AsyncClient(Engine):
-    """See the module. Belongs to the loop that runs at its first call."""
+    """A network client driven by the event loop that is running at its first call."""
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         super().__init__(config, rng)
         self.forked = False
-        """Whether this is a child's copy of what the parent uses."""
+        """True in a forked child, if the parent had already started this client."""
         self.open_records: Callable[[], int] = int
-        """How many its end would lose; a producer's."""
+        """Returns the number of undelivered records. Set by a producer."""
         self.open_work: Sized = ()
-        """What waits beside its calls: a producer's batches, a consumer's tasks."""
+        """Pending work other than calls: a producer's batches or a consumer's waiting tasks."""
         self.begin_anew: Callable[[], None] | None = None
-        """Takes them up again in a new session, whatever stands half done; a producer's."""
+        """Restarts the pending batches after an interrupted I/O iteration. Set by a producer."""
         self._is_cut = False
-        """Whether a round was cut short (AC7), and nothing is put right yet."""
+        """True after an I/O iteration was interrupted, until the client has recovered."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._spare: asyncio.Handle | None = None
-        """Stands behind a round that comes soon: the loop forgets one that an exit strikes."""
+        """A duplicate of the scheduled I/O callback, in case an interrupt makes the loop drop it.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         self._turn_s = float("inf")
         self._due_ms: int | None = None
-        """When the next round should come at the latest (AC8)."""
+        """When the next I/O iteration is due, in monotonic ms. Used to detect a blocked loop."""
         self._files: dict[Wire, tuple[int, int]] = {}
         self._dials: set[asyncio.Task[Dialled]] = set()
         self._left: asyncio.Future[None] | None = None
-        """Done when what lingered at the end has left."""
+        """Completes when the sockets have finished lingering and the ZeroMQ context is closed."""
         self._calls: set[asyncio.Future[Answer]] = set()
         self._turns = asyncio.Semaphore(CALLS_AT_ONCE)
         _clients.add(self)
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """Where it is at work; None before its first call, after its end and in a fork's child."""
+        """The client's loop, or None before the first call, after close and in a forked child."""
         return None if self._failure is not None or self.forked else self._loop
 
-    # -- what agents and façades ask ------------------------------------------------------------
+    # -- interface for the producer, consumer and admin clients ---------------------------------
 
     def post(self, fn: Callable[[int], None]) -> None:
-        """Call `fn(now_ms)` in the next round, which comes soon. Once started, from any thread.
+        """Schedule an I/O iteration that calls `fn(now_ms)`. Thread-safe after the first call.
 
         Raises:
-            ClientClosed, ClientForked, InvalidArgument (another loop), or the error that ended it.
+            InvalidArgument: The first call was made outside an event loop.
+            ClientClosed, ClientForked, or the error that closed the client.
         """
         if self._loop is None or self._failure is not None or self.forked:
             self._start()
-        assert self._loop is not None, "it has started"
+        assert self._loop is not None, "the client has started"
         self._inbox.append(fn)
         within(self._loop, self._soon)
 
     def submit(self, request: Request) -> None:
-        """Start a request; `request.on_done(answer, now_ms)` is called in a round."""
+        """Start a request. A later I/O iteration calls `request.on_done` with the response."""
         self.post(lambda now_ms: self.session.submit(request, now_ms))
 
     async def call(
@@ -190,7 +191,7 @@ class AsyncClient(Engine):
         timeout_ms: int | None = None,
         retry: bool = True,
     ) -> Answer:
-        """Send a request and wait for its answer, which may hold an error."""
+        """Send a request and return its response. Errors are returned in it, not raised."""
         wait_ms = self.config.request_timeout_ms if timeout_ms is None else timeout_ms
         (answer,) = await self.call_all([(route, body, frames)], timeout_ms=wait_ms, retry=retry)
         return answer
@@ -198,7 +199,7 @@ class AsyncClient(Engine):
     async def call_all(
         self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
     ) -> list[Answer]:
-        """Send requests side by side; `answers[i]`, which may hold an error, is to question i."""
+        """Send requests in parallel, and return their responses or errors in the same order."""
         self.check_loop()
         if not self._turns.locked():
             await self._turns.acquire()
@@ -216,46 +217,50 @@ class AsyncClient(Engine):
             for future, question in zip(waiting, questions, strict=True):
                 on_done = partial(_answered, future)
                 self.submit(request_of(question, on_done, timeout_ms=timeout_ms, retry=retry))
-            # The session answers by the deadline.
+            # No timeout is needed here: every request completes by its own deadline.
             return [await future for future in waiting]
         finally:
             self._turns.release()
             self._calls.difference_update(waiting)
 
     async def let_others_run(self) -> float:
-        """Give the loop its turn; returns when the next is due, by `clock_s`.
+        """Yield to the event loop, and return the `clock_s` time at which to yield next.
 
-        That is one round. But a connection takes many within `connect_timeout_ms`: with one behind
-        each slow record it would never be made.
+        Normally this yields for one loop iteration. While a connection is being set up it also
+        sleeps briefly. Connecting takes many iterations, and with only one after each slow record
+        it would never finish within `connect_timeout_ms`.
         """
         pause_s = min((clock_s() - self._turn_s) * CONNECTING_SHARE, CONNECTING_S)
         await asyncio.sleep(0)
-        if pause_s > 0.001 and (self._probes or self._ungreeted):  # a loop's timers are no finer
+        if pause_s > 0.001 and (self._probes or self._ungreeted):  # timer resolution is 1 ms
             await asyncio.sleep(pause_s)
         self._turn_s = clock_s() + TURN_S
         asyncio.get_running_loop().call_soon(self._on_loop_ran)
         return self._turn_s
 
     def _on_loop_ran(self) -> None:
-        self._turn_s = float("inf")  # time in which a task awaits something blocks nobody
+        self._turn_s = float("inf")  # time spent awaiting does not count as run time
 
     def _no_turn(self, timeout_ms: int) -> DeadlineExceeded:
-        text = f"not sent within {timeout_ms} ms: {CALLS_AT_ONCE} earlier calls are under way"
+        text = (
+            f"request not sent within {timeout_ms} ms: {CALLS_AT_ONCE} earlier calls are "
+            "still in flight"
+        )
         if (error := self.session.out_of_reach) is not None:
             return DeadlineExceeded(f"{text}: {error.cause}", hint=error.hint)
-        return DeadlineExceeded(text, hint="make fewer calls at once, or give them more time")
+        return DeadlineExceeded(text, hint="make fewer concurrent calls, or increase the timeout")
 
     def attach(self, agent: Agent) -> None:
-        """Drive `agent` from the first call on; before that call only."""
-        assert self._loop is None, "agents are attached before the first call"
+        """Run `agent` in every I/O iteration. This must be called before the client starts."""
+        assert self._loop is None, "agents must be attached before the first call"
         self._agents.append(agent)
 
     def check_loop(self) -> None:
-        """Refuse to be used outside the loop it belongs to.
+        """Check that the caller is running in this client's event loop.
 
         Raises:
-            ClientForked: this is the child's copy.
-            InvalidArgument: another loop runs, or none.
+            ClientForked: This is a forked child's copy of the client.
+            InvalidArgument: A different loop is running, or none.
         """
         if self.forked:
             raise forked_error()
@@ -263,23 +268,24 @@ class AsyncClient(Engine):
         if loop is None or self._loop not in {None, loop}:
             raise InvalidArgument(
                 "this object belongs to another event loop",
-                hint="make one in each loop, and use it there only",
+                hint="create a separate client in each event loop",
             )
 
     def refuse_io_thread(self, what: str) -> None:
-        """Nothing blocks here; but who waits does so in the loop that this belongs to."""
+        """Check only that the caller is in the right loop, since there is no I/O thread."""
         del what
         self.check_loop()
 
     @property
     def is_io_thread(self) -> bool:
-        """Never: nothing blocks here."""
+        """Always False, because an asyncio client has no I/O thread."""
         return False
 
     async def close(self) -> None:
-        """Answer everything still open with ClientClosed, and give everything back. Idempotent.
+        """Fail all pending requests with ClientClosed and release all resources. Idempotent.
 
-        Cancelled or not, it is closed then; it only waits for what lingers, a second at most.
+        The client is closed even if this call is cancelled. The call waits only for the sockets to
+        send their last messages, for at most one second.
         """
         self.end(closed_error())
         left = self._left
@@ -287,12 +293,15 @@ class AsyncClient(Engine):
             await asyncio.wait([left], timeout=LEAVING_S)
 
     def end(self, error: RinglogError) -> None:
-        """The same at once; what lingers leaves in the background."""
+        """Close now with `error`. The sockets send their last messages in the background."""
         if self._failure is None and not self.forked:
             self._end(error)
 
     def on_loop_closed(self) -> None:
-        """See AC9. Called by a finalizer, where no thread should be started: so nothing lingers."""
+        """Close the client because its event loop was closed.
+
+        A finalizer calls this and must not start a thread, so the sockets close without lingering.
+        """
         if self.loop is None:
             return
         at_loop_end.tell_of_loss(self.config.client_id, self)
@@ -300,11 +309,11 @@ class AsyncClient(Engine):
             for address in list(self._wires):
                 self._drop(address)
             self._maker.close()
-        hint = "make one in each loop, and close it there"
-        self._end(ClientClosed("the client has ended: its event loop was closed", hint=hint))
+        hint = "create a separate client in each event loop, and close it before the loop ends"
+        self._end(ClientClosed("the client is closed because its event loop was closed", hint=hint))
 
     def on_forked(self) -> None:
-        """In the child: leave everything to the parent, unless nothing was started."""
+        """Disable the client in a forked child, unless the parent had not started it yet."""
         self.forked = self._loop is not None
 
     def _start(self) -> None:
@@ -315,11 +324,11 @@ class AsyncClient(Engine):
         self._loop = asyncio.get_running_loop()
         at_loop_end.watch(self)
 
-    # -- the loop -------------------------------------------------------------------------------
+    # -- I/O iterations -------------------------------------------------------------------------
 
     def _soon(self) -> None:
         if self._spare is None:
-            assert self._loop is not None, "it has started"
+            assert self._loop is not None, "the client has started"
             self._due_ms = min(self._due_ms or sys.maxsize, monotonic_ms())
             self._loop.call_soon(self._round)
             self._spare = self._loop.call_soon(self._round)
@@ -340,21 +349,23 @@ class AsyncClient(Engine):
                 if self._wires.get(address) is wire:
                     self._look_for_end(address, wire, now_ms)
             self._arm(self._settle(now_ms), now_ms)
-            # What was sent, or not read for its number, may have used up the descriptor's word.
+            # A send, or the read limit per iteration, may have consumed the descriptor's
+            # edge-triggered event while messages are still waiting.
             if any(wire.has_message() for wire in self._wires.values()):
                 self._soon()
         except Exception as error:
             log.exception("the client %s failed", self.config.client_id)
             self._is_cut = True
-            self._end(InternalError(f"the client failed: {error!r}", hint="report it"))
+            self._end(InternalError(f"the client failed: {error!r}", hint="report this as a bug"))
         except BaseException as error:
             self._is_cut = True
             if self.begin_anew is not None:
                 self._soon()
                 raise
             closed = ClientClosed(
-                f"the client has ended: {error!r} was raised amid its work",
-                hint="take signals by loop.add_signal_handler, and Ctrl-C by asyncio.run",
+                f"the client is closed because {error!r} interrupted its network I/O",
+                hint="handle signals with loop.add_signal_handler, and let asyncio.run "
+                "handle Ctrl-C",
             )
             log.error("%s: %s", self.config.client_id, closed)
             self._end(closed)
@@ -368,31 +379,36 @@ class AsyncClient(Engine):
         late_ms, self._due_ms = now_ms - (self._due_ms or now_ms), None
         if late_ms >= STALLED_MS and self._is_at_work:
             log.warning(
-                "%s: its event loop stood still for %.0f s or more, so deadlines may have passed "
-                "through no fault of a broker; give what blocks to asyncio.to_thread",
+                "%s: the event loop was blocked for at least %.0f s, so requests may "
+                "time out even if the brokers are healthy; move blocking calls to "
+                "asyncio.to_thread",
                 self.config.client_id,
                 late_ms / 1000,
             )
 
     def _put_right(self) -> None:
-        """Behind a round that was cut short (AC7). Again, if this is."""
+        """Drop all connections after an interrupted I/O iteration, and restart a producer.
+
+        This is safe to run again if it is interrupted itself.
+        """
         for wire in list(self._files):
             self._unwatch(wire)
         for address in [*self._wires, *self._probes]:
             self._drop(address)
         maker, self._maker = self._maker, WireMaker(self.config.connect_timeout_ms)
         if maker.is_open and self._loop is not None:
-            # A socket that was half made, or half closed, may hold up its context for ever.
+            # Close in a daemon thread: a half-created or half-closed socket can block its ZeroMQ
+            # context forever.
             aside(self._loop, maker.close, daemon=True)
         if self.begin_anew is not None:
-            # No request so far is answered.
+            # Discard all earlier requests without completing them.
             self._effects.clear()
             self.session = self._new_session(self.session.metadata)
             self.begin_anew()
         self._is_cut = False
 
     def _arm(self, deadline_ms: int | None, now_ms: int) -> None:
-        """Take a round at `deadline_ms`, or earlier."""
+        """Schedule an I/O iteration no later than `deadline_ms`."""
         if deadline_ms is None:
             return
         if deadline_ms <= now_ms:
@@ -402,11 +418,12 @@ class AsyncClient(Engine):
             self._due_ms = deadline_ms
         if self._timer is not None:
             if now_ms < self._timer_ms <= deadline_ms:
-                # That round comes in time, and arms the next. One that is due may be forgotten.
+                # The existing timer fires early enough and sets the next one. An overdue timer is
+                # replaced instead, because an interrupt may have made the loop drop it.
                 return
-            timer, self._timer = self._timer, None  # first: this may be cut short
+            timer, self._timer = self._timer, None  # clear first, in case of an interrupt
             timer.cancel()
-        assert self._loop is not None, "it has started"
+        assert self._loop is not None, "the client has started"
         self._timer_ms = deadline_ms
         self._timer = self._loop.call_later((deadline_ms - now_ms) / 1000, self._on_timer)
 
@@ -415,11 +432,11 @@ class AsyncClient(Engine):
         self._round()
 
     def _watch(self, wire: Wire) -> None:
-        assert self._loop is not None, "it has started"
+        assert self._loop is not None, "the client has started"
         self._files[wire] = files = wire.files()
         for file in files:
             self._loop.add_reader(file, self._round)
-        # What has happened before is told by no change.
+        # The descriptors are edge-triggered and will not report earlier events.
         self._soon()
 
     def _unwatch(self, wire: Wire) -> None:
@@ -429,7 +446,7 @@ class AsyncClient(Engine):
         self._files.pop(wire, None)
 
     def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
-        assert self._loop is not None, "it has started"
+        assert self._loop is not None, "the client has started"
         attempt = partial(dial, address, self.config.connect_timeout_ms / 1000, in_vain, token)
         task = self._loop.create_task(begun(attempt), name=f"dial {address}")
         self._dials.add(task)
@@ -438,18 +455,22 @@ class AsyncClient(Engine):
     def _on_dialled(self, address: str, token: Progress, task: asyncio.Task[Dialled]) -> None:
         self._dials.discard(task)
         if self._failure is None:
-            # By who cancels all tasks, as `asyncio.run` does before what is left gets closed.
-            # An exit that struck it has left the loop already, and would cut that closing short.
+            # `asyncio.run` cancels all tasks before the clients are closed, so treat a cancellation
+            # as a failed attempt. Do the same for KeyboardInterrupt and SystemExit: they have
+            # already propagated out of the loop, and raising them again would interrupt the
+            # shutdown.
             is_cut = task.cancelled() or not isinstance(task.exception(), Exception | None)
-            found = Dialled(None, "the attempt was cancelled") if is_cut else task.result()
+            found = (
+                Dialled(None, "the connection attempt was cancelled") if is_cut else task.result()
+            )
             self.post(lambda now_ms: self._dialled(address, token, found, now_ms))
 
     def _end(self, error: RinglogError) -> None:
-        """Give every resource back, too."""
+        """Fail all pending calls with `error` and release all resources."""
         if self._is_cut:
             self._last_call(self._put_right)
         super()._end(error)
-        for future in self._calls:  # a session that was cut short has lost sight of some
+        for future in self._calls:  # an interrupted iteration may have lost track of some calls
             _answered(future, Answer(error=error, lost=True), 0)
         for task in list(self._dials):
             give_up(task)
@@ -460,7 +481,8 @@ class AsyncClient(Engine):
             return
         at_loop_end.unwatch(self, self._loop)
         if self._maker.is_open:
-            # It waits for what lingers, which no loop must; `close` may be awaited in another.
+            # Closing the context blocks while sockets linger, so use a thread. Prefer the running
+            # loop, because `close` may be awaited in a different loop from the client's own.
             self._left = aside(running_loop() or self._loop, self._maker.close, daemon=False)
 
 

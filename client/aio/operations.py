@@ -1,13 +1,10 @@
-"""Going through a call that waits, asks and tells, by awaiting.
+"""Run client operations in an event loop. This is the asyncio form of `client.network.operations`.
 
-Owns the twin of `client.network.operations.run`, and what stands for a consumer's lock in a loop.
-Decides
-nothing.
+An operation never holds the consumer's lock across an await, so tasks do not contend for it. The
+lock excludes other threads, and lets a signal handler or `__del__` detect that it interrupted a
+call.
 
-Invariants:
-    AWT1 Between two awaits no other task comes in between, so no task waits for the lock. It keeps
-        other threads out, and tells a signal handler, or a `__del__`, that it came amid a call.
-    AWT2 A cancellation is raised where the call waits, so that whatever it holds is given back.
+A cancellation is thrown into the operation at its `yield`, so that it can release its resources.
 """
 
 import inspect
@@ -22,50 +19,53 @@ from ringlog.client.runtime.signal_safe import Monitor
 
 
 class AsyncCaller(Protocol):
-    """A client whose calls are awaited."""
+    """A client that sends requests asynchronously."""
 
     async def call_all(
         self, questions: list[Question], *, timeout_ms: int, retry: bool = True
     ) -> list[Answer]:
-        """Send requests side by side; `answers[i]` is to question i."""
+        """Send requests in parallel, and return their responses in the same order."""
 
 
-class LoopChanged(Monitor):  # type: ignore[misc]  # see there
-    """See `operations.Changed`. A count in Python would stay raised where an exit strikes."""
+class LoopChanged(Monitor):  # type: ignore[misc]  # typeshed marks RLock as final
+    """A consumer's lock and condition variable, with a wait that tasks can await.
+
+    It inherits the C lock, because a counter kept in Python could be left wrong by an interrupt.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.crowd = Crowd()
 
     def notify_all(self) -> None:
-        """Say that something has changed."""
+        """Wake all tasks that are waiting for a change."""
         self.crowd.wake()
 
     async def word(self, until_ms: int) -> None:
-        """Wait for a change; others may call meanwhile."""
+        """Release the lock, wait for a notification or until `until_ms`, and reacquire it."""
         try:
             try:
                 await self.crowd.wait(max(0, until_ms - monotonic_ms()) / 1000, self.release)
             finally:
                 self._take_back()
         finally:
-            self._take_back()  # an exit may have come amid the first
+            self._take_back()  # an interrupt may have hit the first attempt
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Is never called: `run` awaits the word."""
-        raise AssertionError(f"a wait of {timeout} s that would block the loop")
+        """Fail, because a blocking wait would stall the event loop. Use `wait_async`."""
+        raise AssertionError(f"a blocking wait of {timeout} s would stall the event loop")
 
 
 async def run(client: AsyncCaller, changed: LoopChanged | None, waits: Waits[T]) -> T:
-    """Go through all of it. `changed` may be None if `waits` never yields `Until`."""
+    """Run an operation and return its result. `changed` may be None if it only sends requests."""
     try:
         wanted = next(waits)
         while True:
             try:
                 got = await _wait(client, changed, wanted)
             except GeneratorExit:
-                raise  # the loop is gone: there is nothing to wait by
-            except BaseException as error:  # noqa: BLE001 raised where it was yielded
+                raise  # the loop is gone, so the operation cannot await any cleanup
+            except BaseException as error:  # noqa: BLE001 re-raised inside the operation
                 wanted = waits.throw(error)
             else:
                 wanted = waits.send(got)
@@ -73,7 +73,7 @@ async def run(client: AsyncCaller, changed: LoopChanged | None, waits: Waits[T])
         result: T = end.value
         return result
     finally:
-        waits.close()  # also for an exit that strikes between two steps: it may hold the lock
+        waits.close()  # releases the lock if an interrupt arrived between two steps
 
 
 async def _wait(

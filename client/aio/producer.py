@@ -1,17 +1,16 @@
-"""`AsyncBatchProducer`: records of tasks into acknowledged batches.
+"""`AsyncBatchProducer`, the asyncio producer API.
 
-Owns the fast path of `send` in a loop, and waiting for room, ends and topics. What a record goes
-through is `client.producer.send_path`'s, batches on their way are `producer_core`'s, as for
-`BatchProducer`.
+This module has the fast path of `send`, and the waits for buffer space, metadata and deliveries.
+Batching and sending are in `client.producer`, which `BatchProducer` shares.
 
-Invariants:
-    ABP1 `send` gives a delivery or raises; when it raises, a cancellation too, the record was not
-         taken. After it was taken `send` waits for nothing.
-    ABP2 Every await ends within its deadline; every delivery ends within `delivery_timeout_ms`.
-    ABP3 A task that sends without a pause lets the others run once per `BATCHES_A_TURN` batches;
-         with large ones after `RECORDS_A_TURN` records, or each. Where it works between its
-         records, after `TURN_S`: looked at with each while they are slow, else with each eighth.
-    ABP4 Callbacks run in the loop, between two of its rounds.
+- `send` either returns a delivery or raises. If it raises or is cancelled, the record was not
+  accepted. It never awaits after accepting a record.
+- Every await ends by its deadline, and every delivery completes within `delivery_timeout_ms`.
+- A task that sends continuously yields to the event loop every `BATCHES_PER_YIELD` batches. With
+  large batches it yields after about `RECORDS_PER_YIELD` records, but at most once per batch.
+- A task that does other work between sends yields every `YIELD_INTERVAL_S`. The clock is checked on
+  every record while sends are slow, and otherwise on every eighth.
+- Delivery callbacks run in the event loop.
 """
 
 import asyncio
@@ -43,27 +42,30 @@ from ringlog.client.runtime.arguments import existing_topic, optional_timeout
 from ringlog.client.runtime.no_copy import Uncopied
 
 BATCHES_A_TURN = 3
-"""So many are opened before the loop has its turn, in which the full ones leave in one request. A
-request for each costs client and broker half as much again."""
+"""The number of batches that a task opens before it yields to the event loop.
+
+The full batches then go out in one request. One request per batch would cost the client and the
+broker 50% more.
+"""
 
 RECORDS_A_TURN = 4096
-"""Bounds how long the others wait: a record takes some 0.3 us."""
+"""Limit on the records between two yields, which bounds the delay at about 0.3 us per record."""
 
 
 class AsyncBatchProducer(Uncopied):
-    """Sends records in batches. Belongs to one event loop; usable as a context manager.
+    """Asyncio batching producer. It belongs to one event loop and supports `async with`.
 
-    An example::
+    Example::
 
         async with AsyncBatchProducer("127.0.0.1:5555") as producer:
             delivery = await producer.send("orders", b"value", key=b"k")
             print((await delivery).offset)
 
-    Leave the `async with`, or await `close`: a loop that ends by other means than `asyncio.run`
-    loses what is open.
+    Use `async with` or await `close`. Otherwise pending records are lost when the loop ends, unless
+    the loop was started by `asyncio.run`.
     """
 
-    def __init__(  # noqa: PLR0913 the settings, by keyword
+    def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
         bootstrap_servers: str | Sequence[str] | None = None,
         *,
@@ -88,17 +90,17 @@ class AsyncBatchProducer(Uncopied):
         retry_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 300_000,
     ) -> None:
-        """Nothing is sent before the first record. The settings are those of `BatchProducer`.
+        """Create the producer without connecting. The settings are those of `BatchProducer`.
 
         Raises:
-            InvalidArgument: an address or a setting that no producer can use.
+            InvalidArgument: An address or setting is invalid.
         """
         config, connections = configure(locals())
         self._client = AsyncClient(connections)
         intake = Intake(
             self._client,
             config,
-            # Jitter and choice of partitions: nothing secret depends on it.
+            # Used only for jitter and partition choice, so it need not be cryptographic.
             rng=new_rng(),
             wall_ms=wall_ms,
             partitioner=partitioner,
@@ -110,20 +112,24 @@ class AsyncBatchProducer(Uncopied):
     def _assemble(self, intake: Intake, batch_size: int) -> None:
         self._intake = intake
         self._agent, self._accumulator = intake.agent, intake.accumulator
-        # Of the fast path: one attribute each.
+        # Cached so that the fast path needs only one attribute lookup for each.
         self._sticky = self._accumulator.sticky
         self._plain_type: type | None = intake.plain_type
         self._turn_s = 0.0
-        """When to look whether the others have to run."""
+        """The `clock_s` time at which `send` next considers yielding to the event loop."""
         self._sender: Callable[[], object] = lambda: None
-        """Gives the task that sent at the last look."""
+        """Weak reference to the task that was sending at the last yield check."""
         self._batches_a_turn = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
         self._opened = 0
-        """Batches that one task has opened in a row since the others were last let run."""
+        """The number of consecutive batches that one task has opened since the last yield."""
         self._opener: Callable[[], object] = lambda: None
-        """Gives it: the task itself would keep its result alive, and a later one gets its `id`."""
+        """Weak reference to the task that opened the last batch.
+
+        A strong reference would keep its result alive, and its `id` could be reused by a later
+        task.
+        """
         self._have_waited: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
-        """Tasks that were in the line for room: one that comes again sends in a loop."""
+        """Tasks that have waited for buffer space. One that waits again is sending in a loop."""
         self._closed = False
         self._client.attach(self._agent)
         batches = self._client.open_work = self._accumulator.live
@@ -133,7 +139,7 @@ class AsyncBatchProducer(Uncopied):
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
-            return  # modules may be emptied by now
+            return  # module globals may already be cleared
         if not getattr(self, "_closed", True):
             at_loop_end.abandoned(self, at_loop_end.producers, self._client, self.flush)
 
@@ -153,13 +159,13 @@ class AsyncBatchProducer(Uncopied):
         timeout = shutdown.timeout_of_with(error)
         try:
             if not shutdown.is_cancellation(error):
-                # Not in `close`, where a cancellation would give up what is open.
+                # Flush before `close`, because cancelling `close` abandons the pending records.
                 with contextlib.suppress(DeadlineExceeded, ClientForked):
                     await self.flush(timeout)
                 with shutdown.yielding_to(error, self):
                     await self.close(None if timeout is None else 0)
         finally:
-            if not self._closed:  # cancelled, in the block or just now
+            if not self._closed:  # cancelled, either in the block or during the flush
                 self._accumulator.refuse(closed_error())
                 leaving = at_loop_end.leave(self, self.flush)
                 await asyncio.wait([leaving], timeout=shutdown.CANCELLED_S)
@@ -175,29 +181,35 @@ class AsyncBatchProducer(Uncopied):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> AsyncDelivery:
-        """Take one record; waits only for room, and for the first word on its topic.
+        """Queue one record and return its delivery. Waits only for buffer space or metadata.
 
-        Calls that are each a task, as in `asyncio.gather`, keep the order in which they began, also
-        while they wait for room; one that waits for word on its topic may be passed by one that
-        begins later. A task that sends several records keeps their order, not that among tasks.
+        Records from one task keep their order, but there is no order between tasks that each send
+        several. If every call is its own task, as with `asyncio.gather`, the calls keep the order
+        in which they started, even while waiting for buffer space. A call that is waiting for topic
+        metadata may be overtaken by a later one.
 
         Args:
-            topic: its name.
-            value: bytes, text (UTF-8), None (a tombstone), or what `value_serializer` takes.
-            key: the same with `key_serializer`; equal keys go to the same partition.
-            headers: mapping, or (name, value) pairs.
-            partition: None: chosen by the key, without one by the batch.
-            timestamp_ms: milliseconds since 1970; None: when the batch leaves, which is at most
-                `linger_ms` later unless deliveries are held up. Over an hour ahead of the broker's
-                clock, the delivery of this record alone ends with `InvalidTimestamp`.
+            topic: The topic name.
+            value: Bytes, a string (sent as UTF-8), None (a tombstone), or any object that
+                `value_serializer` accepts.
+            key: Like `value`, but uses `key_serializer`. Equal keys go to the same partition.
+            headers: A mapping, or (name, value) pairs.
+            partition: The partition number. By default it is chosen from the key, or once per batch
+                for records without a key.
+            timestamp_ms: Unix milliseconds. The default is the time at which the batch is sent, at
+                most `linger_ms` later unless deliveries are delayed. If it is more than an hour
+                ahead of the broker's clock, only this record fails, with `InvalidTimestamp`.
 
         Raises:
-            UnknownTopic, UnknownPartition, RecordTooLarge, InvalidArgument, SerializationFailed,
-            BufferFull (no room within `max_block_ms`), NoBrokerReachable or DeadlineExceeded (no
-            broker told of the topic within it; the look-up goes on), ClientClosed, ClientForked.
-            The record was not taken; nor was it when the call is cancelled.
+            BufferFull: No buffer space became free within `max_block_ms`.
+            NoBrokerReachable, DeadlineExceeded: The topic's metadata did not arrive within
+                `max_block_ms`. The lookup continues in the background.
+            UnknownTopic, UnknownPartition, RecordTooLarge, InvalidArgument, SerializationFailed.
+            ClientClosed, ClientForked.
+
+        If the call raises or is cancelled, the record was not queued.
         """
-        # Arguments by keyword alone would cost every call 40 ns more, a sixth of it.
+        # The arguments are not keyword-only, which would add 40 ns (one sixth) to every call.
         if (
             key is None
             and headers is None
@@ -205,16 +217,17 @@ class AsyncBatchProducer(Uncopied):
             and timestamp_ms is None
             and type(value) is self._plain_type
         ):
-            # `batch` says how a slot is taken and written; no thread comes in between here.
+            # `client.producer.batch` describes how to claim and write a slot. No other thread can
+            # interleave here.
             try:
                 batch = self._sticky[topic]
             except (KeyError, TypeError):
-                batch = NO_BATCH  # no send in here: this would be the context of what it raises
-            if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
+                batch = NO_BATCH  # send outside this block, so errors are not chained
+            if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # value is bytes
                 for index in batch.slots:
-                    batch.values[index] = value  # type: ignore[call-overload]  # it is bytes
+                    batch.values[index] = value  # type: ignore[call-overload]  # value is bytes
                     if not index & 7 and clock_s() >= self._turn_s:
-                        self._plain_type = None  # the next takes the way on which it may wait
+                        self._plain_type = None  # the next send takes the slow path and may yield
                     return AsyncDelivery(batch, index)
         return await self._send(topic, value, key, headers, partition, timestamp_ms)
 
@@ -232,11 +245,12 @@ class AsyncBatchProducer(Uncopied):
         if clock_s() >= self._turn_s:
             await self._take_turns()
         else:
-            self._plain_type = intake.plain_type  # records come quickly again
+            self._plain_type = intake.plain_type  # sends are fast again: restore the fast path
         record = intake.take(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
-        # Another task has just had its turn, and would only be overtaken by those begun behind it.
+        # Only the task that opened the batches yields. Any other task has just been scheduled, and
+        # yielding would let later tasks overtake it.
         if self._opened >= self._batches_a_turn and self._opener() is asyncio.current_task():
             self._opened = 0
             self._turn_s = await self._client.let_others_run()
@@ -247,13 +261,16 @@ class AsyncBatchProducer(Uncopied):
         if delivery is None:
             delivery = await self._send_with_room(place, chosen, record)
         if delivery.index == 0 and (task := asyncio.current_task()) is not None:
-            # Its first record opened a batch.
+            # This record opened a new batch.
             self._opened = self._opened + 1 if self._opener() is task else 1
             self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
 
     async def _take_turns(self) -> None:
-        """ABP3. Not at the first record of a task: that would be overtaken by later tasks."""
+        """Yield to the event loop if the same task was sending at the previous check.
+
+        A task never yields on its first record, because later tasks would overtake it.
+        """
         self._plain_type, self._turn_s = None, clock_s() + TURN_S
         if (task := asyncio.current_task()) is self._sender():
             self._turn_s = await self._client.let_others_run()
@@ -294,29 +311,30 @@ class AsyncBatchProducer(Uncopied):
         return intake.looks.topic_of(look)
 
     def health(self) -> Health:
-        """Whether records get through, since when not, why, and what to do. Never waits.
+        """Return whether records are being delivered and, if not, since when, why and the fix.
 
-        After a delivery that failed it says so until another one gets through, or for a minute.
-        A broker that has no room is `stuck`, though records are sent again and go through once it
-        has. Whatever else is tried again is `waiting`, also a broker that is away: alert on its
-        `since_ms`, too.
+        This never blocks. A failed delivery is reported until another one succeeds, or for one
+        minute. A broker without disk space is reported as `stuck`, although the records are retried
+        and succeed once it has space. Everything else that is being retried is `waiting`, including
+        a broker that is down, so also alert on the age of `since_ms`.
         """
         return self._intake.outlook.health()
 
-    # -- waiting and ending -------------------------------------------------------------------
+    # -- flushing and closing -----------------------------------------------------------------
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Send everything at once and wait until every delivery has ended, well or not.
+        """Send all buffered records now, and wait until each delivery succeeds or fails.
 
-        Their callbacks have run by then. With `acks=0` too a delivery ends well once the leader
-        has taken its record.
+        The delivery callbacks have run when this returns. Even with `acks=0`, a delivery succeeds
+        only when the leader has accepted the record.
 
         Args:
-            timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
+            timeout: Seconds to wait. The default is to wait for all deliveries, which takes at most
+                `delivery_timeout_ms`.
 
         Raises:
-            DeadlineExceeded: some are still open; the text has their number.
-            ClientForked: it is the parent's.
+            DeadlineExceeded: Some deliveries are still pending. The message says how many.
+            ClientForked: The producer belongs to the parent process.
         """
         timeout = optional_timeout(timeout)
         if self._client.forked:
@@ -333,17 +351,19 @@ class AsyncBatchProducer(Uncopied):
                 raise still_open(sum(one.taken() for one in batches if not one.done), timeout)
 
     async def close(self, timeout: float | None = None) -> None:
-        """Take no more records, flush, and give everything back. Idempotent.
+        """Stop accepting records, flush, and release all resources. Idempotent.
 
-        While another task closes it, this waits as `flush` does. A close that is cancelled counts
-        as one whose time is up; an `async with` that is cancelled goes on in the background.
+        If another task is already closing the producer, this waits like `flush`. Cancelling this
+        call has the same effect as its timeout. If an `async with` block is cancelled instead, the
+        flush continues in the background.
 
         Args:
-            timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`).
+            timeout: Seconds to wait. The default is to wait for all deliveries, which takes at most
+                `delivery_timeout_ms`.
 
         Raises:
-            DeadlineExceeded: some were still open and were given up; each of them has its error,
-                DeliveryUnknown where it may be stored.
+            DeadlineExceeded: Some deliveries were still pending and were abandoned. Each of them
+                fails with its own error, which is DeliveryUnknown if the record may be stored.
         """
         timeout = optional_timeout(timeout)
         if self._closed:
@@ -357,13 +377,13 @@ class AsyncBatchProducer(Uncopied):
         except ClientForked:
             return
         except DeadlineExceeded as error:
-            # The end of the client, below, ends them.
+            # Closing the client in the `finally` block fails the pending deliveries.
             raise DeadlineExceeded(error.cause, hint="they were given up") from error
         finally:
             await self._client.close()
 
     def on_forked(self) -> None:
-        """In the child of a fork: refuse, unless nothing was started yet."""
+        """Disable the producer in a forked child, unless the parent had not started it yet."""
         if self._client.forked:
             self._agent.forked = True
             self._accumulator.forked(forked_error())
@@ -375,5 +395,5 @@ def _after_fork_in_child() -> None:
             producer.on_forked()
 
 
-# Behind that of `client.aio.io_loop`, which marks the client as forked.
+# This runs after the fork hook of `client.aio.io_loop`, which marks the client as forked.
 os.register_at_fork(after_in_child=_after_fork_in_child)

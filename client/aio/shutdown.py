@@ -1,22 +1,20 @@
-"""Clients of a loop that nobody closed: at the end of the loop, and when the last reference goes.
+"""Close asyncio clients that the application did not close.
 
-Owns who is asked to close, and in which order: as `client.network.shutdown` does for those with
-threads.
-Must not know what closing is.
+This is the asyncio counterpart of `client.network.shutdown`.
 
-Invariants:
-    ALE1 A loop that closes its asynchronous generators, as `asyncio.run` does behind all tasks,
-         closes members of groups first and then producers, each kind within its time. So does the
-         end of the program with a loop that runs in another thread. The application's generators,
-         which may have a last word, have `at_exit.GOODBYES_S` before that.
-    ALE2 A client that nobody refers to any more is closed in the background, or at that end. So is
-         a producer whose `async with` was cancelled.
-    ALE3 A loop that is closed, or collected, ends whatever is still at work in it, there and then.
-         Records that were open are told of, with their number; so at the end of the program.
-    ALE4 `sys.exit` in a callback leaves the loop between two rounds, and behind the closing of
-         ALE1 if that is near. Only the first does: the next would cut that closing short.
-    ALE5 To be listed here keeps no client alive, also where its work refers back to it: as by a
-         serializer that is a method of its owner.
+- When a loop closes its async generators, as `asyncio.run` does after cancelling all tasks, the
+  consumers are closed first and then the producers, each with a time limit. The application's own
+  generators get a few seconds before that, because their cleanup may still send records. The same
+  happens at program exit for a loop that is running in another thread.
+- A client that is garbage-collected is closed in the background, or when the loop ends. So is a
+  producer whose `async with` block was cancelled.
+- When a loop is closed or garbage-collected, its remaining clients stop immediately. The number of
+  undelivered records is logged then, and also at program exit.
+- `sys.exit` in a delivery callback is deferred until the client's I/O callback has returned, or
+  until the clients are closed if the loop is already shutting down. Only the first exit is raised,
+  because a second one would interrupt that shutdown.
+- Registering a client here does not keep it alive, even if its network client refers back to it,
+  for example through a serializer that is a method of the client's owner.
 """
 
 import asyncio
@@ -40,55 +38,56 @@ DAY_S = 86_400
 
 
 class Closing(Protocol):
-    """A client that may have something left to do."""
+    """A producer or consumer that can be closed at shutdown."""
 
     async def close(self, timeout: float | None = None) -> None:
-        """End within `timeout` seconds. Idempotent."""
+        """Close within `timeout` seconds. Idempotent."""
 
 
 class AtWork(Protocol):
-    """What such a client does its work by."""
+    """The network client (`AsyncClient`) that a producer or consumer uses."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """Where it is at work; None before and after."""
+        """The client's event loop, or None before it starts and after it closes."""
 
     def open_records(self) -> int:
-        """How many records its end would lose."""
+        """Return the number of undelivered records that closing now would lose."""
 
     def on_loop_closed(self) -> None:
-        """End at once, and give everything back. Idempotent."""
+        """Stop immediately and release all resources. Idempotent."""
 
 
 Clients = weakref.WeakKeyDictionary[Closing, AtWork]
 Flush = Callable[[float], Awaitable[None]]
 
 members: Clients = weakref.WeakKeyDictionary()
-"""Consumers: closed first, since what they call then may still send records."""
+"""Open consumers. They are closed before producers, because their callbacks may send records."""
 
 producers: Clients = weakref.WeakKeyDictionary()
 
 
 class _Kept:
-    """What a loop keeps until it is closed (ALE3).
+    """Stops a loop's remaining clients when the loop is closed.
 
-    A loop tells nobody that it is closed, but it drops its timers then. So nothing but a timer may
-    refer to this.
+    asyncio has no hook for `loop.close()`, but a closed loop drops its timers. This object is
+    referenced only by a timer, so its `__del__` acts as the hook. Nothing else may hold a strong
+    reference to it.
     """
 
     def __init__(self) -> None:
         self._pid = os.getpid()
         self.works: set[AtWork] = set()
         self.leaving: dict[Closing, asyncio.Task[None]] = {}
-        """Those that are closed in the background, and by which task."""
+        """The clients that are closing in the background, and the task that closes each."""
 
     def stay(self) -> None:
-        """In the running loop. Not for ever at once: some loops count time in 32 bits."""
+        """Keep this object alive with a timer, renewed daily because some loops use 32-bit time."""
         asyncio.get_running_loop().call_later(DAY_S, self.stay, context=Context())
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing() or os.getpid() != self._pid:
-            return  # modules may be emptied by now; or it is all the parent's
+            return  # module globals may already be cleared, or the clients belong to the parent
         for work in list(self.works):
             work.on_loop_closed()
         for task in self.leaving.values():
@@ -96,17 +95,20 @@ class _Kept:
 
 
 class LoopEnd:
-    """Stands among the asynchronous generators of a loop, which closes them while it has IO."""
+    """Closes a loop's clients while the loop can still do I/O.
+
+    It registers as an async generator, so that `loop.shutdown_asyncgens()` calls its `aclose`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
         self._is_closing = self._has_closed = False
         self._has_exit = False
         self._exits: list[SystemExit] = []
-        """The one that is yet to be raised."""
+        """The deferred SystemExit, if one is waiting to be raised."""
 
     async def aclose(self) -> None:
-        """The loop ends."""
+        """Wait for the application's generators, then close the consumers and the producers."""
         drain_s = shutdown.drain_s()
         self._is_closing = True
         try:
@@ -116,13 +118,17 @@ class LoopEnd:
                 await asyncio.gather(*(_close(client, timeout) for client in self._here(clients)))
         finally:
             self._is_closing, self._has_closed = False, True
-        # Not from this task: nobody would fetch its exception, which asyncio logs.
+        # Raise a deferred exit from a callback. In this task, asyncio would log it as never
+        # retrieved.
         asyncio.get_running_loop().call_soon(self._exit)
 
     def exit_soon(self, error: SystemExit) -> None:
-        """See ALE4."""
+        """Schedule a delivery callback's SystemExit to be raised. Only the first one counts."""
         if self._has_exit:
-            log.info("a delivery callback exits with %r, and is not the first", error.code)
+            log.info(
+                "ignoring sys.exit(%r) in a delivery callback: an earlier callback already exited",
+                error.code,
+            )
             return
         self._has_exit = True
         self._exits.append(error)
@@ -132,7 +138,8 @@ class LoopEnd:
         if asyncio.all_tasks():
             self._exit()
         else:
-            # The last has just ended, perhaps: then the loop stops in this round.
+            # The last task may have just finished, so the loop may be about to shut down. Check
+            # again in the next iteration.
             asyncio.get_running_loop().call_soon(self._exit)
 
     def _exit(self) -> None:
@@ -141,10 +148,10 @@ class LoopEnd:
             raise self._exits.pop()
 
     def close(self, timeout: float | None = None) -> None:
-        """The program ends."""
+        """At program exit, close the clients of a running loop and log undelivered records."""
         loop = self._loop()
         if loop is not None and loop.is_running():
-            with contextlib.suppress(TimeoutError):  # what that costs is told below
+            with contextlib.suppress(TimeoutError):  # undelivered records are logged below
                 asyncio.run_coroutine_threadsafe(self.aclose(), loop).result(timeout)
         for producer, work in self._here(producers).items():
             tell_of_loss(repr(producer), work)
@@ -155,7 +162,7 @@ class LoopEnd:
 
 
 _ends: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopEnd]" = weakref.WeakKeyDictionary()
-# No loop of the parent runs in a child.
+# The parent's loops do not run in a forked child.
 os.register_at_fork(after_in_child=_ends.clear)
 
 _kept: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_Kept]]"
@@ -177,63 +184,71 @@ def _kept_here() -> _Kept:
 
 
 def _closes_generator(task: "asyncio.Task[object]") -> bool:
-    """Whether it runs an `aclose()`, whose type has no public name."""
+    """Return True if the task runs an async generator's `aclose()`, which has no public type."""
     return type(task.get_coro()).__name__ == "async_generator_athrow"
 
 
 def _is_ending() -> bool:
-    """Whether the running loop is about to close its generators: that takes two rounds to begin."""
+    """Return True if `shutdown_asyncgens` has started. It calls `aclose` two iterations later."""
     names = (getattr(task.get_coro(), "__name__", "") for task in asyncio.all_tasks())
     return asyncio.AbstractEventLoop.shutdown_asyncgens.__name__ in names
 
 
 def watch(work: AtWork) -> None:
-    """It begins in the running loop: close what is left when that ends."""
+    """Register a network client with the running loop, so that it is closed when the loop ends."""
     _kept_here().works.add(work)
     _await_end()
 
 
 def _await_end() -> None:
-    """Of the running loop, if any; too late once that closes its generators."""
+    """Install the shutdown hook in the running loop, if there is one.
+
+    This has no effect once the loop has started to close its async generators.
+    """
     loop = running_loop()
     if loop is None or loop in _ends:
         return
     end = _ends[loop] = LoopEnd(loop)
     shutdown.producers.add(end)
-    # A generator would hold the loop for ever. Nothing but `aclose` is asked of it.
+    # A real async generator would keep the loop alive forever. The loop only calls `aclose`.
     on_first = sys.get_asyncgen_hooks().firstiter
     if on_first is not None:
         on_first(cast("AsyncGenerator[None]", end))
 
 
 def unwatch(work: AtWork, loop: asyncio.AbstractEventLoop) -> None:
-    """It has ended."""
+    """Unregister a network client that has closed."""
     if (kept := _kept_by(loop)) is not None:
         kept.works.discard(work)
 
 
 def call_back(callback: Callable[[], object]) -> None:
-    """Call a function of the application's amid a round, which an exit must not cut short."""
+    """Run a delivery callback, deferring its SystemExit so that network I/O is not interrupted."""
     try:
         callback()
     except SystemExit as error:
-        # Other threads cannot end a program: `completion` logs it there.
+        # Only the main thread can exit the program. In other threads, the caller logs the exit.
         if threading.current_thread() is not threading.main_thread():
             raise
         try:
             _ends[asyncio.get_running_loop()].exit_soon(error)
-        except (RuntimeError, KeyError):  # nor can a finalizer (ALE3)
-            log.warning("a delivery callback exits with %r behind its loop: in vain", error.code)
+        except (RuntimeError, KeyError):  # called from a finalizer, after the loop closed
+            log.warning(
+                "ignoring sys.exit(%r) in a delivery callback: its event loop is closed", error.code
+            )
 
 
 def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
-    """Have a client closed at the end of its loop. It has to keep `work` itself: see ALE5."""
+    """Register a client to be closed when its loop ends.
+
+    Only a weak reference to `network_client` is stored, so the client must keep it alive.
+    """
     clients[client] = weakref.proxy(work)
-    _await_end()  # its first call may be a generator's last word
+    _await_end()  # now, because the client's first call may come during generator cleanup
 
 
 def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
-    """The last reference to an open client goes (`__del__`), in whichever thread: see ALE2."""
+    """Close a garbage-collected client in the background and warn. Safe in any thread."""
     loop = work.loop
     if loop is None or loop.is_closed():
         return
@@ -249,12 +264,12 @@ def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | No
 
 
 def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
-    """Close a client in the background, and keep it until then: see ALE2."""
+    """Start a task that flushes and closes a client, and keep the client alive until then."""
 
     async def flush_and_close() -> None:
         if flush is not None:
-            # A cancellation here leaves what is open to the end of the loop; in `close` it would
-            # be given up.
+            # Flush before `close`. If the flush is cancelled, the loop's shutdown still delivers
+            # the records, whereas a cancelled `close` would abandon them.
             with contextlib.suppress(RinglogError):
                 await flush(shutdown.DRAIN_S)
         await _close(client, shutdown.GOODBYES_S if flush is None else 0)
@@ -264,17 +279,17 @@ def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
 
 
 def close_soon(client: Closing, timeout: float) -> None:
-    """Close a client in a task of its own: what runs in this one is waited for meanwhile."""
+    """Close a client in a new task, for a caller that `close` would otherwise wait for."""
     if client not in (leaving := _kept_here().leaving):
         closing = begun(lambda: _close(client, timeout))
         leaving[client] = quiet(asyncio.create_task(closing, context=Context()))
 
 
 def tell_of_loss(name: str, work: AtWork) -> None:
-    """See ALE3."""
+    """Log an error if the client still has undelivered records."""
     if count := work.open_records():
         log.error(
-            "%s: its event loop ended with %d records open, which may be lost; "
+            "%s: its event loop ended with %d undelivered records, which may be lost; "
             "use it in `async with`, or await its close()", name, count,
         )  # fmt: skip
 
@@ -285,6 +300,6 @@ async def _close(client: Closing, timeout: float) -> None:
     except RinglogError as error:
         log.error("%r: %s", client, error)
     except Exception:
-        # Of a function of the application's.
+        # Raised by an application callback.
         log.exception("%r", client)
     _kept_here().leaving.pop(client, None)

@@ -1,10 +1,7 @@
-"""Waiting in an event loop for an end that a `Completion` tells, or for room.
+"""Asyncio helpers for waiting on deliveries, buffer space and state changes.
 
-Owns the tasks' stand-ins among a completion's waiters. Must not know what ends.
-
-Invariants:
-    AW1 A wait that is over, by its end, its time or a cancellation, is in no list any more.
-    AW2 Everybody who waits is woken by one word, and looks for themselves whether it was theirs.
+A waiter is always removed from its list when the wait ends, including on timeout or cancellation. A
+notification wakes all waiters, and each must check its own condition again.
 """
 
 import asyncio
@@ -20,15 +17,18 @@ from ringlog.client.runtime.future import Completion
 
 T = TypeVar("T")
 
-clock_s = time.monotonic  # noqa: TID251 this is the shell, and reads it for each record
+clock_s = time.monotonic  # noqa: TID251 I/O code; read for every record
 
 TURN_S = 0.02
-"""So long a task goes on with calls that need not wait. Counting records would not do: the
-application's work on each may take any time, and meanwhile not even a heartbeat leaves."""
+"""Seconds that a task may run non-blocking client calls before it yields to the event loop.
+
+A record count would not work, because the application can spend any amount of time on a record, and
+no heartbeat is sent until the task yields.
+"""
 
 
 class LoopWaiter:
-    """One task that waits."""
+    """A one-shot wakeup for one waiting task."""
 
     __slots__ = ("future",)
 
@@ -36,7 +36,7 @@ class LoopWaiter:
         self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def release(self) -> None:
-        """Let it go on (`completion.Waiter`); from any thread."""
+        """Wake the task. Thread-safe."""
         if not self.future.done():
             within(self.future.get_loop(), self._go_on)
 
@@ -46,7 +46,7 @@ class LoopWaiter:
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """That of this thread, if any."""
+    """Return this thread's running event loop, or None."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -54,7 +54,10 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def within(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
-    """Call at once if this is that loop, else there; not at all if it is closed."""
+    """Call `call` now if `loop` is running in this thread, or else schedule it in `loop`.
+
+    Nothing is called if the loop is closed.
+    """
     if running_loop() is loop:
         call()
     else:
@@ -63,11 +66,11 @@ def within(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
 
 
 async def ended(completion: Completion, timeout: float | None) -> bool:
-    """Wait until it has ended; returns whether it has.
+    """Wait for `completion`, and return True if it completed before the timeout.
 
     Args:
-        completion: ends in this loop.
-        timeout: seconds; None waits as long as it takes (the delivery deadline bounds it).
+        completion: A future that is completed in this event loop.
+        timeout: Seconds to wait. With None, only the delivery timeout limits the wait.
     """
     if completion.done:
         return True
@@ -82,7 +85,7 @@ async def ended(completion: Completion, timeout: float | None) -> bool:
 
 
 class Crowd:
-    """Tasks that wait for a change of something they then look at."""
+    """A set of tasks that wait for the same notification."""
 
     __slots__ = ("_waiters",)
 
@@ -93,7 +96,10 @@ class Crowd:
         return len(self._waiters)
 
     async def wait(self, timeout: float | None, unlock: Callable[[], object] = int) -> None:
-        """Wait until `wake` is called, or `timeout` seconds; `unlock` when no word is missed."""
+        """Wait for `wake`, for at most `timeout` seconds.
+
+        `unlock` is called after the task is registered, so that no notification is missed.
+        """
         waiter = LoopWaiter()
         self._waiters[waiter] = None
         try:
@@ -103,13 +109,16 @@ class Crowd:
             self._waiters.pop(waiter, None)
 
     def wake(self) -> None:
-        """Let everybody look."""
-        for waiter in list(self._waiters):  # it may be another thread that says so
+        """Wake all waiting tasks. Thread-safe."""
+        for waiter in list(self._waiters):  # copy, because this may run in another thread
             waiter.release()
 
 
 async def released(waiter: LoopWaiter, timeout: float | None) -> None:
-    """Wait until it is released, or `timeout` seconds; behind all that were released before it."""
+    """Wait until `waiter` is released, for at most `timeout` seconds.
+
+    This yields even if the waiter is already released, so that tasks resume in release order.
+    """
     if waiter.future.done():
         await asyncio.sleep(0)
         return
@@ -124,16 +133,16 @@ async def released(waiter: LoopWaiter, timeout: float | None) -> None:
 
 
 def quiet(task: "asyncio.Task[T]") -> "asyncio.Task[T]":
-    """Our own: "Task was destroyed but it is pending" would send people looking among theirs."""
+    """Suppress "Task was destroyed but it is pending" for a task that is internal to the client."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
     return task
 
 
 def begun(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
-    """A coroutine for a task of our own, which does `work` from its first round on.
+    """Return an already started coroutine that awaits `work()` when a task runs it.
 
-    It has taken a first, empty step: where its loop is dropped before that round, nobody is warned
-    that something was never awaited.
+    The coroutine has taken one empty step. This avoids a "never awaited" warning if the loop is
+    dropped before the task first runs.
     """
 
     async def step_and_work() -> T:
@@ -146,21 +155,22 @@ def begun(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
 
 
 def give_up(task: "asyncio.Task[T]") -> None:
-    """Cancel a task of our own. In a closed loop nothing runs: there it is unwound at once."""
+    """Cancel an internal task. If its loop is closed, close its coroutine directly instead."""
     if not task.get_loop().is_closed():
         task.cancel()
     elif not task.done() and (coroutine := task.get_coro()) is not None:
         quiet(task)
-        with contextlib.suppress(RuntimeError):  # of what it asks of the loop on its way out
+        with contextlib.suppress(RuntimeError):  # its cleanup may call the closed loop
             coroutine.close()
 
 
 def aside(
     loop: asyncio.AbstractEventLoop, call: Callable[[], T], *, daemon: bool
 ) -> asyncio.Future[T]:
-    """Run what may block on a thread; here if none can be started, as at the end of a program.
+    """Run a blocking call in a new thread, and return a future for its result.
 
-    `daemon`: the end of the program does not wait for it.
+    If no thread can be started, as during interpreter shutdown, the call runs in this thread. With
+    `daemon`, program exit does not wait for the call.
     """
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()
@@ -168,13 +178,14 @@ def aside(
     def run() -> None:
         try:
             outcome.set_result(call())
-        except Exception as error:  # noqa: BLE001 raised where it is awaited
+        except Exception as error:  # noqa: BLE001 re-raised by the future
             outcome.set_exception(error)
 
-    # No executor: the application may keep the loop's busy, and a program waits for any other.
+    # Avoid executors: the application may saturate the loop's default one, and program exit waits
+    # for the threads of any other.
     try:
         if sys.is_finalizing():
-            run()  # Python 3.11 would wait for the thread's start for ever
+            run()  # Python 3.11 would wait forever for the thread to start
         else:
             threading.Thread(target=run, name="ringlog-aside", daemon=daemon).start()
     except RuntimeError:

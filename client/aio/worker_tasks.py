@@ -1,21 +1,18 @@
-"""Tasks that handle records, each with its verdict.
+"""The worker tasks of `AsyncConsumer.run`, which call the handler and ack or nack each record.
 
-Owns the tasks of `AsyncConsumer.run`, and the verdict on what they handle. What each of them gets
-is `client.consumer.scheduler`'s. Must not know where records come from.
+`client.consumer.scheduler` decides which record each task gets.
 
-Invariants:
-    AWO1 What was begun is handled to its end before the block is left, unless it hangs, `close`
-         waits no longer, or the block is cancelled: then the handlers are, too, once, and what they
-         were busy with comes again, without a verdict, however they end. Nothing is begun from then
-         on.
-    AWO2 What a handler raises that is no `Exception` ends all of it, as with threads (WO2). But a
-         handler that was cancelled by itself has failed, also if it returns then, and the others go
-         on.
-    AWO3 The loop has its turn between two records, however little their handler waits.
-    AWO4 No task ends unnoticed, and none for its count of cancellations alone: before Python 3.13 a
-         `TaskGroup` whose child fails leaves that raised. Nor does a record fail for that.
-    AWO5 A cancellation of one task alone that finds it between two records was meant for a handler
-         that has ended: it is taken back, and changes no verdict.
+- Leaving the `async with` block starts no new handlers and waits for the running ones. They are
+  cancelled instead, only once, if they hang, if `close` stops waiting, or if the block is
+  cancelled. Their records are then redelivered without an ack or nack, however the handlers end.
+- If a handler raises something that is not an `Exception`, all workers stop, as with threads.
+- If only one handler is cancelled, its record is nacked, even if the handler then returns normally.
+  The other workers continue.
+- A cancellation that reaches one worker between two records was meant for a handler that has
+  finished. It is undone and affects no record.
+- No worker exits unnoticed. A nonzero `Task.cancelling()` alone never stops a worker or fails a
+  record, because before Python 3.13 a `TaskGroup` with a failed child leaves that count raised.
+- A worker yields to the event loop between records, even if the handler never awaits.
 """
 
 import asyncio
@@ -36,36 +33,36 @@ LOOK_MS = 1_000
 
 
 class _Worker(asyncio.Task[None]):
-    """A task that knows which of its cancellations are those of a `TaskGroup` in it (AWO4).
+    """A task that separately counts the cancellations requested by a `TaskGroup` inside it.
 
-    Count and error are the same for all: only who asks tells them apart.
+    They look like any other cancellation, so they are identified by inspecting the calling frame.
     """
 
     _of_groups = 0
 
     def cancel(self, msg: object = None) -> bool:
-        """See `asyncio.Task`."""
+        """Request cancellation, and count the request if it comes from a `TaskGroup`."""
         self._of_groups += _is_called_by_group()
         return super().cancel(msg)
 
     def uncancel(self) -> int:
-        """See `asyncio.Task`."""
+        """Withdraw a cancellation request, and uncount it if the caller is a `TaskGroup`."""
         self._of_groups -= _is_called_by_group()
         return super().uncancel()
 
     @property
     def cancels(self) -> int:
-        """How many others were not taken back."""
+        """The number of pending cancellation requests that did not come from a `TaskGroup`."""
         return self.cancelling() - self._of_groups
 
 
 def _is_called_by_group() -> bool:
-    caller = sys._getframe(1).f_back  # noqa: SLF001 documented, whatever its name says
+    caller = sys._getframe(1).f_back  # noqa: SLF001 documented despite the underscore
     return caller is not None and caller.f_globals.get("__name__") == asyncio.TaskGroup.__module__
 
 
 class AsyncWorkers:
-    """See the module; an asynchronous context manager that gives their crew."""
+    """An async context manager that runs the worker tasks and returns their scheduler."""
 
     def __init__(
         self,
@@ -74,7 +71,7 @@ class AsyncWorkers:
         concurrency: int,
         make_crew: Callable[[asyncio.Semaphore, int], Crew],
     ) -> None:
-        """Tasks that are not started yet; see `Workers`. What `handler` returns may be awaited."""
+        """Prepare the workers without starting them. `handler` may return an awaitable."""
         self._judge = judge
         self._handler = handler
         self._concurrency = concurrency
@@ -98,12 +95,12 @@ class AsyncWorkers:
         with self._crew.changed:
             self._crew.end()
         if isinstance(error, GeneratorExit):
-            return  # the loop is gone: there is nothing to wait by
+            return  # the loop is gone, so nothing can be awaited
         with self._crew.putting_off(error):
             await self._finish(error)
 
     def cancel(self) -> None:
-        """Cancel the handlers, unless they were: that would hit their clean-up (AWO1)."""
+        """Cancel the handlers only once, because a second time would interrupt their cleanup."""
         if not self._has_cancelled:
             self._has_cancelled = True
             for task in self._tasks:
@@ -125,7 +122,7 @@ class AsyncWorkers:
             raise self._crew.error
 
     def _patience_ms(self) -> int:
-        """Until the next look at who is still busy; 0: they are cancelled (AWO1)."""
+        """Return the ms to wait before checking the handlers again, or 0 to cancel them now."""
         crew = self._crew
         with crew.changed:
             return 0 if crew.is_closed else min(LOOK_MS, crew.patience_ms(monotonic_ms()))
@@ -133,7 +130,7 @@ class AsyncWorkers:
     async def _work(self) -> None:
         self._crew.enter()
         task = asyncio.current_task()
-        assert isinstance(task, _Worker), "it was made as one"
+        assert isinstance(task, _Worker), "workers run in _Worker tasks"
         turn: Turn | None = None
         try:
             while (turn := await self._next(turn, task)) is not None:
@@ -144,13 +141,13 @@ class AsyncWorkers:
                 if isinstance(error, asyncio.CancelledError) or _is_dropped(task):
                     self._crew.let_go(turn)
                     raise
-                self._crew.end(error)  # raised where the block is left
+                self._crew.end(error)  # re-raised by `__aexit__`
                 self._crew.leave(turn)
 
     async def _next(self, before: Turn | None, task: _Worker) -> Turn | None:
-        """What to begin with after `before`; None: it is over."""
+        """Mark `before` as done and wait for the next record. Return None to stop the worker."""
         while True:
-            with self._crew.changed:  # other threads may pause, seek or give verdicts
+            with self._crew.changed:  # other threads may pause, seek or ack
                 turn = self._crew.next(before, monotonic_ms())
             if turn is not None or self._crew.is_over:
                 return turn
@@ -158,7 +155,7 @@ class AsyncWorkers:
             await self._between_records(self._bell.acquire, task)
 
     async def _between_records(self, wait: Callable[[], Awaitable[object]], task: _Worker) -> None:
-        """Wait to the end, unless all tasks are cancelled (AWO5)."""
+        """Await `wait()`, ignoring a cancellation unless all workers are being cancelled."""
         while True:
             try:
                 await wait()
@@ -176,7 +173,7 @@ class AsyncWorkers:
             if inspect.isawaitable(done):
                 done = await done
                 if self._is_cancelled():
-                    # It returned from amid its work, and kept the cancellation to itself.
+                    # The handler swallowed the cancellation and returned without finishing.
                     raise asyncio.CancelledError
             if task.cancels > cancels:
                 self._judge.nack(record, reason="the handler was cancelled, and returned")
@@ -184,7 +181,8 @@ class AsyncWorkers:
         except asyncio.CancelledError:
             if self._is_cancelled():
                 raise
-            # Not this task: something that the handler waited for.
+            # The workers are not stopping: only this handler, or something it awaited, was
+            # cancelled.
             self._judge.nack(record, reason="the handler was cancelled")
         except BaseException as error:
             if _is_dropped(task):
@@ -195,7 +193,7 @@ class AsyncWorkers:
 
     def _on_raised(self, record: Record, error: BaseException) -> None:
         if self._is_cancelled():
-            # Its clean-up has failed, which says nothing of the record.
+            # The handler's cleanup failed during cancellation, which is not the record's fault.
             self._crew.tell(record, error, monotonic_ms(), counts=False)
             if not isinstance(error, Exception):
                 with self._crew.changed:
@@ -207,13 +205,13 @@ class AsyncWorkers:
         self._crew.tell(record, error, monotonic_ms(), counts=counts)
 
     def _is_cancelled(self) -> bool:
-        """Whether this task is, with all the others (AWO4)."""
+        """Return True if the current task is being cancelled because all workers are stopping."""
         is_over = self._has_cancelled or _cancels(self._owner) > self._owner_cancels
         return is_over and _cancels(asyncio.current_task()) > 0
 
 
 def _is_dropped(task: _Worker) -> bool:
-    """Whether its coroutine runs only to be closed: the loop is gone."""
+    """Return True if the task's coroutine is being closed because its event loop is gone."""
     return asyncio.current_task(task.get_loop()) is not task
 
 

@@ -1,4 +1,4 @@
-"""A fetch agent whose client is a value: waking it asks and is answered, on the same thread."""
+"""Test harness that runs a `FetchAgent` synchronously against a fake client and leader."""
 
 from typing import TypeVar, cast
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class QuietSession:
-    """What an agent uses of a session; nothing is sent."""
+    """A fake session that records requests instead of sending them."""
 
     def __init__(self, metadata: MetadataCache) -> None:
         self.metadata = metadata
@@ -35,7 +35,7 @@ class QuietSession:
 
 
 class QuietClient:
-    """What an agent uses of a client; a post runs the world."""
+    """A fake client whose `post` runs the harness on the calling thread."""
 
     def __init__(self, world: "AgentWorld", metadata: MetadataCache) -> None:
         self.config = ClientConfig(("a:1",), request_timeout_ms=3_000)
@@ -47,7 +47,7 @@ class QuietClient:
 
 
 class AgentWorld(FetchWorld):
-    """See the module. `deaf` leaves every request without an answer."""
+    """A fetch agent with a fake client. Set `drop_requests` to leave all requests unanswered."""
 
     def __init__(self, partitions: int = 1, *, reset: str = "earliest") -> None:
         super().__init__(partitions, reset=reset)
@@ -58,7 +58,7 @@ class AgentWorld(FetchWorld):
         self.closed = False
 
     def go(self, call: Waits[T]) -> T:
-        """Go through a call that only waits and tells."""
+        """Run an operation that may wait and invoke callbacks, but sends no requests itself."""
         return run(cast("Client", self.client), self.agent.changed, call)
 
     def check_open(self) -> None:
@@ -81,13 +81,13 @@ class AgentWorld(FetchWorld):
         return asked
 
     def answer(self, request: Request, error: RinglogError | None = None) -> None:
-        """None: what a kind leader says."""
+        """Complete a request with `error`, or by default with a healthy leader's response."""
         answer = Answer(error=error)
         if error is None and isinstance(request.body, MetadataRequest):
-            answer = Answer(MetadataResponse("c", 0, [], []))  # how far the broker is
+            answer = Answer(MetadataResponse("c", 0, [], []))  # the agent only needs some response
         elif error is None:
             assert isinstance(request.route, AtBroker)
-            outgoing = Outgoing(request.route.broker_id, request.body, [], [])  # type: ignore[arg-type]  # one of the two
+            outgoing = Outgoing(request.route.broker_id, request.body, [], [])  # type: ignore[arg-type]  # Fetch or ListOffsets
             answer = self.leader.answer(outgoing)
         request.on_done(answer, self.now_ms)
 

@@ -1,4 +1,4 @@
-"""What tests of an application's calls begin with."""
+"""Fixtures shared by the client tests."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ from tests.unit.client.group.calls_world import World
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Brokers that run, without a consumer yet."""
+    """Yield a harness with running brokers and no consumer yet."""
     running = World()
     with running.broker:
         yield running

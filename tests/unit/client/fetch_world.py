@@ -1,4 +1,4 @@
-"""Logs, a leader that answers from them, and a fetcher that asks: all values, no clock."""
+"""Test harness with a fetcher, in-memory logs and a fake leader, without I/O or a real clock."""
 
 import contextlib
 import random
@@ -45,25 +45,25 @@ LIMITS = FetchLimits(1, 500, 10_000, 1_000, 100_000)
 
 
 class Leader:
-    """The true logs of topic `t`. A batch is (base offset, record count, bytes).
+    """The logs of topic `t`, served by fake leaders. A batch is (base offset, count, bytes).
 
-    The value of a record is `<partition>:<offset>`, its timestamp 1,000 x offset.
+    Each record has the value `<partition>:<offset>` and the timestamp 1,000 x offset.
     """
 
     def __init__(self, partitions: int) -> None:
         self.batches: list[list[tuple[int, int, bytes]]] = [[] for _ in range(partitions)]
         self.epochs: list[list[int]] = [[] for _ in range(partitions)]
-        """Per partition the epoch of each offset."""
+        """The leader epoch of each offset, by partition."""
         self.start = [0] * partitions
         self.end = [0] * partitions
         self.keys = 0
-        """How many keys the records have; none: without a key."""
+        """The number of distinct record keys. With 0, records have no key."""
         self.led = [[(number % 2, 1)] for number in range(partitions)]
-        """Per partition every (broker, epoch) that led, the present one last."""
+        """Each partition's history of (leader id, epoch), with the current leader last."""
         self.away: set[int] = set()
-        """Partitions that nobody can fetch."""
+        """Partitions whose fetches fail with Busy."""
         self.damaged: set[tuple[int, int]] = set()
-        """(partition, base offset) of batches that nobody can."""
+        """The (partition, base offset) of batches whose fetches fail with PartitionDamaged."""
 
     def append(self, partition: int, count: int, padding: int = 0) -> None:
         base = self.end[partition]
@@ -86,7 +86,7 @@ class Leader:
         self.led[partition].append((broker_id, self.led[partition][-1][1] + 1))
 
     def refusal(self, partition: int, broker_id: int, trouble: random.Random | None) -> ErrorInfo:
-        """What broker `broker_id` says of a partition it does not lead, which may be wrong."""
+        """Return a non-leader's NotLeader error. With `fault_rng`, it may name the wrong leader."""
         leader, epoch = self.led[partition][-1]
         match 0 if trouble is None else trouble.randrange(6):
             case 3:
@@ -102,7 +102,11 @@ class Leader:
         ).info()
 
     def fetch(self, row: FetchPartition, frames: list[bytes], left: int) -> FetchResult:
-        """`left` bytes may be sent. A first batch fits in its row, that of an answer always."""
+        """Fetch from one partition, with `left` bytes remaining in the response.
+
+        The partition's first batch may exceed the partition limit, and the response's first batch
+        may exceed both limits.
+        """
         at, start, end = row.partition, self.start[row.partition], self.end[row.partition]
         if at in self.away:
             return FetchResult(-1, -1, -1, Busy("it is away").info())
@@ -137,7 +141,7 @@ class Leader:
         return ListOffsetsResult(offset if offset < end else -1, -1)
 
     def answer(self, request: Outgoing, trouble: random.Random | None = None) -> Answer:
-        """What a leader with this much `trouble` makes of a request."""
+        """Return the broker's response to a request, with random faults if `fault_rng` is given."""
         if trouble is not None and trouble.random() < 0.15:
             return Answer(error=NoBrokerReachable("cut"), lost=True)
         if not isinstance(request.body, FetchRequest):
@@ -166,7 +170,7 @@ class Leader:
 
 
 def topic_metadata(partitions: int, topic: str = "t", uuid: bytes = UUID) -> TopicMetadata:
-    """Partitions are led by brokers 0 and 1 in turn."""
+    """Return topic metadata in which brokers 0 and 1 lead alternate partitions."""
     rows = [PartitionMetadata(number, number % 2, 1, [number % 2]) for number in range(partitions)]
     return TopicMetadata(topic, uuid, rows)
 
@@ -178,7 +182,7 @@ def metadata_of(partitions: int) -> MetadataCache:
 
 
 class FetchWorld:
-    """A fetcher and its leader, step by step; partitions of `t` are told by number."""
+    """A fetcher and a fake leader, stepped by the test. Partitions of `t` are given by number."""
 
     def __init__(
         self,
@@ -202,7 +206,7 @@ class FetchWorld:
         return self.fetcher.slots[TopicPartition("t", number)]
 
     def ask(self) -> list[Outgoing]:
-        """What is due, after the longest pause."""
+        """Advance the clock past the longest backoff, and return the requests that are due."""
         self.now_ms += 2_000
         return self.fetcher.turn(self.now_ms, self.metadata)
 
@@ -211,14 +215,14 @@ class FetchWorld:
         return request
 
     def reply(self, request: Outgoing, answer: Answer | None = None) -> None:
-        """None: what a kind leader says."""
+        """Deliver the given response, or by default a healthy leader's response."""
         self.fetcher.on_answer(request, answer or self.leader.answer(request), self.now_ms)
 
     def refuse(self, request: Outgoing, error: RinglogError) -> None:
         self.reply(request, Answer(error=error))
 
     def go_on(self, rounds: int = 2) -> None:
-        """Ask and be answered; two rounds find a position and fetch from it."""
+        """Exchange requests and responses. Two rounds look up a position and fetch from it."""
         for _ in range(rounds):
             for request in self.ask():
                 self.reply(request)
@@ -237,8 +241,8 @@ def fetched(*results: FetchResult, frames: Sequence[bytes] = ()) -> Answer:
 
 
 def ready(records: int = 10, **settings: str) -> FetchWorld:
-    """One partition with a batch of so many records, its position found."""
-    world = FetchWorld(1, **settings)  # type: ignore[arg-type]  # by name
+    """Return a harness with one batch in one partition, whose position is already resolved."""
+    world = FetchWorld(1, **settings)  # type: ignore[arg-type]  # kwargs
     world.leader.append(0, records)
     world.assign(0)
     world.go_on(1)

@@ -1,9 +1,8 @@
-"""Signal handlers at every place where CPython may run one.
+"""Simulate a signal handler at every point where CPython can run one.
 
-Owns which places those are. Must not know what is interrupted.
-
-A handler runs behind a call, where a loop goes back and where a function begins (`ceval.c`,
-CHECK_EVAL_BREAKER). The garbage collector, and with it a `__del__`, runs where a container is made.
+CPython runs signal handlers after a call, on a backward jump and at the start of a function
+(CHECK_EVAL_BREAKER in `ceval.c`). The garbage collector, and therefore a `__del__`, can run
+wherever a container is created.
 """
 
 import dis
@@ -28,18 +27,19 @@ def interrupt_everywhere(
     *,
     begin: Callable[[], object] = bool,
 ) -> int:
-    """Run `begin()` and `call()` again and again, with `handler()` one place of `call` later.
+    """Run `begin()` and `call()` repeatedly, injecting `handler()` one point later each time.
 
-    What `handler` raises, as Ctrl-C does, may come out of `call`; nothing else may.
+    `call` may propagate an exception from `handler`, such as KeyboardInterrupt, but no other.
 
     Returns:
-        How many places there were.
+        The number of interruption points.
     """
     for number in itertools.count():
         begin()
         one = _Interruption(call, handler, number)
         thread = threading.Thread(target=one.run, daemon=True)
-        # The trace function is Python: threads would change in it, where CPython changes none.
+        # Prevent thread switches inside the trace function, where the untraced code would have
+        # none.
         interval_s = sys.getswitchinterval()
         sys.setswitchinterval(PATIENCE_S)
         try:
@@ -67,17 +67,17 @@ class _Interruption:
 
     def run(self) -> None:
         try:
-            gc.disable()  # else what other tests have left behind is interrupted, in its `__del__`
+            gc.disable()  # otherwise finalizers of garbage from other tests would be interrupted
             sys.settrace(self._trace)
             self._call()
-        except BaseException as error:  # noqa: BLE001 raised by the thread that waits for this one
+        except BaseException as error:  # noqa: BLE001 re-raised by the waiting thread
             self.error = error
         finally:
             sys.settrace(None)
             gc.enable()
 
     def _trace(self, frame: types.FrameType, event: str, _: object) -> "TraceFunction":
-        frame.f_trace = self._trace  # from 3.13 on, a frame without one gets no opcodes
+        frame.f_trace = self._trace  # Python 3.13+ needs this to report opcodes
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         if event == "opcode" and not self.where:
             behind = self._behind.get(frame, "")
@@ -87,7 +87,7 @@ class _Interruption:
             if self._left < 0:
                 self.where = f"in {frame.f_code.co_qualname}, line {frame.f_lineno}"
                 self._behind.clear()
-                sys.settrace(None)  # one place is all: the rest of the call may run at full speed
+                sys.settrace(None)  # interrupt only once, then run at full speed
                 self._interrupt()
         return self._trace
 

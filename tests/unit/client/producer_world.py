@@ -1,4 +1,4 @@
-"""The producer core with brokers and a clock that are values."""
+"""Test harness that runs the producer core against fake brokers and a manual clock."""
 
 import random
 
@@ -32,7 +32,7 @@ LOST = NoBrokerReachable("the connection was closed")
 
 
 class World:
-    """The core with topic `t` of two partitions, led by broker 1."""
+    """A producer core with topic `t`, whose two partitions are led by broker 1."""
 
     def __init__(self, **settings: object) -> None:
         self.now_ms = 0
@@ -48,7 +48,7 @@ class World:
         self.lead(1, 1)
         values = {"batch_size": 4, "delivery_timeout_ms": 10_000, "linger_ms": 100, **settings}
         self.core = ProducerCore(
-            ProducerConfig(**values),  # type: ignore[arg-type]  # by name
+            ProducerConfig(**values),  # type: ignore[arg-type]  # kwargs
             self.metadata,
             random.Random(3),
             backoff=Backoff(50, 1000),
@@ -65,7 +65,7 @@ class World:
         name: str = "t",
         limit_bytes: int = 0,
     ) -> None:
-        """`error` is said of the topic, `because` of each partition without a leader."""
+        """Set partition leaders. `error` is for the topic, `because` for leaderless partitions."""
         why = None if because is None else because.info()
         rows = [
             PartitionMetadata(p, leader, epoch, [1, 2], why if leader < 0 else None)
@@ -146,7 +146,7 @@ class World:
         self.turn()
 
     def proven(self) -> None:
-        """A first batch was acknowledged: several may now be under way."""
+        """Get a first batch acknowledged, after which several batches may be in flight."""
         self.open()
         self.give_id()
         self.answer(self.take(), 0)

@@ -1,6 +1,6 @@
-"""A broker of one thread that keeps records in memory, and misbehaves as told.
+"""A single-threaded, in-memory fake broker whose responses a test can script.
 
-For tests of the network edge only: what it decides, the real broker decides elsewhere.
+Use it only to test a client's networking. It does not implement the real broker's logic.
 """
 
 import threading
@@ -44,17 +44,18 @@ from ringlog.storage.records.codec import Record, decode_records, encode_records
 from ringlog.storage.types import Offset
 
 Script = Callable[[RequestHeader, int], object]
-"""(request, how many of its api came before) -> what to do with it.
+"""Chooses a response, given the request and the number of earlier requests with its API key.
 
-"drop": no answer; "disconnect": every connection is closed; an error, a body, or a body with
-frames: that; None: what a kind broker does. A fetch of nothing new is left without an answer.
+It returns "drop" to send no response, "disconnect" to close all connections, an error, a body, a
+(body, frames) pair, or None for normal behaviour. A normal fetch with no new records gets no
+response.
 """
 
 RECORDS_PER_FETCH = 100
 
 
 class ScriptedBroker:
-    """Serves topic -> number of partitions on a port of its own until closed."""
+    """Serves `topics` (name -> partition count) on its own loopback port until closed."""
 
     def __init__(self, topics: dict[str, int], *, broker_id: int = 1, port: int = 0) -> None:
         self.topics = topics
@@ -95,7 +96,7 @@ class ScriptedBroker:
             self._context.term()
 
     def fill(self, topic: str, partition: int, count: int) -> None:
-        """`count` more records; value `<partition>:<offset>`, timestamp 1,000 x offset."""
+        """Append `count` records with value `<partition>:<offset>` and timestamp 1,000 x offset."""
         log = self.logs.setdefault((topic, partition), [])
         for offset in range(len(log), len(log) + count):
             value = b"%d:%d" % (partition, offset)
@@ -130,7 +131,7 @@ class ScriptedBroker:
             try:
                 return self._bind()
             except zmq.ZMQError as error:
-                # The old socket is closed by another thread: the port comes free in a moment.
+                # ZeroMQ closes the old socket in another thread, so the port will be free shortly.
                 if error.errno != zmq.EADDRINUSE:
                     raise
                 self._router.close(linger=0)

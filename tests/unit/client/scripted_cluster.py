@@ -1,4 +1,4 @@
-"""Three brokers of one thread each that make a cluster: who leads what is a value."""
+"""A fake cluster of three scripted brokers, with partition leaders set by the test."""
 
 from functools import partial
 
@@ -18,13 +18,13 @@ UUID = b"u" * 16
 
 
 class ScriptedCluster:
-    """Brokers 1 to 3; partition p of topic `t` is led by `led[p]`, the controller is 2."""
+    """Brokers 1 to 3, with 2 as the controller. `leaders[p]` leads partition p of topic `t`."""
 
     def __init__(self) -> None:
         self.brokers = {number: ScriptedBroker({}, broker_id=number) for number in (1, 2, 3)}
         self.led = {0: 1, 1: 2, 2: 3, 3: 2}
         self.seen_led = {number: dict(self.led) for number in self.brokers}
-        """What each broker believes of it."""
+        """Each broker's own view of the partition leaders."""
         self.answers: dict[tuple[int, ApiKey], object] = {}
         for number, broker in self.brokers.items():
             broker.script = partial(self._script, number)

@@ -1,4 +1,4 @@
-"""A session with brokers and a clock that are values: nothing happens unless a test says so."""
+"""Test harness that runs the client's networking logic with fake brokers and a manual clock."""
 
 import random
 
@@ -27,7 +27,7 @@ from ringlog.storage.types import Buffer
 
 
 class Sent:
-    """One message a broker has received."""
+    """A request that a fake broker has received."""
 
     def __init__(self, address: str, frames: list[Buffer]) -> None:
         self.address = address
@@ -39,13 +39,13 @@ class Sent:
 
 
 class SessionWorld:
-    """Brokers by address; `leaders` maps topic to the broker ids of its partitions."""
+    """`brokers` maps addresses to ids, and `leaders` maps topics to partition leader ids."""
 
     def __init__(self, *bootstrap: str, **settings: int) -> None:
         self.now_ms = 0
-        self.config = ClientConfig(bootstrap or ("a:1",), **settings)  # type: ignore[arg-type]  # by name
+        self.config = ClientConfig(bootstrap or ("a:1",), **settings)  # type: ignore[arg-type]  # kwargs
         self.transit = Transit()
-        """How every connection stands."""
+        """The transport statistics that are reported for every connection."""
         self.session = Session(
             self.config, random.Random(1), client_version="0.1.0", transit=lambda *_: self.transit
         )
@@ -55,7 +55,7 @@ class SessionWorld:
         self.leaders: dict[str, list[int]] = {"t": [1, 2]}
         self.topic_errors: dict[str, BrokerError] = {}
         self.partition_error: BrokerError | None = None
-        """Said of each partition without a leader."""
+        """The error that the metadata reports for each leaderless partition."""
         self.versions = {int(key): (api.min_version, api.max_version) for key, api in APIS.items()}
         self.opening: list[str] = []
         self.closed: list[str] = []
@@ -91,7 +91,7 @@ class SessionWorld:
         return found[0] if found else None
 
     def act(self) -> None:
-        """Carry the effects out, as far as they need no broker."""
+        """Process the pending effects, queueing those that need a broker's response."""
         while effects := self.session.take_effects():
             for effect in effects:
                 match effect:
@@ -106,7 +106,7 @@ class SessionWorld:
                         request.on_done(answer, self.now_ms)
 
     def wait(self, ms: int) -> None:
-        """Let time pass, deadline by deadline."""
+        """Advance the clock by `ms`, firing each deadline on the way."""
         until_ms = self.now_ms + ms
         while (due_ms := self.session.next_deadline_ms()) is not None and due_ms <= until_ms:
             self.now_ms = max(self.now_ms, due_ms)
@@ -115,7 +115,7 @@ class SessionWorld:
         self.now_ms = until_ms
 
     def open(self, address: str) -> None:
-        """A connection that is being made stands, and its greeting is answered."""
+        """Complete a pending connection attempt and its version handshake."""
         self.opening.remove(address)
         self.session.on_opened(address)
         self.act()
@@ -155,7 +155,7 @@ class SessionWorld:
         self.act()
 
     def refresh(self, *topics: str) -> None:
-        """Metadata is asked for and answered."""
+        """Trigger a metadata refresh and respond to it."""
         self.session.refresh(topics, self.now_ms)
         self.act()
         self.wait(100)
@@ -183,7 +183,7 @@ class SessionWorld:
 
 
 def ready(*bootstrap: str, **settings: int) -> SessionWorld:
-    """A world whose first address has greeted and whose metadata is known."""
+    """Return a harness that is connected to its first address and has loaded the metadata."""
     world = SessionWorld(*bootstrap, **settings)
     world.ask(ANY_BROKER, MetadataRequest(["t"]))
     world.open(world.opening[0])

@@ -1,4 +1,4 @@
-"""Calls of the administration against a broker core, without sockets and without waiting."""
+"""Test harness that runs admin operations against a broker core on virtual time."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
@@ -15,14 +15,14 @@ from tests.unit.broker.groups.office_bench import User, fill, nack, office
 
 T = TypeVar("T")
 WAIT_MS = 6_000
-"""Longer than a broker holds anything back."""
+"""Longer than a broker delays any response."""
 
 
 class Desk:
-    """A broker with a topic, and whoever administers it."""
+    """A broker core with one topic, and the admin operations to run against it."""
 
     def __init__(self, partitions: int = 1, **settings: int) -> None:
-        """`settings`: of the broker."""
+        """Start the broker core with the given broker settings."""
         self.bench, self.courier, self.topic_uuid = office(partitions, **settings)
         self.calls = AdminCalls(
             30_000,
@@ -32,16 +32,16 @@ class Desk:
         )
         self.asked: list[Message] = []
         self.lose: Callable[[Message], bool] = lambda _body: False
-        """Whether the answer to a request gets lost."""
+        """Returns True for the requests whose response should be lost."""
 
     def go(self, call: Steps[T]) -> T:
-        """Go through a call."""
+        """Run an operation and return its result."""
         return run(self, None, call)
 
     def call_all(
         self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
     ) -> list[Answer]:
-        """See `client.network.operations.Caller`."""
+        """Send each request to the broker core, and return the responses in order."""
         del timeout_ms, retry
         return [self._answer(question) for question in questions]
 
@@ -49,7 +49,7 @@ class Desk:
         _, body, *frames = question
         assert isinstance(body, Message)
         self.asked.append(body)
-        payload: tuple[Buffer, ...] = frames[0] if frames else ()  # type: ignore[assignment]  # of a question
+        payload: tuple[Buffer, ...] = frames[0] if frames else ()  # type: ignore[assignment]  # the frames
         reply = self.bench.send(API_OF[type(body)], body, payload)
         self.bench.settle()
         if not reply.done:
@@ -60,16 +60,16 @@ class Desk:
 
 
 def parked(desk: Desk, count: int = 5, *, partition: int = 0, letters: str = "auto") -> None:
-    """Write `count` records, and let a member fail them until they are dead letters.
+    """Produce `count` records and nack them, so that they become dead letters.
 
-    `letters`: the group's `dead_letter_topic`.
+    `letters` is the group's `dead_letter_topic` setting.
     """
     fill(desk.bench, count, partition)
     fail(desk, range(count), partition=partition, letters=letters)
 
 
 def fail(desk: Desk, offsets: Iterable[int], *, partition: int = 0, letters: str = "auto") -> None:
-    """Let a member fail the records there until they are dead letters."""
+    """Join the group and nack the records at `offsets`, so that they become dead letters."""
     user = User(desk.bench, f"m{partition}")
     user.join(max_attempts=1, dead_letter_topic=letters)
     desk.bench.advance(RETARGET_MS)

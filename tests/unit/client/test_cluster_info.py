@@ -1,4 +1,4 @@
-"""What is healthy, and what a plan says that has no weight and nobody to take over."""
+"""The result types for cluster status and reassignment plans."""
 
 import msgspec
 import pytest
@@ -39,7 +39,7 @@ STATUS = DescribeClusterResponse(
 )  # fmt: skip
 
 
-def test_all_that_a_broker_says_is_there() -> None:
+def test_status_contains_the_whole_response() -> None:
     status = ClusterStatus.of(STATUS)
     assert (status.controller, status.controller_epoch, status.registry) == (2, 7, "zk:2181")
     assert msgspec.structs.asdict(status.brokers[0]) == msgspec.structs.asdict(STATUS.brokers[0])
@@ -59,7 +59,7 @@ def test_all_that_a_broker_says_is_there() -> None:
         ("troubles", [TopicTrouble("t", 0, "no leader")]),
     ],
 )
-def test_what_is_not_healthy(field: str, value: object) -> None:
+def test_unhealthy_cluster_states(field: str, value: object) -> None:
     found = DescribeClusterResponse(
         **{name: getattr(STATUS, name) for name in STATUS.__struct_fields__}
     )
@@ -76,7 +76,7 @@ def test_what_is_not_healthy(field: str, value: object) -> None:
         ("weight", (-1, 2), (None, 2)),
     ],
 )
-def test_a_plan_shows_what_its_kind_has(
+def test_plan_has_only_the_fields_of_its_kind(
     kind: str, travels: tuple[int, int], shown: tuple[int | None, int | None]
 ) -> None:
     moves = [PlanMove("t", 0, [1, 2], [3, 2], generation=4)]

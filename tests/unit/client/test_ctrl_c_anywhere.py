@@ -1,4 +1,4 @@
-"""Ctrl-C at each place where Python may run a signal handler, and a program that goes on."""
+"""Clients keep working after a KeyboardInterrupt at any point where Python can raise one."""
 
 import contextlib
 import gc
@@ -18,18 +18,21 @@ from tests.unit.client.scripted_broker import ScriptedBroker
 
 
 def is_cut(place: int, call: Callable[[], object]) -> bool:
-    """Interrupt a call on its way into a function or out of a built-in; False: it ended before."""
+    """Interrupt `call` at its `place`-th function entry or built-in return.
+
+    Return False if the call finished before reaching that point.
+    """
     places = itertools.count()
 
     def look(frame: FrameType, event: str, _argument: object) -> None:
         is_ours = frame.f_globals.get("__name__", "").startswith("ringlog.")
-        # A generator is entered once more when it is closed, and no handler runs then.
+        # Closing a generator enters it once more, but no signal handler can run at that point.
         is_place = event in {"call", "c_return"} and frame.f_code.co_name != "<genexpr>"
         if is_ours and is_place and next(places) == place:
             raise KeyboardInterrupt
 
     with contextlib.suppress(KeyboardInterrupt):
-        gc.disable()  # as in `interruptions`
+        gc.disable()  # keep finalizers from other tests out of the call
         sys.setprofile(look)
         try:
             call()
@@ -41,7 +44,7 @@ def is_cut(place: int, call: Callable[[], object]) -> bool:
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 @pytest.mark.parametrize("most", [2, 4])
-def test_a_hand_out_happens_whole_or_not_at_all(mode: str, most: int) -> None:
+def test_interrupted_delivery_of_records_is_atomic(mode: str, most: int) -> None:
     for place in itertools.count():
         world, client = joined(4, group_mode=mode)
         client.attend()
@@ -58,7 +61,7 @@ def test_a_hand_out_happens_whole_or_not_at_all(mode: str, most: int) -> None:
     assert place > 30
 
 
-def test_what_is_sent_behind_an_interrupted_send_is_delivered_unasked() -> None:
+def test_record_sent_after_an_interrupted_send_is_delivered_without_a_flush() -> None:
     with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address, linger_ms=1) as producer:
         for place in itertools.count():
             producer.send("t", b"before").result(20)
@@ -72,7 +75,7 @@ def test_what_is_sent_behind_an_interrupted_send_is_delivered_unasked() -> None:
     assert place > 30
 
 
-def test_an_interrupted_post_leaves_no_thread_asleep() -> None:
+def test_io_thread_still_wakes_after_an_interrupted_post() -> None:
     with BatchProducer("127.0.0.1:1") as producer:
         client, done = producer._client, threading.Semaphore(0)
         for place in itertools.count():
@@ -84,7 +87,7 @@ def test_an_interrupted_post_leaves_no_thread_asleep() -> None:
                 break
 
 
-def test_a_handler_that_closes_and_exits_amid_a_send_keeps_its_exit(
+def test_signal_handler_can_close_and_exit_during_a_send(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address) as producer:

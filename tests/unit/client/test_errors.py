@@ -1,4 +1,4 @@
-"""One class per code, and facts a client acts on."""
+"""The error classes, their wire codes and their retry flags."""
 
 import multiprocessing
 from typing import Any
@@ -29,46 +29,46 @@ def subclasses(root: type[RinglogError]) -> list[type[RinglogError]]:
     return found + [deeper for one in found for deeper in subclasses(one)]
 
 
-def test_each_code_but_ok_has_its_class_and_the_reverse() -> None:
+def test_error_codes_and_classes_map_one_to_one() -> None:
     codes = [one.error_code for one in BrokerError.__subclasses__()]
     assert sorted(codes) == sorted(code for code in ErrorCode if code is not ErrorCode.OK)
 
 
 @pytest.mark.parametrize("code", [code for code in ErrorCode if code is not ErrorCode.OK])
-def test_an_error_travels_and_comes_back(code: ErrorCode) -> None:
+def test_error_round_trips_through_its_wire_form(code: ErrorCode) -> None:
     error = error_from(ErrorInfo(int(code), "cause", "hint"))
     assert (error.error_code, error.code) == (code, code.name)
     assert error.info() == ErrorInfo(int(code), "cause", "hint")
     assert str(error) == "cause (hint)"
 
 
-def test_a_code_of_a_newer_broker_keeps_its_number() -> None:
+def test_unknown_code_from_a_newer_broker_keeps_its_number() -> None:
     error = error_from(ErrorInfo(999, "cause"))
     assert isinstance(error, InternalError)
     assert "999" in error.cause
     assert not error.retriable
 
 
-def test_facts_a_client_acts_on() -> None:
+def test_retry_and_metadata_refresh_flags() -> None:
     assert (NotLeader.retriable, NotLeader.refresh_metadata) == (True, True)
     assert (DeadlineExceeded.retriable, DeliveryUnknown.retriable) == (True, False)
     assert DeliveryUnknown.code == "DeliveryUnknown"
 
 
-def test_errors_are_what_python_calls_them_too() -> None:
+def test_errors_subclass_the_matching_builtin_exceptions() -> None:
     assert issubclass(DeadlineExceeded, TimeoutError)
     assert issubclass(NoBrokerReachable, ConnectionError)
     assert issubclass(InvalidArgument, ValueError)
     assert issubclass(RecordTooLarge, ValueError)
 
 
-def test_every_error_says_what_it_is() -> None:
+def test_every_error_has_a_docstring_and_is_defined_in_one_module() -> None:
     for one in [*subclasses(BrokerError), *subclasses(ClientError)]:
         assert one.__doc__, one
         assert one.__module__ == errors.__name__, "the tree of errors is in one place"
 
 
-def test_a_copy_has_the_cause_and_not_the_traceback() -> None:
+def test_copy_keeps_the_cause_but_not_the_traceback() -> None:
     with pytest.raises(errors.BufferFull) as caught:
         raise errors.BufferFull("no room", hint="wait") from KeyError()
     own = errors.own_copy(caught.value)
@@ -76,7 +76,7 @@ def test_a_copy_has_the_cause_and_not_the_traceback() -> None:
     assert (own.__cause__, own.__traceback__) == (caught.value.__cause__, None)
 
 
-def test_every_error_reaches_the_parent_of_a_process_pool() -> None:
+def test_every_error_can_be_pickled() -> None:
     record = Record("t", 0, 1, 2, None, b"v", ())
     for kind in [*subclasses(BrokerError), *subclasses(ClientError)]:
         more: dict[str, Any] = {"record": record} if kind is errors.DeserializationFailed else {}

@@ -1,4 +1,4 @@
-"""What is told about groups and dead letters."""
+"""The result types for consumer groups and dead letters."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def letter(*headers: tuple[str, bytes | None]) -> Record:
     return Record("orders.billing.dlq", 3, 1, 99, b"k", b"v", tuple(headers))
 
 
-def test_a_letter_is_read_from_what_stands_behind_its_own_headers() -> None:
+def test_dead_letter_is_parsed_from_the_headers_after_the_original_ones() -> None:
     own = (("h", b"x"), ("ringlog.dlq.topic", b"mine"))
     found = DeadLetter.of(letter(*own, *ADDED))
     assert found is not None
@@ -36,7 +36,7 @@ def test_a_letter_is_read_from_what_stands_behind_its_own_headers() -> None:
     "headers",
     [(), ADDED[:-1], ADDED[1:], (*ADDED[:2], ("ringlog.dlq.offset", b"x"), *ADDED[3:])],
 )
-def test_a_record_that_the_broker_did_not_write_is_no_letter(
+def test_record_without_valid_broker_headers_is_not_a_dead_letter(
     headers: tuple[tuple[str, bytes], ...],
 ) -> None:
     assert DeadLetter.of(letter(*headers)) is None
@@ -57,5 +57,5 @@ def progress(committed: int, log_start: int, high_watermark: int) -> GroupProgre
         (progress(4, 0, -1), -1),
     ],
 )
-def test_the_lag_of_a_partition(row: GroupProgress, lag: int) -> None:
+def test_partition_lag(row: GroupProgress, lag: int) -> None:
     assert row.lag == lag

@@ -1,4 +1,4 @@
-"""The worst partition decides."""
+"""A consumer's health is that of its least healthy partition."""
 
 from ringlog.client.errors import Busy, ClientClosed, PartitionDamaged, RinglogError
 from ringlog.client.fetch.health import health_of
@@ -17,17 +17,17 @@ def slot(number: int, *, waits: bool = False, error: RinglogError | None = None)
     return one
 
 
-def test_no_trouble_is_ok() -> None:
+def test_health_is_ok_without_errors() -> None:
     assert health_of([], None, 5) == Health("ok", 5, "", "")
     assert health_of([slot(0)], None, 5) == Health("ok", 5, "", "")
 
 
-def test_a_partition_that_backs_off_waits() -> None:
+def test_partition_in_backoff_is_waiting() -> None:
     slots = [slot(0), slot(1, waits=True), slot(2, waits=True)]
     assert health_of(slots, None, 5) == Health("waiting", 5, "t-1: full", "later")
 
 
-def test_a_halted_partition_is_worse_than_one_that_waits() -> None:
+def test_halted_partition_outranks_a_waiting_one() -> None:
     bad = slot(1, error=PartitionDamaged("bad bytes"))
     expected = Health("stuck", 5, "t-1: bad bytes", "seek to try it again", (bad.partition,))
     assert health_of([slot(0, waits=True), bad], None, 5) == expected
@@ -35,19 +35,19 @@ def test_a_halted_partition_is_worse_than_one_that_waits() -> None:
     assert health_of([told], None, 5).hint == "repair it"
 
 
-def test_an_error_that_was_raised_still_counts() -> None:
+def test_partition_stays_stuck_after_its_error_was_raised() -> None:
     bad = slot(0, error=PartitionDamaged("bad bytes"))
     bad.error = None
     assert health_of([bad], None, 5).state == "stuck"
 
 
-def test_an_io_thread_that_ended_is_the_worst() -> None:
+def test_stopped_io_thread_outranks_partition_errors() -> None:
     failure = ClientClosed("the client is closed", hint="make a new one")
     bad = slot(0, error=PartitionDamaged("bad bytes"))
     assert health_of([bad], failure, 5) == Health("stuck", 5, failure.cause, "make a new one")
 
 
-def test_of_a_paused_partition_only_lasting_trouble_is_told() -> None:
+def test_paused_partition_reports_only_persistent_errors() -> None:
     one = slot(0, waits=True)
     one.paused = True
     assert health_of([one], None, 5).state == "ok"

@@ -1,7 +1,7 @@
-"""A client that is called again by a thread that is amid a call: a signal handler, a `__del__`.
+"""Re-entrant producer calls, made by a signal handler or `__del__` during another call.
 
-Each call is interrupted at every place where CPython may do so. What waits has to end, records are
-stored once, and in the order in which the thread gave them.
+Each call is interrupted at every point where CPython can do so. No call may hang, and records must
+be stored once, in the order in which the thread sent them.
 """
 
 import itertools
@@ -16,7 +16,7 @@ from tests.unit.client.scripted_broker import ScriptedBroker
 
 
 class Bench:
-    """A producer, and when each of its records was given."""
+    """A producer, with a record of the order in which its sends were made."""
 
     def __init__(self, broker: ScriptedBroker) -> None:
         self.broker = broker
@@ -25,7 +25,7 @@ class Bench:
         self._given: dict[bytes, tuple[int, int]] = {}
 
     def renew(self) -> None:
-        """With batches of two records every other send has to open one."""
+        """Create a new producer. With two records per batch, every second send opens a batch."""
         self.producer = BatchProducer(self.broker.address, batch_size=2)
 
     def send(self, key: bytes | None = None, headers: dict[str, str] | None = None) -> Delivery:
@@ -35,7 +35,7 @@ class Bench:
         return delivery
 
     def check(self) -> None:
-        """What was taken is stored once, what was refused is not, and nothing overtook another."""
+        """Check that accepted records are stored once and in order, and rejected ones are not."""
         stored = [value or b"" for value in self.broker.values("t")]
         assert sorted(stored) == sorted(self._given)
         latest = -1
@@ -51,7 +51,7 @@ def bench() -> Iterator[Bench]:
 
 
 def send_and_wait(bench: Bench) -> None:
-    """By each way there is: with a key, without, and with more than that."""
+    """Send through every code path: with a key, without one, and with further arguments."""
     bench.send(key=b"k")
     bench.send()
     assert bench.send(headers={"a": "b"}).result(20).partition == 0
@@ -77,7 +77,7 @@ def ask_for_health(bench: Bench) -> None:
         (ask_for_health, send_and_wait),
     ],
 )
-def test_a_call_may_be_interrupted_anywhere(
+def test_call_can_be_interrupted_anywhere(
     bench: Bench, call: Callable[[Bench], None], handler: Callable[[Bench], None]
 ) -> None:
     with bench.producer:
@@ -91,8 +91,8 @@ def test_a_call_may_be_interrupted_anywhere(
     bench.check()
 
 
-def test_the_first_send_may_be_interrupted_anywhere(bench: Bench) -> None:
-    """It starts a thread and asks for the topic."""
+def test_first_send_can_be_interrupted_anywhere(bench: Bench) -> None:
+    """The first send also starts the I/O thread and looks up the topic."""
 
     def begin() -> None:
         bench.producer.close()
@@ -103,8 +103,8 @@ def test_the_first_send_may_be_interrupted_anywhere(bench: Bench) -> None:
     bench.check()
 
 
-def test_a_handler_may_close_the_producer_anywhere(bench: Bench) -> None:
-    """What was sent is delivered; a call that raises has sent nothing."""
+def test_signal_handler_can_close_the_producer_anywhere(bench: Bench) -> None:
+    """Accepted records are delivered, and a send that raises stores nothing."""
 
     def begin() -> None:
         bench.renew()

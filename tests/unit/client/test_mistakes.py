@@ -1,4 +1,4 @@
-"""Usual mistakes of callers meet an error that names the next step, not one of Python's own."""
+"""Common API mistakes raise a ringlog error with a hint, not an obscure built-in exception."""
 
 from collections.abc import Callable, Iterator
 
@@ -38,13 +38,13 @@ def test_every_error_is_importable_from_the_package() -> None:
 
 
 @pytest.mark.parametrize("servers", [5555, [5555], ("127.0.0.1", 5555), b"127.0.0.1:5555"])
-def test_an_address_that_is_no_text_is_refused(servers: object) -> None:
+def test_non_string_address_is_rejected(servers: object) -> None:
     with pytest.raises(InvalidArgument, match=r'neither a text nor.*"127\.0\.0\.1:5555"'):
-        Admin(servers)  # type: ignore[arg-type]  # wrong on purpose
+        Admin(servers)  # type: ignore[arg-type]  # deliberately wrong
 
 
 @pytest.mark.parametrize("timeout", [-1, "1"])
-def test_a_producer_refuses_a_timeout_that_is_none_and_goes_on(
+def test_producer_rejects_an_invalid_timeout_and_keeps_working(
     producer: BatchProducer, timeout: float
 ) -> None:
     delivery = producer.send("t", b"x")
@@ -59,17 +59,17 @@ def test_a_producer_refuses_a_timeout_that_is_none_and_goes_on(
 
 
 @pytest.mark.parametrize("topic", [5, None, b"t", ""])
-def test_a_producer_refuses_a_topic_that_is_no_text(producer: BatchProducer, topic: object) -> None:
+def test_producer_rejects_a_non_string_topic(producer: BatchProducer, topic: object) -> None:
     with pytest.raises(InvalidArgument, match="topic name"):
-        producer.send(topic, b"x")  # type: ignore[arg-type]  # wrong on purpose
+        producer.send(topic, b"x")  # type: ignore[arg-type]  # deliberately wrong
 
 
-def test_a_producer_told_an_address_as_topic_says_so(producer: BatchProducer) -> None:
+def test_producer_explains_an_address_passed_as_the_topic(producer: BatchProducer) -> None:
     with pytest.raises(UnknownTopic, match="looks like an address"):
         producer.send("127.0.0.1:5555", b"x")
 
 
-def test_a_producer_and_a_delivery_show_their_state(broker: ScriptedBroker) -> None:
+def test_producer_and_delivery_repr_show_their_state(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address) as producer:
         delivery = producer.send("t", b"x")
         delivery.result(5)
@@ -84,7 +84,7 @@ def consumer(broker: ScriptedBroker) -> Iterator[Consumer]:
         yield running
 
 
-def test_reading_with_nothing_assigned_says_what_to_call(consumer: Consumer) -> None:
+def test_poll_without_an_assignment_says_what_to_call(consumer: Consumer) -> None:
     with pytest.raises(InvalidArgument, match=r"subscribe\(topics\) or assign\(partitions\)"):
         consumer.poll()
     with pytest.raises(InvalidArgument, match="nothing is assigned"):
@@ -97,7 +97,7 @@ def test_reading_with_nothing_assigned_says_what_to_call(consumer: Consumer) -> 
 
 
 @pytest.mark.parametrize("timeout", [-1, "1"])
-def test_a_consumer_refuses_a_timeout_that_is_none(consumer: Consumer, timeout: float) -> None:
+def test_consumer_rejects_an_invalid_timeout(consumer: Consumer, timeout: float) -> None:
     consumer.subscribe("t")
     for call in (consumer.poll, consumer.close):
         with pytest.raises(InvalidArgument, match=r"timeout is .*seconds"):
@@ -119,19 +119,21 @@ CALLS: dict[str, Callable[[Consumer], object]] = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_what_is_no_partition_is_refused_with_an_example(consumer: Consumer, name: str) -> None:
+def test_invalid_partition_argument_is_rejected_with_an_example(
+    consumer: Consumer, name: str
+) -> None:
     with pytest.raises(InvalidArgument, match=r'TopicPartition\("\w+", 0\)'):
         CALLS[name](consumer)
 
 
-def test_a_consumer_told_an_address_as_topic_says_so(broker: ScriptedBroker) -> None:
+def test_consumer_explains_an_address_passed_as_the_topic(broker: ScriptedBroker) -> None:
     with pytest.raises(UnknownTopic, match=f"bootstrap_servers='{broker.address}'"):
         Consumer(broker.address)
     with pytest.raises(InvalidArgument, match="give a name, or a list of names"):
-        Consumer(5555)  # type: ignore[arg-type]  # wrong on purpose
+        Consumer(5555)  # type: ignore[arg-type]  # deliberately wrong
 
 
-def test_a_consumer_shows_what_it_reads(broker: ScriptedBroker, consumer: Consumer) -> None:
+def test_consumer_repr_shows_what_it_reads(broker: ScriptedBroker, consumer: Consumer) -> None:
     assert repr(consumer) == f"<Consumer of {broker.address}: nothing assigned>"
     consumer.subscribe("t")
     assert repr(consumer) == f"<Consumer of {broker.address}: t-0>"
@@ -140,6 +142,8 @@ def test_a_consumer_shows_what_it_reads(broker: ScriptedBroker, consumer: Consum
 
 
 @pytest.mark.parametrize("kind", [Admin, BatchProducer, Consumer, ringlog.client.AsyncConsumer])
-def test_settings_in_a_mapping_are_told_to_be_keywords(kind: Callable[[object], object]) -> None:
+def test_settings_passed_as_a_mapping_get_a_hint_to_use_keywords(
+    kind: Callable[[object], object],
+) -> None:
     with pytest.raises(InvalidArgument, match=r"settings are keyword.*bootstrap_servers="):
         kind({"bootstrap.servers": "127.0.0.1:5555"})

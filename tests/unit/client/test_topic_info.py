@@ -1,4 +1,4 @@
-"""What a broker tells of a topic, for users."""
+"""The result types for topic descriptions."""
 
 import copy
 
@@ -7,7 +7,7 @@ from ringlog.client.protocol.messages import DescribeTopicResponse, PartitionDes
 from ringlog.client.topic_info import TopicInfo
 
 
-def test_a_topic_as_a_broker_tells_it() -> None:
+def test_topic_info_is_built_from_the_broker_response() -> None:
     rows = [
         PartitionDescription(0, 1, 4, [1, 2], 5, 6, 7, 800),
         PartitionDescription(
@@ -25,6 +25,6 @@ def test_a_topic_as_a_broker_tells_it() -> None:
     assert (first.replicas, first.size_bytes, first.error) == ((1, 2), 800, None)
     assert isinstance(second.error, UnknownTopic)
     assert second.conditions == ("starting",)
-    twin = copy.deepcopy(topic)  # takes it apart as pickle does
+    twin = copy.deepcopy(topic)  # uses the same protocol as pickle
     assert twin.config == {"a": "b"}
     assert repr(twin) == repr(topic)

@@ -1,4 +1,4 @@
-"""Where dead letters are, and whose."""
+"""Naming, finding and reading dead-letter topics."""
 
 import pytest
 
@@ -18,11 +18,11 @@ from tests.unit.client.steps_bench import Desk, parked
 @pytest.mark.parametrize(
     ("setting", "name"), [("auto", "t.g.dlq"), ("", "t.g.dlq"), (None, "t.g.dlq"), ("own", "own")]
 )
-def test_the_name_follows_the_setting(setting: str | None, name: str) -> None:
+def test_dead_letter_topic_name_follows_the_setting(setting: str | None, name: str) -> None:
     assert box_name(setting, "t", "g") == name
 
 
-def test_every_group_has_a_redrive_group_of_its_own() -> None:
+def test_each_group_has_a_distinct_redrive_group() -> None:
     ids = ["g" * 241, "g" * 242, "g" * 249, "g" * 248 + "h"]
     names = [LetterBox("letters", b"", 1, "t", group_id).redrive_group for group_id in ids]
     for name in names:
@@ -32,14 +32,14 @@ def test_every_group_has_a_redrive_group_of_its_own() -> None:
     assert names[0] == ids[0] + ".redrive"
 
 
-def test_what_was_brought_back_is_below_or_within() -> None:
+def test_redriven_offsets_are_below_committed_or_in_an_acked_range() -> None:
     brought = Brought(3, (5, 7))
     assert [offset in brought for offset in range(9)] == [
         *(True, True, True, False, False, True, True, False, False)
     ]
 
 
-def test_pieces_begin_where_they_were_asked_for() -> None:
+def test_fetched_records_start_at_the_requested_offset() -> None:
     desk = Desk()
     parked(desk, 4)
     (box,) = desk.go(desk.calls._letter_boxes(TOPIC, GROUP))
@@ -47,7 +47,7 @@ def test_pieces_begin_where_they_were_asked_for() -> None:
     assert ([record.offset for record in pieces[0].records], pieces[0].end) == ([2, 3], 4)
 
 
-def test_where_no_letter_can_be_read_the_reason_is_raised() -> None:
+def test_failed_dead_letter_fetch_raises_the_cause() -> None:
     desk = Desk()
     parked(desk, 4)
     (box,) = desk.go(desk.calls._letter_boxes(TOPIC, GROUP))

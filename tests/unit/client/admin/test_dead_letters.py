@@ -1,4 +1,4 @@
-"""Dead letters listed and purged, against a broker."""
+"""Listing, counting and purging dead letters, against a broker core."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.unit.broker.groups.office_bench import GROUP, TOPIC, fill, records_of
 from tests.unit.client.steps_bench import Desk, fail, parked
 
 
-def test_letters_are_listed_the_oldest_first_and_no_more_than_wanted() -> None:
+def test_list_returns_oldest_first_up_to_max_records() -> None:
     desk = Desk(2)
     parked(desk, 3, partition=1)
     found = desk.go(desk.calls.list_dead_letters(TOPIC, GROUP))
@@ -23,7 +23,9 @@ def test_letters_are_listed_the_oldest_first_and_no_more_than_wanted() -> None:
     assert len(desk.go(desk.calls.list_dead_letters(TOPIC, GROUP, 2))) == 2
 
 
-def test_who_looks_too_soon_hears_of_letters_on_their_way(caplog: pytest.LogCaptureFixture) -> None:
+def test_list_warns_about_records_still_being_dead_lettered(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     desk = Desk()
     parked(desk, 1)
     assert len(desk.go(desk.calls.list_dead_letters(TOPIC, GROUP))) == 1
@@ -36,7 +38,7 @@ def test_who_looks_too_soon_hears_of_letters_on_their_way(caplog: pytest.LogCapt
     assert f"records of {TOPIC} are on their way to the dead letters of group {GROUP} (2)" in said
 
 
-def test_letters_of_all_partitions_are_in_the_order_of_their_parking() -> None:
+def test_list_merges_partitions_by_dead_letter_time() -> None:
     desk = Desk(2)
     parked(desk, 1, partition=1)
     parked(desk, 1, partition=0)
@@ -44,7 +46,7 @@ def test_letters_of_all_partitions_are_in_the_order_of_their_parking() -> None:
     assert [row.partition for row in found] == [1, 0]
 
 
-def test_letters_that_went_back_are_told_from_those_that_did_not() -> None:
+def test_list_marks_redriven_dead_letters() -> None:
     desk = Desk()
     parked(desk, 4)
     chosen = desk.calls.redrive(
@@ -60,7 +62,7 @@ def test_letters_that_went_back_are_told_from_those_that_did_not() -> None:
     assert [row.redriven for row in found] == [False, True, False, True]
 
 
-def test_a_purge_leaves_what_came_meanwhile() -> None:
+def test_purge_keeps_dead_letters_that_arrive_during_it() -> None:
     desk = Desk()
     parked(desk, 2)
 
@@ -77,7 +79,7 @@ def test_a_purge_leaves_what_came_meanwhile() -> None:
     ]
 
 
-def test_a_purge_removes_them_and_says_how_many() -> None:
+def test_purge_deletes_dead_letters_and_returns_the_count() -> None:
     desk = Desk()
     parked(desk, 3)
     assert desk.go(desk.calls.purge_dead_letters(TOPIC, GROUP)) == 3
@@ -85,7 +87,7 @@ def test_a_purge_removes_them_and_says_how_many() -> None:
     assert desk.go(desk.calls.purge_dead_letters(TOPIC, GROUP)) == 0
 
 
-def test_what_is_not_there_is_named() -> None:
+def test_unknown_topic_or_group_raises() -> None:
     desk = Desk()
     parked(desk, 1)
     with pytest.raises(UnknownTopic):
@@ -96,7 +98,7 @@ def test_what_is_not_there_is_named() -> None:
         desk.go(desk.calls.list_dead_letters(TOPIC, GROUP, 0))
 
 
-def test_topic_and_group_in_each_others_place_are_told_as_that() -> None:
+def test_swapped_topic_and_group_get_a_hint() -> None:
     desk = Desk()
     parked(desk, 1)
     for call in (desk.calls.list_dead_letters, desk.calls.purge_dead_letters):
@@ -107,13 +109,13 @@ def test_topic_and_group_in_each_others_place_are_told_as_that() -> None:
 
 
 def redriven(desk: Desk, topic: str = TOPIC) -> int:
-    """Bring all letters back; how many that were."""
+    """Redrive all dead letters and return the count."""
     call = desk.calls.redrive(topic, GROUP, match=None, rate=None, dry_run=False, on_progress=None)
     return desk.go(call).redriven
 
 
 @pytest.mark.parametrize("letters", ["auto", "letters"])
-def test_letters_of_another_topic_are_neither_shown_nor_sent_nor_purged(letters: str) -> None:
+def test_dead_letters_of_another_topic_are_not_listed_redriven_or_purged(letters: str) -> None:
     desk = Desk()
     desk.bench.create("other")
     parked(desk, 3, letters=letters)
@@ -130,7 +132,7 @@ def test_letters_of_another_topic_are_neither_shown_nor_sent_nor_purged(letters:
     ] * 3
 
 
-def test_letters_stay_in_reach_when_their_group_is_gone() -> None:
+def test_dead_letters_stay_accessible_after_the_group_is_deleted() -> None:
     desk = Desk()
     parked(desk, 3, letters="letters")
     desk.go(desk.calls.delete_group(GROUP))
@@ -139,7 +141,7 @@ def test_letters_stay_in_reach_when_their_group_is_gone() -> None:
     assert desk.go(desk.calls.purge_dead_letters(TOPIC, GROUP)) == 3
 
 
-def test_letters_stay_in_reach_when_the_next_ones_go_elsewhere() -> None:
+def test_dead_letters_stay_accessible_after_the_dead_letter_topic_changes() -> None:
     desk = Desk()
     parked(desk, 2)
     desk.go(desk.calls.alter_group(GROUP, dead_letter_topic="letters"))
@@ -156,7 +158,7 @@ def test_letters_stay_in_reach_when_the_next_ones_go_elsewhere() -> None:
     assert desk.go(desk.calls.purge_dead_letters(TOPIC, GROUP)) == 4
 
 
-def test_letters_of_a_deleted_topic_are_found_by_its_name_and_go_back_to_the_next_one() -> None:
+def test_dead_letters_of_a_deleted_topic_are_listed_and_redriven_to_its_replacement() -> None:
     desk = Desk()
     parked(desk, 2, letters="letters")
     desk.go(desk.calls.delete_topic(TOPIC))
@@ -168,7 +170,7 @@ def test_letters_of_a_deleted_topic_are_found_by_its_name_and_go_back_to_the_nex
     assert [record.value for record in records_of(desk.bench, TOPIC)] == [b"0", b"1"]
 
 
-def test_letters_that_are_not_back_are_listed_and_counted_past_those_that_are() -> None:
+def test_pending_skips_redriven_dead_letters_in_list_and_count() -> None:
     desk = Desk()
     parked(desk, 6)
     calls = desk.calls
@@ -190,7 +192,7 @@ def test_letters_that_are_not_back_are_listed_and_counted_past_those_that_are() 
     assert desk.go(calls.count_dead_letters(TOPIC, GROUP, pending=True)) == 0
 
 
-def test_a_limit_that_nobody_named_is_told_where_it_cuts(
+def test_default_limit_warns_when_it_truncates(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     desk = Desk()
@@ -203,7 +205,7 @@ def test_a_limit_that_nobody_named_is_told_where_it_cuts(
     assert "the oldest 2 of 3 dead letters" in said
 
 
-def test_a_topic_that_the_group_never_read_gets_no_all_clear() -> None:
+def test_topic_that_the_group_never_read_raises_instead_of_listing_nothing() -> None:
     desk = Desk()
     desk.bench.create("other")
     parked(desk, 1)

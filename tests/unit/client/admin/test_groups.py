@@ -1,4 +1,4 @@
-"""What administrators ask about groups, against a broker."""
+"""Admin operations on consumer groups, against a broker core."""
 
 from datetime import UTC, datetime
 
@@ -35,7 +35,7 @@ def with_group(partitions: int = 2) -> tuple[Desk, User]:
     return desk, user
 
 
-def test_groups_are_listed_wherever_they_are_coordinated() -> None:
+def test_list_includes_groups_of_all_coordinator_partitions() -> None:
     desk = Desk()
     for name in ("a", "b", "c"):
         User(desk.bench, "m", name).join()
@@ -45,7 +45,7 @@ def test_groups_are_listed_wherever_they_are_coordinated() -> None:
     ]
 
 
-def test_a_group_is_described_with_its_lag_also_while_nobody_is_in() -> None:
+def test_describe_reports_lag_with_and_without_members() -> None:
     desk, user = with_group()
     user.settle(desk.topic_uuid, [0, 4])
     found = desk.go(desk.calls.describe_group(GROUP))
@@ -59,7 +59,7 @@ def test_a_group_is_described_with_its_lag_also_while_nobody_is_in() -> None:
     assert (found.state, found.members, found.lag) == ("empty", (), 11)
 
 
-def test_a_group_without_members_behind_the_end_is_stuck() -> None:
+def test_empty_group_with_an_offset_past_the_end_is_stuck() -> None:
     desk = Desk(1)
     desk.bench = shortened()
     found = desk.go(desk.calls.describe_group(GROUP))
@@ -70,13 +70,13 @@ def test_a_group_without_members_behind_the_end_is_stuck() -> None:
     assert desk.go(desk.calls.describe_group(GROUP)).health == "ok"
 
 
-def test_a_group_that_is_not_there_is_named() -> None:
+def test_unknown_group_raises() -> None:
     desk = Desk()
     with pytest.raises(UnknownGroup, match="'nope'"):
         desk.go(desk.calls.describe_group("nope"))
 
 
-def test_a_reset_goes_where_it_is_told() -> None:
+def test_reset_moves_to_the_requested_position() -> None:
     desk, user = with_group()
     user.settle(desk.topic_uuid, [0, 4])
     user.beat(epoch=-1)
@@ -93,7 +93,7 @@ def test_a_reset_goes_where_it_is_told() -> None:
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False))
 
 
-def test_a_reset_that_is_refused_names_the_way_out() -> None:
+def test_rejected_reset_has_a_helpful_error() -> None:
     desk, _ = with_group()
     with pytest.raises(GroupNotEmpty, match="--force"):
         desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=False))
@@ -101,7 +101,7 @@ def test_a_reset_that_is_refused_names_the_way_out() -> None:
         desk.go(desk.calls.reset_group(TOPIC, GROUP, "latest", force=False))
 
 
-def test_a_reset_in_a_topic_that_the_group_never_read_is_done_and_told(
+def test_reset_in_an_unread_topic_succeeds_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     desk, _ = with_group()
@@ -112,7 +112,7 @@ def test_a_reset_in_a_topic_that_the_group_never_read_is_done_and_told(
     assert f"had never read other (its topics: {TOPIC})" in caplog.text
 
 
-def test_an_answer_that_is_lost_leaves_a_reset_unknown_and_a_deletion_done() -> None:
+def test_lost_response_makes_reset_unknown_but_delete_succeed() -> None:
     desk, user = with_group()
     user.beat(epoch=-1)
     desk.lose = lambda body: isinstance(body, ResetGroupRequest)
@@ -125,14 +125,14 @@ def test_an_answer_that_is_lost_leaves_a_reset_unknown_and_a_deletion_done() -> 
         desk.go(desk.calls.delete_group(GROUP))
 
 
-def test_settings_are_altered_by_their_names() -> None:
+def test_alter_group_changes_settings_by_name() -> None:
     desk, _ = with_group()
     desk.go(desk.calls.alter_group(GROUP, max_attempts=9, dead_letter_topic=None))
     settings = desk.go(desk.calls.describe_group(GROUP)).settings
     assert (settings["max_attempts"], settings["dead_letter_topic"]) == (9, "")
 
 
-def test_a_reset_to_a_time_passes_over_nothing_that_came_after_the_search() -> None:
+def test_reset_to_a_time_does_not_skip_records_produced_after_the_lookup() -> None:
     desk, _user = with_group(1)
 
     def write_behind_it(body: Message) -> bool:
@@ -144,7 +144,7 @@ def test_a_reset_to_a_time_passes_over_nothing_that_came_after_the_search() -> N
     assert desk.go(desk.calls.reset_group(GROUP, TOPIC, 2**47, force=True)) == {0: 10}
 
 
-def test_where_nobody_has_ever_joined_there_are_no_groups() -> None:
+def test_no_groups_exist_before_the_first_join() -> None:
     desk = Desk()
     desk.bench = Bench()
     assert desk.go(desk.calls.list_groups()) == []
@@ -152,12 +152,12 @@ def test_where_nobody_has_ever_joined_there_are_no_groups() -> None:
         desk.go(desk.calls.describe_group(GROUP))
 
 
-def test_a_group_that_is_gone_behind_an_unanswered_attempt_was_deleted() -> None:
+def test_delete_succeeds_if_the_group_is_gone_after_a_lost_response() -> None:
     _, asked = play(CALLS.delete_group(GROUP), Answer(error=UnknownGroup("none"), lost=True))
     assert [body for _, body in asked] == [DeleteGroupRequest(GROUP)]
 
 
-def test_a_reset_takes_neither_seconds_nor_an_offset_for_a_time() -> None:
+def test_reset_rejects_seconds_or_an_offset_as_a_timestamp() -> None:
     desk, _ = with_group()
     desk.bench.produce(
         encode_batch([b"a", b"b"], timestamps=[1_000, 3_000]), topic=TOPIC, partition=1
@@ -169,7 +169,7 @@ def test_a_reset_takes_neither_seconds_nor_an_offset_for_a_time() -> None:
         assert desk.go(desk.calls.reset_group(GROUP, TOPIC, to, force=True))[1] == offset
 
 
-def test_a_dry_run_of_a_reset_finds_the_places_and_moves_nothing() -> None:
+def test_reset_dry_run_returns_offsets_and_changes_nothing() -> None:
     desk, _ = with_group()
     assert (
         desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=True, dry_run=True))[0] == 10
@@ -179,7 +179,7 @@ def test_a_dry_run_of_a_reset_finds_the_places_and_moves_nothing() -> None:
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False, dry_run=True))
 
 
-def test_a_reset_of_a_group_that_is_not_there_says_how_one_begins_there() -> None:
+def test_reset_of_an_unknown_group_explains_how_to_create_it() -> None:
     desk, _ = with_group()
     with pytest.raises(UnknownGroup, match=r"group_id='new', auto_offset_reset='latest'\) begins"):
         desk.go(desk.calls.reset_group("new", TOPIC, "latest", force=False))
@@ -188,7 +188,7 @@ def test_a_reset_of_a_group_that_is_not_there_says_how_one_begins_there() -> Non
 
 
 @pytest.mark.parametrize("reader", ["its own", "another group's", "none"])
-def test_a_group_is_not_ok_while_a_leader_is_silent(reader: str) -> None:
+def test_group_is_not_ok_while_a_leader_does_not_respond(reader: str) -> None:
     desk, user = with_group()
     if not (has_member := reader == "its own"):
         user.beat(epoch=-1)
@@ -212,7 +212,7 @@ def test_a_group_is_not_ok_while_a_leader_is_silent(reader: str) -> None:
 
 @pytest.mark.parametrize("has_begun", [True, False])
 @pytest.mark.parametrize("reader", ["its own", "another group's", "none"])
-def test_a_group_is_stuck_at_a_damaged_partition(reader: str, *, has_begun: bool) -> None:
+def test_group_is_stuck_on_a_damaged_partition(reader: str, *, has_begun: bool) -> None:
     desk = Desk(2)
     user = User(desk.bench)
     user.join()
@@ -233,7 +233,7 @@ def test_a_group_is_stuck_at_a_damaged_partition(reader: str, *, has_begun: bool
 
 
 @pytest.mark.parametrize("has_member", [True, False])
-def test_a_group_is_stuck_at_lost_records_and_neither_before_nor_behind_them(
+def test_group_is_stuck_only_at_the_offsets_of_lost_records(
     monkeypatch: pytest.MonkeyPatch, *, has_member: bool
 ) -> None:
     desk, user = with_group(1)
@@ -254,5 +254,5 @@ def test_a_group_is_stuck_at_lost_records_and_neither_before_nor_behind_them(
 
     well, stuck = ("ok", "", ""), ("stuck", hint.format(GROUP), "offsets 1 to 4 are lost")
     assert [told_at(offset) for offset in (0, 1, 3, 4, 1)] == [well, stuck, stuck, well, stuck]
-    refusals.clear()  # a disk reads again what it could not
+    refusals.clear()  # the disk can read the damaged range again
     assert told_at(1) == well

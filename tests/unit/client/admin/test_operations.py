@@ -1,4 +1,4 @@
-"""The calls as generators: no client, no clock. `test_admin.py` has them over a connection."""
+"""Admin operations driven as generators. `test_sync.py` tests them over a connection."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def topic_of(partitions: int) -> MetadataResponse:
 
 
 def play(steps: Steps[T], *answers: Answer) -> tuple[T, list[tuple[Route, Message]]]:
-    """Run a call; its result, and what it asked."""
+    """Run an operation with scripted responses, and return its result and its requests."""
     asked = []
     waiting = list(answers)
     try:
@@ -54,7 +54,7 @@ def play(steps: Steps[T], *answers: Answer) -> tuple[T, list[tuple[Route, Messag
         return end.value, asked
 
 
-def test_a_topic_is_made_at_the_controller_with_an_id_of_its_own() -> None:
+def test_create_topic_goes_to_the_controller_with_a_request_id() -> None:
     answer = Answer(CreateTopicResponse(b"u" * 16, 3))
     made, asked = play(CALLS.create_topic("t", 2), answer)
     ((route, body),) = asked
@@ -64,26 +64,26 @@ def test_a_topic_is_made_at_the_controller_with_an_id_of_its_own() -> None:
     assert (made.topic_uuid, made.replication_factor) == (b"u" * 16, 3)
 
 
-def test_a_delete_has_time_for_each_partition_as_the_making_had() -> None:
+def test_delete_topic_gets_extra_time_per_partition() -> None:
     _, asked = play(CALLS.delete_topic("t"), Answer(topic_of(100)), Answer(Done()))
     assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 10_000))
 
 
-def test_a_lost_delete_that_finds_nothing_has_deleted() -> None:
+def test_delete_succeeds_if_the_topic_is_gone_after_a_lost_response() -> None:
     gone = Answer(error=UnknownTopic("no t"), lost=True)
     play(CALLS.delete_topic("t"), Answer(topic_of(1)), gone)
     with pytest.raises(UnknownTopic):
         play(CALLS.delete_topic("t"), Answer(topic_of(1)), Answer(error=UnknownTopic("no t")))
 
 
-def test_a_topic_that_is_there_and_not_online_is_deleted() -> None:
+def test_topic_that_is_not_online_can_be_deleted() -> None:
     error = UnknownTopic("topic 't' is creating").info()
     there = MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, [], error)])
     _, asked = play(CALLS.delete_topic("t"), Answer(there), Answer(Done()))
     assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 5_000))
 
 
-def test_a_lost_growth_that_is_refused_is_looked_up_at_the_controller() -> None:
+def test_add_partitions_checks_the_controller_after_a_lost_response() -> None:
     refused = Answer(error=InvalidPartitions("it has 3"), lost=True)
     _, asked = play(CALLS.add_partitions("t", 3), refused, Answer(topic_of(3)))
     assert [route for route, _ in asked] == [AT_CONTROLLER, AT_CONTROLLER]
@@ -94,7 +94,7 @@ def test_a_lost_growth_that_is_refused_is_looked_up_at_the_controller() -> None:
 @pytest.mark.parametrize(
     "error", [DeadlineExceeded("late"), NoBrokerReachable("gone"), DiskFull("full")]
 )
-def test_a_change_without_an_answer_may_have_been_carried_out(error: RinglogError) -> None:
+def test_change_without_a_response_has_an_unknown_outcome(error: RinglogError) -> None:
     with pytest.raises(OutcomeUnknown, match="may have been carried out"):
         play(CALLS.alter_topic("t", {}), Answer(error=error, lost=True))
     with pytest.raises(type(error)):
@@ -102,15 +102,17 @@ def test_a_change_without_an_answer_may_have_been_carried_out(error: RinglogErro
 
 
 @pytest.mark.parametrize("kind", [InvalidRequest, PartitionDamaged])
-def test_who_was_asked_to_lead_before_it_was_refused_may_yet(kind: type[RinglogError]) -> None:
+def test_transfer_rejected_after_a_lost_response_has_an_unknown_outcome(
+    kind: type[RinglogError],
+) -> None:
     for lost, error in ((True, OutcomeUnknown), (False, kind)):
         refused = Answer(error=kind("broker 2 cannot lead"), lost=lost)
         with pytest.raises(error, match="broker 2 cannot lead"):
             play(CALLS.transfer_leader("t", 0, 2), Answer(topic_of(1)), refused)
 
 
-def test_where_nobody_leads_a_transfer_waits_for_an_election_and_no_longer() -> None:
-    """The answer says who is away, as brokers know it."""
+def test_transfer_of_a_leaderless_partition_waits_for_one_election() -> None:
+    """The error comes from the metadata, which names the broker that is down."""
     nobody = LeaderNotAvailable("nobody leads partition t-0; broker 1 is away")
     there = topic_of(1)
     there.topics[0].partitions[0].error = nobody.info()
@@ -122,13 +124,13 @@ def test_where_nobody_leads_a_transfer_waits_for_an_election_and_no_longer() -> 
         steps.send([Answer(error=DeadlineExceeded("late"), sent=False)])
 
 
-def test_what_only_asks_is_no_change() -> None:
+def test_read_only_call_without_a_response_is_a_plain_timeout() -> None:
     with pytest.raises(DeadlineExceeded):
         play(CALLS.list_topics(), Answer(error=DeadlineExceeded("late"), lost=True))
     names, asked = play(CALLS.list_topics(), Answer(topic_of(1)))
     assert (names, asked) == (["t"], [(ANY_BROKER, MetadataRequest(None))])
 
 
-def test_a_setting_goes_back_to_its_default() -> None:
+def test_none_resets_a_setting_to_its_default() -> None:
     _, ((_, body),) = play(CALLS.alter_topic("t", {"a": None, "b": True}), Answer(Done()))
-    assert body.config == {"a": None, "b": "true"}  # type: ignore[attr-defined]  # alter
+    assert body.config == {"a": None, "b": "true"}  # type: ignore[attr-defined]  # an AlterTopicRequest

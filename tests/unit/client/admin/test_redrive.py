@@ -1,4 +1,4 @@
-"""Dead letters brought back: what goes, how it looks, and that it goes once."""
+"""Redrive: which dead letters are sent, what they contain, and that each is stored once."""
 
 import asyncio
 import random
@@ -37,7 +37,7 @@ LETTERS = f"{TOPIC}.{GROUP}.dlq"
 
 def whole_result(desk: Desk, **named: object) -> RedriveResult:
     values = {"match": None, "rate": None, "dry_run": False, "on_progress": None, **named}
-    return desk.go(desk.calls.redrive(TOPIC, GROUP, **values))  # type: ignore[arg-type]  # by name
+    return desk.go(desk.calls.redrive(TOPIC, GROUP, **values))  # type: ignore[arg-type]  # kwargs
 
 
 def redrive(desk: Desk, **named: object) -> tuple[int, int, int]:
@@ -54,7 +54,7 @@ def noise(size_bytes: int) -> bytes:
     return random.Random(size_bytes).randbytes(size_bytes)
 
 
-def test_letters_go_back_once_as_they_were_with_a_count() -> None:
+def test_dead_letters_are_redriven_once_unchanged_with_a_count_header() -> None:
     desk = Desk()
     parked(desk, 3)
     assert redrive(desk) == (3, 0, 0)
@@ -74,7 +74,7 @@ def test_letters_go_back_once_as_they_were_with_a_count() -> None:
     assert all(row.redriven for row in desk.go(desk.calls.list_dead_letters(TOPIC, GROUP)))
 
 
-def test_what_was_brought_back_is_known_as_long_as_the_letters_are_there() -> None:
+def test_redrive_progress_is_kept_while_the_dead_letter_topic_exists() -> None:
     desk = Desk(group_offsets_retention_ms=60_000)
     parked(desk, 3)
     redrive(desk, match=lambda letter: letter.offset)
@@ -88,7 +88,7 @@ def test_what_was_brought_back_is_known_as_long_as_the_letters_are_there() -> No
         described(desk.bench, f"{GROUP}.redrive")
 
 
-def test_what_does_not_match_stays_for_later() -> None:
+def test_unmatched_dead_letters_remain_for_a_later_run() -> None:
     desk = Desk()
     parked(desk, 5)
     assert redrive(desk, match=lambda letter: letter.offset % 2) == (2, 3, 0)
@@ -97,7 +97,7 @@ def test_what_does_not_match_stays_for_later() -> None:
     assert values == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_a_dry_run_counts_and_sends_nothing() -> None:
+def test_dry_run_counts_and_sends_nothing() -> None:
     desk = Desk()
     parked(desk, 3)
     assert redrive(desk, dry_run=True) == (3, 0, 0)
@@ -105,7 +105,7 @@ def test_a_dry_run_counts_and_sends_nothing() -> None:
     assert redrive(desk) == (3, 0, 0)
 
 
-def test_a_batch_of_which_nobody_knows_is_sent_again_by_the_next_run_and_stored_once() -> None:
+def test_batch_in_doubt_is_resent_by_the_next_run_and_stored_once() -> None:
     desk = Desk()
     parked(desk, 3)
     desk.lose = lambda body: isinstance(body, ProduceRequest)
@@ -117,7 +117,7 @@ def test_a_batch_of_which_nobody_knows_is_sent_again_by_the_next_run_and_stored_
     assert len(records_of(desk.bench, TOPIC)) == 6
 
 
-def test_letters_that_came_behind_a_batch_of_which_nobody_knows_go_in_another() -> None:
+def test_dead_letters_after_a_batch_in_doubt_go_in_a_separate_batch() -> None:
     desk = Desk()
     parked(desk, 3)
     desk.lose = lambda body: isinstance(body, ProduceRequest)
@@ -133,7 +133,7 @@ def test_letters_that_came_behind_a_batch_of_which_nobody_knows_go_in_another() 
 
 
 @pytest.mark.parametrize("doubt", ["a broker's bug", "an attempt was lost", "interrupted"])
-def test_a_refusal_is_no_proof_that_a_batch_in_doubt_was_not_stored(
+def test_rejection_does_not_prove_that_a_batch_in_doubt_was_not_stored(
     monkeypatch: pytest.MonkeyPatch, doubt: str
 ) -> None:
     desk = Desk()
@@ -161,7 +161,7 @@ def test_a_refusal_is_no_proof_that_a_batch_in_doubt_was_not_stored(
     assert len(records_of(desk.bench, TOPIC)) == 10
 
 
-def test_a_batch_in_doubt_stays_so_over_a_run_that_sends_nothing() -> None:
+def test_batch_stays_in_doubt_across_a_run_that_sends_nothing() -> None:
     desk = Desk()
     parked(desk, 3)
     desk.lose = lambda body: isinstance(body, ProduceRequest)
@@ -187,7 +187,7 @@ def three_partitions() -> Desk:
     ("topic", "kind"),
     [(TOPIC, Message), (TOPIC, ProduceRequest), (LETTERS, Message), (LETTERS, FetchRequest)],
 )
-def test_partitions_that_are_away_or_go_away_are_named_when_the_others_are_done(
+def test_unavailable_partitions_are_reported_after_the_others_finish(
     monkeypatch: pytest.MonkeyPatch, topic: str, kind: type[Message]
 ) -> None:
     desk = three_partitions()
@@ -197,7 +197,7 @@ def test_partitions_that_are_away_or_go_away_are_named_when_the_others_are_done(
         if question[0] in {AtLeader(topic, 0), AtLeader(topic, 1)} and isinstance(
             question[1], kind
         ):
-            desk.bench.advance(31_000)  # longer than a session
+            desk.bench.advance(31_000)  # longer than the session timeout
             return Answer(error=DeadlineExceeded("nobody leads it"), sent=False)
         return honest(question)
 
@@ -213,7 +213,7 @@ def test_partitions_that_are_away_or_go_away_are_named_when_the_others_are_done(
     assert [len(records_of(desk.bench, TOPIC, number)) for number in range(3)] == [4, 4, 4]
 
 
-def test_a_batch_in_doubt_is_told_first_and_stays_so_while_others_go_back() -> None:
+def test_unknown_outcome_is_reported_first_while_other_partitions_finish() -> None:
     desk = three_partitions()
     desk.bench.core.partitions.damage(desk.bench.partition(TOPIC, 0), PartitionDamaged("planted"))
     desk.lose = lambda body: isinstance(body, ProduceRequest) and body.partitions[0].partition == 1
@@ -232,7 +232,7 @@ def test_a_batch_in_doubt_is_told_first_and_stays_so_while_others_go_back() -> N
     assert len(records_of(desk.bench, TOPIC, 1)) == 8
 
 
-def test_a_run_whose_batch_was_refused_does_not_keep_the_next_one_out() -> None:
+def test_run_with_a_rejected_batch_does_not_block_the_next_run() -> None:
     desk = Desk()
     parked_values(desk, noise(30_000))
 
@@ -247,7 +247,7 @@ def test_a_run_whose_batch_was_refused_does_not_keep_the_next_one_out() -> None:
     assert len(records_of(desk.bench, TOPIC)) == 2
 
 
-def test_an_interrupted_batch_is_sent_to_its_end_and_counts(
+def test_interrupted_batch_is_completed_and_counted(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     desk = Desk()
@@ -270,7 +270,7 @@ def test_an_interrupted_batch_is_sent_to_its_end_and_counts(
     assert len(records_of(desk.bench, TOPIC)) == 6
 
 
-def test_every_batch_of_many_letters_is_stored() -> None:
+def test_all_batches_of_a_large_redrive_are_stored() -> None:
     desk = Desk()
     parked(desk, 130)
     assert redrive(desk) == (130, 0, 0)
@@ -278,7 +278,7 @@ def test_every_batch_of_many_letters_is_stored() -> None:
     assert back == [b"%d" % number for number in range(130)]
 
 
-def test_what_fails_again_comes_back_again_and_says_how_often() -> None:
+def test_record_that_fails_again_is_redriven_with_a_higher_count() -> None:
     desk = Desk()
     parked(desk, 1)
     redrive(desk)
@@ -288,7 +288,7 @@ def test_what_fails_again_comes_back_again_and_says_how_often() -> None:
     assert [value for name, value in headers if name == "ringlog.redrive.count"] == [b"2"]
 
 
-def test_a_record_that_somebody_put_there_does_not_go_back() -> None:
+def test_foreign_record_in_the_dead_letter_topic_is_not_redriven() -> None:
     desk = Desk()
     parked(desk, 1)
     letters = f"{TOPIC}.{GROUP}.dlq"
@@ -302,7 +302,7 @@ def test_a_record_that_somebody_put_there_does_not_go_back() -> None:
     assert len(records_of(desk.bench, TOPIC)) == 2
 
 
-def test_a_letter_that_is_too_large_stays_and_holds_up_no_other() -> None:
+def test_oversized_dead_letter_stays_and_does_not_block_others() -> None:
     desk = Desk()
     parked_values(desk, b"0", noise(30_000), b"2")
     desk.bench.alter(TOPIC, max_message_bytes="20000")
@@ -315,7 +315,7 @@ def test_a_letter_that_is_too_large_stays_and_holds_up_no_other() -> None:
     assert redrive(desk) == (1, 0, 2)
 
 
-def test_letters_go_in_batches_that_the_topic_takes_and_packed_where_they_came_packed() -> None:
+def test_batches_are_split_or_compressed_to_fit_the_topic_limit() -> None:
     desk = Desk()
     values = [*(noise(size_bytes) for size_bytes in range(9_000, 9_009)), b"y" * 500_000]
     parked_values(desk, *values)
@@ -324,7 +324,7 @@ def test_letters_go_in_batches_that_the_topic_takes_and_packed_where_they_came_p
     assert [record.value for record in records_of(desk.bench, TOPIC)[10:]] == values
 
 
-def test_letters_of_partitions_that_are_gone_wait_for_new_ones() -> None:
+def test_dead_letters_of_missing_partitions_wait_until_partitions_are_added() -> None:
     desk = Desk(3)
     for partition in range(3):
         parked(desk, 2, partition=partition)
@@ -339,18 +339,18 @@ def test_letters_of_partitions_that_are_gone_wait_for_new_ones() -> None:
 
 
 @pytest.mark.parametrize("rate", [0, 1e-320, 1e300])
-def test_a_rate_that_cannot_be_kept_is_refused(rate: float) -> None:
+def test_invalid_rate_is_rejected(rate: float) -> None:
     with pytest.raises(InvalidArgument, match="rate is"):
         redrive(Desk(), rate=rate)
 
 
-def test_who_gives_a_text_to_match_is_shown_the_function() -> None:
+def test_string_as_match_is_rejected_with_an_example_function() -> None:
     with pytest.raises(InvalidArgument, match="match is 'timeout'") as refusal:
         redrive(Desk(), match="timeout")
     assert "match=lambda letter: 'timeout' in letter.reason" in refusal.value.hint
 
 
-def test_a_rate_is_kept_evenly() -> None:
+def test_rate_limit_spreads_batches_evenly() -> None:
     desk = Desk()
     parked(desk, 8)
     times: list[int] = []
@@ -366,7 +366,7 @@ def test_a_rate_is_kept_evenly() -> None:
     assert times[-1] - times[0] >= 750
 
 
-def test_progress_is_told_and_ends_at_the_whole() -> None:
+def test_progress_is_reported_and_ends_at_the_total() -> None:
     desk = Desk(2)
     parked(desk, 3)
     told: list[tuple[int, int]] = []
@@ -375,7 +375,7 @@ def test_progress_is_told_and_ends_at_the_whole() -> None:
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_who_forgets_what_was_brought_back_gets_it_once_more(*, is_reset: bool) -> None:
+def test_resetting_or_deleting_the_redrive_group_allows_another_redrive(*, is_reset: bool) -> None:
     desk = Desk()
     parked(desk, 3)
     redrive(desk)
@@ -391,7 +391,7 @@ def test_who_forgets_what_was_brought_back_gets_it_once_more(*, is_reset: bool) 
     assert len(records_of(desk.bench, TOPIC)) == 9
 
 
-def test_a_run_that_only_closes_gaps_does_not_stop_for_them(
+def test_run_that_only_closes_gaps_ignores_the_gap_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     desk = Desk()
@@ -401,12 +401,12 @@ def test_a_run_that_only_closes_gaps_does_not_stop_for_them(
     assert redrive(desk, rate=4) == (4, 0, 4)
 
 
-def test_letters_that_are_purged_under_a_run_end_it_with_a_word() -> None:
+def test_purge_during_a_redrive_stops_it_with_an_explanation() -> None:
     desk = Desk()
     parked(desk, 3)
 
     def purge(body: Message) -> bool:
-        if isinstance(body, FetchCommittedRequest) and not body.with_settled:  # as a member
+        if isinstance(body, FetchCommittedRequest) and not body.with_settled:  # during the join
             desk.bench.delete_records(2, topic=f"{TOPIC}.{GROUP}.dlq")
         return False
 
@@ -416,14 +416,14 @@ def test_letters_that_are_purged_under_a_run_end_it_with_a_word() -> None:
 
 
 class Later:
-    """As a task or a future."""
+    """An awaitable that is not a coroutine, like a task or a future."""
 
     def __await__(self) -> Iterator[None]:
         yield
 
 
 @pytest.mark.parametrize("make", [partial(asyncio.sleep, 0), Later, Later().__await__])
-def test_an_answer_that_is_yet_to_come_is_no_match(make: Callable[[], object]) -> None:
+def test_awaitable_result_of_match_is_rejected(make: Callable[[], object]) -> None:
     desk = Desk()
     parked(desk, 3)
     with pytest.raises(InvalidArgument, match="match gave a"):
@@ -433,7 +433,7 @@ def test_an_answer_that_is_yet_to_come_is_no_match(make: Callable[[], object]) -
     assert redrive(desk) == (3, 0, 0)
 
 
-def test_a_match_may_be_slow_and_one_that_is_too_slow_is_named() -> None:
+def test_slow_match_works_until_it_exceeds_the_session_timeout() -> None:
     desk = Desk()
     parked(desk, 4)
 
@@ -446,7 +446,7 @@ def test_a_match_may_be_slow_and_one_that_is_too_slow_is_named() -> None:
     assert redrive(desk, match=partial(taking, 12_000)) == (4, 0, 0)
 
 
-def test_letters_go_together_up_to_a_size() -> None:
+def test_batches_are_limited_by_size() -> None:
     desk = Desk()
     parked_values(desk, *[noise(100_000)] * 5)
     assert redrive(desk) == (5, 0, 0)

@@ -1,4 +1,4 @@
-"""The member of a redrive: alone, and gone at the end."""
+"""The redrive group member: mutual exclusion, saved progress and leaving."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def member(desk: Desk, name: str) -> RedriveMember:
     return RedriveMember(box, name * 32, timeout_ms=10_000, clock=lambda: desk.bench.clock_ms)
 
 
-def test_of_two_redrives_the_second_is_refused_until_the_first_is_gone() -> None:
+def test_second_redrive_is_rejected_until_the_first_is_gone() -> None:
     desk = Desk()
     parked(desk, 2)
     first, second = member(desk, "a"), member(desk, "b")
@@ -28,7 +28,7 @@ def test_of_two_redrives_the_second_is_refused_until_the_first_is_gone() -> None
     assert described(desk.bench, f"{GROUP}.redrive").state == "empty"
 
 
-def test_one_that_was_killed_leaves_behind_how_far_it_may_have_come() -> None:
+def test_killed_redrive_leaves_the_offset_it_may_have_reached() -> None:
     desk = Desk()
     parked(desk, 4)
     first, second = member(desk, "a"), member(desk, "b")
@@ -38,7 +38,7 @@ def test_one_that_was_killed_leaves_behind_how_far_it_may_have_come() -> None:
     assert desk.go(second.join({0: 0}))[0].careful_until == 3
 
 
-def test_one_that_is_interrupted_while_it_joins_says_goodbye() -> None:
+def test_member_interrupted_while_joining_leaves_the_group() -> None:
     desk = Desk()
     parked(desk, 2)
     first = member(desk, "a")

@@ -1,4 +1,4 @@
-"""Each call against a broker of one thread: what is sent, and what a retry means."""
+"""`Admin` against a scripted broker: the requests that it sends and how it retries."""
 
 from collections.abc import Iterator
 
@@ -47,7 +47,7 @@ def admin(broker: ScriptedBroker) -> Iterator[Admin]:
         yield running
 
 
-def test_create_topic_sends_settings_as_text_and_the_cluster_default(
+def test_create_topic_sends_string_settings_and_the_default_replication_factor(
     broker: ScriptedBroker, admin: Admin
 ) -> None:
     config = {"retention.ms": 5, "a": "x", "preallocate": True, "ratio": 0.5}
@@ -61,7 +61,7 @@ def test_create_topic_sends_settings_as_text_and_the_cluster_default(
     assert len(body.request_id) == 16
 
 
-def test_many_partitions_get_more_time(broker: ScriptedBroker, admin: Admin) -> None:
+def test_timeout_grows_with_the_partition_count(broker: ScriptedBroker, admin: Admin) -> None:
     admin.create_topic("one")
     admin.create_topic("many", partitions=2_000)
     bodies = [body for body in broker.bodies if isinstance(body, CreateTopicRequest)]
@@ -72,9 +72,7 @@ def test_many_partitions_get_more_time(broker: ScriptedBroker, admin: Admin) -> 
     assert body.timeout_ms == 55_000
 
 
-def test_a_retry_of_create_topic_carries_the_same_request_id(
-    broker: ScriptedBroker, admin: Admin
-) -> None:
+def test_create_topic_retry_has_the_same_request_id(broker: ScriptedBroker, admin: Admin) -> None:
     def drop_connections(request: RequestHeader, count: int) -> object:
         first = request.api_key == ApiKey.CREATE_TOPIC and count == 0
         return "disconnect" if first else None
@@ -86,9 +84,7 @@ def test_a_retry_of_create_topic_carries_the_same_request_id(
     assert ids[0] == ids[1]
 
 
-def test_errors_of_the_broker_arrive_with_cause_and_hint(
-    broker: ScriptedBroker, admin: Admin
-) -> None:
+def test_broker_errors_include_cause_and_hint(broker: ScriptedBroker, admin: Admin) -> None:
     broker.script = lambda request, _: (
         TopicExists("topic 't' exists", hint="choose another name")
         if request.api_key == ApiKey.CREATE_TOPIC
@@ -100,7 +96,7 @@ def test_errors_of_the_broker_arrive_with_cause_and_hint(
     assert caught.value.code == "TOPIC_EXISTS"
 
 
-def test_list_and_cluster(broker: ScriptedBroker, admin: Admin) -> None:
+def test_list_topics_and_describe_cluster(broker: ScriptedBroker, admin: Admin) -> None:
     assert admin.list_topics() == ["a", "t"]
     cluster = admin.describe_cluster()
     assert (cluster.cluster_id, cluster.controller) == ("cluster", 1)
@@ -126,15 +122,15 @@ def test_describe_topic(broker: ScriptedBroker, admin: Admin) -> None:
         topic.name = "x"  # type: ignore[misc]  # frozen
 
 
-def test_alter_topic_takes_none_as_back_to_the_default(
-    broker: ScriptedBroker, admin: Admin
-) -> None:
+def test_alter_topic_with_none_resets_to_the_default(broker: ScriptedBroker, admin: Admin) -> None:
     admin.alter_topic("t", {"a": 5, "b": None})
     assert isinstance(broker.bodies[-1], AlterTopicRequest)
     assert broker.bodies[-1].config == {"a": "5", "b": None}
 
 
-def test_delete_topic_names_the_incarnation_it_saw(broker: ScriptedBroker, admin: Admin) -> None:
+def test_delete_topic_sends_the_topic_uuid_it_looked_up(
+    broker: ScriptedBroker, admin: Admin
+) -> None:
     admin.delete_topic("t")
     assert isinstance(broker.bodies[-1], DeleteTopicRequest)
     assert broker.bodies[-1].topic_uuid == b"u" * 16
@@ -142,9 +138,7 @@ def test_delete_topic_names_the_incarnation_it_saw(broker: ScriptedBroker, admin
         admin.delete_topic("unheard-of")
 
 
-def test_delete_topic_succeeds_when_the_lost_attempt_had_done_it(
-    broker: ScriptedBroker, admin: Admin
-) -> None:
+def test_delete_topic_succeeds_after_a_lost_response(broker: ScriptedBroker, admin: Admin) -> None:
     def script(request: RequestHeader, count: int) -> object:
         if request.api_key != ApiKey.DELETE_TOPIC:
             return None
@@ -157,7 +151,7 @@ def test_delete_topic_succeeds_when_the_lost_attempt_had_done_it(
 
 
 @pytest.mark.parametrize("lost", [True, False])
-def test_add_partitions_after_a_lost_answer(
+def test_add_partitions_after_a_lost_response(
     broker: ScriptedBroker, admin: Admin, lost: bool
 ) -> None:
     def script(request: RequestHeader, count: int) -> object:
@@ -174,7 +168,7 @@ def test_add_partitions_after_a_lost_answer(
             admin.add_partitions("t", 3)
 
 
-def test_delete_records_asks_the_leader(broker: ScriptedBroker, admin: Admin) -> None:
+def test_delete_records_goes_to_the_leader(broker: ScriptedBroker, admin: Admin) -> None:
     broker.script = lambda request, _: (
         DeleteRecordsResponse(12) if request.api_key == ApiKey.DELETE_RECORDS else None
     )
@@ -183,7 +177,7 @@ def test_delete_records_asks_the_leader(broker: ScriptedBroker, admin: Admin) ->
     assert (broker.bodies[-1].partition, broker.bodies[-1].before_offset) == (2, 12)
 
 
-def test_transfer_leader_asks_the_leader(broker: ScriptedBroker, admin: Admin) -> None:
+def test_transfer_leader_goes_to_the_leader(broker: ScriptedBroker, admin: Admin) -> None:
     broker.script = lambda request, _: Done() if request.api_key == ApiKey.TRANSFER_LEADER else None
     admin.transfer_leader("t", 2, 5)
     body = TransferLeaderRequest("t", b"u" * 16, 2, 5, 5_000)
@@ -199,12 +193,12 @@ def test_describe_broker_by_address_and_by_id(broker: ScriptedBroker, admin: Adm
     assert admin.describe_broker(1) == facts
 
 
-def test_describe_broker_says_why_an_address_does_not_answer(admin: Admin) -> None:
+def test_describe_broker_explains_an_unreachable_address(admin: Admin) -> None:
     with pytest.raises(NoBrokerReachable, match="refused"):
         admin.describe_broker("127.0.0.1:1")
 
 
-def test_a_change_without_an_answer_may_have_been_carried_out(broker: ScriptedBroker) -> None:
+def test_change_without_a_response_has_an_unknown_outcome(broker: ScriptedBroker) -> None:
     broker.script = lambda request, _: "drop" if request.api_key == ApiKey.CREATE_TOPIC else None
     admin = Admin(broker.address, request_timeout_ms=200)
     with admin, pytest.raises(DeadlineExceeded, match="may have been carried out"):
@@ -236,13 +230,13 @@ def test_bad_arguments_never_reach_a_broker(name: str, args: tuple[object, ...])
         getattr(admin, name)(*args)
 
 
-def test_bad_addresses_are_refused_at_once() -> None:
+def test_bad_addresses_are_rejected_immediately() -> None:
     with pytest.raises(InvalidArgument):
         Admin("tcp://127.0.0.1:1")
 
 
 @pytest.mark.parametrize("config", [{"\udcff": "1"}, {"retention.ms": "\udcff"}])
-def test_a_setting_that_cannot_travel_is_refused(config: dict[str, object]) -> None:
+def test_setting_with_invalid_unicode_is_rejected(config: dict[str, object]) -> None:
     with Admin("127.0.0.1:1") as admin:
         with pytest.raises(InvalidArgument, match="Unicode"):
             admin.create_topic("t", config=config)
@@ -250,7 +244,7 @@ def test_a_setting_that_cannot_travel_is_refused(config: dict[str, object]) -> N
             admin.alter_topic("t", config)
 
 
-def test_one_that_is_dropped_ends_its_thread_with_a_warning(broker: ScriptedBroker) -> None:
+def test_garbage_collected_admin_stops_its_thread_and_warns(broker: ScriptedBroker) -> None:
     admin = Admin(broker.address)
     admin.list_topics()
     thread = admin._client._thread
@@ -262,7 +256,7 @@ def test_one_that_is_dropped_ends_its_thread_with_a_warning(broker: ScriptedBrok
 
 
 @pytest.mark.parametrize("call", ["send", "subscribe", "reset"])
-def test_whoever_is_to_use_a_topic_that_is_being_made_asks_again(
+def test_clients_retry_metadata_while_a_topic_is_being_created(
     broker: ScriptedBroker, admin: Admin, call: str
 ) -> None:
     refused: list[MetadataRequest] = []

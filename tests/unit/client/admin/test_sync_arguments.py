@@ -1,4 +1,4 @@
-"""Every call of the administration: its arguments are handed on, and checked before it asks."""
+"""Every admin method forwards its arguments and validates them before sending a request."""
 
 import asyncio
 import inspect
@@ -20,7 +20,7 @@ LIMITS = {
     "replication_factor": (1, 2**15 - 1), "offset": (-1, INT64), "before_offset": (-1, INT64),
     "end_offset": (0, INT64), "max_bytes": (1, INT64), "max_bytes_per_second": (1, INT64),
 }  # fmt: skip
-"""A name means the same in every call."""
+"""Valid ranges by parameter name. A name has the same range in every method."""
 
 
 def parameters(name: str, of: type = AdminCalls) -> list[inspect.Parameter]:
@@ -28,7 +28,7 @@ def parameters(name: str, of: type = AdminCalls) -> list[inspect.Parameter]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_async_method_has_the_signature_of_its_operation_and_the_docstring_of_admin(name):
+def test_async_method_has_the_operation_signature_and_the_admin_docstring(name):
     method = getattr(AsyncAdmin, name)
     assert parameters(name, AsyncAdmin) == parameters(name, AdminCalls)
     assert inspect.iscoroutinefunction(method)
@@ -46,7 +46,7 @@ def test_autospec_of_async_admin_is_awaitable_and_checks_arguments():
 
 @pytest.mark.parametrize("facade", [Admin, AsyncAdmin])
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "redrive"])
-def test_a_facade_runs_the_call_with_each_argument_in_its_place(facade: type, name: str) -> None:
+def test_admin_method_forwards_each_argument_to_its_operation(facade: type, name: str) -> None:
     admin = mock.Mock(_run=mock.AsyncMock() if facade is AsyncAdmin else mock.Mock())
     named = [one for one in parameters(name, facade) if one.kind is not one.VAR_KEYWORD]
     given = {one.name: object() for one in named}
@@ -66,7 +66,9 @@ def test_a_facade_runs_the_call_with_each_argument_in_its_place(facade: type, na
     ("name", "number"),
     [(name, one.name) for name in NAMES for one in parameters(name) if one.name in LIMITS],
 )
-def test_a_number_is_taken_up_to_its_limits_and_refused_beyond(name: str, number: str) -> None:
+def test_numbers_are_accepted_up_to_their_limits_and_rejected_beyond(
+    name: str, number: str
+) -> None:
     kind = {"by": "replace", "weight": "weight"}.get(number, "join")
     usual: dict[str, Any] = {**dict.fromkeys(LIMITS, 1), "kind": kind, "seen": mock.Mock()}
     needed = [one.name for one in parameters(name) if one.default is one.empty]

@@ -1,4 +1,4 @@
-"""Administration of several brokers, each of one thread: who is asked, and what is put together."""
+"""`Admin` against several scripted brokers: request routing and combined results."""
 
 from collections.abc import Iterator
 
@@ -71,16 +71,14 @@ def test_changes_go_to_the_controller(cluster: ScriptedCluster, admin: Admin) ->
         assert cluster.asked(api) == {1: 0, 2: times, 3: 0}, api
 
 
-def test_a_controller_that_is_none_any_more_says_who_is(
-    cluster: ScriptedCluster, admin: Admin
-) -> None:
+def test_former_controller_redirects_to_the_new_one(cluster: ScriptedCluster, admin: Admin) -> None:
     cluster.answers[2, ApiKey.CREATE_TOPIC] = not_controller(cluster)
-    admin.list_topics()  # else a second look may be under way, and name 2 once more
+    admin.list_topics()  # otherwise a concurrent metadata refresh could name broker 2 again
     admin.create_topic("new")
     assert cluster.asked(ApiKey.CREATE_TOPIC) == {1: 0, 2: 1, 3: 1}
 
 
-def test_a_growth_that_was_carried_out_is_looked_for_at_the_controller(
+def test_add_partitions_is_confirmed_with_the_controller_after_a_timeout(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     answers: list[object] = [RequestTimedOut("who knows"), InvalidPartitions("4 is not more")]
@@ -94,7 +92,7 @@ def test_a_growth_that_was_carried_out_is_looked_for_at_the_controller(
 
     cluster.brokers[2].script = once
     admin.list_topics()
-    # The others lag: what they know has no such partitions yet.
+    # The other brokers lag and do not know the new partitions yet.
     rows = [PartitionMetadata(0, 1, 1, [1])]
     for number in (1, 3):
         endpoints = [BrokerEndpoint(one, b.address) for one, b in cluster.brokers.items()]
@@ -104,7 +102,7 @@ def test_a_growth_that_was_carried_out_is_looked_for_at_the_controller(
     assert cluster.asked(ApiKey.ADD_PARTITIONS) == {1: 0, 2: 2, 3: 0}
 
 
-def test_trouble_of_the_registry_is_raised_at_once(cluster: ScriptedCluster, admin: Admin) -> None:
+def test_registry_errors_are_raised_immediately(cluster: ScriptedCluster, admin: Admin) -> None:
     error: BrokerError = RegistryUnavailable("ZooKeeper at zk:2181 is away", hint="start it")
     cluster.answers[2, ApiKey.CREATE_TOPIC] = error
     with pytest.raises(RegistryUnavailable, match="zk:2181"):
@@ -112,7 +110,7 @@ def test_trouble_of_the_registry_is_raised_at_once(cluster: ScriptedCluster, adm
     assert cluster.asked(ApiKey.CREATE_TOPIC) == {1: 0, 2: 1, 3: 0}
 
 
-def test_cluster_status_is_all_that_a_broker_says(cluster: ScriptedCluster, admin: Admin) -> None:
+def test_cluster_status_contains_the_whole_response(cluster: ScriptedCluster, admin: Admin) -> None:
     cluster.answers[1, ApiKey.DESCRIBE_CLUSTER] = STATUS
     status = admin.cluster_status()
     assert (status.controller, status.controller_epoch, status.registry) == (2, 7, "zk:2181")
@@ -126,7 +124,7 @@ PLAN = PlanDescription(
 )
 
 
-def test_plans_are_made_by_the_controller_and_listed_by_any(
+def test_plans_are_made_by_the_controller_and_listed_by_any_broker(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     cluster.answers[2, ApiKey.MAKE_PLAN] = PLAN
@@ -140,7 +138,7 @@ def test_plans_are_made_by_the_controller_and_listed_by_any(
     assert admin.list_plans() == [plan]
 
 
-def test_plans_are_begun_and_ended_by_the_controller(
+def test_plans_are_applied_and_cancelled_by_the_controller(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     running = msgspec.structs.replace(
@@ -173,7 +171,7 @@ def test_plans_are_begun_and_ended_by_the_controller(
         ("decommission", None, 2),
     ],
 )
-def test_a_plan_that_makes_no_sense_is_refused_here(
+def test_invalid_plan_arguments_are_rejected_by_the_client(
     kind: str, by: int | None, weight: int | None
 ) -> None:
     with Admin("127.0.0.1:1") as admin, pytest.raises(InvalidArgument):
@@ -181,14 +179,14 @@ def test_a_plan_that_makes_no_sense_is_refused_here(
 
 
 @pytest.mark.parametrize("by_address", [True, False])
-def test_republish_asks_exactly_the_broker_that_is_named(
+def test_republish_goes_only_to_the_given_broker(
     cluster: ScriptedCluster, admin: Admin, by_address: bool
 ) -> None:
     admin.republish(cluster.brokers[3].address if by_address else 3)
     assert cluster.asked(ApiKey.REPUBLISH) == {1: 0, 2: 0, 3: 1}
 
 
-def test_a_broker_that_is_not_there_is_refused_with_those_that_are(admin: Admin) -> None:
+def test_unknown_broker_id_is_rejected_with_the_list_of_live_brokers(admin: Admin) -> None:
     refusal = "broker 8 is not there; brokers 1, 2, 3 are"
     with pytest.raises(InvalidRequest, match=refusal):
         admin.republish(8)
@@ -198,7 +196,7 @@ def test_a_broker_that_is_not_there_is_refused_with_those_that_are(admin: Admin)
         admin.describe_broker(8)
 
 
-def test_nothing_is_fetched_from_nobody_and_nobody_is_not_waited_for(
+def test_refetch_of_a_leaderless_partition_fails_immediately(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     error = LeaderNotAvailable("nobody leads t-0").info()
@@ -211,7 +209,7 @@ def test_nothing_is_fetched_from_nobody_and_nobody_is_not_waited_for(
         admin.refetch_replica("t", 0, 1)
 
 
-def test_republish_without_an_answer_may_have_been_done(
+def test_republish_without_a_response_has_an_unknown_outcome(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     cluster.answers[3, ApiKey.REPUBLISH] = "disconnect"

@@ -1,4 +1,4 @@
-"""Each call awaited, against a broker of one thread. What a call does is in test_admin_calls.py."""
+"""`AsyncAdmin` against a scripted broker. The operations are tested in `../admin/`."""
 
 import asyncio
 from collections.abc import Iterator
@@ -29,7 +29,7 @@ def broker() -> Iterator[ScriptedBroker]:
 
 
 @looped
-async def test_topics(broker: ScriptedBroker) -> None:
+async def test_topic_operations(broker: ScriptedBroker) -> None:
     row = PartitionDescription(*(0, 1, 4, [1], 5, 6, 7, 800))
     found = DescribeTopicResponse("t", b"u", "online", 1, {"a": "b"}, ["a"], [row])
 
@@ -65,7 +65,7 @@ async def test_topics(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_errors_of_the_broker_arrive(broker: ScriptedBroker) -> None:
+async def test_broker_errors_are_raised(broker: ScriptedBroker) -> None:
     broker.script = lambda request, _: (
         TopicExists("topic 't' exists", hint="choose another name")
         if request.api_key == ApiKey.CREATE_TOPIC
@@ -78,7 +78,7 @@ async def test_errors_of_the_broker_arrive(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_the_leaders_of_a_topic_are_asked_side_by_side() -> None:
+async def test_describe_topic_queries_leaders_in_parallel() -> None:
     cluster = ScriptedCluster()
     async with AsyncAdmin(cluster.brokers[1].address, request_timeout_ms=3_000) as admin:
         topic = await admin.describe_topic("t")
@@ -88,7 +88,7 @@ async def test_the_leaders_of_a_topic_are_asked_side_by_side() -> None:
 
 
 @looped
-async def test_a_call_that_is_cancelled_leaves_the_others_alone(broker: ScriptedBroker) -> None:
+async def test_cancelled_call_does_not_affect_other_calls(broker: ScriptedBroker) -> None:
     broker.script = lambda request, _: "drop" if request.api_key == ApiKey.CREATE_TOPIC else None
     async with AsyncAdmin(broker.address, request_timeout_ms=60_000) as admin:
         task = asyncio.create_task(admin.create_topic("new"))
@@ -103,7 +103,7 @@ async def test_a_call_that_is_cancelled_leaves_the_others_alone(broker: Scripted
 
 
 @looped
-async def test_a_broker_by_its_address(broker: ScriptedBroker) -> None:
+async def test_describe_broker_by_address(broker: ScriptedBroker) -> None:
     facts = DescribeBrokerResponse(
         *(1, "1.0", "c", 77, 0, 0, "a:1", "a:1", "/data", 1, 1, 1, 1, "majority", 0, [], []),
     )
@@ -113,13 +113,13 @@ async def test_a_broker_by_its_address(broker: ScriptedBroker) -> None:
         assert await admin.describe_broker(1) == facts
 
 
-def test_every_call_has_its_method() -> None:
+def test_every_operation_has_an_async_method() -> None:
     calls = {name for name in dir(AdminCalls) if not name.startswith("_")}
     assert calls == {name for name in vars(AsyncAdmin) if not name.startswith("_")} - {"close"}
 
 
 @looped
-async def test_one_that_is_dropped_is_closed_with_a_warning(broker: ScriptedBroker) -> None:
+async def test_garbage_collected_admin_is_closed_with_a_warning(broker: ScriptedBroker) -> None:
     admin = AsyncAdmin(broker.address)
     await admin.list_topics()
     client = admin._client

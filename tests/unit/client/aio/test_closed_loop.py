@@ -1,4 +1,4 @@
-"""Clients that outlive their loop: they end with it, give everything back, and say what is lost."""
+"""Clients whose event loop is closed: they stop, release resources and log lost records."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ Start = Callable[[str], Awaitable[Client]]
 
 @pytest.fixture
 def broker() -> Iterator[ScriptedBroker]:
-    """And no context is left behind it."""
+    """Run a scripted broker, and check afterwards that no ZeroMQ context has leaked."""
     before = set(zmq_transport._open_contexts)
     with ScriptedBroker({"t": 1}) as running:
         yield running
@@ -54,7 +54,7 @@ def new_loop() -> contextlib.closing[asyncio.AbstractEventLoop]:
 
 
 @pytest.mark.parametrize("start", [admin, producer, consumer])
-def test_a_loop_that_is_closed_ends_its_clients(
+def test_closing_a_loop_closes_its_clients(
     broker: ScriptedBroker, start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     with new_loop() as loop:
@@ -70,9 +70,7 @@ def test_a_loop_that_is_closed_ends_its_clients(
 
 
 @pytest.mark.parametrize("start", [admin, producer, consumer])
-def test_a_close_in_another_loop_gives_everything_back(
-    broker: ScriptedBroker, start: Start
-) -> None:
+def test_close_in_another_loop_releases_all_resources(broker: ScriptedBroker, start: Start) -> None:
     with new_loop() as loop:
         client = loop.run_until_complete(start(broker.address))
         asyncio.run(client.close())
@@ -81,7 +79,7 @@ def test_a_close_in_another_loop_gives_everything_back(
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("is_closed", [True, False])
-def test_a_job_that_closes_nothing_leaves_nothing(
+def test_job_that_never_closes_its_producer_leaks_nothing(
     broker: ScriptedBroker, caplog: pytest.LogCaptureFixture, *, is_closed: bool
 ) -> None:
     async def job() -> "weakref.ref[object]":
@@ -100,10 +98,10 @@ def test_a_job_that_closes_nothing_leaves_nothing(
     assert work() is None
 
 
-def test_own_work_that_got_no_round_does_nothing_and_warns_of_nothing(
+def test_internal_coroutine_that_never_runs_does_nothing_and_does_not_warn(
     recwarn: pytest.WarningsRecorder,
 ) -> None:
-    """The collector may come to it before it comes to who would unwind it."""
+    """The garbage collector may finalize the coroutine before the object that would close it."""
     lock = asyncio.Lock()
     work = waiting.begun(lock.acquire)
     del work
@@ -111,7 +109,7 @@ def test_own_work_that_got_no_round_does_nothing_and_warns_of_nothing(
     assert not recwarn
 
 
-def test_open_records_end_with_their_loop_and_no_more_are_taken(
+def test_pending_records_fail_with_their_loop_and_new_ones_are_rejected(
     broker: ScriptedBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     told: list[AsyncDelivery] = []
@@ -129,7 +127,7 @@ def test_open_records_end_with_their_loop_and_no_more_are_taken(
 
 
 @pytest.mark.parametrize("rounds", range(1, 8))
-def test_a_loop_may_be_closed_amid_a_first_call(
+def test_loop_can_be_closed_during_the_first_call(
     broker: ScriptedBroker, rounds: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = AsyncConsumer("t", bootstrap_servers=broker.address)
@@ -147,7 +145,7 @@ def test_a_loop_may_be_closed_amid_a_first_call(
     assert not caplog.records
 
 
-def test_a_loop_that_runs_for_days_keeps_its_clients(
+def test_loop_that_runs_for_days_keeps_its_clients_open(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(at_loop_end, "DAY_S", 0)
@@ -159,10 +157,10 @@ def test_a_loop_that_runs_for_days_keeps_its_clients(
     asyncio.run(main())
 
 
-def test_a_child_that_closes_the_parents_loop_ends_nothing(
+def test_closing_the_loop_in_a_forked_child_does_not_close_clients(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where no hook has told the clients of the fork."""
+    """This holds even if no fork hook has run."""
     with monkeypatch.context() as child, new_loop() as loop:
         client = loop.run_until_complete(admin(broker.address))
         child.setattr(os, "getpid", lambda: 0)
@@ -171,7 +169,7 @@ def test_a_child_that_closes_the_parents_loop_ends_nothing(
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_generator_has_its_last_word_unless_it_waits_for_the_end(
+def test_generator_cleanup_runs_before_clients_close_unless_it_hangs(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
 ) -> None:
     kept: list[object] = []
@@ -198,7 +196,7 @@ def test_a_generator_has_its_last_word_unless_it_waits_for_the_end(
     assert broker.values("t") == ([b"first"] if hangs else [b"first", b"last"])
 
 
-def test_a_last_word_is_delivered_also_if_it_is_the_first(broker: ScriptedBroker) -> None:
+def test_first_send_during_generator_cleanup_is_delivered(broker: ScriptedBroker) -> None:
     kept: list[object] = []
 
     async def generator(client: AsyncBatchProducer) -> AsyncGenerator[None]:

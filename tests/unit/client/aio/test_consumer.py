@@ -1,4 +1,4 @@
-"""The façade in a loop: what a task sees. A broker of one thread stands in for a real one."""
+"""`AsyncConsumer` against a scripted broker."""
 
 import asyncio
 import logging
@@ -32,7 +32,7 @@ T, ZERO, ONE = TopicPartition("t", 0), TopicPartition("two", 0), TopicPartition(
 
 @pytest.fixture
 def broker() -> Iterator[ScriptedBroker]:
-    """Topic `t` has ten records in one partition, `two` five in each of two."""
+    """Run a broker. Topic `t` has ten records, and `two` has two partitions of five."""
     with ScriptedBroker({"t": 1, "two": 2, "empty": 1}) as running:
         running.fill("t", 0, 10)
         running.fill("two", 0, 5)
@@ -42,7 +42,7 @@ def broker() -> Iterator[ScriptedBroker]:
 
 def reading(broker: ScriptedBroker, *topics: str, **settings: object) -> AsyncConsumer:
     values = {"auto_offset_reset": "earliest", "request_timeout_ms": 5_000, **settings}
-    return AsyncConsumer(topics, bootstrap_servers=broker.address, **values)  # type: ignore[arg-type]  # by name
+    return AsyncConsumer(topics, bootstrap_servers=broker.address, **values)  # type: ignore[arg-type]  # kwargs
 
 
 async def take(consumer: AsyncConsumer, count: int) -> list[Record]:
@@ -59,7 +59,7 @@ def offsets(records: list[Record]) -> list[int]:
 
 
 def counted(consumer: AsyncConsumer) -> list[str]:
-    """What it subscribes to from now on."""
+    """Return a list that records the consumer's future subscriptions."""
     subscribed: list[str] = []
     real = consumer._do_subscribe
 
@@ -67,7 +67,7 @@ def counted(consumer: AsyncConsumer) -> list[str]:
         subscribed.extend(topics)
         return real(topics, *functions)
 
-    consumer._do_subscribe = noted  # type: ignore[method-assign, assignment]  # noted
+    consumer._do_subscribe = noted  # type: ignore[method-assign, assignment]  # spy
     return subscribed
 
 
@@ -75,7 +75,7 @@ def counted(consumer: AsyncConsumer) -> list[str]:
 
 
 @looped
-async def test_topics_are_subscribed_to_at_the_latest_by_the_first_call(
+async def test_constructor_topics_are_subscribed_by_the_first_call(
     broker: ScriptedBroker,
 ) -> None:
     async with reading(broker, "two", "t") as consumer:
@@ -93,7 +93,7 @@ async def test_topics_are_subscribed_to_at_the_latest_by_the_first_call(
 
 
 @looped
-async def test_an_unknown_topic_leaves_nothing_open(broker: ScriptedBroker) -> None:
+async def test_unknown_topic_leaks_nothing(broker: ScriptedBroker) -> None:
     consumer = reading(broker, "nope")
     with pytest.raises(UnknownTopic):
         await consumer.__aenter__()
@@ -105,7 +105,7 @@ async def test_an_unknown_topic_leaves_nothing_open(broker: ScriptedBroker) -> N
 
 
 @looped
-async def test_what_is_subscribed_to_by_hand_comes_instead(broker: ScriptedBroker) -> None:
+async def test_subscribe_or_assign_replaces_the_current_topics(broker: ScriptedBroker) -> None:
     async with reading(broker) as consumer:
         with pytest.raises(InvalidArgument, match="nothing is assigned"):
             await consumer.poll()
@@ -126,14 +126,14 @@ async def test_what_is_subscribed_to_by_hand_comes_instead(broker: ScriptedBroke
 
 
 @looped
-async def test_functions_that_are_told_may_be_coroutine_functions(
+async def test_callbacks_may_be_coroutine_functions(
     broker: ScriptedBroker,
 ) -> None:
     told: list[object] = []
     async with reading(broker) as consumer:
 
         async def on_assign(new: list[TopicPartition]) -> None:
-            # It may ask the consumer, too.
+            # The callback may also call the consumer.
             told.append([await consumer.position(*one) for one in new])
 
         await consumer.subscribe("two", on_assign, told.append)
@@ -142,7 +142,7 @@ async def test_functions_that_are_told_may_be_coroutine_functions(
 
 
 @looped
-async def test_an_error_of_a_told_function_comes_out_and_loses_nothing(
+async def test_callback_error_propagates_and_loses_no_records(
     broker: ScriptedBroker,
 ) -> None:
     async def refuse(_new: object) -> None:
@@ -158,26 +158,28 @@ async def test_an_error_of_a_told_function_comes_out_and_loses_nothing(
 
 
 @looped
-async def test_poll_gives_what_is_there_and_waits_for_what_comes(broker: ScriptedBroker) -> None:
+async def test_poll_returns_available_records_and_waits_for_new_ones(
+    broker: ScriptedBroker,
+) -> None:
     async with reading(broker, "t") as consumer:
         assert offsets(await take(consumer, 4)) == [0, 1, 2, 3]
         assert offsets(await take(consumer, 6)) == [4, 5, 6, 7, 8, 9]
         assert await consumer.poll(0.01) == []
         for timeout in (-1, "x"):
             with pytest.raises(InvalidArgument):
-                await consumer.poll(timeout)  # type: ignore[arg-type]  # on purpose
+                await consumer.poll(timeout)  # type: ignore[arg-type]  # deliberately wrong
         assert await consumer.lag() == {T: 0}
 
 
 @looped
-async def test_iteration_goes_on_for_ever_and_ends_with_close(broker: ScriptedBroker) -> None:
+async def test_iteration_continues_until_close(broker: ScriptedBroker) -> None:
     consumer = reading(broker, "t")
     seen: list[int] = []
 
     async def read() -> None:
         async for record in consumer:
-            # Not a comprehension: each one shows at once.
-            seen.append(record.offset)  # noqa: PERF401 as above
+            # A comprehension would not make each offset visible immediately.
+            seen.append(record.offset)  # noqa: PERF401 see above
 
     task = asyncio.create_task(read())
     while len(seen) < 10:
@@ -189,7 +191,7 @@ async def test_iteration_goes_on_for_ever_and_ends_with_close(broker: ScriptedBr
 
 @looped
 async def test_a_cancelled_poll_loses_no_record(broker: ScriptedBroker) -> None:
-    """Cancelled after each number of rounds of the loop that a poll may take."""
+    """Cancel after every possible number of event-loop iterations."""
     async with reading(broker, "t") as consumer:
         seen = offsets(await take(consumer, 1))
         cancelled = 0
@@ -234,7 +236,7 @@ async def test_a_cancelled_iteration_loses_no_record(broker: ScriptedBroker) -> 
 
 
 @looped
-async def test_many_tasks_poll_and_each_record_comes_once(broker: ScriptedBroker) -> None:
+async def test_concurrent_polls_deliver_each_record_once(broker: ScriptedBroker) -> None:
     broker.fill("empty", 0, 300)
     async with reading(broker, "empty") as consumer:
         seen: list[int] = []
@@ -248,7 +250,7 @@ async def test_many_tasks_poll_and_each_record_comes_once(broker: ScriptedBroker
 
 
 @looped
-async def test_a_task_that_polls_without_a_pause_lets_the_others_run(
+async def test_continuous_polling_yields_to_other_tasks(
     broker: ScriptedBroker,
 ) -> None:
     async with reading(broker, "t") as consumer:
@@ -270,7 +272,7 @@ async def test_a_task_that_polls_without_a_pause_lets_the_others_run(
 
 
 @looped
-async def test_a_deserializer_that_fails_is_told_and_nothing_is_passed(
+async def test_deserializer_error_is_raised_and_skips_no_record(
     broker: ScriptedBroker,
 ) -> None:
     def value(raw: bytes | None) -> object:
@@ -288,7 +290,7 @@ async def test_a_deserializer_that_fails_is_told_and_nothing_is_passed(
 
 
 @looped
-async def test_lost_records_are_told(broker: ScriptedBroker) -> None:
+async def test_lost_records_are_reported(broker: ScriptedBroker) -> None:
     events: list[Lost] = []
 
     async def on_lost(event: Lost) -> None:
@@ -303,7 +305,7 @@ async def test_lost_records_are_told(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_an_offset_out_of_range_is_an_error_without_a_reset(broker: ScriptedBroker) -> None:
+async def test_offset_out_of_range_raises_without_a_reset_policy(broker: ScriptedBroker) -> None:
     async with reading(broker, "t", auto_offset_reset="none") as consumer:
         consumer.seek("t", 0, 99)
         with pytest.raises(OffsetOutOfRange):
@@ -334,7 +336,7 @@ async def test_positions_and_seeks(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_a_paused_partition_gives_nothing_until_it_is_resumed(
+async def test_paused_partition_returns_nothing_until_resumed(
     broker: ScriptedBroker,
 ) -> None:
     async with reading(broker, "two") as consumer:
@@ -351,7 +353,7 @@ async def test_a_paused_partition_gives_nothing_until_it_is_resumed(
 
 
 @looped
-async def test_a_replay_is_bounded_and_touches_no_position(broker: ScriptedBroker) -> None:
+async def test_replay_is_bounded_and_does_not_move_positions(broker: ScriptedBroker) -> None:
     async with reading(broker, "t") as consumer:
         await take(consumer, 2)
         seen = [one.offset async for one in consumer.replay("t", {0: 3}, {0: 8})]
@@ -359,8 +361,8 @@ async def test_a_replay_is_bounded_and_touches_no_position(broker: ScriptedBroke
         assert await consumer.position("t", 0) == 2
         assert len([one async for one in consumer.replay("two")]) == 10
         with pytest.raises(InvalidArgument):
-            consumer.replay("t", "earliest")  # type: ignore[arg-type]  # on purpose
-        # One that is left early gives everything back.
+            consumer.replay("t", "earliest")  # type: ignore[arg-type]  # deliberately wrong
+        # A replay that is closed early releases its resources.
         early = consumer.replay("t")
         async for _ in early:
             break
@@ -371,7 +373,7 @@ async def test_a_replay_is_bounded_and_touches_no_position(broker: ScriptedBroke
 
 
 @looped
-async def test_calls_of_a_group_need_one(broker: ScriptedBroker) -> None:
+async def test_group_calls_require_a_group_id(broker: ScriptedBroker) -> None:
     async with reading(broker, "t") as consumer:
         record = (await take(consumer, 1))[0]
         for call in (consumer.ack, consumer.nack, consumer.reject):
@@ -386,21 +388,21 @@ async def test_calls_of_a_group_need_one(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_verdicts_and_commits_say_what_they_take(broker: ScriptedBroker) -> None:
+async def test_ack_and_commit_reject_a_list_of_records(broker: ScriptedBroker) -> None:
     async with reading(broker, "t") as consumer:
         records = await take(consumer, 2)
         for call in (consumer.ack, consumer.nack, consumer.reject):
             with pytest.raises(InvalidArgument, match="takes one record and got a list of 2"):
-                call(records)  # type: ignore[arg-type]  # wrong on purpose
+                call(records)  # type: ignore[arg-type]  # deliberately wrong
         with pytest.raises(InvalidArgument, match="offsets takes a mapping and got a list of 2"):
-            await consumer.commit(records)  # type: ignore[arg-type]  # wrong on purpose
+            await consumer.commit(records)  # type: ignore[arg-type]  # deliberately wrong
 
 
-# -- the end ------------------------------------------------------------------------------
+# -- closing ------------------------------------------------------------------------------
 
 
 @looped
-async def test_close_ends_every_wait_at_once(broker: ScriptedBroker) -> None:
+async def test_close_ends_all_waits_immediately(broker: ScriptedBroker) -> None:
     consumer = reading(broker, "empty")
     polls = [asyncio.create_task(consumer.poll(FAR_S)) for _ in range(3)]
     while len(consumer._word.crowd) < 3:
@@ -416,7 +418,7 @@ async def test_close_ends_every_wait_at_once(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_a_wait_for_an_offset_has_a_deadline_and_leaves_nothing(
+async def test_offset_lookup_times_out_and_leaves_no_state(
     broker: ScriptedBroker,
 ) -> None:
     async with reading(broker, "t", request_timeout_ms=200) as consumer:
@@ -435,7 +437,7 @@ async def test_a_wait_for_an_offset_has_a_deadline_and_leaves_nothing(
 
 
 @looped
-async def test_no_broker_is_named() -> None:
+async def test_unreachable_broker_is_reported() -> None:
     consumer = AsyncConsumer("t", bootstrap_servers="127.0.0.1:1", bootstrap_timeout_ms=100)
     with pytest.raises(NoBrokerReachable):
         await consumer.poll(1)
@@ -443,7 +445,7 @@ async def test_no_broker_is_named() -> None:
 
 
 @looped
-async def test_a_broker_that_comes_back_is_read_on(broker: ScriptedBroker) -> None:
+async def test_consumer_resumes_after_a_broker_restart(broker: ScriptedBroker) -> None:
     async with reading(broker, "t", reconnect_backoff_max_ms=50) as consumer:
         await take(consumer, 10)
         broker.close()
@@ -453,7 +455,7 @@ async def test_a_broker_that_comes_back_is_read_on(broker: ScriptedBroker) -> No
 
 
 @looped
-async def test_after_a_fork_the_child_is_refused(broker: ScriptedBroker) -> None:
+async def test_calls_are_rejected_in_a_forked_child(broker: ScriptedBroker) -> None:
     async with reading(broker, "t") as consumer:
         await take(consumer, 1)
         child = os.fork()
@@ -471,7 +473,9 @@ async def test_after_a_fork_the_child_is_refused(broker: ScriptedBroker) -> None
 
 
 @looped
-async def test_growth_is_told(broker: ScriptedBroker, caplog: pytest.LogCaptureFixture) -> None:
+async def test_new_partitions_are_passed_to_on_assign(
+    broker: ScriptedBroker, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.WARNING)
     told: list[TopicPartition] = []
     async with reading(broker, metadata_max_age_ms=50) as consumer:
@@ -484,7 +488,7 @@ async def test_growth_is_told(broker: ScriptedBroker, caplog: pytest.LogCaptureF
 
 
 @looped
-async def test_a_closed_consumer_refuses_a_replay_at_the_call(broker: ScriptedBroker) -> None:
+async def test_closed_consumer_rejects_replay_immediately(broker: ScriptedBroker) -> None:
     consumer = reading(broker)
     await consumer.close()
     with pytest.raises(ClientClosed):

@@ -1,4 +1,4 @@
-"""The awaitable handle of one record."""
+"""`AsyncDelivery`: awaiting, timeouts and callbacks."""
 
 import asyncio
 from contextvars import ContextVar
@@ -35,7 +35,7 @@ def opened(count: int = 3, owner: Hurried | None = None) -> tuple[Batch, list[As
 
 
 @looped
-async def test_awaiting_gives_the_metadata_as_often_as_wanted() -> None:
+async def test_delivery_can_be_awaited_repeatedly() -> None:
     owner = Hurried()
     batch, deliveries = opened(owner=owner)
     tasks = [asyncio.ensure_future(one) for one in (deliveries[2], deliveries[2], deliveries[0])]
@@ -53,7 +53,7 @@ async def test_awaiting_gives_the_metadata_as_often_as_wanted() -> None:
 
 
 @looped
-async def test_waiting_has_a_deadline_and_the_delivery_goes_on() -> None:
+async def test_wait_times_out_while_the_delivery_continues() -> None:
     batch, deliveries = opened()
     with pytest.raises(DeadlineExceeded, match="still open"):
         await deliveries[0].result(timeout=0)
@@ -64,7 +64,7 @@ async def test_waiting_has_a_deadline_and_the_delivery_goes_on() -> None:
 
 
 @looped
-async def test_a_wait_that_is_cancelled_changes_nothing() -> None:
+async def test_cancelled_wait_does_not_affect_the_delivery() -> None:
     batch, deliveries = opened()
     one, other = asyncio.ensure_future(deliveries[0]), asyncio.ensure_future(deliveries[0])
     while len(batch.waiters) < 2:
@@ -76,7 +76,7 @@ async def test_a_wait_that_is_cancelled_changes_nothing() -> None:
 
 
 @looped
-async def test_an_error_may_be_raised_often_without_growing() -> None:
+async def test_traceback_does_not_grow_when_the_error_is_raised_repeatedly() -> None:
     batch, deliveries = opened()
     batch.finish(-1, DeliveryUnknown("no answer"))
     depths = set()
@@ -90,7 +90,7 @@ async def test_an_error_may_be_raised_often_without_growing() -> None:
         await deliveries[1].result()
 
 
-def test_callbacks_get_the_delivery() -> None:
+def test_callbacks_receive_the_delivery() -> None:
     batch, deliveries = opened()
     got: list[AsyncDelivery] = []
     deliveries[1].add_done_callback(got.append)
@@ -99,7 +99,7 @@ def test_callbacks_get_the_delivery() -> None:
     assert got == [deliveries[1], deliveries[2]]
 
 
-def test_a_delivery_shows_its_state() -> None:
+def test_repr_shows_the_delivery_state() -> None:
     batch, deliveries = opened()
     assert repr(deliveries[0]) == "<AsyncDelivery to t-4: open>"
     batch.finish(5, None)
@@ -107,7 +107,7 @@ def test_a_delivery_shows_its_state() -> None:
 
 
 @looped
-async def test_a_callback_sees_the_context_of_who_added_it() -> None:
+async def test_callback_sees_the_context_variables_of_its_caller() -> None:
     request: ContextVar[int] = ContextVar("request")
     batch, deliveries = opened()
     seen: list[int] = []

@@ -1,4 +1,4 @@
-"""The first call of an `AsyncConsumer` subscribes, however impatient its caller is (ACN6)."""
+"""The initial subscription of an `AsyncConsumer` completes even if its calls are cancelled."""
 
 import asyncio
 import time
@@ -24,7 +24,7 @@ def broker() -> Iterator[ScriptedBroker]:
 
 @asynccontextmanager
 async def not_entered(broker: ScriptedBroker, topic: str) -> AsyncIterator[AsyncConsumer]:
-    """One that has had no call yet: `async with` on it would be the first."""
+    """Yield a consumer without entering `async with`, which would already subscribe."""
     consumer = AsyncConsumer(topic, bootstrap_servers=broker.address, auto_offset_reset="earliest")
     try:
         yield consumer
@@ -33,7 +33,7 @@ async def not_entered(broker: ScriptedBroker, topic: str) -> AsyncIterator[Async
 
 
 async def poll_briefly(consumer: AsyncConsumer) -> list[Record]:
-    """A poll that is cancelled behind two rounds of the loop: no answer is as quick."""
+    """Poll, and cancel after two event-loop iterations, before any response can arrive."""
     task = asyncio.create_task(consumer.poll(FAR_S))
     for _ in range(2):
         await asyncio.sleep(0)
@@ -50,13 +50,15 @@ async def first_records(consumer: AsyncConsumer) -> list[Record]:
 
 
 @looped
-async def test_polls_that_are_all_cancelled_come_to_records(broker: ScriptedBroker) -> None:
+async def test_repeatedly_cancelled_polls_eventually_return_records(broker: ScriptedBroker) -> None:
     async with not_entered(broker, "t") as consumer:
         assert [one.offset for one in await first_records(consumer)] == [0, 1, 2]
 
 
 @looped
-async def test_or_to_the_error_and_a_later_one_tries_anew(broker: ScriptedBroker) -> None:
+async def test_repeatedly_cancelled_polls_raise_the_error_and_a_later_poll_retries(
+    broker: ScriptedBroker,
+) -> None:
     async with not_entered(broker, "late") as consumer:
         with pytest.raises(UnknownTopic):
             await first_records(consumer)
@@ -66,7 +68,9 @@ async def test_or_to_the_error_and_a_later_one_tries_anew(broker: ScriptedBroker
 
 
 @looped
-async def test_what_is_subscribed_to_meanwhile_stands(broker: ScriptedBroker) -> None:
+async def test_subscribe_replaces_an_initial_subscription_in_progress(
+    broker: ScriptedBroker,
+) -> None:
     async with not_entered(broker, "t") as consumer:
         await poll_briefly(consumer)
         first = consumer._subscribing
@@ -77,7 +81,7 @@ async def test_what_is_subscribed_to_meanwhile_stands(broker: ScriptedBroker) ->
 
 
 @looped
-async def test_an_old_error_is_only_logged(
+async def test_stale_subscription_error_is_only_logged(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("ringlog.client.aio.consumer.FRESH_MS", -1)
@@ -91,7 +95,7 @@ async def test_an_old_error_is_only_logged(
 
 
 @looped
-async def test_a_refused_subscription_leaves_the_first(broker: ScriptedBroker) -> None:
+async def test_failed_subscribe_keeps_the_constructor_topics(broker: ScriptedBroker) -> None:
     async with not_entered(broker, "t") as consumer:
         with pytest.raises(UnknownTopic):
             await consumer.subscribe("none")
@@ -99,7 +103,7 @@ async def test_a_refused_subscription_leaves_the_first(broker: ScriptedBroker) -
 
 
 @looped
-async def test_so_does_one_that_is_cancelled(broker: ScriptedBroker) -> None:
+async def test_cancelled_subscribe_keeps_the_constructor_topics(broker: ScriptedBroker) -> None:
     async with not_entered(broker, "t") as consumer:
         task = asyncio.create_task(consumer.subscribe("other"))
         await asyncio.sleep(0)
@@ -109,7 +113,9 @@ async def test_so_does_one_that_is_cancelled(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_health_names_its_error_until_it_is_subscribed(broker: ScriptedBroker) -> None:
+async def test_health_reports_the_error_until_the_subscription_succeeds(
+    broker: ScriptedBroker,
+) -> None:
     async with not_entered(broker, "late") as consumer:
         await poll_briefly(consumer)
         assert consumer._subscribing is not None
@@ -127,7 +133,7 @@ async def test_health_names_its_error_until_it_is_subscribed(broker: ScriptedBro
 @pytest.mark.parametrize("is_poll_first", [True, False])
 @pytest.mark.parametrize(("topic", "read"), [("other", "other"), ("none", "t")])
 @looped
-async def test_a_poll_beside_a_subscribe_reads_what_stands_then(
+async def test_poll_during_subscribe_reads_the_resulting_subscription(
     broker: ScriptedBroker, topic: str, read: str, *, is_poll_first: bool
 ) -> None:
     broker.fill("other", 0, 3)
@@ -141,7 +147,7 @@ async def test_a_poll_beside_a_subscribe_reads_what_stands_then(
 
 
 @looped
-async def test_a_refused_one_does_not_undo_another_beside_it(broker: ScriptedBroker) -> None:
+async def test_failed_subscribe_does_not_undo_a_concurrent_one(broker: ScriptedBroker) -> None:
     async with not_entered(broker, "t") as consumer:
         calls = map(consumer.subscribe, ("none", "other"))
         await asyncio.gather(*calls, return_exceptions=True)
@@ -151,11 +157,11 @@ async def test_a_refused_one_does_not_undo_another_beside_it(broker: ScriptedBro
 
 @pytest.mark.parametrize("kind", [ValueError, UnknownTopic])
 @looped
-async def test_an_on_assign_that_raises_keeps_its_subscription(
+async def test_subscription_is_kept_when_on_assign_raises(
     broker: ScriptedBroker, kind: type[Exception]
 ) -> None:
     async def on_assign(partitions: list[TopicPartition]) -> None:
-        await asyncio.wait_for(consumer.position(partitions[0]), FAR_S)  # is not held up
+        await asyncio.wait_for(consumer.position(partitions[0]), FAR_S)  # must not block
         raise kind("its own")
 
     broker.fill("other", 0, 3)
@@ -166,7 +172,7 @@ async def test_an_on_assign_that_raises_keeps_its_subscription(
 
 
 @looped
-async def test_who_waits_for_a_subscribe_hears_of_the_close(broker: ScriptedBroker) -> None:
+async def test_calls_waiting_for_a_subscribe_fail_on_close(broker: ScriptedBroker) -> None:
     async with not_entered(broker, "t") as consumer:
         calls = consumer.subscribe("other"), consumer.lag(), consumer.subscribe("t")
         tasks = [asyncio.create_task(one) for one in calls]

@@ -1,4 +1,4 @@
-"""The edge to zmq and the loop, against a broker of one thread and against no broker."""
+"""`AsyncClient` with real ZeroMQ sockets, against a scripted broker or an unused port."""
 
 import asyncio
 import os
@@ -37,7 +37,7 @@ ID = InitProducerIdRequest()
 
 def client_of(*addresses: str, **settings: int) -> AsyncClient:
     values = {"bootstrap_timeout_ms": 5_000, "connect_timeout_ms": 2_000, **settings}
-    return AsyncClient(ClientConfig(addresses, **values))  # type: ignore[arg-type]  # by name
+    return AsyncClient(ClientConfig(addresses, **values))  # type: ignore[arg-type]  # kwargs
 
 
 async def error_of(*addresses: str, **settings: int) -> RinglogError:
@@ -58,7 +58,7 @@ def unused_port() -> int:
 
 
 @looped
-async def test_calls_are_answered_without_a_thread_each() -> None:
+async def test_calls_complete_without_a_thread_per_call() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         client = client_of(broker.address)
         found = (await client.call(ANY_BROKER, MetadataRequest(["t"]))).expect(MetadataResponse)
@@ -73,17 +73,19 @@ async def test_calls_are_answered_without_a_thread_each() -> None:
 
 
 @looped
-async def test_more_answers_than_a_round_takes_all_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They wait in the socket before the loop looks: its descriptor tells of them once."""
+async def test_responses_beyond_the_read_limit_of_one_iteration_all_arrive(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The responses are queued before the loop polls, so the descriptor signals only once."""
     count = 3 * MESSAGES_PER_ROUND
-    # As if nobody had asked for them: what is owed is read in one round.
+    # Treat the responses as unexpected, because expected ones are exempt from the read limit.
     monkeypatch.setattr(Wire, "owed", property(lambda _: 0, lambda *_: None))
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
-        # No timer makes it look again.
-        client._arm = lambda *_: None  # type: ignore[method-assign]  # switched off
-        # Of any broker it would ask another one after a quarter of a second, by a timer.
+        # Disable the timer, which would also trigger a read.
+        client._arm = lambda *_: None  # type: ignore[method-assign]  # stub
+        # Use a fixed address: with ANY_BROKER, a timer would try another broker after 250 ms.
         route = AtAddress(broker.address)
         calls = asyncio.create_task(client.call_all([(route, ID, ())] * count, timeout_ms=30_000))
         for _ in range(3):
@@ -96,7 +98,7 @@ async def test_more_answers_than_a_round_takes_all_come(monkeypatch: pytest.Monk
 
 
 @looped
-async def test_refused_and_unresolvable_addresses_are_each_named() -> None:
+async def test_error_names_each_refused_or_unresolvable_address() -> None:
     refused = f"127.0.0.1:{unused_port()}"
     error = await error_of(refused, "no-such-host.invalid:5555")
     assert isinstance(error, NoBrokerReachable)
@@ -106,7 +108,7 @@ async def test_refused_and_unresolvable_addresses_are_each_named() -> None:
 
 
 @looped
-async def test_a_server_that_says_nothing_is_named() -> None:
+async def test_error_names_a_server_that_does_not_respond() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         error = await error_of(address, connect_timeout_ms=150)
@@ -115,7 +117,7 @@ async def test_a_server_that_says_nothing_is_named() -> None:
 
 
 @looped
-async def test_another_version_is_named_at_once() -> None:
+async def test_version_mismatch_is_reported_immediately() -> None:
     with ScriptedBroker({}) as broker:
         broker.apis[int(ApiKey.METADATA)] = (5, 6)
         broker.version = "7.0.0"
@@ -125,7 +127,7 @@ async def test_another_version_is_named_at_once() -> None:
 
 
 @looped
-async def test_a_broker_that_comes_back_on_the_same_port_is_found_again() -> None:
+async def test_client_reconnects_to_a_broker_restarted_on_the_same_port() -> None:
     broker = ScriptedBroker({"t": 1})
     client = client_of(broker.address, retry_backoff_max_ms=100)
     (await client.call(ANY_BROKER, ID)).expect(InitProducerIdResponse)
@@ -136,7 +138,7 @@ async def test_a_broker_that_comes_back_on_the_same_port_is_found_again() -> Non
 
 
 @looped
-async def test_the_end_of_a_connection_ends_a_single_attempt_at_once() -> None:
+async def test_disconnect_immediately_fails_a_call_without_retries() -> None:
     broker = ScriptedBroker({})
     broker.script = lambda request, _: "drop" if request.api_key else None
     client = client_of(broker.address)
@@ -151,7 +153,7 @@ async def test_the_end_of_a_connection_ends_a_single_attempt_at_once() -> None:
 
 
 @looped
-async def test_a_call_ends_with_its_deadline() -> None:
+async def test_call_times_out_at_its_deadline() -> None:
     with ScriptedBroker({}) as broker:
         broker.script = lambda request, _: "drop" if request.api_key else None
         client = client_of(broker.address)
@@ -161,7 +163,7 @@ async def test_a_call_ends_with_its_deadline() -> None:
 
 
 @looped
-async def test_a_call_that_is_cancelled_leaves_the_client_as_it_was() -> None:
+async def test_client_keeps_working_after_a_cancelled_call() -> None:
     with ScriptedBroker({}) as broker:
         broker.script = lambda request, count: (
             "drop" if request.api_key == ApiKey.INIT_PRODUCER_ID and not count else None
@@ -173,7 +175,7 @@ async def test_a_call_that_is_cancelled_leaves_the_client_as_it_was() -> None:
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        # Its deadline passes meanwhile.
+        # The deadline of the cancelled call passes during these calls.
         for _ in range(5):
             (await client.call(ANY_BROKER, ID)).expect(InitProducerIdResponse)
             await asyncio.sleep(0.22)
@@ -181,7 +183,7 @@ async def test_a_call_that_is_cancelled_leaves_the_client_as_it_was() -> None:
 
 
 @looped
-async def test_close_answers_what_is_open_and_refuses_what_comes() -> None:
+async def test_close_fails_pending_calls_and_rejects_new_ones() -> None:
     client = client_of(f"127.0.0.1:{unused_port()}", bootstrap_timeout_ms=60_000)
     call = asyncio.create_task(client.call(ANY_BROKER, ID, timeout_ms=60_000))
     await asyncio.sleep(0)
@@ -193,7 +195,7 @@ async def test_close_answers_what_is_open_and_refuses_what_comes() -> None:
 
 
 @looped
-async def test_close_during_dialling_ends_the_dialling() -> None:
+async def test_close_cancels_a_connection_attempt() -> None:
     client = client_of("no-such-host.invalid:1", bootstrap_timeout_ms=60_000)
     call = asyncio.create_task(client.call(ANY_BROKER, ID))
     while not client._dials:
@@ -203,12 +205,12 @@ async def test_close_during_dialling_ends_the_dialling() -> None:
 
 
 @looped
-async def test_an_attempt_to_connect_that_somebody_cancels_is_made_again() -> None:
-    """`asyncio.run` cancels all tasks at its end, and what is left may have records to deliver."""
+async def test_cancelled_connection_attempt_is_retried() -> None:
+    """`asyncio.run` cancels all tasks at its end, when a producer may still hold records."""
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address, connect_timeout_ms=60_000)
         answered = asyncio.get_running_loop().create_future()
-        on_done = lambda answer, _now_ms: answered.set_result(answer)  # noqa: E731 one line
+        on_done = lambda answer, _now_ms: answered.set_result(answer)  # noqa: E731 short callback
         client.submit(Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=on_done))
         while not client._dials:
             await asyncio.sleep(0)
@@ -219,7 +221,7 @@ async def test_an_attempt_to_connect_that_somebody_cancels_is_made_again() -> No
 
 
 @looped
-async def test_a_close_that_is_cancelled_has_closed() -> None:
+async def test_cancelled_close_still_closes_the_client() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
@@ -235,7 +237,7 @@ async def test_a_close_that_is_cancelled_has_closed() -> None:
 
 
 @looped
-async def test_a_client_that_was_never_used_closes_without_anything() -> None:
+async def test_unused_client_closes_cleanly() -> None:
     client = client_of("127.0.0.1:1")
     await client.close()
     assert client._left is None
@@ -244,7 +246,7 @@ async def test_a_client_that_was_never_used_closes_without_anything() -> None:
 
 
 @looped
-async def test_what_is_sent_before_the_end_leaves_the_process() -> None:
+async def test_request_sent_just_before_close_reaches_the_broker() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
@@ -260,7 +262,7 @@ async def test_what_is_sent_before_the_end_leaves_the_process() -> None:
 
 
 class Bomb:
-    """An agent that fails in its turn, once it is armed."""
+    """An agent that raises in the I/O iteration once it is armed."""
 
     armed = False
     ended = 0
@@ -276,7 +278,7 @@ class Bomb:
 
 @pytest.mark.parametrize("place", ["turn", "inbox", "callback"])
 @looped
-async def test_a_client_that_fails_tells_everybody_at_once(
+async def test_internal_error_fails_all_calls_immediately(
     place: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = client_of("127.0.0.1:1", bootstrap_timeout_ms=60_000)
@@ -306,7 +308,7 @@ async def test_a_client_that_fails_tells_everybody_at_once(
     await client.close()
 
 
-def test_another_loop_is_refused_and_so_is_none() -> None:
+def test_use_in_another_loop_or_without_a_loop_is_rejected() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         with pytest.raises(InvalidArgument, match="event loop"):
@@ -321,7 +323,7 @@ def test_another_loop_is_refused_and_so_is_none() -> None:
 
 
 @looped
-async def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on() -> None:
+async def test_forked_child_is_rejected_and_the_parent_continues() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
@@ -341,7 +343,7 @@ async def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on() -> Non
 
 
 @looped
-async def test_an_idle_client_sleeps() -> None:
+async def test_idle_client_does_not_poll() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
@@ -352,19 +354,19 @@ async def test_an_idle_client_sleeps() -> None:
             rounds.append(now_ms)
             return settle(now_ms)
 
-        client._settle = counted  # type: ignore[method-assign]  # counted
+        client._settle = counted  # type: ignore[method-assign]  # spy
         await asyncio.sleep(0.2)
         assert len(rounds) < 5
         await client.close()
 
 
 @looped
-async def test_a_round_that_is_due_earlier_than_the_timer_says_is_taken_then() -> None:
+async def test_earlier_deadline_reschedules_the_timer() -> None:
     client = client_of("127.0.0.1:1")
     client.post(lambda _: None)
     await asyncio.sleep(0)
     taken = asyncio.Event()
-    client._round = taken.set  # type: ignore[method-assign]  # noted
+    client._round = taken.set  # type: ignore[method-assign]  # spy
     now_ms = monotonic_ms()
     for later_ms in (60_000, 20, 70_000):
         client._arm(now_ms + later_ms, now_ms)
@@ -373,7 +375,7 @@ async def test_a_round_that_is_due_earlier_than_the_timer_says_is_taken_then() -
 
 
 @looped
-async def test_of_a_crowd_of_calls_few_are_under_way_and_the_others_keep_their_time() -> None:
+async def test_concurrent_calls_are_limited_and_queued_calls_keep_their_deadline() -> None:
     dropped = ApiKey.INIT_PRODUCER_ID
     with ScriptedBroker({}) as broker:
         broker.script = lambda request, _: "drop" if request.api_key == dropped else None
@@ -406,7 +408,7 @@ async def test_of_a_crowd_of_calls_few_are_under_way_and_the_others_keep_their_t
     ],
 )
 @looped
-async def test_a_loop_that_stood_still_is_named_where_work_was_open(
+async def test_blocked_loop_is_logged_only_if_work_was_pending(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, steps: str, is_told: bool
 ) -> None:
     stood_ms = 0
@@ -432,7 +434,7 @@ async def test_a_loop_that_stood_still_is_named_where_work_was_open(
 
 
 @looped
-async def test_close_ends_in_a_loop_that_no_thread_can_wake(
+async def test_close_returns_in_a_loop_that_threads_cannot_wake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("ringlog.client.aio.io_loop.LEAVING_S", 0.01)

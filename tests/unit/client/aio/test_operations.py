@@ -1,4 +1,4 @@
-"""Going through a call that waits, asks and tells, by awaiting."""
+"""The asyncio runner for operations that send requests, wait and invoke callbacks."""
 
 import asyncio
 from functools import partial
@@ -26,7 +26,7 @@ async def go(call: Waits[T], changed: LoopChanged | None = None) -> T:
 
 
 @looped
-async def test_answers_come_back_and_functions_are_awaited() -> None:
+async def test_responses_are_returned_and_callbacks_are_awaited() -> None:
     told: list[int] = []
 
     async def slow() -> None:
@@ -44,9 +44,7 @@ async def test_answers_come_back_and_functions_are_awaited() -> None:
 
 
 @looped
-async def test_who_comes_amid_a_call_can_tell_and_whoever_comes_while_it_waits_is_not_amid() -> (
-    None
-):
+async def test_lock_is_held_during_a_call_and_released_while_it_waits() -> None:
     changed = LoopChanged()
     is_mine: list[bool] = []
 
@@ -68,7 +66,7 @@ async def test_who_comes_amid_a_call_can_tell_and_whoever_comes_while_it_waits_i
 
 
 @looped
-async def test_a_wait_ends_with_its_time_and_with_a_change() -> None:
+async def test_wait_ends_on_timeout_or_notification() -> None:
     changed = LoopChanged()
     is_so: list[bool] = []
 
@@ -89,7 +87,7 @@ async def test_a_wait_ends_with_its_time_and_with_a_change() -> None:
 
 
 @looped
-async def test_a_cancellation_is_raised_where_it_waits() -> None:
+async def test_cancellation_is_raised_inside_the_operation() -> None:
     changed, seen = LoopChanged(), []
 
     def call() -> Waits[None]:
@@ -111,7 +109,7 @@ async def test_a_cancellation_is_raised_where_it_waits() -> None:
 
 
 @looped
-async def test_an_error_of_a_told_coroutine_may_be_caught() -> None:
+async def test_operation_can_catch_the_error_of_an_async_callback() -> None:
     async def fail() -> None:
         raise ValueError
 
@@ -125,7 +123,7 @@ async def test_an_error_of_a_told_coroutine_may_be_caught() -> None:
     assert await go(call()) == "caught"
 
 
-def test_a_loop_that_is_gone_ends_the_call() -> None:
+def test_operation_is_closed_when_its_loop_is_gone() -> None:
     changed, ended = LoopChanged(), list[bool]()
 
     def call() -> Waits[None]:
@@ -150,7 +148,7 @@ def test_a_loop_that_is_gone_ends_the_call() -> None:
 
 
 @looped
-async def test_closing_the_awaiting_coroutine_closes_the_call() -> None:
+async def test_closing_the_coroutine_closes_the_operation() -> None:
     changed, ended = LoopChanged(), list[bool]()
 
     def call() -> Waits[None]:
@@ -168,14 +166,14 @@ async def test_closing_the_awaiting_coroutine_closes_the_call() -> None:
     assert ended == [True]
 
 
-def test_nobody_blocks_a_loop() -> None:
+def test_blocking_wait_is_rejected() -> None:
     with pytest.raises(AssertionError):
         LoopChanged().wait(1)
 
 
 @looped
-async def test_a_word_of_another_thread_right_behind_the_lock_is_heard() -> None:
-    class Overtaken(LoopChanged):  # type: ignore[misc]  # see `Monitor`
+async def test_notification_right_after_the_lock_is_released_is_not_missed() -> None:
+    class Overtaken(LoopChanged):  # type: ignore[misc]  # typeshed marks RLock as final
         def release(self) -> None:
             super().release()
             self.notify_all()

@@ -1,4 +1,4 @@
-"""The façade in a loop: what a task sees. A broker of one thread stands in for a real one."""
+"""`AsyncBatchProducer` against a scripted broker."""
 
 import asyncio
 import os
@@ -39,12 +39,12 @@ def broker() -> Iterator[ScriptedBroker]:
 
 
 def silent(request: RequestHeader, _count: int) -> object:
-    """Never answer a produce request."""
+    """Drop all produce requests."""
     return "drop" if request.api_key == ApiKey.PRODUCE else None
 
 
 @looped
-async def test_a_record_and_what_became_of_it(broker: ScriptedBroker) -> None:
+async def test_send_returns_a_delivery_with_the_record_metadata(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         delivery = await producer.send("t", b"value", key=b"k", headers={"a": "b"}, timestamp_ms=7)
         assert not delivery.done()
@@ -57,7 +57,7 @@ async def test_a_record_and_what_became_of_it(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_fast_and_slow_records_keep_their_order(broker: ScriptedBroker) -> None:
+async def test_fast_path_and_slow_path_records_keep_their_order(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         deliveries: list[AsyncDelivery] = []
         for number in range(3000):
@@ -75,7 +75,7 @@ async def test_fast_and_slow_records_keep_their_order(broker: ScriptedBroker) ->
 
 
 @looped
-async def test_many_tasks_send_each_in_its_order(broker: ScriptedBroker) -> None:
+async def test_concurrent_tasks_each_keep_their_order(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address, batch_size=16) as producer:
 
         async def send(name: int) -> list[int]:
@@ -93,10 +93,10 @@ async def test_many_tasks_send_each_in_its_order(broker: ScriptedBroker) -> None
 @pytest.mark.parametrize(("batch_size", "batches", "turns"), [(100, 10, 3), (4096, 4, 4)])
 @pytest.mark.usefixtures("no_turn_by_time")
 @looped
-async def test_a_task_that_sends_without_a_pause_lets_the_others_run(
+async def test_continuous_sending_yields_to_other_tasks(
     broker: ScriptedBroker, batch_size: int, batches: int, turns: int
 ) -> None:
-    """After three small batches, or one large, which leave then and not when it ends."""
+    """The task yields after three small batches or one large one, so that they are sent."""
     found = 0
 
     async def other() -> None:
@@ -117,14 +117,14 @@ async def test_a_task_that_sends_without_a_pause_lets_the_others_run(
 
 
 @looped
-async def test_many_tasks_ask_once_for_a_topic(broker: ScriptedBroker) -> None:
+async def test_concurrent_tasks_share_one_metadata_lookup(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         sends = [asyncio.create_task(producer.send("t", b"x")) for _ in range(50)]
         await asyncio.sleep(0)
         sends[0].cancel()
         deliveries = await asyncio.gather(*sends[1:])
         await asyncio.gather(*deliveries)
-        # The session asks once for itself, too.
+        # The network client makes one metadata request of its own.
         assert broker.seen.count(ApiKey.METADATA) <= 2
         assert len(broker.values("t")) == 49
         failed = await asyncio.gather(
@@ -148,25 +148,25 @@ async def test_many_tasks_ask_once_for_a_topic(broker: ScriptedBroker) -> None:
     ],
 )
 @looped
-async def test_what_cannot_be_sent_is_refused(
+async def test_invalid_records_are_rejected(
     topic: str, kwargs: dict[str, object], error: type[RinglogError], broker: ScriptedBroker
 ) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         with pytest.raises(error):
-            await producer.send(topic, kwargs.pop("value", b"x"), **kwargs)  # type: ignore[arg-type]  # by name
+            await producer.send(topic, kwargs.pop("value", b"x"), **kwargs)  # type: ignore[arg-type]  # kwargs
     assert broker.values("t") == []
 
 
 def full(**settings: int) -> dict[str, int]:
-    """Settings with which a second batch finds no room."""
+    """Return settings under which a second batch does not fit in the buffer."""
     return {"buffer_memory": 1024, "batch_bytes": 1024, "batch_size": 1, **settings}
 
 
 @looped
-async def test_without_room_it_waits_and_then_says_so(broker: ScriptedBroker) -> None:
+async def test_send_waits_for_buffer_space_and_then_raises(broker: ScriptedBroker) -> None:
     broker.script = silent
-    producer = AsyncBatchProducer(broker.address, **full(max_block_ms=50))  # type: ignore[arg-type]  # by name
-    await ended(producer._intake.looks.join("t")[0], 20)  # it need not be found in 50 ms
+    producer = AsyncBatchProducer(broker.address, **full(max_block_ms=50))  # type: ignore[arg-type]  # kwargs
+    await ended(producer._intake.looks.join("t")[0], 20)  # the lookup may take over 50 ms
     await producer.send("t", b"x" * 900)
     with pytest.raises(BufferFull, match="max_block_ms = 50"):
         await producer.send("t", b"x" * 900)
@@ -176,9 +176,9 @@ async def test_without_room_it_waits_and_then_says_so(broker: ScriptedBroker) ->
 
 
 @looped
-async def test_room_that_comes_back_is_given_to_whoever_waits(broker: ScriptedBroker) -> None:
+async def test_freed_buffer_space_goes_to_a_waiting_send(broker: ScriptedBroker) -> None:
     settings = full(buffer_memory=3000)
-    async with AsyncBatchProducer(broker.address, **settings) as producer:  # type: ignore[arg-type]  # by name
+    async with AsyncBatchProducer(broker.address, **settings) as producer:  # type: ignore[arg-type]  # kwargs
         sends = [asyncio.create_task(producer.send("t", b"%900d" % n)) for n in range(40)]
         deliveries = await asyncio.gather(*sends)
         await asyncio.gather(*deliveries)
@@ -187,9 +187,9 @@ async def test_room_that_comes_back_is_given_to_whoever_waits(broker: ScriptedBr
 
 
 @looped
-async def test_a_send_that_is_cancelled_was_not_taken(broker: ScriptedBroker) -> None:
+async def test_cancelled_send_does_not_queue_its_record(broker: ScriptedBroker) -> None:
     broker.script = silent
-    producer = AsyncBatchProducer(broker.address, **full(buffer_memory=2048))  # type: ignore[arg-type]  # by name
+    producer = AsyncBatchProducer(broker.address, **full(buffer_memory=2048))  # type: ignore[arg-type]  # kwargs
     first = await producer.send("t", b"x" * 1500)
     waiting = [asyncio.create_task(producer.send("t", b"no" * 400)) for _ in range(3)]
     while producer._accumulator.room.waiting < 3:
@@ -205,10 +205,10 @@ async def test_a_send_that_is_cancelled_was_not_taken(broker: ScriptedBroker) ->
 
 
 @looped
-async def test_a_send_that_is_cancelled_at_any_moment_was_not_taken(
+async def test_send_cancelled_at_any_point_does_not_queue_its_record(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each one opens a batch: the next lets the others run first."""
+    """Every send opens a batch, so the next send yields first and can be cancelled there."""
     monkeypatch.setattr(producer_module, "BATCHES_A_TURN", 1)
     taken = [b"first"]
     cancelled = 0
@@ -235,7 +235,7 @@ async def test_a_send_that_is_cancelled_at_any_moment_was_not_taken(
 
 
 @looped
-async def test_an_awaited_delivery_that_is_cancelled_goes_on(broker: ScriptedBroker) -> None:
+async def test_delivery_continues_after_its_wait_is_cancelled(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         delivery = await producer.send("t", b"x")
         task = asyncio.ensure_future(delivery)
@@ -246,7 +246,7 @@ async def test_an_awaited_delivery_that_is_cancelled_goes_on(broker: ScriptedBro
 
 
 @looped
-async def test_flush_says_how_many_are_open_and_may_be_called_again(
+async def test_flush_timeout_reports_the_pending_count_and_can_be_retried(
     broker: ScriptedBroker,
 ) -> None:
     broker.script = silent
@@ -262,7 +262,7 @@ async def test_flush_says_how_many_are_open_and_may_be_called_again(
 
 
 @looped
-async def test_flush_sends_everything_at_once(broker: ScriptedBroker) -> None:
+async def test_flush_sends_all_batches_immediately(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(
         broker.address, linger_ms=60_000, delivery_timeout_ms=20_000
     ) as producer:
@@ -279,11 +279,11 @@ async def test_flush_sends_everything_at_once(broker: ScriptedBroker) -> None:
             await producer.flush(timeout=0.1)
         assert all(one.batch.outstanding for one in lingering)
         with pytest.raises(DeadlineExceeded):
-            await producer.close(0)  # no answer will come
+            await producer.close(0)  # no response will arrive
 
 
 @looped
-async def test_what_comes_while_it_closes_is_refused(broker: ScriptedBroker) -> None:
+async def test_send_during_close_is_rejected(broker: ScriptedBroker) -> None:
     broker.script = silent
     producer = AsyncBatchProducer(broker.address, delivery_timeout_ms=200)
     await producer.send("t", b"x")
@@ -295,7 +295,7 @@ async def test_what_comes_while_it_closes_is_refused(broker: ScriptedBroker) -> 
 
 
 @looped
-async def test_close_delivers_what_was_sent_and_refuses_what_comes(
+async def test_close_delivers_queued_records_and_rejects_new_ones(
     broker: ScriptedBroker,
 ) -> None:
     producer = AsyncBatchProducer(broker.address)
@@ -310,9 +310,9 @@ async def test_close_delivers_what_was_sent_and_refuses_what_comes(
 
 
 @looped
-async def test_close_wakes_whoever_waits_for_room(broker: ScriptedBroker) -> None:
+async def test_close_wakes_sends_waiting_for_buffer_space(broker: ScriptedBroker) -> None:
     broker.script = silent
-    producer = AsyncBatchProducer(broker.address, **full())  # type: ignore[arg-type]  # by name
+    producer = AsyncBatchProducer(broker.address, **full())  # type: ignore[arg-type]  # kwargs
     await producer.send("t", b"x" * 900)
     waiting = asyncio.create_task(producer.send("t", b"x" * 900))
     while not producer._accumulator.room.waiting:
@@ -324,7 +324,7 @@ async def test_close_wakes_whoever_waits_for_room(broker: ScriptedBroker) -> Non
 
 
 @looped
-async def test_a_close_that_is_cancelled_gives_up_and_everything_back(
+async def test_cancelled_close_abandons_records_and_releases_resources(
     broker: ScriptedBroker,
 ) -> None:
     broker.script = silent
@@ -341,7 +341,7 @@ async def test_a_close_that_is_cancelled_gives_up_and_everything_back(
 
 
 @looped
-async def test_a_task_that_is_cancelled_in_the_block_still_delivers(
+async def test_records_are_delivered_when_the_async_with_block_is_cancelled(
     broker: ScriptedBroker,
 ) -> None:
     deliveries: list[AsyncDelivery] = []
@@ -385,7 +385,7 @@ async def test_callbacks_run_in_the_loop_and_may_send(broker: ScriptedBroker) ->
 
 
 @looped
-async def test_no_broker_is_named_within_the_bootstrap_time() -> None:
+async def test_unreachable_broker_is_reported_within_the_bootstrap_timeout() -> None:
     producer = AsyncBatchProducer("127.0.0.1:1", bootstrap_timeout_ms=100)
     with pytest.raises(NoBrokerReachable, match=r"127\.0\.0\.1:1"):
         await producer.send("t", b"x")
@@ -393,7 +393,7 @@ async def test_no_broker_is_named_within_the_bootstrap_time() -> None:
 
 
 @looped
-async def test_a_lone_record_does_not_sit_through_linger(broker: ScriptedBroker) -> None:
+async def test_single_record_does_not_wait_for_linger(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address, linger_ms=60_000) as producer:
         for offset in range(5):
             stored = await asyncio.wait_for((await producer.send("t", b"x")).result(), 30)
@@ -402,7 +402,7 @@ async def test_a_lone_record_does_not_sit_through_linger(broker: ScriptedBroker)
 
 
 @looped
-async def test_without_acks_the_last_records_still_leave(broker: ScriptedBroker) -> None:
+async def test_last_records_are_sent_with_acks_0(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address, acks=0) as producer:
         for number in range(100):
             await producer.send("t", b"%d" % number)
@@ -410,7 +410,7 @@ async def test_without_acks_the_last_records_still_leave(broker: ScriptedBroker)
 
 
 @looped
-async def test_after_a_fork_the_child_is_refused(broker: ScriptedBroker) -> None:
+async def test_calls_are_rejected_in_a_forked_child(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         await (await producer.send("t", b"x"))
         await producer.send("t", b"y")
@@ -429,7 +429,7 @@ async def test_after_a_fork_the_child_is_refused(broker: ScriptedBroker) -> None
 
 
 @looped
-async def test_a_record_without_a_timestamp_gets_the_time_its_batch_left(
+async def test_default_timestamp_is_the_time_the_batch_is_sent(
     broker: ScriptedBroker,
 ) -> None:
     before = time.time_ns() // 1_000_000
@@ -439,7 +439,7 @@ async def test_a_record_without_a_timestamp_gets_the_time_its_batch_left(
 
 
 @looped
-async def test_a_partition_that_came_since_takes_records_at_once(broker: ScriptedBroker) -> None:
+async def test_newly_added_partition_accepts_records_immediately(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address) as producer:
         await (await producer.send("t", b"x"))
         broker.topics["t"] = 3
@@ -447,8 +447,8 @@ async def test_a_partition_that_came_since_takes_records_at_once(broker: Scripte
 
 
 @looped
-async def test_a_delivery_is_not_awaited_in_another_loop(broker: ScriptedBroker) -> None:
-    """`send` does not look at the loop of each record: that would cost all of them."""
+async def test_delivery_cannot_be_awaited_in_another_loop(broker: ScriptedBroker) -> None:
+    """The check happens on await, because a check in `send` would slow down every record."""
     async with AsyncBatchProducer(broker.address) as producer:
         first = await producer.send("t", b"x")
         batch = first.batch
@@ -458,13 +458,13 @@ async def test_a_delivery_is_not_awaited_in_another_loop(broker: ScriptedBroker)
             with pytest.raises(InvalidArgument, match="another event loop"):
                 await AsyncDelivery(batch, 0).result(timeout=5)
 
-        with ThreadPoolExecutor(1) as pool:  # this loop stands still, so that it stays open
+        with ThreadPoolExecutor(1) as pool:  # block this loop, so that the delivery stays pending
             pool.submit(asyncio.run, elsewhere()).result()
         assert (await first).offset == 0
 
 
 @looped
-async def test_a_second_close_waits_for_what_the_first_still_sends(broker: ScriptedBroker) -> None:
+async def test_second_close_waits_for_the_pending_deliveries(broker: ScriptedBroker) -> None:
     producer = AsyncBatchProducer(broker.address)
     delivery = await producer.send("t", b"v")
 
@@ -475,7 +475,7 @@ async def test_a_second_close_waits_for_what_the_first_still_sends(broker: Scrip
     assert all(await asyncio.gather(close(), close()))
 
 
-def test_one_whose_arguments_were_refused_has_nothing_to_close(monkeypatch) -> None:
+def test_producer_with_invalid_arguments_has_nothing_to_close(monkeypatch) -> None:
     abandoned = []
     monkeypatch.setattr(producer_module.at_loop_end, "abandoned", lambda *a: abandoned.append(a))
     producer = AsyncBatchProducer.__new__(AsyncBatchProducer)

@@ -1,4 +1,4 @@
-"""Clients that nobody closed before their loop ended: asked in order, or told of."""
+"""Clients left open when their loop ends are closed in order, or their losses are logged."""
 
 import asyncio
 import gc
@@ -18,7 +18,7 @@ PATIENCE_S = 30
 
 
 class Client:
-    """Notes what is asked of it, and how long it was given; it is its own work."""
+    """A fake that records its calls and timeouts, and also acts as its own network client."""
 
     def __init__(self, log: list[tuple[str, float]], name: str, *, fails: bool = False) -> None:
         self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
@@ -49,14 +49,16 @@ class Client:
 
 @pytest.fixture(autouse=True)
 def alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the clients of other tests."""
+    """Hide the clients that other tests have registered."""
     monkeypatch.setattr(shutdown, "members", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "producers", weakref.WeakSet())
     monkeypatch.setattr(at_loop_end, "members", weakref.WeakKeyDictionary())
     monkeypatch.setattr(at_loop_end, "producers", weakref.WeakKeyDictionary())
 
 
-def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_consumers_close_first_and_one_failure_does_not_stop_the_rest(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     log: list[tuple[str, float]] = []
     kept: list[Client] = []
 
@@ -71,7 +73,7 @@ def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptur
     assert "of the application's on_revoke" in caplog.text
 
 
-def test_after_ctrl_c_the_end_comes_sooner() -> None:
+def test_ctrl_c_shortens_the_shutdown_timeout() -> None:
     log: list[tuple[str, float]] = []
     kept: list[Client] = []
 
@@ -86,7 +88,7 @@ def test_after_ctrl_c_the_end_comes_sooner() -> None:
     assert log == [("producer", shutdown.INTERRUPTED_S)]
 
 
-def test_other_loops_are_left_alone() -> None:
+def test_clients_of_other_loops_are_not_closed() -> None:
     log: list[tuple[str, float]] = []
     kept: list[Client] = []
 
@@ -101,15 +103,15 @@ def test_other_loops_are_left_alone() -> None:
 
 
 @looped
-async def test_what_is_abandoned_is_closed_in_the_background_with_a_warning() -> None:
+async def test_abandoned_client_is_closed_in_the_background_with_a_warning() -> None:
     client = Client([], "left")
     with pytest.warns(ResourceWarning, match="was not closed"):
         at_loop_end.abandoned(client, at_loop_end.members, client)
     await asyncio.wait_for(client.closed.wait(), PATIENCE_S)
 
 
-def test_what_is_abandoned_at_the_end_is_not_given_up_by_its_cancellation() -> None:
-    """All tasks are cancelled first: the flush may be, a `close` would lose what is open."""
+def test_client_abandoned_as_the_loop_ends_keeps_its_records_despite_cancellation() -> None:
+    """All tasks are cancelled first. That is harmless in `flush` but loses records in `close`."""
     log: list[tuple[str, float]] = []
 
     async def main() -> None:
@@ -124,7 +126,7 @@ def test_what_is_abandoned_at_the_end_is_not_given_up_by_its_cancellation() -> N
     assert log == [("flush producer", shutdown.DRAIN_S), ("producer", shutdown.DRAIN_S)]
 
 
-def test_a_loop_in_another_thread_closes_them_when_the_program_ends() -> None:
+def test_clients_of_a_loop_in_another_thread_are_closed_at_exit() -> None:
     log: list[tuple[str, float]] = []
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
@@ -143,7 +145,7 @@ def test_a_loop_in_another_thread_closes_them_when_the_program_ends() -> None:
     loop.close()
 
 
-def test_records_that_are_open_in_a_loop_that_stands_are_told_of_when_the_program_ends(
+def test_undelivered_records_in_a_stopped_loop_are_logged_at_exit(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     loop = asyncio.new_event_loop()
@@ -158,7 +160,7 @@ def test_records_that_are_open_in_a_loop_that_stands_are_told_of_when_the_progra
     assert "ended with 7 records open" in caplog.text
 
 
-def test_a_loop_is_not_kept() -> None:
+def test_shutdown_hook_does_not_keep_the_loop_alive() -> None:
     async def main() -> "weakref.ref[asyncio.AbstractEventLoop]":
         loop = asyncio.get_running_loop()
         Client([], "producer")
@@ -170,10 +172,10 @@ def test_a_loop_is_not_kept() -> None:
 
 
 @pytest.mark.parametrize("kind", [AsyncBatchProducer, AsyncConsumer])
-def test_a_client_is_not_kept_by_what_its_work_refers_to(
+def test_client_is_collected_even_if_its_network_client_refers_to_it(
     kind: type[AsyncBatchProducer | AsyncConsumer],
 ) -> None:
-    """As by a serializer, or the loop's exception handler, that is a method of its owner."""
+    """This happens if a serializer or the loop's exception handler is a method of the owner."""
 
     async def main() -> "weakref.ref[object]":
         client = kind(bootstrap_servers="127.0.0.1:1")
@@ -187,7 +189,7 @@ def test_a_client_is_not_kept_by_what_its_work_refers_to(
 
 
 @pytest.mark.parametrize("rounds", range(5))
-def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) -> None:
+def test_exit_just_as_the_loop_ends_still_closes_all_clients(rounds: int) -> None:
     closed: list[bool] = []
 
     class Open:
@@ -223,7 +225,7 @@ def test_an_exit_just_as_the_loop_ends_leaves_no_client_unclosed(rounds: int) ->
     assert closed == [True]
 
 
-def test_a_client_that_outlives_the_modules_prints_nothing() -> None:
+def test_client_finalized_during_interpreter_shutdown_prints_nothing() -> None:
     program = (
         "import os, sys; from ringlog.client import AsyncBatchProducer; "
         "os.kept = AsyncBatchProducer(); sys.kept = list(sys.modules.values())"

@@ -1,4 +1,4 @@
-"""Tasks among the waiters of a completion, and in a crowd."""
+"""The asyncio helpers for waiting on completions and notifications."""
 
 import asyncio
 import threading
@@ -13,7 +13,7 @@ from tests.looped import looped
 
 
 @looped
-async def test_a_wait_ends_with_the_end() -> None:
+async def test_wait_returns_on_completion() -> None:
     completion = Completion()
     waits = [asyncio.create_task(ended(completion, timeout)) for timeout in (None, 60)]
     while len(completion.waiters) < 2:
@@ -24,7 +24,7 @@ async def test_a_wait_ends_with_the_end() -> None:
 
 
 @looped
-async def test_a_wait_gives_up_at_its_time_and_leaves_nothing_behind() -> None:
+async def test_wait_times_out_and_removes_its_waiter() -> None:
     completion = Completion()
     assert not await ended(completion, 0)
     assert not await ended(completion, -1)
@@ -33,7 +33,7 @@ async def test_a_wait_gives_up_at_its_time_and_leaves_nothing_behind() -> None:
 
 
 @looped
-async def test_a_wait_that_is_cancelled_leaves_nothing_behind_and_the_others_go_on() -> None:
+async def test_cancelled_wait_removes_its_waiter_and_others_continue() -> None:
     completion = Completion()
     first, second = (asyncio.create_task(ended(completion, 60)) for _ in range(2))
     while len(completion.waiters) < 2:
@@ -46,7 +46,7 @@ async def test_a_wait_that_is_cancelled_leaves_nothing_behind_and_the_others_go_
 
 
 @looped
-async def test_one_that_was_woken_may_be_cancelled_before_it_runs() -> None:
+async def test_woken_task_can_be_cancelled_before_it_runs() -> None:
     completion, crowd = Completion(), Crowd()
     waits = [asyncio.create_task(ended(completion, None)), asyncio.create_task(crowd.wait(None))]
     while not (completion.waiters and len(crowd)):
@@ -60,7 +60,7 @@ async def test_one_that_was_woken_may_be_cancelled_before_it_runs() -> None:
 
 
 @looped
-async def test_whoever_is_about_to_wait_is_announced() -> None:
+async def test_on_wait_is_called_before_waiting() -> None:
     class Announced(Completion):
         __slots__ = ()
 
@@ -71,7 +71,7 @@ async def test_whoever_is_about_to_wait_is_announced() -> None:
 
 
 @looped
-async def test_an_announcement_that_fails_leaves_nothing_behind() -> None:
+async def test_error_in_on_wait_removes_the_waiter() -> None:
     class Refused(Completion):
         __slots__ = ()
 
@@ -85,7 +85,7 @@ async def test_an_announcement_that_fails_leaves_nothing_behind() -> None:
 
 
 @looped
-async def test_everybody_in_a_crowd_is_woken_or_gives_up() -> None:
+async def test_every_task_in_a_waiter_set_is_woken_or_times_out() -> None:
     crowd = Crowd()
     waits = [asyncio.create_task(crowd.wait(timeout)) for timeout in (None, 60, 60)]
     while len(crowd) < 3:
@@ -101,7 +101,7 @@ async def test_everybody_in_a_crowd_is_woken_or_gives_up() -> None:
 
 
 @looped
-async def test_a_wait_that_ended_leaves_no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_finished_wait_leaves_no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     timers: list[asyncio.TimerHandle] = []
     loop = asyncio.get_running_loop()
     real = loop.call_later
@@ -122,7 +122,7 @@ async def test_a_wait_that_ended_leaves_no_timer(monkeypatch: pytest.MonkeyPatch
 
 
 @looped
-async def test_what_may_block_runs_on_a_thread_as_long_as_there_are_any(
+async def test_blocking_call_runs_in_a_thread_or_inline_if_none_can_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -131,7 +131,7 @@ async def test_what_may_block_runs_on_a_thread_as_long_as_there_are_any(
     assert await aside(loop, threading.get_ident, daemon=True) == threading.get_ident()
 
 
-def test_another_thread_may_wake_a_crowd() -> None:
+def test_another_thread_can_wake_a_waiter_set() -> None:
     async def main() -> None:
         crowd = Crowd()
         waiting = asyncio.create_task(crowd.wait(None))

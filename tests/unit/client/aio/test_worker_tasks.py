@@ -1,4 +1,4 @@
-"""Tasks that handle records, over a judge that notes."""
+"""The worker tasks of `AsyncConsumer.run`, with a fake that records acks and nacks."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ class Notes:
 
 
 class World:
-    """Records `0` to `count`, all of one key if it is given, and who handles them."""
+    """`count` records from offset 0, optionally all with one key, and workers to handle them."""
 
     def __init__(self, count: int, key: bytes | None = None) -> None:
         self.changed = LoopChanged()
@@ -41,14 +41,14 @@ class World:
         return AsyncWorkers(self.notes, handler, concurrency, self.ready.crew)
 
     async def handle(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
-        """Until every record was begun, or it is over."""
+        """Run the workers until every record has been started or the workers stop."""
         async with self.workers(handler, concurrency) as crew:
             while self.ready.ahead and not crew.is_over:
                 await self.changed.crowd.wait(20)
 
 
 @looped
-async def test_what_returns_is_acked_and_what_raises_is_nacked() -> None:
+async def test_record_is_acked_on_return_and_nacked_on_exception() -> None:
     world = World(3)
 
     async def handle(record: Record) -> None:
@@ -69,7 +69,7 @@ async def test_a_handler_may_be_a_plain_function() -> None:
 
 
 @looped
-async def test_records_of_a_key_keep_their_order_and_others_go_on() -> None:
+async def test_records_with_one_key_stay_in_order_without_blocking_others() -> None:
     world = World(2, b"a")
     world.ready.ahead.extend([record(5, b"b"), record(6)])
     busy = asyncio.Event()
@@ -89,7 +89,7 @@ async def test_records_of_a_key_keep_their_order_and_others_go_on() -> None:
 
 
 @looped
-async def test_others_have_their_turn_between_two_records_whose_handler_never_waits() -> None:
+async def test_worker_yields_between_records_even_if_the_handler_never_awaits() -> None:
     world, seen = World(3), []
     async with world.workers(lambda record: seen.append(record.offset)):
         for count in range(3):
@@ -99,7 +99,7 @@ async def test_others_have_their_turn_between_two_records_whose_handler_never_wa
 
 @pytest.mark.parametrize("swallows", [False, True])
 @looped
-async def test_what_is_cancelled_gets_no_verdict(*, swallows: bool) -> None:
+async def test_records_of_cancelled_workers_are_neither_acked_nor_nacked(*, swallows: bool) -> None:
     world = World(5)
     begun = asyncio.Event()
 
@@ -119,7 +119,7 @@ async def test_what_is_cancelled_gets_no_verdict(*, swallows: bool) -> None:
 
 
 @looped
-async def test_a_handler_whose_own_task_is_cancelled_has_failed_and_the_next_is_handled() -> None:
+async def test_cancelling_one_handler_fails_its_record_and_the_worker_continues() -> None:
     world = World(3)
 
     async def handle(record: Record) -> None:
@@ -132,7 +132,7 @@ async def test_a_handler_whose_own_task_is_cancelled_has_failed_and_the_next_is_
 
 
 @looped
-async def test_an_error_of_the_block_finishes_what_was_begun_and_nothing_else() -> None:
+async def test_error_in_the_block_finishes_running_handlers_and_starts_no_more() -> None:
     world = World(3)
     begun = asyncio.Event()
 
@@ -157,7 +157,7 @@ class Silent(Exception):
 
 
 @looped
-async def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
+async def test_unprintable_error_is_reported_by_its_type() -> None:
     world = World(3)
 
     async def handle(_record: Record) -> None:
@@ -168,12 +168,12 @@ async def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
 
 
 class Ended(BaseException):
-    """As what `pytest.fail` raises."""
+    """A BaseException that is not an Exception, like the one that `pytest.fail` raises."""
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), Ended(), GeneratorExit()])
 @pytest.mark.parametrize("concurrency", [1, 3])
-def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: int) -> None:
+def test_base_exception_stops_all_workers(error: BaseException, concurrency: int) -> None:
     world = World(9, b"k")
 
     async def handle(record: Record) -> None:
@@ -188,7 +188,7 @@ def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: 
 
 
 @looped
-async def test_a_record_that_no_deserializer_took_comes_again_if_nobody_heard_of_it() -> None:
+async def test_undeserializable_record_is_redelivered_if_cancellation_hides_the_error() -> None:
     world, begun = World(1), asyncio.Event()
 
     async def handle(_record: Record) -> None:
@@ -208,7 +208,7 @@ async def test_a_record_that_no_deserializer_took_comes_again_if_nobody_heard_of
 
 
 @looped
-async def test_a_handler_with_yield_has_handled_nothing() -> None:
+async def test_generator_handler_does_not_count_as_success() -> None:
     world = World(2)
 
     async def handle(one: Record) -> AsyncIterator[Record]:
@@ -221,7 +221,7 @@ async def test_a_handler_with_yield_has_handled_nothing() -> None:
 
 @pytest.mark.parametrize("catches", [True, False])
 @looped
-async def test_a_task_group_whose_child_fails_ends_no_worker(*, catches: bool) -> None:
+async def test_task_group_with_a_failed_child_does_not_stop_the_worker(*, catches: bool) -> None:
     world = World(3)
 
     async def child(one: Record) -> float:
@@ -239,7 +239,7 @@ async def test_a_task_group_whose_child_fails_ends_no_worker(*, catches: bool) -
 
 
 @looped
-async def test_a_plain_function_that_cancels_its_task_has_failed_and_the_next_is_handled() -> None:
+async def test_plain_function_that_cancels_its_task_fails_and_the_worker_continues() -> None:
     world = World(3)
 
     def handle(one: Record) -> None:
@@ -257,7 +257,7 @@ def own_task() -> "asyncio.Task[object]":
 
 
 @looped
-async def test_a_cancellation_that_comes_as_its_handler_returns_harms_nobody() -> None:
+async def test_cancellation_that_arrives_as_the_handler_returns_is_ignored() -> None:
     world, counts = World(3), []
 
     async def handle(_record: Record) -> None:
@@ -273,7 +273,7 @@ async def test_a_cancellation_that_comes_as_its_handler_returns_harms_nobody() -
 
 @pytest.mark.parametrize("is_woken", [False, True])
 @looped
-async def test_a_worker_that_is_cancelled_while_idle_handles_the_next(*, is_woken: bool) -> None:
+async def test_worker_cancelled_while_idle_handles_the_next_record(*, is_woken: bool) -> None:
     world, tasks = World(1), []
     async with world.workers(lambda _record: tasks.append(own_task())) as crew:
         for _ in range(5):
@@ -290,7 +290,7 @@ async def test_a_worker_that_is_cancelled_while_idle_handles_the_next(*, is_woke
 
 
 @looped
-async def test_cancelling_all_tasks_ends_those_that_are_idle_busy_or_between_records() -> None:
+async def test_cancelling_all_tasks_stops_workers_that_are_idle_busy_or_between_records() -> None:
     world, begun = World(50), []
 
     async def handle(one: Record) -> None:
@@ -316,7 +316,7 @@ async def test_cancelling_all_tasks_ends_those_that_are_idle_busy_or_between_rec
 
 
 async def fan_out() -> None:
-    """A child fails while its group is being left."""
+    """Run a `TaskGroup` whose child fails while the group is exiting."""
 
     async def child() -> None:
         await asyncio.sleep(0)
@@ -328,7 +328,7 @@ async def fan_out() -> None:
 
 
 async def fan_out_and_wait() -> None:
-    """The same before that."""
+    """Run a `TaskGroup` whose child fails while the body is still running."""
     with contextlib.suppress(ExceptionGroup):
         async with asyncio.TaskGroup() as group:
             group.create_task(asyncio.wait_for(asyncio.Event().wait(), 0))
@@ -358,7 +358,7 @@ async def take_back() -> None:
 
 @pytest.mark.parametrize("harmless", [fan_out, fan_out_and_wait, time_out, take_back])
 @looped
-async def test_a_handler_that_swallows_the_cancellation_of_its_task_has_failed(
+async def test_handler_that_swallows_its_cancellation_fails_its_record(
     harmless: Callable[[], Awaitable[None]],
 ) -> None:
     steps = ((swallow,), (harmless,), (harmless, swallow), (), (swallow, harmless), (harmless,))
@@ -374,7 +374,7 @@ async def test_a_handler_that_swallows_the_cancellation_of_its_task_has_failed(
 
 
 @looped
-async def test_handlers_that_a_close_has_not_waited_for_are_cancelled() -> None:
+async def test_handlers_are_cancelled_when_close_stops_waiting() -> None:
     world, begun = World(1), asyncio.Event()
 
     async def handle(_: Record) -> None:
@@ -391,8 +391,8 @@ async def test_handlers_that_a_close_has_not_waited_for_are_cancelled() -> None:
 
 
 @looped
-async def test_records_are_begun_and_given_back_with_the_lock_held() -> None:
-    """Another thread may pause just then."""
+async def test_records_are_taken_and_returned_with_the_lock_held() -> None:
+    """Another thread may call `pause` at the same time."""
     world, begun, held = World(1), asyncio.Event(), []
 
     def note(_: object) -> bool:
@@ -413,7 +413,7 @@ async def test_records_are_begun_and_given_back_with_the_lock_held() -> None:
 
 @pytest.mark.parametrize("kind", [ConnectionError, Ended])
 @looped
-async def test_a_clean_up_that_raises_under_a_cancellation_is_no_verdict(
+async def test_cleanup_error_during_cancellation_does_not_nack_the_record(
     kind: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
     world, begun = World(2), asyncio.Event()

@@ -1,4 +1,4 @@
-"""A client keeps one error for all that it refuses: its traceback must not grow with each."""
+"""A closed client reuses one error object, whose traceback must not grow with each call."""
 
 import traceback
 from collections.abc import Callable
@@ -22,22 +22,22 @@ def depth_of_refusal(call: Callable[[], object]) -> int:
     return len(traceback.extract_tb(refused.tb))
 
 
-def test_a_closed_client_keeps_no_frames_of_earlier_calls() -> None:
+def test_closed_client_keeps_no_frames_of_earlier_calls() -> None:
     client = Client(CONFIG)
     client.close()
     assert len({depth_of_refusal(lambda: client.post(print)) for _ in range(3)}) == 1
 
 
-def test_a_closed_client_of_a_loop_keeps_no_frames_of_earlier_calls() -> None:
+def test_closed_async_client_keeps_no_frames_of_earlier_calls() -> None:
     client = AsyncClient(CONFIG)
     client.end(closed_error())
     assert len({depth_of_refusal(lambda: client.post(print)) for _ in range(3)}) == 1
 
 
 @pytest.mark.parametrize("is_amid_a_send", [False, True])
-def test_a_closed_producer_keeps_no_frames_of_earlier_sends(*, is_amid_a_send: bool) -> None:
-    """With them it would keep each record that it has refused."""
+def test_closed_producer_keeps_no_frames_of_earlier_sends(*, is_amid_a_send: bool) -> None:
+    """The frames would keep every rejected record alive."""
     with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address) as producer:
         producer.send("t", b"x")
-    producer._accumulator._is_busy = is_amid_a_send  # as a signal handler finds it
+    producer._accumulator._is_busy = is_amid_a_send  # as seen by a signal handler during a send
     assert len({depth_of_refusal(lambda: producer.send("t", b"x")) for _ in range(3)}) == 1

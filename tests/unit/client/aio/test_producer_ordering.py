@@ -1,4 +1,4 @@
-"""Tasks that send side by side: who waits for whom."""
+"""Ordering and fairness between tasks that send concurrently."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,7 @@ from tests.unit.client.scripted_broker import ScriptedBroker
 
 
 @looped
-async def test_who_waits_behind_a_large_record_goes_on_when_that_is_cancelled() -> None:
+async def test_send_queued_after_a_large_record_proceeds_when_that_is_cancelled() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         broker.script = lambda request, _: "drop" if request.api_key == ApiKey.PRODUCE else None
         producer = AsyncBatchProducer(broker.address, batch_bytes=1_024, buffer_memory=8_192)
@@ -30,7 +30,7 @@ async def test_who_waits_behind_a_large_record_goes_on_when_that_is_cancelled() 
 
 
 @looped
-async def test_sends_that_are_gathered_keep_their_order() -> None:
+async def test_gathered_sends_keep_their_order() -> None:
     values = [b"%d" % number for number in range(200)]
     with ScriptedBroker({"t": 1}) as broker:
         async with AsyncBatchProducer(broker.address, batch_size=10) as producer:
@@ -40,8 +40,8 @@ async def test_sends_that_are_gathered_keep_their_order() -> None:
 
 
 @looped
-async def test_a_task_is_not_taken_for_one_that_has_ended() -> None:
-    """It may get the same address, and was made to give way as one that sends in a loop."""
+async def test_new_task_is_not_mistaken_for_a_finished_one() -> None:
+    """A new task may reuse a finished task's `id`, and must not yield as if it were that task."""
     values = [b"%d" % number for number in range(60)]
     with ScriptedBroker({"t": 1}) as broker:
         async with AsyncBatchProducer(broker.address, batch_size=4_096) as producer:
@@ -53,12 +53,12 @@ async def test_a_task_is_not_taken_for_one_that_has_ended() -> None:
 
 
 @looped
-async def test_sends_that_wait_for_room_keep_their_order_and_each_waits_once() -> None:
-    """Also beside those that begin while others are served."""
+async def test_sends_waiting_for_buffer_space_keep_their_order_and_wait_once() -> None:
+    """This includes sends that start while earlier ones are being granted space."""
     values = [b"%d" % number + bytes(number % 5 * 300) for number in range(400)]
     with ScriptedBroker({"t": 1}) as broker:
         settings = {"batch_bytes": 4_096, "buffer_memory": 16_384}
-        async with AsyncBatchProducer(broker.address, **settings) as producer:  # type: ignore[arg-type]  # by name
+        async with AsyncBatchProducer(broker.address, **settings) as producer:  # type: ignore[arg-type]  # kwargs
             await (await producer.send("t", b"first"))
             room = producer._accumulator.room
             with mock.patch.object(room, "enter", wraps=room.enter) as enter:
@@ -73,7 +73,7 @@ async def test_sends_that_wait_for_room_keep_their_order_and_each_waits_once() -
 
 
 @looped
-async def test_a_send_that_is_cancelled_as_it_is_granted_room_passes_it_on() -> None:
+async def test_send_cancelled_as_it_is_granted_space_passes_the_space_on() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         async with AsyncBatchProducer(
             broker.address, batch_bytes=1_024, buffer_memory=8_192
@@ -93,7 +93,7 @@ async def test_a_send_that_is_cancelled_as_it_is_granted_room_passes_it_on() -> 
 
 
 @looped
-async def test_a_send_that_has_room_at_once_stays_behind_one_that_was_just_woken() -> None:
+async def test_new_send_does_not_overtake_a_send_that_was_just_woken() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         async with AsyncBatchProducer(broker.address) as producer:
             room = producer._accumulator.room
@@ -109,7 +109,7 @@ async def test_a_send_that_has_room_at_once_stays_behind_one_that_was_just_woken
 
 
 @looped
-async def test_gathered_sends_keep_their_order_when_a_turn_is_always_due() -> None:
+async def test_gathered_sends_keep_their_order_when_a_yield_is_always_due() -> None:
     values = [b"%d" % number for number in range(20)]
     with ScriptedBroker({"t": 1}) as broker:
         async with AsyncBatchProducer(broker.address) as producer:

@@ -1,4 +1,4 @@
-"""A topic over several brokers: whom each row is asked of, and what a dead leader costs."""
+"""`describe_topic` across several brokers, including leaders that are down or have moved."""
 
 from collections.abc import Iterator
 
@@ -23,7 +23,7 @@ def admin(cluster: ScriptedCluster) -> Iterator[Admin]:
         yield running
 
 
-def test_each_leader_is_asked_for_the_numbers_of_its_partitions(
+def test_each_leader_reports_the_offsets_of_its_partitions(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     topic = admin.describe_topic("t")
@@ -33,7 +33,7 @@ def test_each_leader_is_asked_for_the_numbers_of_its_partitions(
     assert cluster.asked(ApiKey.DESCRIBE_TOPIC) == {1: 1, 2: 1, 3: 1}
 
 
-def test_a_dead_leader_costs_its_own_partitions_their_numbers(
+def test_dead_leader_affects_only_its_own_partitions(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     cluster.brokers[2].close()
@@ -48,7 +48,9 @@ def test_a_dead_leader_costs_its_own_partitions_their_numbers(
     assert topic.partitions[0].error is None
 
 
-def test_a_silent_leader_costs_a_third_of_the_time(cluster: ScriptedCluster, admin: Admin) -> None:
+def test_unresponsive_leader_uses_a_third_of_the_timeout(
+    cluster: ScriptedCluster, admin: Admin
+) -> None:
     cluster.answers[3, ApiKey.DESCRIBE_TOPIC] = "drop"
     topic = admin.describe_topic("t")
     assert [row.size_bytes for row in topic.partitions] == [100, 200, -1, 200]
@@ -56,9 +58,7 @@ def test_a_silent_leader_costs_a_third_of_the_time(cluster: ScriptedCluster, adm
     assert "1000 ms" in topic.partitions[2].error.cause
 
 
-def test_a_leader_that_moved_meanwhile_is_followed_once(
-    cluster: ScriptedCluster, admin: Admin
-) -> None:
+def test_moved_leader_is_followed_once(cluster: ScriptedCluster, admin: Admin) -> None:
     cluster.seen_led[2][1] = cluster.seen_led[3][1] = 3
     assert [row.size_bytes for row in admin.describe_topic("t").partitions] == [100, 300, 300, 200]
     cluster.seen_led[3][1] = 2
@@ -67,7 +67,7 @@ def test_a_leader_that_moved_meanwhile_is_followed_once(
     assert "moved" in row.error.cause
 
 
-def test_a_leader_that_has_another_topic_of_this_name_is_not_believed(
+def test_leader_with_a_different_topic_of_the_same_name_is_ignored(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
     rows = [PartitionDescription(2, 3, 1, [3], 0, 0, 0, 0)]

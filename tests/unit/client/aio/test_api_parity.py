@@ -1,4 +1,4 @@
-"""The asynchronous classes have the public surface of the synchronous ones."""
+"""The asyncio classes have the same public API as the blocking ones."""
 
 import inspect
 import re
@@ -22,7 +22,7 @@ PROTOCOLS = {
     "__exit__": "__aexit__",
     "__iter__": "__aiter__",
 }
-"""Special methods and what they are called where they are awaited."""
+"""Special methods and their async equivalents."""
 
 ANSWERED_AT_ONCE: dict[type, set[str]] = {
     AsyncDelivery: {"done", "add_done_callback"},
@@ -31,13 +31,13 @@ ANSWERED_AT_ONCE: dict[type, set[str]] = {
         *("ack", "nack", "reject", "extend", "seek", "pause", "resume", "health", "replay"),
     },
 }
-"""Methods that wait for nothing in either class, so that they are not awaited."""
+"""Methods that never wait, and so are not coroutines in the asyncio class."""
 
 NAMES = re.compile(r"\b(Delivery|BatchProducer|Consumer|Admin|Iterator)\b")
 
 
 def surface(cls: type) -> dict[str, object]:
-    """Public names, and those special methods that have an awaited twin."""
+    """Return the public attributes, and the special methods that have an async equivalent."""
     specials = {*PROTOCOLS, *PROTOCOLS.values()}
     found: dict[str, object] = {}
     for one in reversed(cls.__mro__[:-1]):
@@ -50,14 +50,14 @@ def surface(cls: type) -> dict[str, object]:
 
 
 def shape(function: object) -> list[tuple[str, object, object, str]]:
-    """Name, kind, default and type of each parameter."""
+    """Return the name, kind, default and type of each parameter."""
     assert callable(function)
     parameters = inspect.signature(function).parameters.values()
     return [(one.name, one.kind, one.default, twin(one.annotation)) for one in parameters]
 
 
 def twin(annotation: object) -> str:
-    """An annotation as it reads in the asynchronous class."""
+    """Return an annotation as it should appear in the asyncio class."""
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
     text = re.sub(r"[\w.]+\.", "", text)
     return NAMES.sub(r"Async\1", re.sub(r"\bAsync", "", text))
@@ -67,14 +67,14 @@ PAIRS = pytest.mark.parametrize(("sync", "twin_cls"), TWINS, ids=lambda cls: cls
 
 
 @PAIRS
-def test_the_names_are_the_same(sync: type, twin_cls: type) -> None:
+def test_public_names_match(sync: type, twin_cls: type) -> None:
     wanted = {PROTOCOLS.get(name, name) for name in surface(sync)}
     assert set(surface(twin_cls)) == wanted
     assert twin_cls.__name__ == f"Async{sync.__name__}"
 
 
 @PAIRS
-def test_parameters_defaults_and_results_are_the_same(sync: type, twin_cls: type) -> None:
+def test_parameters_defaults_and_return_types_match(sync: type, twin_cls: type) -> None:
     there = surface(twin_cls)
     assert shape(twin_cls) == shape(sync), "how they are made"
     for name, method in surface(sync).items():
@@ -89,7 +89,7 @@ def test_parameters_defaults_and_results_are_the_same(sync: type, twin_cls: type
 
 
 @PAIRS
-def test_whatever_may_wait_is_awaited(sync: type, twin_cls: type) -> None:
+def test_methods_that_may_wait_are_coroutines(sync: type, twin_cls: type) -> None:
     at_once = ANSWERED_AT_ONCE.get(twin_cls, set()) | {"on_forked", "__aiter__"}
     for name, method in surface(twin_cls).items():
         if inspect.isfunction(method):

@@ -1,4 +1,4 @@
-"""Addresses that can be connected to, and why others cannot, without blocking the loop."""
+"""Connection attempts that do not block the event loop, and their error messages."""
 
 import asyncio
 import socket
@@ -10,7 +10,7 @@ from tests.looped import looped
 
 
 @looped
-async def test_an_address_that_listens_becomes_an_endpoint() -> None:
+async def test_listening_address_resolves_to_an_endpoint() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         found = await dial(f"localhost:{port}", 5)
@@ -18,7 +18,7 @@ async def test_an_address_that_listens_becomes_an_endpoint() -> None:
 
 
 @looped
-async def test_a_port_where_nobody_listens_is_refused() -> None:
+async def test_closed_port_reports_connection_refused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     found = await dial(f"127.0.0.1:{port}", 5)
@@ -27,14 +27,14 @@ async def test_a_port_where_nobody_listens_is_refused() -> None:
 
 
 @looped
-async def test_a_name_that_does_not_resolve_is_named() -> None:
+async def test_unresolvable_host_is_reported() -> None:
     found = await dial(f"{'a' * 64}.invalid:1", 5)
     assert found.endpoint is None
     assert "does not resolve" in found.reason
 
 
 def full_server() -> tuple[socket.socket, list[socket.socket], str]:
-    """A server whose backlog is full: further connections get no answer."""
+    """Run a server with a full backlog, so that further connection attempts hang."""
     server = socket.create_server(("127.0.0.1", 0), backlog=0)
     place = server.getsockname()
     fillers = []
@@ -47,7 +47,7 @@ def full_server() -> tuple[socket.socket, list[socket.socket], str]:
 
 
 @looped
-async def test_an_address_that_does_not_answer_ends_with_its_time_and_with_a_cancellation(
+async def test_hanging_connection_attempt_ends_on_timeout_or_cancellation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server, fillers, address = full_server()

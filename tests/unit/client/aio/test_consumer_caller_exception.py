@@ -1,4 +1,4 @@
-"""A method hears of its caller's error in another task."""
+"""An async method sees its caller's exception even when it runs in another task."""
 
 import asyncio
 import inspect
@@ -19,7 +19,7 @@ class Closing:
 
 
 @looped
-async def test_it_is_heard_of_in_a_task_of_its_own_and_by_no_later_call() -> None:
+async def test_exception_is_visible_in_a_new_task_but_not_to_later_calls() -> None:
     closing, error = Closing(), LookupError()
     try:
         raise error
@@ -32,7 +32,7 @@ async def test_it_is_heard_of_in_a_task_of_its_own_and_by_no_later_call() -> Non
 
 
 @looped
-async def test_a_mock_of_it_is_awaited() -> None:
+async def test_mock_of_the_method_is_awaitable() -> None:
     mock = create_autospec(Closing, instance=True)
     await mock.close()
     mock.close.assert_awaited_once()

@@ -1,4 +1,4 @@
-"""An exit at each place of the asyncio clients' work, and a loop that is run again behind it."""
+"""Interrupt the asyncio clients at many points, and then run their event loop again."""
 
 import asyncio
 import contextlib
@@ -26,17 +26,17 @@ from tests.unit.client.scripted_broker import ScriptedBroker
 from tests.unit.client.test_ctrl_c_anywhere import is_cut
 
 STEP = 29
-"""Each place costs a connection or two. After a change of the round, try 1."""
+"""Test only every n-th point, since each opens connections. Use 1 after changing the I/O loop."""
 PATIENCE_S = 10
 
-# A socket or a coroutine that is struck as it is made is left to the garbage collector.
+# A socket or coroutine that is interrupted during creation is left to the garbage collector.
 pytestmark = pytest.mark.filterwarnings(
     "ignore:unclosed:ResourceWarning", "ignore:coroutine .* was never awaited:RuntimeWarning"
 )
 
 
 class SequenceBroker(ScriptedBroker):
-    """Stores a batch once, and none behind a gap."""
+    """Checks sequence numbers: deduplicates batches and rejects those after a gap."""
 
     def __init__(self) -> None:
         super().__init__({"t": 1})
@@ -62,7 +62,7 @@ class SequenceBroker(ScriptedBroker):
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
     with asyncio.Runner() as runner:
         yield runner.get_loop()
-    gc.collect()  # here, and not in another test
+    gc.collect()  # run finalizers now instead of in another test
 
 
 def finish(loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]) -> None:
@@ -72,7 +72,10 @@ def finish(loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object
 def is_struck(
     place: int, loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]
 ) -> bool:
-    """Interrupt a task or the rounds beside it; a task that lives comes to its end by itself."""
+    """Run `call` as a task, interrupt the loop at `place`, and let the task finish.
+
+    Return False if the task finished before that point.
+    """
     task = loop.create_task(call)
     task.add_done_callback(lambda _: loop.stop())
     was_cut = is_cut(place, loop.run_forever)
@@ -94,7 +97,7 @@ async def send(producer: AsyncBatchProducer, sent: dict[bytes, AsyncDelivery]) -
 
 
 @pytest.mark.parametrize("is_warm", [False, True])
-def test_a_producer_stores_every_record_once_and_in_order(
+def test_producer_stores_every_record_once_and_in_order(
     loop: asyncio.AbstractEventLoop, *, is_warm: bool
 ) -> None:
     with SequenceBroker() as broker:
@@ -115,7 +118,7 @@ def test_a_producer_stores_every_record_once_and_in_order(
     assert place > 300
 
 
-def test_a_consumer_goes_on_or_says_why_it_has_ended(
+def test_consumer_continues_or_reports_why_it_closed(
     loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def read(consumer: AsyncConsumer) -> None:
@@ -146,13 +149,13 @@ def cut(_now_ms: int = 0) -> None:
     raise SystemExit
 
 
-def test_a_producer_that_is_closed_at_once_ends_what_its_core_had_in_hand(
+def test_closing_right_after_an_interrupt_fails_half_completed_deliveries(
     loop: asyncio.AbstractEventLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with SequenceBroker() as broker:
         producer = AsyncBatchProducer(broker.address)
         sent: dict[bytes, AsyncDelivery] = {}
-        # The core has ended the batch, and nobody has heard of it.
+        # Exit after the core has completed the batch but before its deliveries are notified.
         monkeypatch.setattr(producer._agent, "_note", lambda *_: cut())
         task = loop.create_task(send(producer, sent))
         with pytest.raises(SystemExit):
@@ -163,7 +166,7 @@ def test_a_producer_that_is_closed_at_once_ends_what_its_core_had_in_hand(
         finish(loop, producer.close())
 
 
-def test_without_sequences_and_answers_nothing_is_sent_twice(
+def test_unanswered_batch_is_not_resent_without_idempotence(
     loop: asyncio.AbstractEventLoop,
 ) -> None:
     with ScriptedBroker({"t": 1}) as broker:
@@ -181,7 +184,7 @@ def test_without_sequences_and_answers_nothing_is_sent_twice(
         finish(loop, producer.close())
 
 
-def test_a_call_that_the_round_had_in_hand_is_answered(
+def test_call_being_submitted_at_the_interrupt_fails_with_client_closed(
     loop: asyncio.AbstractEventLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ScriptedBroker({}) as broker:
