@@ -302,7 +302,7 @@ def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, in
             raise OffsetOutOfRange(
                 f"offset {offset} is beyond the end offset of {topic}-{number}, "
                 f"which is {ends[number]}",
-                hint="the group would skip future records; choose an offset up to the end offset",
+                hint=f"use an offset up to {ends[number]}; a higher one would skip future records",
             )
 
 

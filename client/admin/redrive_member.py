@@ -140,7 +140,7 @@ class RedriveMember:
         return None
 
     def settle(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
-        """Ack `offsets` as redriven, and report that offsets below `delivered_end` may be sent.
+        """Ack `offsets` as redriven, and report that offsets below `handed_end` may be sent.
 
         Returns:
             True if the partition has reached the coordinator's limit on unacked ranges.

@@ -6,8 +6,8 @@ Batching and sending are in `client.producer`, which `BatchProducer` shares.
 - `send` either returns a delivery or raises. If it raises or is cancelled, the record was not
   accepted. It never awaits after accepting a record.
 - Every await ends by its deadline, and every delivery completes within `delivery_timeout_ms`.
-- A task that sends continuously yields to the event loop every `BATCHES_PER_YIELD` batches. With
-  large batches it yields after about `RECORDS_PER_YIELD` records, but at most once per batch.
+- A task that sends continuously yields to the event loop every `BATCHES_A_TURN` batches. With
+  large batches it yields after about `RECORDS_A_TURN` records, but at most once per batch.
 - A task that does other work between sends yields every `YIELD_INTERVAL_S`. The clock is checked on
   every record while sends are slow, and otherwise on every eighth.
 - Delivery callbacks run in the event loop.
@@ -378,7 +378,7 @@ class AsyncBatchProducer(Uncopied):
             return
         except DeadlineExceeded as error:
             # Closing the client in the `finally` block fails the pending deliveries.
-            raise DeadlineExceeded(error.cause, hint="they were given up") from error
+            raise DeadlineExceeded(error.cause, hint="the records were abandoned") from error
         finally:
             await self._client.close()
 

@@ -84,7 +84,7 @@ class AgentWorld(FetchWorld):
         """Complete a request with `error`, or by default with a healthy leader's response."""
         answer = Answer(error=error)
         if error is None and isinstance(request.body, MetadataRequest):
-            answer = Answer(MetadataResponse("c", 0, [], []))  # the agent only needs some response
+            answer = Answer(MetadataResponse("c", 0, [], []))  # a round-trip time probe
         elif error is None:
             assert isinstance(request.route, AtBroker)
             outgoing = Outgoing(request.route.broker_id, request.body, [], [])  # type: ignore[arg-type]  # Fetch or ListOffsets

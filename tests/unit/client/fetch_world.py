@@ -111,7 +111,7 @@ class Leader:
         if at in self.away:
             return FetchResult(-1, -1, -1, Busy("it is away").info())
         if row.leader_epoch >= 0:
-            assert row.leader_epoch == self.epochs[at][row.offset - 1], "not what was read there"
+            assert row.leader_epoch == self.epochs[at][row.offset - 1], "wrong leader epoch"
         if not start <= row.offset <= end:
             return FetchResult(end, start, -1, OffsetOutOfRange("gone").info())
         room = min(row.max_bytes, left)

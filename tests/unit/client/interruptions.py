@@ -47,7 +47,7 @@ def interrupt_everywhere(
             thread.join(PATIENCE_S)
         finally:
             sys.setswitchinterval(interval_s)
-        assert not thread.is_alive(), f"it hangs when it is interrupted {one.where}"
+        assert not thread.is_alive(), f"the call hangs when interrupted {one.where}"
         if one.error is not one.raised and one.error is not None:
             raise AssertionError(f"interrupted {one.where}") from one.error
         if not one.where:

@@ -153,7 +153,7 @@ class World:
         self.ended.clear()
 
     def error_of(self, batch: Batch) -> RinglogError | None:
-        assert batch.done, "it has not ended"
+        assert batch.done, "the batch is still pending"
         return batch.error
 
 

@@ -40,7 +40,7 @@ class Bench:
         assert sorted(stored) == sorted(self._given)
         latest = -1
         for begun, ended in map(self._given.__getitem__, stored):
-            assert ended > latest, "it was given before one that is stored in front of it"
+            assert ended > latest, "a later send overtook this record"
             latest = max(latest, begun)
 
 

@@ -126,7 +126,7 @@ def test_consumer_continues_or_reports_why_it_closed(
             async for record in consumer:
                 if record.offset == 2:
                     return
-            pytest.fail("it has ended without a word")
+            pytest.fail("the iteration ended without an error")
 
     with ScriptedBroker({"t": 1}) as broker:
         broker.fill("t", 0, 3)

@@ -35,7 +35,7 @@ def test_list_warns_about_records_still_being_dead_lettered(
     fail(desk, range(1, 3))
     assert len(desk.go(desk.calls.list_dead_letters(TOPIC, GROUP))) == 1
     (said,) = caplog.messages
-    assert f"records of {TOPIC} are on their way to the dead letters of group {GROUP} (2)" in said
+    assert f"{TOPIC} that failed in group {GROUP} are still being dead-lettered (2)" in said
 
 
 def test_list_merges_partitions_by_dead_letter_time() -> None:
@@ -102,9 +102,11 @@ def test_swapped_topic_and_group_get_a_hint() -> None:
     desk = Desk()
     parked(desk, 1)
     for call in (desk.calls.list_dead_letters, desk.calls.purge_dead_letters):
-        with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is one: name the topic first"):
+        with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is a topic, .*: name the topic first"):
             desk.go(call(GROUP, TOPIC))
-        with pytest.raises(UnknownTopic, match=r"does not exist \(ringlog topic list shows all"):
+        with pytest.raises(
+            UnknownTopic, match=r"does not exist \(list the topics with ringlog topic"
+        ):
             desk.go(call("nope", GROUP))
 
 
@@ -221,4 +223,4 @@ def test_topic_that_the_group_never_read_raises_instead_of_listing_nothing() -> 
     with pytest.raises(InvalidArgument, match=f"ringlog dlq show {TOPIC} {GROUP}"):
         desk.go(desk.calls.list_dead_letters(box, "nobody"))
     desk.go(desk.calls.reset_group(GROUP, box, "earliest", force=False))
-    assert desk.go(desk.calls.list_dead_letters(box, GROUP)) == [], "a group may read letters"
+    assert desk.go(desk.calls.list_dead_letters(box, GROUP)) == [], "a group may read dead letters"

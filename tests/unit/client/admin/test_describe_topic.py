@@ -43,7 +43,7 @@ def test_dead_leader_affects_only_its_own_partitions(
         assert isinstance(row.error, LeaderNotAvailable)
         assert "broker 2" in row.error.cause
         assert "refused" in row.error.cause
-        assert "did not end within" not in row.error.cause, "it was tried once"
+        assert "did not end within" not in row.error.cause, "the request must not be retried"
         assert row.leader == 2
     assert topic.partitions[0].error is None
 
@@ -64,7 +64,7 @@ def test_moved_leader_is_followed_once(cluster: ScriptedCluster, admin: Admin) -
     cluster.seen_led[3][1] = 2
     row = admin.describe_topic("t").partitions[1]
     assert isinstance(row.error, NotLeader)
-    assert "moved" in row.error.cause
+    assert "leader changed" in row.error.cause
 
 
 def test_leader_with_a_different_topic_of_the_same_name_is_ignored(
@@ -76,4 +76,4 @@ def test_leader_with_a_different_topic_of_the_same_name_is_ignored(
     row = admin.describe_topic("t").partitions[2]
     assert row.log_start == -1
     assert row.error is not None
-    assert "another topic" in row.error.cause
+    assert "a different topic" in row.error.cause

@@ -89,7 +89,9 @@ def test_reset_moves_to_the_requested_position() -> None:
         desk.go(desk.calls.reset_group(GROUP, TOPIC, "soon", force=False))
     with pytest.raises(InvalidArgument):
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {5: 1}, force=False))
-    with pytest.raises(OffsetOutOfRange, match="offset 11 of orders-0 lies behind its end, 10"):
+    with pytest.raises(
+        OffsetOutOfRange, match="11 is beyond the end offset of orders-0, which is 10"
+    ):
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False))
 
 
@@ -97,7 +99,7 @@ def test_rejected_reset_has_a_helpful_error() -> None:
     desk, _ = with_group()
     with pytest.raises(GroupNotEmpty, match="--force"):
         desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=False))
-    with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is one: name the group first"):
+    with pytest.raises(UnknownTopic, match=f"{TOPIC!r} is a topic, .*: name the group first"):
         desk.go(desk.calls.reset_group(TOPIC, GROUP, "latest", force=False))
 
 
@@ -148,7 +150,7 @@ def test_no_groups_exist_before_the_first_join() -> None:
     desk = Desk()
     desk.bench = Bench()
     assert desk.go(desk.calls.list_groups()) == []
-    with pytest.raises(UnknownGroup, match="nobody has ever joined"):
+    with pytest.raises(UnknownGroup, match="no consumer has joined"):
         desk.go(desk.calls.describe_group(GROUP))
 
 
@@ -175,13 +177,15 @@ def test_reset_dry_run_returns_offsets_and_changes_nothing() -> None:
         desk.go(desk.calls.reset_group(GROUP, TOPIC, "latest", force=True, dry_run=True))[0] == 10
     )
     assert desk.go(desk.calls.describe_group(GROUP)).partitions[0].committed == 0
-    with pytest.raises(OffsetOutOfRange, match="offset 11 of orders-0 lies behind its end, 10"):
+    with pytest.raises(
+        OffsetOutOfRange, match="11 is beyond the end offset of orders-0, which is 10"
+    ):
         desk.go(desk.calls.reset_group(GROUP, TOPIC, {0: 11}, force=False, dry_run=True))
 
 
 def test_reset_of_an_unknown_group_explains_how_to_create_it() -> None:
     desk, _ = with_group()
-    with pytest.raises(UnknownGroup, match=r"group_id='new', auto_offset_reset='latest'\) begins"):
+    with pytest.raises(UnknownGroup, match=r"group_id='new', auto_offset_reset='latest'\) starts"):
         desk.go(desk.calls.reset_group("new", TOPIC, "latest", force=False))
     with pytest.raises(UnknownGroup, match="then reset it"):
         desk.go(desk.calls.reset_group("new", TOPIC, {0: 1}, force=False))

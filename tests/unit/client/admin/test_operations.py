@@ -50,7 +50,7 @@ def play(steps: Steps[T], *answers: Answer) -> tuple[T, list[tuple[Route, Messag
             assert wanted.timeout_ms >= 5_000
             wanted = steps.send([waiting.pop(0)])
     except StopIteration as end:
-        assert not waiting, "every answer was wanted"
+        assert not waiting, "unused scripted responses"
         return end.value, asked
 
 

@@ -109,7 +109,7 @@ def test_batch_in_doubt_is_resent_by_the_next_run_and_stored_once() -> None:
     desk = Desk()
     parked(desk, 3)
     desk.lose = lambda body: isinstance(body, ProduceRequest)
-    with pytest.raises(OutcomeUnknown, match="may be back"):
+    with pytest.raises(OutcomeUnknown, match="may have been redriven"):
         redrive(desk)
     desk.lose = lambda _body: False
     desk.bench.advance(40_000)
@@ -206,7 +206,7 @@ def test_unavailable_partitions_are_reported_after_the_others_finish(
         redrive(desk)
     assert (
         error.value.cause
-        == "2 record(s) went back; not done with orders-0, orders-1: nobody leads it"
+        == "redrove 2 record(s); could not finish orders-0, orders-1: nobody leads it"
     )
     monkeypatch.undo()
     assert redrive(desk) == (4, 0, 2)
@@ -218,7 +218,7 @@ def test_unknown_outcome_is_reported_first_while_other_partitions_finish() -> No
     desk.bench.core.partitions.damage(desk.bench.partition(TOPIC, 0), PartitionDamaged("planted"))
     desk.lose = lambda body: isinstance(body, ProduceRequest) and body.partitions[0].partition == 1
     with pytest.raises(
-        OutcomeUnknown, match=r"2 record\(s\) went back; .* with orders-0, orders-1: "
+        OutcomeUnknown, match=r"redrove 2 record\(s\); could not finish orders-0, orders-1: "
     ):
         redrive(desk)
     desk.lose = lambda _body: False
@@ -226,7 +226,7 @@ def test_unknown_outcome_is_reported_first_while_other_partitions_finish() -> No
     fail(desk, (4, 5), partition=1)
     desk.bench.advance(40_000)
     with pytest.raises(
-        PartitionDamaged, match=r"4 record\(s\) went back; .* with orders-0: .*planted"
+        PartitionDamaged, match=r"redrove 4 record\(s\); could not finish orders-0: .*planted"
     ):
         redrive(desk)
     assert len(records_of(desk.bench, TOPIC, 1)) == 8
@@ -265,7 +265,7 @@ def test_interrupted_batch_is_completed_and_counted(
     with pytest.raises(KeyboardInterrupt):
         redrive(desk)
     (said,) = caplog.messages
-    assert "ended early: 3 records went back; the next run goes on" in said
+    assert "ended early after 3 records; the next run resumes" in said
     assert redrive(desk) == (0, 0, 3)
     assert len(records_of(desk.bench, TOPIC)) == 6
 
@@ -309,7 +309,7 @@ def test_oversized_dead_letter_stays_and_does_not_block_others() -> None:
     dry, found = whole_result(desk, dry_run=True), whole_result(desk)
     assert (found.redriven, found.refused) == (dry.redriven, dry.refused) == (2, 1)
     assert [record.value for record in records_of(desk.bench, TOPIC)[3:]] == [b"0", b"2"]
-    assert "the letter at offset 1 of" in found.why
+    assert "the dead letter at offset 1 of" in found.why
     _, _, needed = found.why.rpartition(f"ringlog topic alter {TOPIC} --config max.message.bytes=")
     desk.bench.alter(TOPIC, max_message_bytes=needed)
     assert redrive(desk) == (1, 0, 2)
@@ -411,7 +411,7 @@ def test_purge_during_a_redrive_stops_it_with_an_explanation() -> None:
         return False
 
     desk.lose = purge
-    assert "deleted meanwhile" in whole_result(desk).stopped
+    assert "deleted during the redrive" in whole_result(desk).stopped
     assert redrive(desk) == (1, 0, 0)
 
 
@@ -426,7 +426,7 @@ class Later:
 def test_awaitable_result_of_match_is_rejected(make: Callable[[], object]) -> None:
     desk = Desk()
     parked(desk, 3)
-    with pytest.raises(InvalidArgument, match="match gave a"):
+    with pytest.raises(InvalidArgument, match=r"match (gave|returned) a"):
         redrive(desk, match=lambda _: make())
     with pytest.raises(InvalidArgument, match="on_progress gave a coroutine"):
         redrive(desk, dry_run=True, on_progress=lambda *_: asyncio.sleep(0))
@@ -441,7 +441,7 @@ def test_slow_match_works_until_it_exceeds_the_session_timeout() -> None:
         desk.bench.advance(time_ms)
         return True
 
-    with pytest.raises(DeadlineExceeded, match=r"stood still for 40 s.*a call of match"):
+    with pytest.raises(DeadlineExceeded, match=r"stalled for 40 s.*each call of match"):
         redrive(desk, match=partial(taking, 40_000))
     assert redrive(desk, match=partial(taking, 12_000)) == (4, 0, 0)
 

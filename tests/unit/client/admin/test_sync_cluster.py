@@ -187,7 +187,7 @@ def test_republish_goes_only_to_the_given_broker(
 
 
 def test_unknown_broker_id_is_rejected_with_the_list_of_live_brokers(admin: Admin) -> None:
-    refusal = "broker 8 is not there; brokers 1, 2, 3 are"
+    refusal = "broker 8 is not live; live brokers: 1, 2, 3"
     with pytest.raises(InvalidRequest, match=refusal):
         admin.republish(8)
     with pytest.raises(InvalidRequest, match=refusal):

@@ -76,7 +76,7 @@ def test_public_names_match(sync: type, twin_cls: type) -> None:
 @PAIRS
 def test_parameters_defaults_and_return_types_match(sync: type, twin_cls: type) -> None:
     there = surface(twin_cls)
-    assert shape(twin_cls) == shape(sync), "how they are made"
+    assert shape(twin_cls) == shape(sync), "the constructors differ"
     for name, method in surface(sync).items():
         other = there.get(PROTOCOLS.get(name, name))
         if not inspect.isfunction(method):

@@ -93,7 +93,7 @@ def test_job_that_never_closes_its_producer_leaks_nothing(
         loop.close()
     del loop
     gc.collect()
-    assert caplog.text.count("its event loop ended with 1 records open") == 1
+    assert caplog.text.count("its event loop ended with 1 undelivered records") == 1
     assert "destroyed" not in caplog.text or not is_closed
     assert work() is None
 
@@ -120,8 +120,8 @@ def test_pending_records_fail_with_their_loop_and_new_ones_are_rejected(
         delivery.add_done_callback(told.append)
     assert told == [delivery]
     assert "its event loop was closed" in str(asyncio.run(delivery.exception()))
-    assert "ended with 1 records open" in caplog.text
-    assert "exits with 3 behind its loop" in caplog.text
+    assert "ended with 1 undelivered records" in caplog.text
+    assert "sys.exit(3) in a delivery callback: its event loop is closed" in caplog.text
     with pytest.raises(InvalidArgument, match="another event loop"):
         asyncio.run(client.send("t", b"by the fast path"))
 

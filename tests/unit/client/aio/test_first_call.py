@@ -91,7 +91,7 @@ async def test_stale_subscription_error_is_only_logged(
         await asyncio.wait([consumer._subscribing])
         broker.topics["late"] = 1
         await consumer.poll()
-        assert "subscribes anew" in caplog.text
+        assert "retrying its subscription" in caplog.text
 
 
 @looped

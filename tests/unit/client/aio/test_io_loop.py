@@ -302,7 +302,7 @@ async def test_internal_error_fails_all_calls_immediately(
     assert all(isinstance(one.error, InternalError) for one in answers)
     assert "boom" in caplog.text
     assert bomb.ended
-    assert other.ended, "although the first one failed there too"
+    assert other.ended, "an error in one agent must not stop the next from closing"
     with pytest.raises(InternalError):
         client.post(fail)
     await client.close()
@@ -388,7 +388,7 @@ async def test_concurrent_calls_are_limited_and_queued_calls_keep_their_deadline
             await asyncio.sleep(0)
             late = await client.call(ANY_BROKER, MetadataRequest([]), timeout_ms=20)
             assert isinstance(late.error, DeadlineExceeded)
-            assert "earlier calls are under way" in late.error.cause
+            assert "earlier calls are still in flight" in late.error.cause
             assert not late.sent
             patient = asyncio.create_task(client.call(ANY_BROKER, MetadataRequest([])))
             first[0].cancel()
@@ -430,7 +430,7 @@ async def test_blocked_loop_is_logged_only_if_work_was_pending(
                 case _:
                     await asyncio.sleep(0)
         await client.close()
-    assert caplog.text.count("its event loop stood still") == is_told
+    assert caplog.text.count("the event loop was blocked") == is_told
 
 
 @looped

@@ -171,7 +171,7 @@ async def test_send_waits_for_buffer_space_and_then_raises(broker: ScriptedBroke
     with pytest.raises(BufferFull, match="max_block_ms = 50"):
         await producer.send("t", b"x" * 900)
     assert producer._accumulator.room.waiting == 0
-    with pytest.raises(DeadlineExceeded, match="given up"):
+    with pytest.raises(DeadlineExceeded, match="abandoned"):
         await producer.close(timeout=0.05)
 
 

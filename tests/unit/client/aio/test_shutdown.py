@@ -157,7 +157,7 @@ def test_undelivered_records_in_a_stopped_loop_are_logged_at_exit(
     at_loop_end.producers[client] = client
     shutdown.close_all()
     loop.close()
-    assert "ended with 7 records open" in caplog.text
+    assert "ended with 7 undelivered records" in caplog.text
 
 
 def test_shutdown_hook_does_not_keep_the_loop_alive() -> None:
