@@ -1,7 +1,10 @@
-"""Shared pytest configuration: Hypothesis profiles, the cluster marker, ZooKeeper, clients.
+"""Shared pytest configuration: Hypothesis profiles, the cluster marker and common fixtures.
 
-`gate` keeps the property tests within their budget; `thorough` is the 20,000-example run of
-`tools/test --thorough`; `unshrunk` is `gate` for `tests.mutation`, which needs no smallest example.
+There are three Hypothesis profiles:
+
+- `gate` is the default, and keeps the property tests fast.
+- `thorough` runs 20,000 examples, for `tools/test --thorough`.
+- `unshrunk` is `gate` without shrinking, for `tests.mutation`, which only needs pass or fail.
 """
 
 import contextlib
@@ -35,15 +38,16 @@ settings.register_profile(
 )
 settings.load_profile("gate")
 
-# A shell without job control starts what stands before `&` with Ctrl-C ignored, and that is
-# inherited: by no process that a test starts, and interrupts.
+# A shell without job control starts background commands with SIGINT ignored. Restore the handler,
+# or the processes that tests start would inherit that and could not be interrupted.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# tools/test runs shares of a stage at once, and says which one this is: 1/2 or 2/2.
+# Test processes that run in parallel use separate port ranges. tools/test sets TEST_SHARE to 1/2 or
+# 2/2 for the two halves of the cluster stage.
 if _named := os.environ.get("TEST_SHARE"):
     _number, _count = map(int, _named.split("/"))
     keep_to_share(_number - 1, _count)
-elif _worker := os.environ.get("PYTEST_XDIST_WORKER"):  # gw0, gw1, ...: the same within a stage
+elif _worker := os.environ.get("PYTEST_XDIST_WORKER"):  # gw0, gw1, ...
     keep_to_share(int(_worker[2:]), int(os.environ["PYTEST_XDIST_WORKER_COUNT"]))
 
 _CLUSTER = Path(__file__).parent / "cluster"
@@ -51,7 +55,7 @@ _CLUSTER = Path(__file__).parent / "cluster"
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Modules and tests stay to the end: the garbage collector need not go through them again."""
+    """Collect with the garbage collector off, then freeze the result, which lives until exit."""
     gc.disable()
     try:
         return (yield)
@@ -62,7 +66,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark all of tests/cluster `cluster`, so that no test there falls between the stages."""
+    """Mark every test in tests/cluster as `cluster`, so that the cluster stage selects it."""
     for item in items:
         if _CLUSTER in item.path.parents:
             item.add_marker(pytest.mark.cluster)
@@ -70,7 +74,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Brokers and ZooKeepers have sessions of their own: a run that is killed would leave them."""
+    """Make the child processes of a cluster test exit when pytest does.
+
+    Brokers and ZooKeeper run in their own process sessions, so they would outlive a killed run.
+    """
     with children_tied() if item.get_closest_marker("cluster") else contextlib.nullcontext():
         return (yield)
 
@@ -84,14 +91,14 @@ def broker(tmp_path: Path) -> Iterator[InProcessBroker]:
 
 @pytest.fixture(scope="session")
 def shared_zookeeper(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZooKeeperProcess]:
-    """One ZooKeeper for all tests of this process that ask for it, started with the first."""
+    """A ZooKeeper shared by all tests of this process, started on first use."""
     with ZooKeeperProcess(tmp_path_factory.mktemp("zookeeper")) as server:
         yield server
 
 
 @pytest.fixture
 def zookeeper(shared_zookeeper: ZooKeeperProcess) -> ZooKeeperChroot:
-    """An empty chroot of its own in the shared ZooKeeper. No test may kill that server."""
+    """A new, empty chroot in the shared ZooKeeper. The test must not kill the server."""
     name = f"test-{uuid.uuid4().hex}"
     return ZooKeeperChroot(shared_zookeeper, shared_zookeeper.make_chroot(name))
 
@@ -105,7 +112,7 @@ def own_zookeeper(tmp_path: Path) -> Iterator[ZooKeeperProcess]:
 
 @pytest.fixture
 def registries(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
-    """Opens broker registries in a chroot that already has a cluster id."""
+    """A factory for broker registries, in a chroot that already has a cluster id."""
     with Registries(zookeeper.hosts) as made:
         made.fetch()
         yield made
@@ -113,14 +120,20 @@ def registries(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
 
 @pytest.fixture
 def no_turn_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For who counts rounds of the loop: a busy machine would add some."""
+    """Stop the asyncio clients' clock, so that they never yield to the loop because time passed.
+
+    Tests that count event-loop iterations need this, since a busy machine would add iterations.
+    """
     for module in ("producer", "consumer"):
         monkeypatch.setattr(f"ringlog.client.aio.{module}.clock_s", float)
 
 
 @pytest.fixture
 def no_ignored_signals() -> Iterator[None]:
-    """What `nohup` has tests ignore is inherited by what they start, and stays ignored there."""
+    """Reset termination signals to their defaults during the test.
+
+    Under `nohup`, child processes would otherwise inherit an ignored SIGHUP.
+    """
     before = {number: signal.signal(number, signal.SIG_DFL) for number in ASKED_TO_END}
     yield
     for number, handler in before.items():
@@ -129,7 +142,7 @@ def no_ignored_signals() -> Iterator[None]:
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
-    """Clients of both kinds, one after the other."""
+    """A client factory. The test runs once with blocking clients and once with asyncio clients."""
     made = Clients(request.param)
     yield made
     made.close()

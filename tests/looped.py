@@ -1,4 +1,4 @@
-"""Tests that are coroutines: each runs in a loop of its own, and leaves no task behind."""
+"""A decorator that runs a coroutine test in its own event loop."""
 
 import asyncio
 import functools
@@ -9,7 +9,7 @@ P = ParamSpec("P")
 
 
 def looped(test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, None]:
-    """Run a test in a loop; fails when a task outlives it, or the loop reports an error."""
+    """Run `test` in a new event loop. Fail if it leaks a task or the loop reports an error."""
 
     async def watched(*args: P.args, **kwargs: P.kwargs) -> None:
         troubles: list[dict[str, object]] = []
@@ -17,7 +17,7 @@ def looped(test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, No
         loop.set_exception_handler(lambda _, context: troubles.append(context))
         await test(*args, **kwargs)
         for _ in range(3):
-            # What was cancelled ends in the next rounds.
+            # Cancelled tasks need a few iterations to finish.
             await asyncio.sleep(0)
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert not left, f"left behind: {left}"

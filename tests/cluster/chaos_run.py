@@ -1,8 +1,10 @@
-"""Runs one scenario and judges it: `python -m tests.cluster.chaos_run NAME --seconds 60 --seed 1`.
+"""Run one chaos scenario: `python -m tests.cluster.chaos_run NAME --seconds 60 --seed 1`.
 
-Prints one line of JSON. Clients are those of `ringlog soak`, and so is the verdict. Whatever the
-scenario: nothing acknowledged is lost, nothing is there that should not be, no broker ends by
-itself, and records flow again after each round. The folder keeps the history and all logs.
+The workload and the history checker are those of `ringlog soak`. Every scenario must show that no
+acknowledged record is lost, no unexpected record appears, no broker exits on its own, and every
+partition accepts records after each round of faults.
+
+The result is printed as one line of JSON. The history and all logs stay in the run's directory.
 """
 
 import argparse
@@ -26,7 +28,7 @@ from tests.cluster.chaos_world import TOPIC, chaos_world
 def run(
     name: str, folder: Path, *, seed: int, seconds: float, is_sandbox: bool
 ) -> dict[str, object]:
-    """Rounds of a scenario for so long; what came of them. Raises when a promise was broken."""
+    """Repeat a scenario for `seconds` and return its statistics. Raise if a check fails."""
     rng = random.Random(seed)
     scenario = SCENARIOS[name]
     rounds = 0
@@ -63,13 +65,15 @@ def run(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """One run; 0 when all promises held."""
+    """Run the scenario named on the command line, and return 0 if all checks pass."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("scenario", choices=SCENARIOS)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--folder", type=Path, help="absent or empty; default: a temporary one")
-    parser.add_argument("--sandbox", action="store_true", help="the caller made one (sandbox.py)")
+    parser.add_argument("--folder", type=Path, help="a new or empty directory (default: temporary)")
+    parser.add_argument(
+        "--sandbox", action="store_true", help="set if running in new namespaces (see sandbox.py)"
+    )
     options = parser.parse_args(arguments)
     folder = options.folder or Path(tempfile.mkdtemp(prefix="ringlog-chaos-"))
     sys.stderr.write(f"{options.scenario} with seed {options.seed} in {folder}\n")

@@ -1,4 +1,4 @@
-"""What is done to a cluster under load: one function for a round of each trouble, one table."""
+"""The chaos scenarios. Each function injects one round of faults into a cluster under load."""
 
 import os
 import signal
@@ -15,9 +15,9 @@ from tests.fixtures.waiting import until
 
 HOUR_MS = 3_600_000
 ELECTION_S = 2.0
-"""Longest election timeout."""
+"""The maximum election timeout."""
 MOVED_S = 120.0
-"""Longest time for a plan once all is healed."""
+"""The time allowed for a reassignment or a repair to finish."""
 
 
 def kill_leader(world: ChaosWorld) -> None:
@@ -37,7 +37,7 @@ def kill_all(world: ChaosWorld) -> None:
 
 
 def chase_the_leader(world: ChaosWorld) -> None:
-    """Kill whoever leads, five times, and start it at once: others may not be whole yet."""
+    """Kill and restart the leader five times, without waiting for the cluster to recover."""
     for _ in range(5):
         victim = world.leader()
         world.cluster.kill_broker(victim)
@@ -47,13 +47,13 @@ def chase_the_leader(world: ChaosWorld) -> None:
 
 def pause_leader(world: ChaosWorld) -> None:
     leader = world.leader()
-    if world.cluster.broker(leader).is_running:  # in a mixture it may be dead
+    if world.cluster.broker(leader).is_running:  # in `mixture`, an earlier fault may have killed it
         world.cluster.pause_broker(leader)
     world.wait(0.5 * ELECTION_S, 3 * ELECTION_S)
 
 
 def pause_two(world: ChaosWorld) -> None:
-    """One after the other, so that one wakes while another stands still."""
+    """Pause two brokers with an overlap, so that the first resumes while the second is paused."""
     first = world.leader()
     second = world.others(first)[0]
     world.cluster.pause_broker(first)
@@ -71,7 +71,7 @@ def isolate(world: ChaosWorld) -> None:
 
 
 def one_way(world: ChaosWorld) -> None:
-    """The leader sends and hears nothing of the others, or the other way round."""
+    """Drop traffic between the leader and the other brokers in one direction only."""
     leader = world.leader()
     is_deaf = world.rng.random() < 0.5
     for other in world.others(leader):
@@ -81,14 +81,14 @@ def one_way(world: ChaosWorld) -> None:
 
 
 def bridge(world: ChaosWorld) -> None:
-    """Two do not see each other; the third sees both."""
+    """Partition the leader from one follower, while the third broker still reaches both."""
     leader = world.leader()
     world.network.separate(leader, world.others(leader)[0])
     world.wait(1, 4 * ELECTION_S)
 
 
 def all_apart(world: ChaosWorld) -> None:
-    """No broker sees another; clients and ZooKeeper see all."""
+    """Partition all brokers from each other. Clients and ZooKeeper still reach all of them."""
     world.network.separate(*world.brokers)
     world.wait(1, 3 * ELECTION_S)
 
@@ -114,7 +114,7 @@ def slow_disk(world: ChaosWorld) -> None:
 
 
 def full_disk(world: ChaosWorld) -> None:
-    """Somebody takes the space of one or two disks, down into the reserve."""
+    """Fill one or two disks until the free space is at or below the broker's reserve."""
     for broker_id in world.rng.sample(world.brokers, world.rng.choice((1, 2))):
         path = filler(world.cluster.folder, broker_id)
         status = os.statvfs(path.parent)
@@ -125,9 +125,9 @@ def full_disk(world: ChaosWorld) -> None:
 
 
 def bad_sectors(world: ChaosWorld) -> None:
-    """On all disks but one, each in a place of its own; then every replica is read, until whole."""
+    """Corrupt a partition on all brokers but one, then read each replica until it is repaired."""
     partition = world.rng.randrange(PARTITIONS)
-    world.wait(1, 2)  # for records
+    world.wait(1, 2)  # let some records accumulate
     for broker_id in world.others(world.rng.choice(world.brokers)):
         folder = world.cluster.folder / f"broker-{broker_id}" / f"{TOPIC}-{partition}"
         path = world.rng.choice([one for one in folder.glob("*.log") if one.stat().st_size])
@@ -140,7 +140,7 @@ def bad_sectors(world: ChaosWorld) -> None:
 
 
 def _is_read(admin: Admin, partition: int, broker_id: int) -> bool:
-    """Whether a broker can read all it has of a partition; it mends what it cannot."""
+    """Return True if the broker can read its whole replica. A failed read triggers a repair."""
     offset = 0
     try:
         end = admin.digest_replica(TOPIC, partition, broker_id).high_watermark
@@ -153,7 +153,7 @@ def _is_read(admin: Admin, partition: int, broker_id: int) -> bool:
 
 
 def clock_steps(world: ChaosWorld) -> None:
-    """Each broker's wall clock jumps by itself, up to ten years, and back."""
+    """Step the wall clocks of random brokers forwards or backwards by up to ten years."""
     for _ in range(4):
         step_ms = world.rng.choice((-1, 1)) * world.rng.choice((1, 24, 24 * 3650)) * HOUR_MS
         world.trouble(world.rng.choice(world.brokers), Troubles(clock_ms=step_ms))
@@ -161,7 +161,7 @@ def clock_steps(world: ChaosWorld) -> None:
 
 
 def zookeeper_dies(world: ChaosWorld) -> None:
-    """And meanwhile a leader, which comes back without it."""
+    """Kill ZooKeeper, then kill a leader and restart it while ZooKeeper is still down."""
     world.zookeeper.kill()
     world.wait(0.5, 3)
     victim = world.leader()
@@ -172,7 +172,7 @@ def zookeeper_dies(world: ChaosWorld) -> None:
 
 
 def zookeeper_hangs(world: ChaosWorld) -> None:
-    """Longer than sessions last."""
+    """Pause ZooKeeper for longer than the session timeout."""
     os.kill(world.zookeeper.pid, signal.SIGSTOP)
     world.wait(2, 6)
     os.kill(world.zookeeper.pid, signal.SIGCONT)
@@ -184,7 +184,7 @@ def rolling_restart(world: ChaosWorld) -> None:
 
 
 def mixture(world: ChaosWorld) -> None:
-    """Three troubles, none healed before the next."""
+    """Inject three random faults without healing in between."""
     for trouble in world.rng.sample(MIXED, 3):
         world.note(trouble.__name__)
         trouble(world)
@@ -197,7 +197,7 @@ MIXED = (
 
 
 def moves(world: ChaosWorld) -> None:
-    """All replicas leave a broker, or come back to it, while another trouble goes on."""
+    """Decommission a broker, or move replicas back to it, while another fault is active."""
     kind, broker_id = "join", world.drained
     if not broker_id:
         kind, broker_id = "decommission", world.rng.choice(world.brokers)
@@ -213,7 +213,7 @@ def moves(world: ChaosWorld) -> None:
 
 
 def _begin(world: ChaosWorld, kind: str, broker_id: int) -> Plan | None:
-    """A plan that runs; None: refused just now, as after the end of a session."""
+    """Start a reassignment plan. Return None if it is rejected, as after a session expiry."""
     try:
         with world.cluster.admin() as admin:
             return admin.apply_plan(admin.make_plan(kind, broker_id).plan_id)
@@ -223,7 +223,7 @@ def _begin(world: ChaosWorld, kind: str, broker_id: int) -> Plan | None:
 
 
 def _ended(world: ChaosWorld, plan_id: str) -> Plan | None:
-    """The plan once it is not under way; None, too, while the registry cannot be asked."""
+    """Return the plan if it has ended, or None while it runs or the registry is unavailable."""
     try:
         with world.cluster.admin() as admin:
             plan = next(plan for plan in admin.list_plans() if plan.plan_id == plan_id)
@@ -234,35 +234,33 @@ def _ended(world: ChaosWorld, plan_id: str) -> Plan | None:
 
 @dataclass(frozen=True)
 class Scenario:
-    """One row: a round of trouble, healed after each."""
+    """A function that injects one round of faults, and the setup that it needs."""
 
     trouble: Callable[[ChaosWorld], None]
-    faults: str
-    """Ids of the fault catalogue in docs/testing.md."""
     needs_sandbox: bool = False
     brokers: int = len(BROKERS)
 
 
 SCENARIOS = {
-    "kill-leader": Scenario(kill_leader, "P1"),
-    "kill-follower": Scenario(kill_follower, "P1"),
-    "kill-all": Scenario(kill_all, "P1"),
-    "chase-the-leader": Scenario(chase_the_leader, "P1"),
-    "pause-leader": Scenario(pause_leader, "P2"),
-    "pause-two": Scenario(pause_two, "P2"),
-    "isolate": Scenario(isolate, "N1", needs_sandbox=True),
-    "all-apart": Scenario(all_apart, "N1", needs_sandbox=True),
-    "one-way": Scenario(one_way, "N2", needs_sandbox=True),
-    "bridge": Scenario(bridge, "N3", needs_sandbox=True),
-    "flapping": Scenario(flapping, "N4", needs_sandbox=True),
-    "slow-link": Scenario(slow_link, "N6", needs_sandbox=True),
-    "slow-disk": Scenario(slow_disk, "N6, D11"),
-    "full-disk": Scenario(full_disk, "D1", needs_sandbox=True),
-    "bad-sectors": Scenario(bad_sectors, "D7, D8"),
-    "clock-steps": Scenario(clock_steps, "T1"),
-    "zookeeper-dies": Scenario(zookeeper_dies, "Z1"),
-    "zookeeper-hangs": Scenario(zookeeper_hangs, "Z1, Z3"),
-    "rolling-restart": Scenario(rolling_restart, "P5, P7"),
-    "moves": Scenario(moves, "M1", needs_sandbox=True, brokers=4),
-    "mixture": Scenario(mixture, "three of these at once", needs_sandbox=True),
+    "kill-leader": Scenario(kill_leader),
+    "kill-follower": Scenario(kill_follower),
+    "kill-all": Scenario(kill_all),
+    "chase-the-leader": Scenario(chase_the_leader),
+    "pause-leader": Scenario(pause_leader),
+    "pause-two": Scenario(pause_two),
+    "isolate": Scenario(isolate, needs_sandbox=True),
+    "all-apart": Scenario(all_apart, needs_sandbox=True),
+    "one-way": Scenario(one_way, needs_sandbox=True),
+    "bridge": Scenario(bridge, needs_sandbox=True),
+    "flapping": Scenario(flapping, needs_sandbox=True),
+    "slow-link": Scenario(slow_link, needs_sandbox=True),
+    "slow-disk": Scenario(slow_disk),
+    "full-disk": Scenario(full_disk, needs_sandbox=True),
+    "bad-sectors": Scenario(bad_sectors),
+    "clock-steps": Scenario(clock_steps),
+    "zookeeper-dies": Scenario(zookeeper_dies),
+    "zookeeper-hangs": Scenario(zookeeper_hangs),
+    "rolling-restart": Scenario(rolling_restart),
+    "moves": Scenario(moves, needs_sandbox=True, brokers=4),
+    "mixture": Scenario(mixture, needs_sandbox=True),
 }

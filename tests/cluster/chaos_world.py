@@ -1,4 +1,4 @@
-"""A cluster under load that scenarios trouble: who leads, what is cut, how all of it is healed."""
+"""The cluster that chaos scenarios run against, with methods to inject faults and heal them."""
 
 import random
 import time
@@ -29,7 +29,7 @@ BROKERS = (1, 2, 3)
 TOPIC = "chaos"
 PARTITIONS = 6
 RECOVERS_S = 60.0
-"""Longest time until each partition serves again once all is healed."""
+"""The time allowed for every partition to accept records again after healing."""
 DISK_BYTES = 160 << 20
 RESERVE_BYTES = 48 << 20
 
@@ -42,32 +42,32 @@ SETTINGS = {
 
 @dataclass
 class ChaosWorld:
-    """Three brokers, their ZooKeeper and, in a sandbox, the network between them."""
+    """The brokers, their ZooKeeper and, in a sandbox, the virtual network between them."""
 
     zookeeper: ZooKeeperProcess
     cluster: LocalCluster
     rng: random.Random
     lab: NetworkLab | None = None
     part: Part | None = None
-    """Whose records are judged; a scenario runs inside it."""
+    """The running phase of the soak workload."""
     drained: int = 0
-    """The broker that a plan has emptied; 0: none."""
+    """The id of the decommissioned broker, or 0 if there is none."""
     recovered_s: float = 0.0
-    """The longest time that this took."""
+    """The longest recovery time so far."""
 
     @property
     def brokers(self) -> tuple[int, ...]:
-        """Their ids."""
+        """The broker ids."""
         return tuple(broker.place.broker_id for broker in self.cluster.brokers)
 
     @property
     def network(self) -> NetworkLab:
-        """The lab; scenarios that need it run in a sandbox only."""
+        """The virtual network, which exists only in a sandbox."""
         assert self.lab is not None, "no sandbox"
         return self.lab
 
     def leader(self) -> int:
-        """Who leads the most partitions, as somebody tells soon; else any broker."""
+        """Return the broker that leads the most partitions, or a random one if unknown."""
         try:
             with Admin(self.cluster.addresses, request_timeout_ms=2_000) as admin:
                 rows = admin.describe_topic(TOPIC).partitions
@@ -77,30 +77,30 @@ class ChaosWorld:
         return found.most_common(1)[0][0] if found else self.rng.choice(self.brokers)
 
     def follower(self) -> int:
-        """Who does not lead the most."""
+        """Return a random broker other than `leader()`."""
         return self.others(self.leader())[0]
 
     def others(self, broker_id: int) -> list[int]:
-        """All but one, in any order."""
+        """Return the ids of all other brokers, in random order."""
         found = [one for one in self.brokers if one != broker_id]
         self.rng.shuffle(found)
         return found
 
     def note(self, text: str) -> None:
-        """A line of the history, for whoever reads it."""
+        """Add a note to the history file, to help with debugging."""
         assert self.part is not None, "inside a part"
         self.part.producers[0].client.journal.add("note", text)
 
     def wait(self, low_s: float, high_s: float) -> None:
-        """Let time pass: a fault lasts so long."""
+        """Sleep for a random time between `low_s` and `high_s` seconds."""
         time.sleep(self.rng.uniform(low_s, high_s))
 
     def trouble(self, broker_id: int, troubles: Troubles) -> None:
-        """Clock and flushes of one broker from now on."""
+        """Set a broker's clock and flush faults, replacing the previous ones."""
         troubled_broker.write(troubles_path(self.cluster.folder, broker_id), troubles)
 
     def heal(self) -> None:
-        """Undo everything, and wait until each partition takes new records."""
+        """Remove all faults, and wait until every partition accepts new records."""
         if self.lab is not None:
             self.lab.heal()
         if not self.zookeeper.is_running:
@@ -123,18 +123,18 @@ class ChaosWorld:
 
 
 def troubles_path(folder: Path, broker_id: int) -> Path:
-    """File that tells a broker of its troubles."""
+    """Return the path of the file from which a broker reads its injected faults."""
     return folder / f"broker-{broker_id}.troubles"
 
 
 def programs_of(folder: Path, brokers: Sequence[int] = BROKERS) -> dict[int, tuple[str, ...]]:
-    """What runs each broker so that it can be troubled."""
+    """Return, by broker id, the command that starts the broker with fault injection."""
     program = (PROGRAM[0], "-P", troubled_broker.__file__)
     return {number: (*program, str(troubles_path(folder, number))) for number in brokers}
 
 
 def filler(folder: Path, broker_id: int) -> Path:
-    """File that takes a broker's disk space away."""
+    """Return the path of the file that is used to fill a broker's disk."""
     return folder / f"broker-{broker_id}" / "somebody-elses.bytes"
 
 
@@ -142,7 +142,10 @@ def filler(folder: Path, broker_id: int) -> Path:
 def chaos_world(
     folder: Path, rng: random.Random, *, is_sandbox: bool, count: int = len(BROKERS)
 ) -> Iterator[ChaosWorld]:
-    """So many brokers, with a topic of three replicas. In a sandbox each has a host and a disk."""
+    """Start `count` brokers and create a topic with three replicas.
+
+    In a sandbox, each broker gets its own network namespace and a small tmpfs disk.
+    """
     ids = tuple(range(1, count + 1))
     with ExitStack() as stack:
         lab = stack.enter_context(NetworkLab(ids)) if is_sandbox else None

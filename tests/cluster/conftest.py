@@ -1,4 +1,4 @@
-"""Brokers for tests: the replicated cluster that files share, and one alone for each test."""
+"""Fixtures for the cluster tests: a shared three-broker cluster, a broker process and a proxy."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,9 +14,10 @@ from tests.fixtures.zookeeper import ZooKeeperChroot
 
 @pytest.fixture(scope="session")
 def replicas(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicatedWorld]:
-    """Started with the first test that asks; each makes topics of its own.
+    """Three brokers and a ZooKeeper, shared by all tests and started on first use.
 
-    What a test kills is started again for the next.
+    Each test must use its own topics. The `cluster` fixture restarts whatever an earlier test
+    killed.
     """
     with replicated_world(tmp_path_factory.mktemp("replicas")) as world:
         yield world
@@ -24,7 +25,10 @@ def replicas(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicatedWor
 
 @pytest.fixture
 def cluster(replicas: ReplicatedWorld) -> Iterator[LocalCluster]:
-    """All three brokers run, and none ends by itself. Files with another one define it anew."""
+    """The shared cluster with all brokers running. The test fails if one exits on its own.
+
+    Files that need a different cluster override this fixture.
+    """
     with replicas.whole() as running:
         yield running
 
@@ -38,6 +42,6 @@ def broker_process(tmp_path: Path) -> Iterator[CliBroker]:
 
 @pytest.fixture
 def proxy(zookeeper: ZooKeeperChroot) -> Iterator[CuttingProxy]:
-    """Before ZooKeeper."""
+    """A fault-injecting proxy in front of the shared ZooKeeper."""
     with CuttingProxy(zookeeper.server.address) as made:
         yield made

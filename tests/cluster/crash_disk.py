@@ -1,7 +1,7 @@
-"""A disk of its own for one broker, and what a power cut would leave of it.
+"""A disk image that can be copied to capture what would survive a power cut.
 
-An ext4 file system in a file, mounted through a loop device: what was not flushed is not in the
-file. Only inside a sandbox, whose end unmounts it.
+The disk is an ext4 file system in a file, mounted through a loop device. Data that has not been
+flushed is not in the file. Use it only inside a sandbox, which unmounts the disk when it exits.
 """
 
 import filecmp
@@ -14,7 +14,7 @@ ATTEMPTS = 50
 
 
 class CrashDisk:
-    """Mounted at `place` from the start."""
+    """A new ext4 image, mounted at `place`."""
 
     def __init__(self, image: Path, place: Path) -> None:
         self._image = image
@@ -25,19 +25,19 @@ class CrashDisk:
         mount(image, place)
 
     def copy_to(self, image: Path) -> None:
-        """What is on the disk at one moment. Nobody may write to it meanwhile."""
+        """Copy the image as of a single instant. Processes that write to it must be paused."""
         for _ in range(ATTEMPTS):
             run("cp", "--sparse=always", str(self._image), str(image))
-            # The kernel writes back when it likes: a copy that differs is of no one moment.
+            # Kernel writeback can change the image during the copy, so retry until both match.
             if filecmp.cmp(self._image, image, shallow=False):
                 return
-        raise AssertionError(f"{self._image} never stands still")
+        raise AssertionError(f"{self._image} kept changing while it was copied")
 
 
 def mount(image: Path, place: Path) -> None:
-    """Mount such a file; its journal is replayed first, as after a power cut."""
+    """Mount an image. This replays its journal, as after a power cut."""
     place.mkdir(parents=True, exist_ok=True)
-    # Else it commits every five seconds, and hardly anything is ever not flushed.
+    # By default ext4 commits every five seconds, which would leave almost nothing unflushed.
     run("mount", "-o", "loop,commit=600", str(image), str(place))
     lost_and_found = place / "lost+found"
     if lost_and_found.exists():
@@ -45,5 +45,5 @@ def mount(image: Path, place: Path) -> None:
 
 
 def unmount(place: Path) -> None:
-    """Nobody may use it any more."""
+    """Unmount an image. No process may still be using it."""
     run("umount", str(place))

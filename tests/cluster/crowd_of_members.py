@@ -1,9 +1,9 @@
-"""Many members of one group in one process, and that process as tests handle it.
+"""A program that runs many members of one group, and the class with which tests control it.
 
     python crowd_of_members.py TOPIC GROUP ADDRESS...
 
-It does what it is told line by line, and answers with lines of JSON: `join COUNT` lets so many
-more members join, all at once, and answers when they are in; `look` tells what each was assigned.
+The program reads one command per line and responds with one line of JSON. `join COUNT` adds that
+many members concurrently and responds when all have joined. `look` returns their assignments.
 """
 
 import asyncio
@@ -19,23 +19,23 @@ from tests.fixtures.processes import environment
 
 CONNECT_TIMEOUT_MS = 60_000
 REQUEST_TIMEOUT_MS = 120_000
-"""Each has to wait for its turn on a few cores."""
+"""The timeouts are long because a thousand members compete for a few cores."""
 
 FETCH_WAIT_MS = 10_000
-"""Nothing is sent to the topic: the group is to be measured, and not how idle members read."""
+"""A long fetch wait, so that fetches from the empty topic do not distort the measurement."""
 
 
 class Sight(NamedTuple):
-    """What the members of a process hold, as their applications were told."""
+    """The assignments of one process's members, as reported to their rebalance callbacks."""
 
     changed_ns: int
-    """When that changed last (monotonic: all processes of a machine have the same clock)."""
+    """The time of the last change, on the monotonic clock that all processes share."""
     held: list[list[int]]
-    """Partitions of each member."""
+    """The partitions of each member."""
 
 
 class Crowd:
-    """One such process. Nobody is in the group when the context is entered."""
+    """A child process that runs group members. It starts with none."""
 
     def __init__(self, topic: str, group_id: str, addresses: list[str]) -> None:
         self._process = subprocess.Popen(
@@ -57,19 +57,19 @@ class Crowd:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process id."""
         return self._process.pid
 
     def begin_to_join(self, count: int) -> None:
-        """Let so many more join, all at once; `joined_ns` waits for them."""
+        """Start adding `count` members concurrently. Call `joined_ns` to wait for them."""
         self._ask(f"join {count}")
 
     def joined_ns(self) -> int:
-        """When the last of them was in."""
+        """Wait for the new members, and return the monotonic time of the last join."""
         return int(self._answer())
 
     def look(self) -> Sight:
-        """What they hold now."""
+        """Return the current assignments."""
         self._ask("look")
         return Sight(*self._answer())
 
@@ -86,7 +86,7 @@ class Crowd:
 
 
 class _Members:
-    """Those of this process."""
+    """The group members in the child process."""
 
     def __init__(self, topic: str, group_id: str, addresses: list[str]) -> None:
         self._topic, self._group_id, self._addresses = topic, group_id, addresses
@@ -95,15 +95,15 @@ class _Members:
         self._reading: list[asyncio.Task[None]] = []
 
     async def join(self, count: int) -> int:
-        """See `Crowd.begin_to_join`."""
+        """Add `count` members concurrently, and return the time at which all had joined."""
         await asyncio.gather(*(self._join_one() for _ in range(count)))
         return time.monotonic_ns()
 
     def look(self) -> Sight:
-        """See `Crowd.look`."""
+        """Return the current assignments."""
         for task in self._reading:
             if task.done():
-                task.result()  # none of them ends: it raises
+                task.result()  # a reader only ends by failing, so this raises its error
         return Sight(self._changed_ns, [sorted(held) for held in self._held])
 
     async def _join_one(self) -> None:
@@ -137,7 +137,7 @@ async def _read(consumer: AsyncConsumer) -> None:
 
 
 async def main(topic: str, group_id: str, *addresses: str) -> None:
-    """See the module. Ends by being killed."""
+    """Execute commands from standard input until the process is killed."""
     members = _Members(topic, group_id, list(addresses))
     _say("ready")
     while line := await asyncio.to_thread(sys.stdin.readline):

@@ -1,4 +1,4 @@
-"""A member of a group as bare requests: for tests of coordinators, without the consumer."""
+"""A minimal group member that sends raw requests, to test coordinators without the consumer."""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -16,7 +16,7 @@ M = TypeVar("M", bound=Message)
 
 
 class Caller:
-    """Asks whoever is responsible, with the client's own retries. Use as a context."""
+    """Sends group requests with the client's routing and retries. Use it in a `with` block."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self.client = Client(ClientConfig(tuple(addresses)))
@@ -28,28 +28,28 @@ class Caller:
         self.client.close(5)
 
     def prepare(self, group_id: str) -> None:
-        """See that groups can be, as members do."""
+        """Ask the controller to create the `__groups` topic, as a consumer does before it joins."""
         body = g.PrepareGroupRequest(group_id, [], "", TIMEOUT_MS)
         answer = self.client.call(AT_CONTROLLER, body, timeout_ms=TIMEOUT_MS)
         answer.expect(g.PrepareGroupResponse)
 
     def ask(self, group_id: str, body: Message, kind: type[M]) -> M:
-        """A request to the coordinator of a group."""
+        """Send a request to the group's coordinator and return the response."""
         route = AtLeader(g.GROUPS_TOPIC, g.coordinator_partition(group_id))
         return self.client.call(route, body, timeout_ms=TIMEOUT_MS).expect(kind)
 
     def committed(self, group_id: str) -> dict[int, tuple[int, str]]:
-        """(offset, metadata) of each partition of the one topic of a group."""
+        """Return the committed (offset, metadata) by partition, for a group with a single topic."""
         body = g.FetchCommittedRequest(group_id)
         answer = self.ask(group_id, body, g.FetchCommittedResponse)
         return {row.partition: (row.offset, row.metadata) for row in answer.partitions}
 
 
 class Member:
-    """The only member of a group, with all partitions of one topic."""
+    """The sole member of a group, which is assigned all partitions of one topic."""
 
     def __init__(self, caller: Caller, group_id: str, topic: str) -> None:
-        """Join, and wait until it holds something."""
+        """Join the group and wait for an assignment."""
         self.group_id = group_id
         self.member_id = group_id.encode().hex().rjust(32, "0")[-32:]
         self._caller = caller

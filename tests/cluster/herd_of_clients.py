@@ -1,10 +1,10 @@
-"""Many ringlog clients in one process, for the herd test: run as a script, asked line by line.
+"""A program that runs many clients in one process, for the thundering herd test.
 
     python herd_of_clients.py BOOTSTRAP TOPIC PARTITIONS CLIENTS
 
-Half of the clients consume all partitions, half produce to all of them. It prints a line once all
-have metadata, and for each line it reads how many answers to metadata requests its clients got
-since they began, and how many connections they have.
+Half of the clients consume all partitions, and half produce to all of them. The program prints
+`ready` once every client has metadata. For each line of input, it then prints the total number of
+metadata responses received and the number of open connections.
 """
 
 import sys
@@ -16,7 +16,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.connection import LinkState
 
 PACE_S = 0.02
-"""Between two records of a process: each of its producers gets its turn."""
+"""The pause between two records of the process. Its producers take turns to send them."""
 DELIVERY_MS = 30_000
 
 
@@ -69,7 +69,7 @@ def _produce(
     while not stop.wait(PACE_S):
         producer = producers[number % len(producers)]
         number += 1
-        with suppress(RinglogError):  # of a partition whose broker is dead
+        with suppress(RinglogError):  # the partition's broker may be dead
             producer.send(topic, b"x" * 100, partition=number % partitions)
 
 

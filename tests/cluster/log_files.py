@@ -1,7 +1,7 @@
-"""Real files for tests that send them through brokers.
+"""Real files for tests to send through brokers.
 
-They are `*.log` of the folder in RINGLOG_TEST_LOGS; without it, large sources of the standard
-library.
+These are the `*.log` files in the directory named by RINGLOG_TEST_LOGS or, if that is not set, the
+four largest top-level modules of the standard library.
 """
 
 import os
@@ -12,7 +12,7 @@ _STANDARD_LIBRARY = Path(os.__file__).parent
 
 
 def real_files() -> list[Path]:
-    """The files to send; never none."""
+    """Return the paths of the files to send."""
     if FOLDER:
         return sorted(Path(FOLDER).glob("*.log"))
     sources = sorted(_STANDARD_LIBRARY.glob("*.py"), key=lambda path: path.stat().st_size)

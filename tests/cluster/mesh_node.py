@@ -1,8 +1,8 @@
-"""A broker that is nothing but its peer mesh, on a thread of this process or as a process.
+"""A broker reduced to its gossip and Raft transport, which runs on a thread or as a process.
 
-As a process: `python -m tests.cluster.mesh_node ID DIRECTORY` holds one row, writes its address
-into `DIRECTORY/ID`, and follows the addresses it finds there until it is killed. Its replica of
-partition 0 of `TOPIC` answers each heartbeat, and each append once it has all of it.
+`python -m tests.cluster.mesh_node ID DIRECTORY` announces one replica state, writes its address to
+`DIRECTORY/ID`, and connects to the other addresses in that directory until it is killed. Its
+replica of partition 0 of `TOPIC` responds to every heartbeat and append.
 """
 
 import contextlib
@@ -44,7 +44,7 @@ def leading(partition: int, epoch: int = 1) -> Holding:
 
 
 class EchoReplica:
-    """Answers (`broker.peers.raft_transport.Replica`)."""
+    """A `broker.peers.raft_transport.Replica` that acknowledges every heartbeat and append."""
 
     def __init__(self, links: ReplicaLinks) -> None:
         self._links = links
@@ -62,11 +62,11 @@ class EchoReplica:
         self._links.send(sender, TOPIC, 0, answer)
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """It only answers."""
+        """Ignore peer state changes."""
 
 
 class MeshNode:
-    """Reactor, sockets and mesh of one broker."""
+    """The reactor, peer sockets and gossip of one broker."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class MeshNode:
 
     @property
     def info(self) -> BrokerInfo:
-        """As the registry lists it."""
+        """The broker's entry as the registry would list it."""
         return BrokerInfo(
             self.broker_id,
             "",
@@ -121,7 +121,7 @@ class MeshNode:
         self._thread.start()
 
     def do(self, call: Callable[[], T]) -> T:
-        """Call on the reactor's thread and give the result."""
+        """Run `call` on the reactor thread and return its result."""
         done = threading.Event()
         results: list[T] = []
 
@@ -134,7 +134,7 @@ class MeshNode:
         return results[0]
 
     def stop(self) -> None:
-        """As a broker that stops: its sockets are closed."""
+        """Stop the reactor and close the sockets, as in a clean shutdown."""
         self.mesh.close()
         if self._thread.is_alive():
             self.reactor.post(self.reactor.end)
@@ -144,7 +144,7 @@ class MeshNode:
         assert self.broken == []
 
     def know(self, brokers: Sequence[BrokerInfo]) -> None:
-        """As the registry lists brokers from here on."""
+        """Set the list of brokers, as a registry update would."""
         self.replica_links.set_brokers(brokers)
         self.mesh.set_peers(brokers)
 
@@ -152,7 +152,7 @@ class MeshNode:
         return self.do(lambda: self.mesh.is_connected(other.broker_id))
 
     def rows(self) -> dict[int, dict[int, Holding]]:
-        """Rows of `TOPIC` by partition and broker."""
+        """Return the known replica states of `TOPIC`, by partition and broker id."""
         return self.do(
             lambda: {number: dict(rows) for number, rows in self.mesh.rows_of(TOPIC).items()}
         )
@@ -169,7 +169,7 @@ class MeshNode:
 
 @contextlib.contextmanager
 def running(*nodes: MeshNode, list_each_other: bool = True) -> Iterator[None]:
-    """Run nodes on threads of this process; each is listed at the others."""
+    """Run the nodes on background threads. By default, each node is given all nodes as peers."""
     try:
         if list_each_other:
             for node in nodes:
@@ -183,7 +183,7 @@ def running(*nodes: MeshNode, list_each_other: bool = True) -> Iterator[None]:
 
 
 def follow(node: MeshNode, directory: Path) -> None:
-    """List whoever has written an address, again and again."""
+    """Periodically set the node's peers to the addresses found in `directory`."""
     infos = [
         BrokerInfo(
             int(path.name),

@@ -1,4 +1,4 @@
-"""Peers for a mesh node under test: a node in its own process, and a forged greeting."""
+"""Peers for a gossip node under test: a node in its own process, and a forged `Hello` message."""
 
 import contextlib
 import subprocess
@@ -14,7 +14,7 @@ from tests.fixtures.waiting import until
 
 @contextlib.contextmanager
 def process(broker_id: int, directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    """A mesh node in a process of its own."""
+    """Run a gossip node in a child process, and kill it when the block ends."""
     command = [sys.executable, "-m", "tests.cluster.mesh_node", str(broker_id), str(directory)]
     child = subprocess.Popen(command, cwd=ROOT)
     try:

@@ -1,4 +1,4 @@
-"""A client process of one kind, until it is ended: for memory over a long time.
+"""A client process that runs one workload until it is killed, for the long memory test.
 
 python -m tests.cluster.mixed_load produce|consume|administer HOST:PORT
 """
@@ -15,12 +15,12 @@ TOPIC, GROUP = "load", "load"
 BURST = 2_000
 PAUSE_S = 0.1
 LONGEST_MS = 600_000
-"""On a busy machine it may all take long; memory is what is looked at."""
+"""A generous timeout, since the test measures memory and not speed."""
 SETTINGS = {"retention.bytes": str(32 << 20), "segment.bytes": str(4 << 20)}
 
 
 def produce(address: str) -> None:
-    """Records of all sizes, with keys and headers, plain and compressed in turns."""
+    """Send records of varying size with keys and headers, alternating plain and LZ4 bursts."""
     rng = random.Random(1)
     values = [rng.randbytes(rng.randrange(1, 2_000)) for _ in range(100)]
     with (
@@ -38,7 +38,7 @@ def produce(address: str) -> None:
 
 
 def consume(address: str) -> None:
-    """A member of a group; one record in a thousand fails at first."""
+    """Consume as a group member, and nack one record in a thousand on its first attempt."""
     with Consumer(TOPIC, group_id=GROUP, bootstrap_servers=address) as consumer:
         for record in consumer:
             if record.offset % 1_000 == 0 and record.attempt == 1:
@@ -48,7 +48,7 @@ def consume(address: str) -> None:
 
 
 def administer(address: str) -> None:
-    """Topics come and go, and clients with them."""
+    """Repeatedly create, use and delete a topic, with new clients each time."""
     for number in itertools.count():
         name = f"passing-{number}"
         with Admin(address, request_timeout_ms=LONGEST_MS) as admin:

@@ -1,7 +1,7 @@
-"""A switch with one host for each broker, whose cables can be cut: network namespaces of Linux.
+"""A virtual network for injecting faults, with one Linux network namespace for each broker.
 
-Only for a process in a network namespace of its own (`sandbox`): nothing of the machine is touched,
-and all of it is gone with that process. Whoever made the lab is a host, too, at `HUB`.
+Use it only inside a sandbox (see `sandbox`). The machine's own network is then unaffected, and the
+virtual network disappears with the process. The calling process is on the network at `HUB`.
 """
 
 import subprocess
@@ -14,7 +14,7 @@ from tests.fixtures.waiting import until
 
 HUB = "10.99.0.1"
 NOBODY = "02:00:00:00:00:99"
-"""An address that no card has: what is sent there is lost without a word."""
+"""A MAC address that no interface has. Packets sent to it are silently dropped."""
 START_S = 10
 
 
@@ -25,10 +25,9 @@ def run(*words: str) -> None:
 
 
 class NetworkLab:
-    """Hosts by number, all connected, inside a `with`."""
+    """Numbered hosts that are connected to one bridge for the duration of a `with` block."""
 
     def __init__(self, hosts: Iterable[int]) -> None:
-        """Nothing is made yet."""
         self.hosts = tuple(hosts)
         self._holders: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -54,36 +53,36 @@ class NetworkLab:
         self._end()
 
     def address(self, host: int) -> str:
-        """Its IP address."""
+        """Return a host's IP address."""
         return f"10.99.0.{10 + host}"
 
     def enter(self, host: int) -> tuple[str, ...]:
-        """Words that run the command behind them on that host."""
+        """Return the command prefix that runs a program in a host's namespace."""
         return ("nsenter", f"--net=/proc/{self._holders[host].pid}/ns/net", "--")
 
     def isolate(self, host: int) -> None:
-        """Pull its cable."""
+        """Disconnect a host from the network."""
         run("ip", "link", "set", f"port{host}", "down")
 
     def separate(self, *hosts: int) -> None:
-        """Let these not reach one another; everybody else reaches them."""
+        """Block traffic between these hosts. All other hosts can still reach them."""
         for host in hosts:
             run("bridge", "link", "set", "dev", f"port{host}", "isolated", "on")
 
     def silence(self, sender: int, receiver: int) -> None:
-        """Lose what one sends to another; the way back works."""
+        """Drop all packets from `sender` to `receiver`, but not in the other direction."""
         neighbour = (self.address(receiver), "dev", "eth0")
         what = ("ip", "neighbour", "replace", *neighbour, "lladdr", NOBODY, "nud", "permanent")
         run(*self.enter(sender), *what)
 
     def narrow(self, host: int, rate: str) -> None:
-        """Let no more than that through, each way: `1mbit`."""
+        """Limit a host's bandwidth in both directions to `rate`, such as `1mbit`."""
         queue = ("root", "tbf", "rate", rate, "burst", "32kbit", "latency", "400ms")
         run("tc", "qdisc", "replace", "dev", f"port{host}", *queue)
         run(*self.enter(host), "tc", "qdisc", "replace", "dev", "eth0", *queue)
 
     def heal(self) -> None:
-        """Connect all again, at full speed."""
+        """Remove all partitions and bandwidth limits."""
         for host in self.hosts:
             port = f"port{host}"
             run("ip", "link", "set", port, "up")

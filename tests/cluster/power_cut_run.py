@@ -1,13 +1,16 @@
-"""Power cuts under load: `python -m tests.cluster.power_cut_run MODE --images 20 --seed 1`.
+"""Simulate power cuts: `python -m tests.cluster.power_cut_run MODE --images 20 --seed 1`.
 
-The brokers are frozen at a random moment, and their disks copied as a power cut would leave them.
-Later the brokers are started on each copy, and everything that had been acknowledged by then has to
-be there. Prints one line of JSON. Only inside a sandbox (sandbox.py).
+At random moments under load, the brokers are frozen and their disk images are copied, which
+preserves only flushed data. Brokers are then started on each copy, and must return every record
+that had been acknowledged by that moment. The result is printed as one line of JSON. Run this only
+inside a sandbox (see sandbox.py).
 
     alone        one broker, flush.policy=majority
-    alone-os     one broker, flush.policy=os: something has to be missing, or nothing is proved
+    alone-os     control: one broker, flush.policy=os
     cluster      three brokers, all cut at once
-    cluster-lies the same, with flushes that do nothing: something has to be missing
+    cluster-lies control: three brokers whose flushes do nothing
+
+The controls must lose records, which shows that the test can detect loss.
 """
 
 import argparse
@@ -62,7 +65,7 @@ class Machine:
 
 @contextmanager
 def one_broker(folder: Path, policy: str) -> Iterator[Machine]:
-    """Alone, with a topic of that `flush.policy`."""
+    """Start a standalone broker with a topic that has the given `flush.policy`."""
     disk = CrashDisk(folder / "disk", folder / "broker")
     with CliBroker(folder, **SMALL_RESERVE) as broker:
         with Admin(broker.address) as admin:
@@ -72,7 +75,7 @@ def one_broker(folder: Path, policy: str) -> Iterator[Machine]:
 
 @contextmanager
 def three_brokers(folder: Path, *, lies: bool) -> Iterator[Machine]:
-    """A cluster whose flushes may lie once its topic is made and on disk."""
+    """Start a cluster and create a topic. If `lies` is true, later flushes do nothing."""
     brokers = folder / "brokers"
     brokers.mkdir()
     disks = [CrashDisk(brokers / f"disk-{n}", brokers / f"broker-{n}") for n in BROKERS]
@@ -103,7 +106,7 @@ def three_brokers(folder: Path, *, lies: bool) -> Iterator[Machine]:
 
 
 def take_images(machine: Machine, load: Load, folder: Path, rng: random.Random, count: int) -> None:
-    """Let records flow, and cut the power `count` times: disks and history of each moment."""
+    """Run the workload, and save the disk images and the history at `count` random moments."""
     with (
         Journal(folder / "history", TOPIC, monotonic_ms) as journal,
         Soak(journal, load).part() as part,
@@ -115,14 +118,14 @@ def take_images(machine: Machine, load: Load, folder: Path, rng: random.Random, 
             with frozen(machine.pids()):
                 for place, disk in enumerate(machine.disks):
                     disk.copy_to(folder / f"image-{number}-{place}")
-                # Nobody can have acknowledged anything since: what is written here came before.
+                # The brokers are frozen, so every ack in the history predates the images.
                 journal.flush()
                 (folder / f"history-{number}").write_bytes((folder / "history").read_bytes())
 
 
 @contextmanager
 def frozen(pids: Sequence[int]) -> Iterator[None]:
-    """These processes stand still inside."""
+    """Pause these processes for the duration of the block."""
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
         os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
@@ -134,7 +137,7 @@ def frozen(pids: Sequence[int]) -> Iterator[None]:
 
 
 def judge_image(machine: Machine, load: Load, folder: Path, number: int) -> Verdict:
-    """Start on the disks of one moment, read everything, compare."""
+    """Start the brokers on one saved set of images, and check their records against its history."""
     for place, disk in enumerate(machine.disks):
         unmount(disk.place)
         mount(folder / f"image-{number}-{place}", disk.place)
@@ -151,7 +154,7 @@ def judge_image(machine: Machine, load: Load, folder: Path, number: int) -> Verd
 
 
 def run(mode: str, folder: Path, *, seed: int, images: int) -> dict[str, object]:
-    """All images of one mode; raises when a promise was broken, or nothing was proved."""
+    """Take and check the images. Raise if a check fails, or if a control loses nothing."""
     rng = random.Random(seed)
     loses = mode in {"alone-os", "cluster-lies"}
     run_command("ip", "link", "set", "lo", "up")
@@ -171,7 +174,7 @@ def run(mode: str, folder: Path, *, seed: int, images: int) -> dict[str, object]
             lost += verdict.anomalies.get("lost", 0)
             images_that_lost += bool(wrong)
             assert loses or not wrong, (number, verdict.anomalies, verdict.examples)
-        machine.start()  # whoever made it ends it
+        machine.start()  # the context manager expects to stop running brokers
     assert not loses or images_that_lost, f"{images} images lost nothing: nothing is proved"
     return {
         "mode": mode,
@@ -184,12 +187,12 @@ def run(mode: str, folder: Path, *, seed: int, images: int) -> dict[str, object]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """One run; 0 when it showed what it should."""
+    """Run the mode named on the command line, and return 0 if the outcome is as expected."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("mode", choices=MODES)
     parser.add_argument("--images", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--folder", type=Path, help="empty; default: a temporary one")
+    parser.add_argument("--folder", type=Path, help="an empty directory (default: temporary)")
     options = parser.parse_args(arguments)
     folder = options.folder or Path(tempfile.mkdtemp(prefix="ringlog-power-"))
     sys.stderr.write(f"{options.mode} with seed {options.seed} in {folder}\n")

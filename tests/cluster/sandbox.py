@@ -1,4 +1,4 @@
-"""Namespaces of Linux in which a test cuts networks and mounts disks, and ends with all of it."""
+"""Run a command in new Linux namespaces, where it can safely change networks and mount disks."""
 
 import os
 import shutil
@@ -11,18 +11,18 @@ TOOLS = ("unshare", "nsenter", "ip", "bridge", "tc", "mount")
 
 @cache
 def why_not() -> str:
-    """Why there is none here; empty: there is one."""
+    """Return the reason why a sandbox is unavailable, or an empty string if it is available."""
     if os.geteuid() != 0:
-        return "networks and disks are cut by root alone"
+        return "network and disk faults require root"
     missing = [tool for tool in TOOLS if shutil.which(tool) is None]
     if missing:
         return f"{', '.join(missing)} not installed (packages iproute2 and util-linux)"
     tried = subprocess.run(
         ("unshare", *SPACES, "true"), capture_output=True, text=True, check=False
     )
-    return "" if tried.returncode == 0 else f"no namespaces here: {tried.stderr.strip()}"
+    return "" if tried.returncode == 0 else f"cannot create namespaces: {tried.stderr.strip()}"
 
 
 def inside(*words: str) -> tuple[str, ...]:
-    """Words that run a command in a sandbox of its own; all that it starts ends with it."""
+    """Wrap a command so that it runs in a new sandbox. Its children are killed when it exits."""
     return ("unshare", *SPACES, *words)

@@ -1,4 +1,4 @@
-"""A steady load on every partition of a topic, and what its client saw of the brokers' deaths."""
+"""A steady workload on every partition of a topic, which measures pauses during failovers."""
 
 import itertools
 import threading
@@ -13,13 +13,14 @@ from tests.fixtures import cluster_queries as ask
 from tests.fixtures.waiting import PATIENCE_S, until
 
 PACE_S = 0.02
-"""Between two rounds: a gap is told with this much of an error."""
+"""The pause between two rounds, and therefore the resolution of the measured gaps."""
 
 
 class SteadyLoad:
-    """One producer, running inside a `with`, that sends rounds: a record to each partition.
+    """A background producer that sends one record to each partition per round.
 
-    It does not wait for answers, so that each partition is judged by itself. No delivery may fail.
+    It runs for the duration of a `with` block. It does not wait for acknowledgements between
+    rounds, so each partition is measured independently. A failed delivery fails the test.
     """
 
     def __init__(self, addresses: Iterable[str], topic: str, partitions: int) -> None:
@@ -55,23 +56,23 @@ class SteadyLoad:
 
     @property
     def rounds(self) -> int:
-        """How many have begun."""
+        """The number of rounds sent so far."""
         return self._sent
 
     def advance(self, rounds: int = 20) -> None:
-        """Return when that many rounds that had not begun yet are acknowledged."""
+        """Wait until `rounds` more rounds have been sent and acknowledged."""
         goal = self._sent + rounds
         until(lambda: self._is_at(goal))
 
     def gaps_ms(self, since_s: float) -> list[float]:
-        """By partition, the longest time between two acknowledgements, the later after `since_s`.
+        """Return the longest gap between two acknowledgements for each partition.
 
-        `since_s` is of `time.monotonic`.
+        Only gaps that end after `since_s`, a `time.monotonic` value, are counted.
         """
         return [_longest_ms([row[0] for row in acked], since_s) for acked in self._acked]
 
     def latencies_ms(self, since_s: float, until_s: float) -> list[float]:
-        """From each `send` in that time (of `time.monotonic`) to its acknowledgement."""
+        """Return the latencies of the records sent between two `time.monotonic` values."""
         return [
             1000 * (done_s - self._begun_s[number])
             for acked in self._acked
@@ -80,7 +81,7 @@ class SteadyLoad:
         ]
 
     def check_stored(self, addresses: Iterable[str]) -> None:
-        """Call behind the `with`: each record was stored once, in its place, and no other."""
+        """Assert that the topic holds exactly the records sent, in order. Call after the block."""
         found = ask.everything_in(",".join(addresses), self._topic)
         expected = [b"%d" % number for number in range(self._sent)]
         for partition in range(self._partitions):
@@ -101,7 +102,7 @@ class SteadyLoad:
     def _guarded(self) -> None:
         try:
             self._produce()
-        except BaseException as error:  # noqa: BLE001  the test's thread raises it
+        except BaseException as error:  # noqa: BLE001  reported on the test's thread
             self._errors.append(error)
 
     def _produce(self) -> None:
@@ -133,8 +134,8 @@ def _longest_ms(times: list[float], since_s: float) -> float:
 
 
 def _difference(came: list[bytes | None], expected: list[bytes]) -> str:
-    """Where two lists of values begin to differ."""
+    """Describe the first difference between two lists of values."""
     for place, (mine, other) in enumerate(zip(came, expected, strict=False)):
         if mine != other:
-            return f"at {place} {mine!r} in the place of {other!r}"
-    return f"{len(came)} records in the place of {len(expected)}"
+            return f"at index {place}: {mine!r} instead of {other!r}"
+    return f"{len(came)} records instead of {len(expected)}"

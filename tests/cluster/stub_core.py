@@ -1,8 +1,9 @@
-"""A core without partitions, so that the shell is tested on its own over real sockets.
+"""A stub broker core without partitions, for testing the I/O runtime over real sockets.
 
-Metadata echoes the topics asked for; ListOffsets fails inside with a bug; Produce answers after
-its batch went through the flusher, with the batch as a payload frame's length; Fetch waits until
-`max_wait_ms` or the end, then sends `max_bytes` zero bytes.
+- Metadata echoes the requested topics.
+- Produce submits a job to the flusher, then returns each payload frame's length as its offset.
+- Fetch waits for `max_wait_ms` or until shutdown. After the full wait it returns `max_bytes` zeros.
+- ListOffsets and DeleteTopic raise an exception, like a bug in a handler.
 """
 
 import threading
@@ -31,7 +32,7 @@ from tests.fixtures.broker import InProcessBroker
 
 
 class StubJob:
-    """A flush job that may be told to fail."""
+    """A flush job that raises `failure`, if there is one."""
 
     def __init__(self, failure: StorageError | None) -> None:
         self._failure = failure
@@ -48,7 +49,7 @@ class StubJob:
 
 
 class StubCore:
-    """`broker.runtime.interface.Core` with switches for what goes wrong."""
+    """A `broker.runtime.interface.Core` with attributes that inject failures."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -85,11 +86,11 @@ class StubCore:
             self.finish_stop()
 
     def answer_soon(self) -> None:
-        """Answer every waiter. Any thread."""
+        """Respond to every waiting request. Safe to call from any thread."""
         self.context.shell.run(lambda: None, lambda _result, _error: self._answer_all())
 
     def finish_stop(self) -> None:
-        """End a stop that hangs. Any thread."""
+        """Complete a shutdown that `stop_hangs` has blocked. Safe to call from any thread."""
         on_done = self._on_stopped
         assert on_done is not None
         self.context.shell.run(lambda: None, lambda _result, _error: on_done())
@@ -118,7 +119,7 @@ class StubCore:
 
         def done(job: FlushJob, error: Exception | None) -> None:
             if reply.done or error is not None:
-                return  # abandoned, or about to be
+                return  # `abandon` has failed the request, or is about to
             self.waiting.pop(id(reply))
             reply.send(ProduceResponse([ProduceResult(size, 0) for size in sizes]))
 
@@ -151,7 +152,7 @@ def _nothing() -> None:
 
 
 class StubBroker(InProcessBroker):
-    """The real server around a `StubCore`, which is `core` once the start has begun."""
+    """The real server running a `StubCore`, which is available as `core` after start-up."""
 
     core: StubCore
 

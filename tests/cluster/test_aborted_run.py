@@ -1,4 +1,4 @@
-"""A run of the tests that is killed leaves none of its brokers behind (tests/conftest.py)."""
+"""Killing a pytest run also kills the brokers that it started (see tests/conftest.py)."""
 
 import contextlib
 import os
@@ -24,7 +24,7 @@ def test_waits(tmp_path):
 """
 
 
-def test_a_broker_ends_with_the_run_that_started_it(tmp_path: Path) -> None:
+def test_broker_exits_when_pytest_is_killed(tmp_path: Path) -> None:
     waiting = tmp_path / "test_waiting.py"
     waiting.write_text(WAITS_WITH_A_BROKER)
     options = ["-s", "-c", "setup.cfg", "-p", "tests.conftest", "--basetemp", str(tmp_path / "run")]

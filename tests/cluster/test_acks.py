@@ -1,4 +1,4 @@
-"""`acks` 0, 1 and all with three replicas: who must have a record before it is acknowledged."""
+"""The meaning of `acks` 0, 1 and "all" for a topic with three replicas."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,7 +20,7 @@ from tests.fixtures.waiting import PATIENCE_S, until
 ACKS: tuple[Acks, ...] = (0, 1, "all")
 ATTEMPTS = 10
 AT_ONCE_S = 0.4
-"""Less than a leader goes on without a majority (1 s), and more than a flush takes."""
+"""Longer than a flush, but shorter than the 1 s for which a leader lasts without a majority."""
 
 
 def values_of(cluster: LocalCluster) -> list[bytes | None]:
@@ -41,7 +41,7 @@ def followers_paused(cluster: LocalCluster, leader: int) -> Iterator[None]:
 
 
 def ended(delivery: Delivery) -> bool:
-    """Whether a delivery ends well at once."""
+    """Return True if the delivery succeeds within `PROMPT_S`."""
     try:
         delivery.result(AT_ONCE_S)
     except DeadlineExceeded:
@@ -49,14 +49,14 @@ def ended(delivery: Delivery) -> bool:
     return True
 
 
-def test_acks_say_who_must_have_a_record(cluster: LocalCluster) -> None:
+def test_only_acks_all_waits_for_a_majority(cluster: LocalCluster) -> None:
     make_topic(cluster, "acks")
     producers = {acks: BatchProducer(cluster.addresses, acks=acks, linger_ms=0) for acks in ACKS}
     try:
         for acks, producer in producers.items():
             sent = producer.send("acks", b"warm", partition=0)
             assert (sent.result(PATIENCE_S).offset >= 0) == (acks != 0)
-        for attempt in range(ATTEMPTS):  # until it is done before the leader gives up
+        for attempt in range(ATTEMPTS):  # retry if the leader steps down too early
             leader = leaders(cluster, "acks")[0]
             name = b"%d" % attempt
             with followers_paused(cluster, leader):
@@ -68,12 +68,12 @@ def test_acks_say_who_must_have_a_record(cluster: LocalCluster) -> None:
             if none and one:
                 break
         else:
-            raise AssertionError(f"in {ATTEMPTS} attempts no leader answered before it gave up")
+            raise AssertionError(f"the leader stepped down too early in all {ATTEMPTS} attempts")
     finally:
         for producer in producers.values():
             producer.close(PATIENCE_S)
     until(lambda: b"all-" + name in values_of(cluster))
-    # One that was sent without acknowledgement may come last.
+    # A record sent with acks=0 may still be on its way.
     until(
         lambda: values_in(await_equal_replicas(cluster, "acks")) == values_of(cluster),
         patience_s=PATIENCE_S,

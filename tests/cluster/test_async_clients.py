@@ -1,4 +1,4 @@
-"""The asyncio clients against a real broker: what their synchronous twins promise, they keep."""
+"""The asyncio clients give the same guarantees as the blocking clients, against a real broker."""
 
 import asyncio
 from pathlib import Path
@@ -41,10 +41,10 @@ async def take(consumer: AsyncConsumer, count: int) -> list[Record]:
 
 
 @looped
-async def test_kill_9_under_a_producer_and_a_consumer_loses_and_doubles_nothing(
+async def test_broker_kills_lose_and_duplicate_no_records(
     broker_process: CliBroker,
 ) -> None:
-    """Three kills while batches are under way; the port stays the same."""
+    """Kill and restart the broker three times on the same port while batches are in flight."""
     address = broker_process.address
     async with AsyncAdmin(address) as admin:
         await admin.create_topic("orders", partitions=2)
@@ -97,10 +97,10 @@ async def test_kill_9_under_a_producer_and_a_consumer_loses_and_doubles_nothing(
 
 
 @looped
-async def test_idempotence_holds_when_answers_get_lost_and_awaits_are_cancelled(
+async def test_idempotence_survives_lost_responses_and_cancellation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every third answer to a produce request vanishes; every second wait is cancelled."""
+    """Drop every third produce response, and cancel every second `send`."""
     answers: list[object] = []
     real = PeerReply.send
 
@@ -143,7 +143,7 @@ async def test_idempotence_holds_when_answers_get_lost_and_awaits_are_cancelled(
 
 
 @looped
-async def test_administration_of_a_topic(broker: InProcessBroker) -> None:
+async def test_topic_administration(broker: InProcessBroker) -> None:
     async with AsyncAdmin(broker.address) as admin, AsyncBatchProducer(broker.address) as sender:
         await admin.create_topic("orders", 2, config={"retention.ms": 86_400_000})
         with pytest.raises(TopicExists):
@@ -167,7 +167,7 @@ async def test_administration_of_a_topic(broker: InProcessBroker) -> None:
 
 
 @looped
-async def test_reading_seeking_and_replaying(broker: InProcessBroker) -> None:
+async def test_consume_seek_and_replay(broker: InProcessBroker) -> None:
     address = broker.address
     async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
         await admin.create_topic("t", partitions=3)
@@ -204,7 +204,7 @@ async def test_reading_seeking_and_replaying(broker: InProcessBroker) -> None:
 
 
 @looped
-async def test_a_group_goes_on_where_its_last_member_settled(broker: InProcessBroker) -> None:
+async def test_new_member_resumes_after_last_acked_record(broker: InProcessBroker) -> None:
     address = broker.address
     async with AsyncAdmin(address) as admin, AsyncBatchProducer(address) as sender:
         await admin.create_topic("t", 3)
@@ -240,7 +240,7 @@ async def test_a_group_goes_on_where_its_last_member_settled(broker: InProcessBr
 
 
 @looped
-async def test_a_handler_that_is_cancelled_leaves_its_record_to_the_next_member(
+async def test_record_of_cancelled_handler_is_redelivered_as_first_attempt(
     broker: InProcessBroker,
 ) -> None:
     address = broker.address
@@ -265,7 +265,7 @@ async def test_a_handler_that_is_cancelled_leaves_its_record_to_the_next_member(
 
 
 @looped
-async def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(
+async def test_oversized_batch_is_split_to_fit_topic_limit(
     broker: InProcessBroker,
 ) -> None:
     async with AsyncAdmin(broker.address) as admin:
@@ -280,7 +280,7 @@ async def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(
 
 
 @looped
-async def test_a_graceful_restart_with_both_open(broker_process: CliBroker) -> None:
+async def test_producer_and_consumer_survive_graceful_restart(broker_process: CliBroker) -> None:
     address = broker_process.address
     async with AsyncAdmin(address) as admin:
         await admin.create_topic("orders")
@@ -301,7 +301,7 @@ async def test_a_graceful_restart_with_both_open(broker_process: CliBroker) -> N
         assert [one.value for one in await take(consumer, 2)] == [b"first", b"second"]
 
 
-def test_a_member_may_be_closed_behind_its_loop(
+def test_member_can_be_closed_after_its_event_loop(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(address: str) -> AsyncConsumer:

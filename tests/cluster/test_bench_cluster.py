@@ -1,4 +1,4 @@
-"""`ringlog bench cluster` and `ringlog bench idle` start, measure and end what they need."""
+"""Smoke tests of `ringlog bench cluster` and `ringlog bench idle`, including their cleanup."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from ringlog.tools.bench import cluster, idle
 REPLICATION_FACTOR = 3
 
 
-def test_the_cluster_is_measured_beside_the_raw_loop(tmp_path: Path) -> None:
+def test_cluster_benchmark_compares_with_baseline(tmp_path: Path) -> None:
     found = cluster.measure(
         tmp_path,
         records=2_000,
@@ -24,7 +24,9 @@ def test_the_cluster_is_measured_beside_the_raw_loop(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_the_idle_cluster_is_looked_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_benchmark_reports_memory_and_cpu_per_broker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(idle, "SETTLE_S", 0.0)
     found = idle.measure(tmp_path, partitions=6, replication_factor=REPLICATION_FACTOR, seconds=1)
     assert [row.broker_id for row in found.brokers] == [1, 2, 3]

@@ -1,4 +1,4 @@
-"""`ringlog bench` ends when one of its processes does, says which, and leaves nothing."""
+"""When a child process of `ringlog bench` dies, the command names it, cleans up and exits."""
 
 import os
 import signal
@@ -11,13 +11,13 @@ from tests.fixtures.waiting import PATIENCE_S, until
 
 
 def children_of(pid: int) -> dict[int, str]:
-    """With their command lines."""
+    """Return the command lines of a process's children, by process id."""
     found = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return {int(each): command_line(int(each)) for each in found}
 
 
 def command_line(pid: int) -> str:
-    """Empty if it has ended."""
+    """Return a process's command line, or an empty string if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_text()
     except OSError:
@@ -33,25 +33,32 @@ def command_line(pid: int) -> str:
         ("cluster", "QuorumPeerMain", "ZooKeeper"),
     ],
 )
-def test_a_process_that_is_killed_is_named(
+def test_killed_child_process_is_reported_by_name(
     tmp_path: Path, typed: str, word: str, name: str
 ) -> None:
     shell = environment(TMPDIR=str(tmp_path))
-    endless = "--records", "1", "--runs", "1000000", "--value-bytes", "0"  # any disk has room
+    endless = (
+        "--records",
+        "1",
+        "--runs",
+        "1000000",
+        "--value-bytes",
+        "0",
+    )  # needs almost no disk space
     with running("bench", typed, *endless, shell=shell) as bench:
         try:
-            until(lambda: any(tmp_path.glob("*/raw*.log")), "the last of them serves")
+            until(lambda: any(tmp_path.glob("*/raw*.log")), "the last child process starts")
             started = children_of(bench.pid)
             (victim,) = (pid for pid, line in started.items() if word in line)
             os.kill(victim, signal.SIGKILL)
-            _, said = bench.communicate(timeout=PATIENCE_S / 2)  # less than its own deadlines
+            _, said = bench.communicate(timeout=PATIENCE_S / 2)  # shorter than the bench timeouts
         finally:
-            bench.terminate()  # a kill would leave what it has started
+            bench.terminate()  # SIGKILL would orphan its child processes
             bench.wait(PATIENCE_S)
     assert bench.returncode == 1
     told = f"ringlog: {name} (process {victim}) was ended by signal 9 (Killed); "
     assert said.decode().splitlines()[-1].startswith(told)
     assert said.count(b" (process ") == 1, "those that were ended behind it are not named"
     assert b"Traceback" not in said
-    until(lambda: not any(map(command_line, started)), "all have ended")
+    until(lambda: not any(map(command_line, started)), "all child processes exit")
     assert not list(tmp_path.iterdir())

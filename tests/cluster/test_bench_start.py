@@ -1,11 +1,11 @@
-"""`ringlog bench start` fills, ends and starts a real broker, and leaves nothing behind."""
+"""Smoke test of `ringlog bench start`, including its cleanup."""
 
 from pathlib import Path
 
 from ringlog.tools.bench import start
 
 
-def test_a_broker_with_data_is_started_after_a_stop_and_a_kill(tmp_path: Path) -> None:
+def test_start_benchmark_times_restart_after_stop_and_kill(tmp_path: Path) -> None:
     found = start.measure(tmp_path, partitions=4, megabytes=1, value_bytes=500, runs=1, cold=True)
     assert 1_000_000 < found.data_bytes < 1_100_000
     assert found.after_stop.median > 0

@@ -1,4 +1,4 @@
-"""Benchmarks of one broker start, measure and end what they need, and leave nothing."""
+"""Smoke tests of the single-broker benchmarks, including their cleanup."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -40,26 +40,26 @@ def names_of(found: Comparison) -> list[str]:
         (replay.measure, "Consumer.replay, read and decode"),
     ],
 )
-def test_records_are_moved_in_turns(
+def test_throughput_benchmark_measures_every_variant(
     tmp_path: Path, measure: Callable[..., Comparison], names: str
 ) -> None:
     assert names_of(measure(tmp_path, **SIZES, batch_records=1024)) == names.split(", ")
     assert not list(tmp_path.iterdir())
 
 
-def test_large_values_go_in_batches_that_every_side_takes(tmp_path: Path) -> None:
+def test_batch_size_is_reduced_for_large_values(tmp_path: Path) -> None:
     found = produce.measure(tmp_path, records=90, value_bytes=100_000, batch_records=1024, runs=1)
     assert found.records == 90
     assert "batches of 10," in found.what
 
 
-def test_each_kind_of_record_is_written_and_read(tmp_path: Path) -> None:
+def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:
     found = record_shapes.measure(tmp_path, **SIZES)
     assert names_of(found["produce"]) == names_of(found["consume"]) == list(record_shapes.KINDS)
     assert not list(tmp_path.iterdir())
 
 
-def test_ready_batches_are_taken(tmp_path: Path) -> None:
+def test_ingest_benchmark_compares_with_baseline(tmp_path: Path) -> None:
     found = ingest.measure(
         tmp_path, batches=20, batch_bytes=65_536, value_bytes=100, runs=1, flush=False
     )
@@ -67,7 +67,7 @@ def test_ready_batches_are_taken(tmp_path: Path) -> None:
     assert [side.name for side in found.sides] == ["broker", "raw loop"]
 
 
-def test_peers_that_are_here_take_part(tmp_path: Path) -> None:
+def test_peers_benchmark_includes_every_installed_system(tmp_path: Path) -> None:
     found = peers.measure(tmp_path, **SIZES)
     present = [peer.NAME for peer in peers.PEERS if peer.NAME not in peers.missing()]
     for way in (found.produce, found.consume):
@@ -76,7 +76,7 @@ def test_peers_that_are_here_take_part(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_lone_records_are_timed(tmp_path: Path) -> None:
+def test_latency_benchmark_times_single_records(tmp_path: Path) -> None:
     found = latency.measure(tmp_path, blocks=1)
     assert found.records == 100
     floor = found.round_trip_p50.median + found.fdatasync_p50.median
@@ -84,7 +84,9 @@ def test_lone_records_are_timed(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_latency_under_load_is_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_benchmark_measures_and_plots_latency(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(load, "RATES", (100, 2_000))
     found = load.measure(tmp_path, value_bytes=100, seconds=1, runs=1)
     assert [(row.side, row.rate) for row in found] == [

@@ -1,4 +1,4 @@
-"""A broker as a process: signals, exit codes, what it prints."""
+"""The broker as a process: signal handling, exit codes and output."""
 
 import json
 import os
@@ -31,7 +31,7 @@ if "HANG_STOP" in os.environ:
 if "STICK" in os.environ:
     import ctypes, signal
     def stick(self, error):
-        # As in a call that waits for a disk: no signal makes it return.
+        # Simulate a blocking disk call that signals cannot interrupt.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGINT])
         print("listening on nothing", flush=True)
         if os.environ["STICK"] == "fatal":
@@ -81,15 +81,15 @@ class PipedServer:
         )
 
     def endpoint(self) -> str:
-        """Wait until it serves; the address it printed."""
+        """Wait until the broker is listening, and return the address that it printed."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
             if line.startswith("listening on "):
                 return line.removeprefix("listening on ").strip()
-        raise AssertionError(f"it ended: {self.end()}")
+        raise AssertionError(f"the broker exited: {self.end()}")
 
     def end(self) -> tuple[int, str]:
-        """Wait for its end: (exit code, standard error)."""
+        """Wait for the process to exit, and return its exit code and standard error."""
         try:
             _, stderr = self.process.communicate(timeout=PATIENCE_S)
         finally:
@@ -100,7 +100,7 @@ class PipedServer:
 
 @pytest.mark.usefixtures("no_ignored_signals")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_stops_it_gracefully_with_exit_code_0(tmp_path: Path, number: int) -> None:
+def test_signal_stops_broker_gracefully_with_exit_code_0(tmp_path: Path, number: int) -> None:
     broker = PipedServer(tmp_path)
     with WireClient(broker.endpoint()) as client:
         client.create_topic("orders")
@@ -108,12 +108,12 @@ def test_a_signal_stops_it_gracefully_with_exit_code_0(tmp_path: Path, number: i
         code, stderr = broker.end()
     assert code == 0, stderr
     assert "Traceback" not in stderr
-    # Nothing but the log's own lines: no error line of ours.
+    # Standard error has only log lines, and no final error message.
     assert "ringlog broker:" not in stderr
 
 
 @pytest.mark.usefixtures("no_ignored_signals")
-def test_a_terminal_that_is_closed_stops_it_gracefully_however_often_that_is_said(
+def test_repeated_sighup_does_not_force_exit(
     tmp_path: Path,
 ) -> None:
     broker = PipedServer(tmp_path, environment={"HANG_STOP": "1"}, stop_timeout_ms=1_000)
@@ -125,7 +125,7 @@ def test_a_terminal_that_is_closed_stops_it_gracefully_however_often_that_is_sai
     assert (code, "the stop took longer" in stderr) == (1, True)
 
 
-def test_what_nohup_has_it_ignore_stays_ignored(tmp_path: Path) -> None:
+def test_sighup_stays_ignored_under_nohup(tmp_path: Path) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         broker = PipedServer(tmp_path)
@@ -138,7 +138,7 @@ def test_what_nohup_has_it_ignore_stays_ignored(tmp_path: Path) -> None:
     assert broker.end()[0] == 0
 
 
-def test_what_it_prints_at_start(tmp_path: Path) -> None:
+def test_startup_output(tmp_path: Path) -> None:
     broker = PipedServer(tmp_path)
     assert broker.process.stdout is not None
     lines = [broker.process.stdout.readline().strip() for _ in range(3)]
@@ -150,7 +150,7 @@ def test_what_it_prints_at_start(tmp_path: Path) -> None:
     assert broker.end()[0] == 0
 
 
-def test_a_second_signal_ends_it_at_once(tmp_path: Path) -> None:
+def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     broker = PipedServer(tmp_path, environment={"HANG_STOP": "1"})
     broker.endpoint()
     broker.process.terminate()
@@ -159,7 +159,7 @@ def test_a_second_signal_ends_it_at_once(tmp_path: Path) -> None:
     assert broker.end()[0] == 128 + signal.SIGINT
 
 
-def test_it_serves_and_stops_in_order_while_nobody_reads_its_log(tmp_path: Path) -> None:
+def test_broker_serves_and_stops_cleanly_with_blocked_stderr(tmp_path: Path) -> None:
     with full_pipe() as (_, unread):
         broker = PipedServer(tmp_path, environment={"TELL": "1"}, stderr=unread.fileno())
         with WireClient(broker.endpoint()) as client:
@@ -168,7 +168,7 @@ def test_it_serves_and_stops_in_order_while_nobody_reads_its_log(tmp_path: Path)
         assert broker.end()[0] == 0
 
 
-def test_a_stop_ends_though_the_reactor_is_stuck_and_says_so(tmp_path: Path) -> None:
+def test_stop_with_stuck_reactor_forces_exit_and_reports_it(tmp_path: Path) -> None:
     broker = PipedServer(tmp_path, environment={"STICK": "1"}, stop_timeout_ms=100)
     broker.endpoint()
     broker.process.terminate()
@@ -176,13 +176,13 @@ def test_a_stop_ends_though_the_reactor_is_stuck_and_says_so(tmp_path: Path) -> 
     assert (code, "ended by force" in stderr) == (1, True)
 
 
-def test_a_fatal_error_ends_it_though_the_reactor_is_stuck_and_is_told(tmp_path: Path) -> None:
+def test_fatal_error_with_stuck_reactor_exits_and_reports_it(tmp_path: Path) -> None:
     broker = PipedServer(tmp_path, environment={"STICK": "fatal"}, stop_timeout_ms=100)
     code, stderr = broker.end()
     assert (code, stderr.splitlines()[-1]) == (1, "ringlog broker: planted EIO")
 
 
-def test_a_second_signal_needs_neither_the_reactor_nor_a_reader(tmp_path: Path) -> None:
+def test_second_signal_exits_with_stuck_reactor_and_blocked_stderr(tmp_path: Path) -> None:
     with full_pipe() as (_, unread):
         environment = {"STICK": "1", "TELL": "1"}
         broker = PipedServer(tmp_path, environment=environment, stderr=unread.fileno())
@@ -193,14 +193,14 @@ def test_a_second_signal_needs_neither_the_reactor_nor_a_reader(tmp_path: Path) 
 
 
 def wait_for_stop(broker: PipedServer) -> None:
-    """Read its log until it says that it stops."""
+    """Read the broker's log until it reports that it is stopping."""
     assert broker.process.stderr is not None
     for line in broker.process.stderr:
         if line.endswith("stopping\n"):
             break
 
 
-def test_a_failed_flush_ends_it_with_1_and_one_line_that_says_why(tmp_path: Path) -> None:
+def test_failed_flush_exits_1_with_cause_and_hint(tmp_path: Path) -> None:
     broken_from_now_on = tmp_path / "broken"
     broker = PipedServer(tmp_path, environment={"BREAK_SYNC": str(broken_from_now_on)})
     with WireClient(broker.endpoint()) as client:
@@ -219,7 +219,7 @@ def test_a_failed_flush_ends_it_with_1_and_one_line_that_says_why(tmp_path: Path
 
 
 def answer_code(header: ResponseHeader) -> int:
-    """The code a produce of one batch was answered with, as a whole or for its batch."""
+    """Return the error code of a single-batch produce response, at request or batch level."""
     if header.error is not None:
         return header.error.code
     (result,) = msgspec.msgpack.decode(header.body, type=m.ProduceResponse).results
@@ -231,8 +231,8 @@ def batch() -> bytes:
     return encode_batch([b"x"], timestamps=time.time_ns() // 1_000_000)
 
 
-def test_a_failed_start_is_one_line_with_a_way_out(tmp_path: Path) -> None:
-    # An address set aside for documentation: never this machine's.
+def test_failed_start_prints_one_line_with_hint(tmp_path: Path) -> None:
+    # 192.0.2.1 is reserved for documentation, so it is never a local address.
     code, stderr = PipedServer(tmp_path, listen="192.0.2.1:5555", insecure=True).end()
     assert code == 1
     (line,) = stderr.strip().splitlines()
@@ -240,7 +240,7 @@ def test_a_failed_start_is_one_line_with_a_way_out(tmp_path: Path) -> None:
     assert "; " in line
 
 
-def test_two_processes_never_share_a_directory(tmp_path: Path) -> None:
+def test_second_process_cannot_use_locked_data_directory(tmp_path: Path) -> None:
     first = PipedServer(tmp_path)
     first.endpoint()
     code, stderr = PipedServer(tmp_path).end()

@@ -1,7 +1,7 @@
-"""Chaos on real processes: each scenario under load, judged by the checker of histories.
+"""Run the chaos scenarios on real processes, and check the recorded history of each.
 
-Two short ones are in the gate, all for a minute in `tools/test --long cluster`; docs/testing.md
-says what came of them. By hand: `python -m tests.cluster.chaos_run NAME`.
+The gate runs one round of two scenarios. `tools/test --long` runs every scenario for a minute. To
+run one by hand, use `python -m tests.cluster.chaos_run NAME`.
 """
 
 import json
@@ -17,14 +17,14 @@ from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import environment
 
 GATE_S = 1.0
-"""One round lasts longer."""
+"""Short enough that the scenario runs for a single round."""
 MINUTE_S = 60.0
 MORE_S = 240.0
-"""For start, recovery and reading back, on a machine that does other things too."""
+"""Extra time for start-up, recovery and reading the records back on a busy machine."""
 
 
 def judged(name: str, folder: Path, seconds: float, seed: int = 1) -> dict[str, int]:
-    """Run a scenario in a process of its own, in a sandbox where there is one."""
+    """Run a scenario in a child process, in a sandbox if possible, and return its statistics."""
     words = [sys.executable, "-m", "tests.cluster.chaos_run", name]
     words += ["--seconds", str(seconds), "--seed", str(seed), "--folder", str(folder / name)]
     if not sandbox.why_not():
@@ -48,12 +48,12 @@ def judged(name: str, folder: Path, seconds: float, seed: int = 1) -> dict[str, 
 
 @pytest.mark.timeout(GATE_S + MORE_S)
 @pytest.mark.parametrize("name", ["kill-leader", "isolate"])
-def test_nothing_is_lost(tmp_path: Path, name: str) -> None:
+def test_one_round_of_faults_loses_no_records(tmp_path: Path, name: str) -> None:
     assert judged(name, tmp_path, GATE_S)["judged"] > 1_000
 
 
 @pytest.mark.long
 @pytest.mark.timeout(MINUTE_S + MORE_S)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_nothing_is_lost_in_a_minute(tmp_path: Path, name: str) -> None:
+def test_one_minute_of_faults_loses_no_records(tmp_path: Path, name: str) -> None:
     assert judged(name, tmp_path, MINUTE_S)["judged"] > 20_000

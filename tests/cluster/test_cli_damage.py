@@ -1,4 +1,4 @@
-"""A damaged segment: named by broker, consume, doctor and verify; mended at a stated price."""
+"""How `consume`, `doctor` and the `log` commands report and repair a corrupt segment."""
 
 import json
 import shutil
@@ -14,17 +14,17 @@ SEGMENT = "00000000000000000000.log"
 
 
 class Damaged(CliBroker):
-    """Serves `good`, and `bad`, whose second batch is damaged."""
+    """A broker with the topics `good` and `bad`. The second batch of `bad` is corrupt."""
 
     position = 0
-    """Byte at which that batch begins."""
+    """The byte position of the corrupt batch."""
     offset = 0
-    """Its first offset."""
+    """The base offset of the corrupt batch."""
 
 
 @pytest.fixture(scope="module")
 def damaged(tmp_path_factory: pytest.TempPathFactory) -> Damaged:
-    """Has been stopped in order before the damage was done."""
+    """A cleanly stopped broker, in whose data one bit was flipped afterwards."""
     with Damaged(tmp_path_factory.mktemp("damaged")) as made:
         for topic in ("bad", "good"):
             made.output_of("topic", "create", topic)
@@ -42,7 +42,7 @@ def damaged(tmp_path_factory: pytest.TempPathFactory) -> Damaged:
 
 @pytest.fixture
 def broker(tmp_path: Path, damaged: Damaged) -> Iterator[Damaged]:
-    """Serves a copy."""
+    """A broker running on a copy of the corrupt data."""
     made = Damaged(tmp_path)
     made.position, made.offset = damaged.position, damaged.offset
     shutil.copytree(damaged.data, made.data)
@@ -50,7 +50,7 @@ def broker(tmp_path: Path, damaged: Damaged) -> Iterator[Damaged]:
         yield made
 
 
-def test_damage_is_exit_6_and_named_everywhere(broker: Damaged) -> None:
+def test_consume_and_dump_exit_6_and_locate_the_damage(broker: Damaged) -> None:
     place = f"bad-0/{SEGMENT} at byte {broker.position}"
     consumed = broker.run("consume", "bad", "--from-beginning", "--until-end")
     assert consumed.returncode == 6
@@ -67,7 +67,7 @@ def test_damage_is_exit_6_and_named_everywhere(broker: Damaged) -> None:
     assert refused.stdout == b""
 
 
-def test_doctor_knows_of_damage_that_was_met(broker: Damaged) -> None:
+def test_doctor_reports_damage_found_by_a_fetch(broker: Damaged) -> None:
     broker.run("consume", "bad", "--from-beginning", "--until-end")
     examined = broker.run("doctor", "--json")
     assert examined.returncode == 6
@@ -77,7 +77,7 @@ def test_doctor_knows_of_damage_that_was_met(broker: Damaged) -> None:
     assert f"ringlog log verify {broker.data}" in damage[0]["text"]
 
 
-def test_a_repair_states_its_price_pays_it_and_keeps_the_bytes(broker: Damaged) -> None:
+def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged) -> None:
     broker.stop()
     path = broker.data / "bad-0" / SEGMENT
     damaged = path.read_bytes()
@@ -102,6 +102,6 @@ def test_a_repair_states_its_price_pays_it_and_keeps_the_bytes(broker: Damaged) 
     assert broker.run("doctor").returncode == 0
 
 
-def test_damage_beside_it_hinders_no_other_partition(broker: Damaged) -> None:
+def test_damage_does_not_affect_other_partitions(broker: Damaged) -> None:
     assert broker.run("produce", "good", stdin=b"four\n").returncode == 0
     assert broker.everything_in("good").endswith(b"three b\nfour\n")

@@ -1,4 +1,4 @@
-"""A partition that is damaged when the broker starts: said at once, and no hindrance to others."""
+"""A partition that is damaged at start-up fails requests at once, while other partitions work."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.fixtures.processes import CliBroker
 
 BAD, GOOD = TopicPartition("t", 0), TopicPartition("t", 1)
 QUICK_S = 10
-"""Far below every timeout of the client."""
+"""Much shorter than the client's request and delivery timeouts."""
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def damage(path: Path) -> None:
 
 
 @pytest.mark.parametrize("more", [(), ("--until-end",)])
-def test_consume_writes_what_the_healthy_hold_and_exits_6(
+def test_consume_prints_healthy_partitions_and_exits_6(
     broker: CliBroker, more: tuple[str, ...]
 ) -> None:
     consumed = broker.run("consume", "t", "--from-beginning", *more)
@@ -43,7 +43,7 @@ def test_consume_writes_what_the_healthy_hold_and_exits_6(
     assert b"t-0" in consumed.stderr
 
 
-def test_every_question_about_it_is_answered_with_the_damage(broker: CliBroker) -> None:
+def test_requests_for_damaged_partition_raise_partition_damaged(broker: CliBroker) -> None:
     with Consumer(bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
         consumer.subscribe("t")
         values: list[bytes | None] = []
@@ -65,7 +65,7 @@ def test_every_question_about_it_is_answered_with_the_damage(broker: CliBroker) 
         admin.delete_records("t", 0, -1)
 
 
-def test_a_record_for_it_ends_with_the_damage_and_others_are_stored(broker: CliBroker) -> None:
+def test_produce_fails_only_for_damaged_partition(broker: CliBroker) -> None:
     with BatchProducer(broker.address) as producer:
         bad = producer.send("t", b"x", partition=0)
         with pytest.raises(PartitionDamaged):

@@ -12,7 +12,7 @@ def rows_of(result: Result) -> dict[tuple[str, str], dict[str, str]]:
     return {(row["where"], row["what"]): row for row in json.loads(result.stdout)}
 
 
-def test_a_healthy_broker_gets_exit_0_and_its_facts(tmp_path: Path) -> None:
+def test_healthy_broker_passes_all_checks(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         examined = broker.run("doctor", "--json")
         assert examined.returncode == 0, examined.stdout
@@ -31,7 +31,7 @@ def test_a_healthy_broker_gets_exit_0_and_its_facts(tmp_path: Path) -> None:
         assert "weak" in flush["text"]
 
 
-def test_an_advertised_address_that_nobody_answers_is_found(tmp_path: Path) -> None:
+def test_unreachable_advertised_address_is_reported(tmp_path: Path) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         wrong = f"127.0.0.1:{closed.getsockname()[1]}"
@@ -43,7 +43,7 @@ def test_an_advertised_address_that_nobody_answers_is_found(tmp_path: Path) -> N
     assert "connection refused; start it, or set advertise" in row["text"]
 
 
-def test_space_below_the_reserve_is_found(tmp_path: Path) -> None:
+def test_free_space_below_reserve_is_reported(tmp_path: Path) -> None:
     with CliBroker(tmp_path, RINGLOG_DISK_RESERVE_BYTES=str(1 << 40)) as broker:
         address = broker.address
         examined = broker.run("doctor", "--json")
@@ -51,7 +51,7 @@ def test_space_below_the_reserve_is_found(tmp_path: Path) -> None:
     assert rows_of(examined)[address, "space"]["level"] == "WRONG"
 
 
-def test_nobody_there_is_exit_4() -> None:
+def test_unreachable_broker_exits_4() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""Topics with several replicas on the command line: made, shown, missed, refused, grown."""
+"""The `ringlog topic` commands with replicated topics."""
 
 import json
 from collections.abc import Iterator
@@ -23,13 +23,13 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
 
 
 def topic(cluster: LocalCluster, *arguments: str) -> tuple[int, str, str]:
-    """Exit code, standard output and standard error of `ringlog topic`."""
+    """Run `ringlog topic` and return its exit code, standard output and standard error."""
     done = ringlog("topic", *arguments, "-b", cluster.bootstrap_servers)
     return done.returncode, done.stdout.decode(), done.stderr.decode()
 
 
 def conditions(cluster: LocalCluster, name: str) -> list[dict[int, str]]:
-    """What each replica of each partition is doing, by broker id."""
+    """Return the state of each partition's replicas, by broker id."""
     code, out, _ = topic(cluster, "describe", name, "--json")
     assert code == 0
     return [
@@ -38,26 +38,26 @@ def conditions(cluster: LocalCluster, name: str) -> list[dict[int, str]]:
     ]
 
 
-def test_three_replicas_unless_told_otherwise_and_each_one_is_shown(cluster: LocalCluster) -> None:
+def test_default_is_three_replicas_and_describe_shows_each(cluster: LocalCluster) -> None:
     made = topic(cluster, "create", "orders", "--partitions", "3")
     assert made == (0, "", "created orders with 3 partitions of 3 replicas\n")
     wanted = ["following", "following", "leading"]
     until(
         lambda: [sorted(row.values()) for row in conditions(cluster, "orders")] == [wanted] * 3,
-        "each partition is led by one and followed by two",
+        "each partition has a leader and two followers",
     )
     assert all(row.keys() == {1, 2, 3} for row in conditions(cluster, "orders"))
     led = [row.leader for row in ask.led(cluster.addresses[0], "orders")]
-    assert max(map(led.count, led)) <= 2  # of three partitions
+    assert max(map(led.count, led)) <= 2  # no broker leads all three partitions
     cluster.kill_broker(3)
     end_session_of(cluster.broker(3))
     until(
         lambda: all(row[3] == "not there" for row in conditions(cluster, "orders")),
-        "the dead broker is missed",
+        "the dead broker is reported",
     )
     until(
         lambda: all("leading" in row.values() for row in conditions(cluster, "orders")),
-        "the others lead",
+        "the other brokers take over",
     )
     code, out, _ = topic(cluster, "describe", "orders")
     assert code == 0
@@ -66,7 +66,7 @@ def test_three_replicas_unless_told_otherwise_and_each_one_is_shown(cluster: Loc
     assert b"3 partitions have a replica less" in status.stdout + status.stderr
 
 
-def test_two_are_warned_of_and_too_many_refused_with_the_next_step(cluster: LocalCluster) -> None:
+def test_two_replicas_get_a_warning_and_too_many_are_rejected(cluster: LocalCluster) -> None:
     code, _, said = topic(cluster, "create", "pair", "--replication-factor", "2")
     assert code == 0
     assert "created pair with 1 partition of 2 replicas\nwarning: topic pair: repl" in said
@@ -83,7 +83,7 @@ def test_two_are_warned_of_and_too_many_refused_with_the_next_step(cluster: Loca
     assert "created weak with 1 partition\nwarning: topic weak: flush.policy=os" in said
 
 
-def test_a_topic_grows_with_as_many_replicas(cluster: LocalCluster) -> None:
+def test_added_partitions_keep_the_replication_factor(cluster: LocalCluster) -> None:
     assert topic(cluster, "create", "orders")[0] == 0
     assert topic(cluster, "add-partitions", "orders", "4")[0] == 0
     assert [len(row) for row in conditions(cluster, "orders")] == [3] * 4

@@ -1,4 +1,4 @@
-"""Commands that a signal ends take along what they have started, and what they hold."""
+"""Commands that are ended by a signal stop their child processes and release their resources."""
 
 import os
 import signal
@@ -19,23 +19,23 @@ pytestmark = pytest.mark.usefixtures("no_ignored_signals")
 
 
 def by_terminal(program: "subprocess.Popen[bytes]") -> None:
-    """Ctrl-C, which all processes of a terminal get."""
+    """Send SIGINT to the process group, as Ctrl-C in a terminal does."""
     os.killpg(program.pid, signal.SIGINT)
 
 
 def by_timeout(program: "subprocess.Popen[bytes]") -> None:
-    """As `timeout` does: to the process, and again to all of its group."""
+    """Send SIGTERM to the process and then to its group, as `timeout` does."""
     program.send_signal(signal.SIGTERM)
     os.killpg(program.pid, signal.SIGTERM)
 
 
 def by_hangup(program: "subprocess.Popen[bytes]") -> None:
-    """The terminal is closed."""
+    """Send SIGHUP to the process group, as closing the terminal does."""
     os.killpg(program.pid, signal.SIGHUP)
 
 
 def started(*arguments: str | Path) -> "subprocess.Popen[bytes]":
-    """A command in a session of its own."""
+    """Start a `ringlog` command in a new process session."""
     return subprocess.Popen(
         command(*arguments),
         cwd=ROOT,
@@ -48,12 +48,12 @@ def started(*arguments: str | Path) -> "subprocess.Popen[bytes]":
 
 
 def processes_at(folder: Path) -> list[str]:
-    """Command lines of processes that work in `folder`."""
+    """Return the command lines of all processes that have `folder` in their arguments."""
     found = []
     for entry in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             line = entry.read_bytes().replace(b"\0", b" ").decode()
-        except OSError:  # it has ended since
+        except OSError:  # the process has just exited
             continue
         if str(folder) in line:
             found.append(line)
@@ -61,7 +61,7 @@ def processes_at(folder: Path) -> list[str]:
 
 
 def by_somebody_who_insists(program: "subprocess.Popen[bytes]") -> None:
-    """Ctrl-C, and again as soon as that counts as another one."""
+    """Press Ctrl-C twice, far enough apart that the second is not ignored as a duplicate."""
     by_terminal(program)
     threading.Event().wait(1.5 * SAME_S)
     if program.poll() is None:
@@ -72,24 +72,25 @@ def by_somebody_who_insists(program: "subprocess.Popen[bytes]") -> None:
     ("end", "code"),
     [(by_terminal, 130), (by_timeout, 143), (by_hangup, 129), (by_somebody_who_insists, 130)],
 )
-def test_a_benchmark_leaves_neither_processes_nor_data(
+def test_interrupted_benchmark_leaves_no_processes_or_data(
     end: Callable[["subprocess.Popen[bytes]"], None], code: int, tmp_path: Path
 ) -> None:
     program = started("bench", "produce", "--records", "1024", "--value-bytes", "0",
                       "--runs", "1000000", "--data-dir", tmp_path)  # fmt: skip
-    until(lambda: list(tmp_path.glob("*/raw.log")))  # of the yardstick's process: the last to begin
+    until(lambda: list(tmp_path.glob("*/raw.log")))  # written by the baseline, which starts last
     assert processes_at(tmp_path)
     end(program)
     _, said = program.communicate(timeout=PATIENCE_S)
     assert said.strip() == b""
-    # A second Ctrl-C may find only the interpreter's own end left, and kill it: 130 to a shell.
+    # The second Ctrl-C may arrive during interpreter shutdown and kill the process. A shell reports
+    # that as 130 too.
     killed = -signal.SIGINT if end is by_somebody_who_insists else code
     assert program.returncode in {code, killed}
     assert not processes_at(tmp_path)
     assert not list(tmp_path.iterdir())
 
 
-def test_a_member_leaves_its_group_at_sigterm(tmp_path: Path) -> None:
+def test_consumer_leaves_its_group_on_sigterm(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker, Admin(broker.address) as admin:
         admin.create_topic("orders")
         program = started("consume", "orders", "--group", "billing", "-b", broker.address)
@@ -100,10 +101,10 @@ def test_a_member_leaves_its_group_at_sigterm(tmp_path: Path) -> None:
         assert admin.describe_group("billing").members == ()
 
 
-def test_the_second_ctrl_c_ends_a_soak_though_a_fault_still_runs(tmp_path: Path) -> None:
+def test_second_ctrl_c_ends_soak_while_fault_command_runs(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         begun = tmp_path / "begun"
-        fault = f"touch {begun}; tail -f {begun}; true"  # two processes that do not end
+        fault = f"touch {begun}; tail -f {begun}; true"  # two processes that never exit
         program = started("soak", "-b", broker.address, "--fault", fault, "--fault-every", "0.1")
         until(begun.exists)
         by_terminal(program)
@@ -117,8 +118,8 @@ def test_the_second_ctrl_c_ends_a_soak_though_a_fault_still_runs(tmp_path: Path)
         until(lambda: not [line for line in processes_at(tmp_path) if "tail" in line])
 
 
-def test_the_second_ctrl_c_ends_a_command_whose_broker_hangs(tmp_path: Path) -> None:
-    """The first one waits for the fate of what was sent, and says so."""
+def test_second_ctrl_c_ends_produce_while_broker_hangs(tmp_path: Path) -> None:
+    """After the first Ctrl-C, the command reports that it is waiting for in-flight records."""
     with CliBroker(tmp_path) as broker, Admin(broker.address) as admin:
         admin.create_topic("orders")
         program = started("produce", "orders", "-b", broker.address)
@@ -128,7 +129,7 @@ def test_the_second_ctrl_c_ends_a_command_whose_broker_hangs(tmp_path: Path) -> 
         until(lambda: admin.describe_topic("orders").partitions[0].high_watermark == 1)
         broker.signal(signal.SIGSTOP)
         try:
-            # More than a pipe holds, so that some are on their way.
+            # Write more than the pipe buffer holds, so that some records are in flight.
             program.stdin.write((b"two" * 300 + b"\n") * 1_000)
             program.stdin.flush()
             by_somebody_who_insists(program)

@@ -1,4 +1,4 @@
-"""`ringlog produce` and `consume` in a shell: pipes, signals, a broker that dies meanwhile."""
+"""`ringlog produce` and `consume` with pipes, terminals, signals and broker crashes."""
 
 import os
 import pty
@@ -25,7 +25,7 @@ def broker(tmp_path: Path) -> Iterator[CliBroker]:
 
 
 def until_stored(broker: CliBroker, records: int) -> None:
-    """Wait until `lines` holds so many records."""
+    """Wait until the topic `lines` holds at least `records` records."""
     with Admin(broker.address) as admin:
         until(
             lambda: admin.describe_topic("lines").partitions[0].high_watermark >= records,
@@ -38,7 +38,7 @@ def finish(process: "subprocess.Popen[bytes]") -> tuple[int, bytes, bytes]:
     return process.returncode, out, err
 
 
-def test_lines_of_a_slow_pipe_are_sent_as_they_come(broker: CliBroker) -> None:
+def test_produce_sends_lines_of_slow_pipe_immediately(broker: CliBroker) -> None:
     typed = ("produce", "lines", "-b", broker.address)
     with running(*typed, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
@@ -49,7 +49,7 @@ def test_lines_of_a_slow_pipe_are_sent_as_they_come(broker: CliBroker) -> None:
         assert finish(producing)[0] == 0
 
 
-def test_ctrl_c_ends_a_producer_with_130_and_says_where_to_resume(broker: CliBroker) -> None:
+def test_ctrl_c_ends_produce_with_130_and_reports_resume_point(broker: CliBroker) -> None:
     typed = ("produce", "lines", "-b", broker.address)
     with running(*typed, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
@@ -65,7 +65,7 @@ def test_ctrl_c_ends_a_producer_with_130_and_says_where_to_resume(broker: CliBro
     assert broker.everything_in("lines") == b"one\ntwo\n"
 
 
-def test_ctrl_c_ends_a_producer_soon_even_without_its_broker(broker: CliBroker) -> None:
+def test_ctrl_c_ends_produce_promptly_when_broker_is_down(broker: CliBroker) -> None:
     typed = ("produce", "lines", "-b", broker.address)
     with running(*typed, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
@@ -84,7 +84,7 @@ def test_ctrl_c_ends_a_producer_soon_even_without_its_broker(broker: CliBroker) 
     broker.start()
 
 
-def test_ctrl_c_ends_a_consumer_with_130(broker: CliBroker) -> None:
+def test_ctrl_c_ends_consume_with_130(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"one\ntwo\n")
     with running("consume", "lines", "--from-beginning", "-b", broker.address) as consuming:
         assert consuming.stdout is not None
@@ -94,7 +94,7 @@ def test_ctrl_c_ends_a_consumer_with_130(broker: CliBroker) -> None:
     assert (code, out, err.strip()) == (130, b"", b"")
 
 
-def test_a_consumer_shows_records_as_they_come(broker: CliBroker) -> None:
+def test_consume_prints_records_as_they_arrive(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"old\n")
     typed = ("consume", "lines", "--from-beginning", "--max-records", "3", "-b", broker.address)
     with running(*typed) as consuming:
@@ -106,7 +106,7 @@ def test_a_consumer_shows_records_as_they_come(broker: CliBroker) -> None:
         assert finish(consuming)[0] == 0
 
 
-def test_a_reader_that_has_seen_enough_is_no_failure(broker: CliBroker) -> None:
+def test_closed_output_pipe_is_not_an_error(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"".join(b"%d\n" % i for i in range(200_000)))
     for option in ((), ("--until-end",), ("--format", "json")):
         typed = ("consume", "lines", "--from-beginning", *option, "-b", broker.address)
@@ -126,7 +126,7 @@ def test_a_reader_that_has_seen_enough_is_no_failure(broker: CliBroker) -> None:
         assert dumping.wait(PATIENCE_S) == 0
 
 
-def test_a_broker_killed_meanwhile_costs_and_doubles_no_record(broker: CliBroker) -> None:
+def test_broker_kill_during_produce_loses_and_duplicates_nothing(broker: CliBroker) -> None:
     lines = [b"%06d %b\n" % (i, b"x" * (i % 300)) for i in range(20_000)]
     half = len(lines) // 2
     typed = ("produce", "lines", "-b", broker.address)
@@ -148,12 +148,12 @@ def test_a_broker_killed_meanwhile_costs_and_doubles_no_record(broker: CliBroker
     assert broker.everything_in("lines") == b"".join(lines)
 
 
-def test_a_waiting_client_that_leaves_is_no_warning_of_the_broker(broker: CliBroker) -> None:
+def test_client_leaving_during_fetch_logs_no_broker_warning(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"one\n")
     with running("consume", "lines", "--from-beginning", "-b", broker.address) as consuming:
         assert consuming.stdout is not None
         assert consuming.stdout.readline() == b"one\n"
-        # It has asked for more: the next record is there at once.
+        # The consumer has a fetch waiting, so the next record arrives at once.
         broker.output_of("produce", "lines", stdin=b"two\n")
         assert consuming.stdout.readline() == b"two\n"
         consuming.send_signal(signal.SIGINT)
@@ -163,7 +163,7 @@ def test_a_waiting_client_that_leaves_is_no_warning_of_the_broker(broker: CliBro
 
 
 def on_a_terminal(*typed: str) -> tuple[int, bytes, bytes]:
-    """Run a command whose error output is a terminal: code, standard output, what is shown."""
+    """Run a command with a terminal as standard error. Return its exit code, stdout and stderr."""
     ours, theirs = pty.openpty()
     try:
         process = subprocess.Popen(
@@ -179,7 +179,7 @@ def on_a_terminal(*typed: str) -> tuple[int, bytes, bytes]:
             for stream in ready:
                 try:
                     data = os.read(stream, 65536)
-                except OSError:  # the other side of a terminal has closed
+                except OSError:  # the child has closed its end of the terminal
                     data = b""
                 if not data:
                     open_streams.discard(stream)
@@ -193,7 +193,7 @@ def on_a_terminal(*typed: str) -> tuple[int, bytes, bytes]:
         os.close(ours)
 
 
-def test_bars_are_shown_on_a_terminal_only_and_never_in_the_output(
+def test_progress_bars_appear_only_on_a_terminal_and_never_in_stdout(
     broker: CliBroker, tmp_path: Path
 ) -> None:
     path = tmp_path / "input"
@@ -216,7 +216,7 @@ def test_bars_are_shown_on_a_terminal_only_and_never_in_the_output(
     broker.start()
 
 
-def test_a_group_in_a_pipe_goes_on_where_it_stopped(broker: CliBroker) -> None:
+def test_consume_with_group_resumes_where_it_stopped(broker: CliBroker) -> None:
     with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
         for number in range(5):
             producer.send("lines", b"%d" % number)
@@ -228,8 +228,8 @@ def test_a_group_in_a_pipe_goes_on_where_it_stopped(broker: CliBroker) -> None:
         assert (row.committed, row.lag) == (5, 0)
 
 
-def test_a_reader_that_ends_amid_a_record_costs_it_no_attempt(broker: CliBroker) -> None:
-    broker.output_of("produce", "lines", stdin=b"x" * 500_000)  # more than a pipe holds
+def test_pipe_closed_mid_record_does_not_count_as_an_attempt(broker: CliBroker) -> None:
+    broker.output_of("produce", "lines", stdin=b"x" * 500_000)  # more than the pipe buffer holds
     with running("consume", "lines", "--group", "g", "-b", broker.address) as consuming:
         assert consuming.stdout is not None
         assert consuming.stdout.read(1) == b"x"
@@ -239,11 +239,11 @@ def test_a_reader_that_ends_amid_a_record_costs_it_no_attempt(broker: CliBroker)
         assert [one.attempt for one in consumer.poll(PATIENCE_S)] == [1]
 
 
-def test_dead_letters_are_read_in_a_group(broker: CliBroker) -> None:
+def test_dead_letter_topic_can_be_consumed_with_a_group(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"bad\n")
     with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
         consumer.reject(consumer.poll(PATIENCE_S)[0])
-        until(lambda: consumer.committed("lines", 0) == 1, "it is parked")
+        until(lambda: consumer.committed("lines", 0) == 1, "the record is dead-lettered")
     typed = ("consume", "lines.g.dlq", "--until-end", "--group")
     assert broker.output_of(*typed, "new") == b"bad\n"
     hint = broker.run(*typed, "g").stderr.decode().partition("or: ringlog ")[2]
@@ -251,10 +251,8 @@ def test_dead_letters_are_read_in_a_group(broker: CliBroker) -> None:
     assert broker.output_of(*typed, "g") == b"bad\n"
 
 
-def test_what_a_full_file_did_not_take_is_not_acknowledged(
-    broker: CliBroker, tmp_path: Path
-) -> None:
-    """Unbuffered, as in many containers, a write takes a part and raises nothing."""
+def test_records_not_written_to_full_file_are_not_acked(broker: CliBroker, tmp_path: Path) -> None:
+    """With PYTHONUNBUFFERED, common in containers, a short write raises no error."""
     broker.output_of("produce", "lines", stdin=(b"x" * 99 + b"\n") * 1_000)
     typed = command("consume", "lines", "--group", "g", "--until-end", "-b", broker.address)
     with (tmp_path / "out").open("wb") as out:
@@ -274,7 +272,7 @@ def test_what_a_full_file_did_not_take_is_not_acknowledged(
 
 @pytest.mark.parametrize("variables", [{}, {"PYTHONUNBUFFERED": "1"}])
 @pytest.mark.parametrize("options", [("--from-beginning",), ("--group", "g")])
-def test_a_line_leaves_before_the_next_record_comes(
+def test_consume_flushes_each_line_without_waiting_for_the_next(
     broker: CliBroker, variables: dict[str, str], options: tuple[str, ...]
 ) -> None:
     typed = ("consume", "lines", *options, "-b", broker.address)

@@ -1,4 +1,4 @@
-"""Floods at the clients' port of a real broker: it lives, and who keeps to the limits is served."""
+"""A broker survives floods on its client port, and keeps serving well-behaved clients."""
 
 import contextlib
 import os
@@ -38,25 +38,26 @@ def serving(folder: Path, partitions: int = 1, **settings: str) -> Iterator[CliB
         yield broker
 
 
-def test_a_reset_behind_a_full_queue_and_a_ping_does_not_end_the_process(tmp_path: Path) -> None:
-    # libzmq 4.3.5 aborts then, if its receive queue was full.
+def test_connection_reset_after_burst_and_ping_does_not_crash_broker(tmp_path: Path) -> None:
+    # libzmq 4.3.5 aborts on this sequence if its receive queue is full.
     tick = threading.Event()
     with serving(tmp_path) as broker:
         for number in range(50):
             with shaken_hands(broker.address) as stranger:
                 stranger.sendall(SMALL * 500 + PING + SMALL * 5)
-                # It has to be read before the reset, and not yet by the reactor: luck, so often.
+                # libzmq must read the data before the reset, but the reactor must not have consumed
+                # it yet. That is a race, so try a range of delays.
                 tick.wait(number / 20_000)
                 stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         send_one(broker)
 
 
 def flood(broker: CliBroker, text: bytes, flooders: int) -> None:
-    """Send again and again, until the other side has had enough of it."""
+    """Send `text` repeatedly until the broker closes the connection."""
     with contextlib.suppress(ConnectionError), shaken_hands(broker.address) as stranger:
         stranger.settimeout(0.2)
         sent_bytes = 0
-        # A sender that finds no room when the other side closes may wait for room for ever.
+        # A send that is blocked when the peer closes may block forever, so check the log too.
         while ended(broker) < flooders:
             with contextlib.suppress(TimeoutError):
                 while True:
@@ -74,11 +75,11 @@ def flooders_of(broker: CliBroker, text: bytes, count: int) -> list[threading.Th
 
 
 def ended(broker: CliBroker) -> int:
-    """Connections of which too much waited, as far as the log says."""
+    """Return the number of connections that the broker logged as closed for flooding."""
     return len(re.findall("closed a connection: [0-9]+ bytes .* wait to be read", broker.log()))
 
 
-def test_who_sends_a_message_without_end_is_cut_and_another_goes_on(tmp_path: Path) -> None:
+def test_sender_of_endless_message_is_disconnected_and_others_are_served(tmp_path: Path) -> None:
     with serving(tmp_path) as broker:
         for thread in flooders_of(broker, zmtp(bytes(MIB), more=True), 4):
             while thread.is_alive():
@@ -89,7 +90,7 @@ def test_who_sends_a_message_without_end_is_cut_and_another_goes_on(tmp_path: Pa
         assert memory_bytes(broker) < 1 << 30
 
 
-def test_who_sends_more_small_messages_than_are_read_is_cut_and_another_goes_on(
+def test_flood_of_small_messages_is_disconnected_and_others_are_served(
     tmp_path: Path,
 ) -> None:
     with serving(tmp_path, RINGLOG_MAX_SESSION_BYTES=str(12 * MIB)) as broker:
@@ -100,9 +101,9 @@ def test_who_sends_more_small_messages_than_are_read_is_cut_and_another_goes_on(
         until(lambda: ended(broker) == 2)
 
 
-def test_a_producer_with_much_under_way_outlives_a_broker_that_was_stopped(tmp_path: Path) -> None:
+def test_producer_with_full_buffer_in_flight_survives_broker_pause(tmp_path: Path) -> None:
     partitions = 4
-    value = os.urandom(MIB - 1000)  # a batch each
+    value = os.urandom(MIB - 1000)  # each record fills a batch
     with (
         serving(tmp_path, partitions) as broker,
         BatchProducer(broker.address, linger_ms=0, delivery_timeout_ms=60_000) as producer,
@@ -110,7 +111,7 @@ def test_a_producer_with_much_under_way_outlives_a_broker_that_was_stopped(tmp_p
         os.kill(broker.pid, signal.SIGSTOP)
         stopped = threading.Timer(PAUSE_S, os.kill, (broker.pid, signal.SIGCONT))
         stopped.start()
-        # buffer_memory is all under way: `send` waits for room behind 64 of them.
+        # After 64 records, all of buffer_memory is in flight and `send` blocks.
         sent = [
             producer.send("t", value, partition=number % partitions)
             for number in range(2 * partitions * MAX_IN_FLIGHT)

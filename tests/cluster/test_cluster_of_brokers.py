@@ -1,4 +1,4 @@
-"""Three brokers beside ZooKeeper: spread, killed, missed by name, and whole again."""
+"""Unreplicated topics on three brokers: partition placement, broker kills and recovery."""
 
 import math
 from collections import Counter
@@ -23,7 +23,7 @@ BOUND = math.ceil(1.25 * PARTITIONS / 3)
 KEYS = 1000
 
 Places = list[tuple[int, int]]
-"""(partition, offset) of each line, in the order in which they were sent."""
+"""The (partition, offset) of each line, in the order sent."""
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
 def send(
     bootstrap: str, topic: str, lines: Sequence[bytes], keys: Sequence[bytes | None]
 ) -> Places:
-    """Send lines; gives where they were stored."""
+    """Produce the lines and return where each was stored."""
     with BatchProducer(bootstrap, batch_size=64) as producer:
         deliveries = [
             producer.send(topic, line, key=key) for key, line in zip(keys, lines, strict=True)
@@ -52,7 +52,7 @@ def check_stored(
     keys: Sequence[bytes | None],
     places: Places,
 ) -> None:
-    """Whether a topic holds just these lines, each where it was stored, without a gap."""
+    """Assert that the topic holds exactly these lines, at their acknowledged offsets."""
     came = ask.everything_in(bootstrap, topic)
     for records in came.values():
         assert [record.offset for record in records] == list(range(len(records)))
@@ -73,7 +73,7 @@ def check_shares(address: str, topic: str) -> None:
         assert max(share.values()) <= BOUND
 
 
-def test_real_files_over_24_partitions_come_back_from_every_broker_also_after_kill_9(
+def test_files_in_24_partitions_are_readable_via_every_broker_after_kill_9(
     cluster: LocalCluster,
 ) -> None:
     lines = [line for path in real_files() for line in path.read_bytes().split(b"\n")]
@@ -100,7 +100,7 @@ def test_real_files_over_24_partitions_come_back_from_every_broker_also_after_ki
 
 
 def check_others_serve(producer: BatchProducer, consumer: Consumer, others: list[int]) -> None:
-    """A record to each partition, sent one by one, comes back."""
+    """Produce one record to each of the partitions `others`, and wait until all are consumed."""
     expected = {producer.send("orders", b"on", partition=number).result(30) for number in others}
     left = {(meta.partition, meta.offset) for meta in expected}
 
@@ -112,8 +112,8 @@ def check_others_serve(producer: BatchProducer, consumer: Consumer, others: list
 
 
 def check_missed_by_name(address: str, others: list[int], dead: int) -> None:
-    """A broker says of each of the dead one's partitions who is missed, others keep leaders."""
-    until(lambda: ask.leaders(address, "orders").count(-1) > 0, "the dead one is missed")
+    """Assert that only the dead broker's partitions are leaderless, and that errors name it."""
+    until(lambda: ask.leaders(address, "orders").count(-1) > 0, "a partition is leaderless")
     rows = ask.partitions(address, "orders")
     assert [row.partition for row in rows if row.leader >= 0] == others
     for row in rows:
@@ -138,7 +138,7 @@ def refusal_of(address: str, number: int) -> RinglogError:
     return refused.value
 
 
-def test_a_killed_broker_is_missed_by_name_and_the_others_go_on(cluster: LocalCluster) -> None:
+def test_errors_name_killed_broker_and_other_partitions_keep_working(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1)
     leaders = [row.leader for row in ask.led(cluster.addresses[0], "orders")]
@@ -156,19 +156,19 @@ def test_a_killed_broker_is_missed_by_name_and_the_others_go_on(cluster: LocalCl
         open_ones = [producer.send("orders", b"off", partition=number) for number in missing]
         for _ in range(10):
             check_others_serve(producer, consumer, others)
-        # Whatever waits for the dead broker has held nobody up: those took no 120 s.
+        # The records for the dead broker are still pending, so they did not block the others.
         assert not any(delivery.done() for delivery in open_ones)
         end_session_of(cluster.broker(dead))
         for address in survivors:
             check_missed_by_name(address, others, dead)
         told = f"held by broker {dead} (not there)"
-        until(lambda: told in consumer.health().why, "the consumer says who is missed")
+        until(lambda: told in consumer.health().why, "health() names the dead broker")
         assert (consumer.health().state, consumer.health().halted) == ("waiting", ())
         lost = [impatient.send("orders", b"lost", partition=number) for number in missing]
         for number, delivery in zip(missing, lost, strict=True):
             error = delivery.exception(30)
             assert isinstance(error, DeadlineExceeded)
-            # Unless it was on its way before this client heard of the death.
+            # The outcome is unknown if the record was sent before the client noticed the kill.
             assert error.retriable or isinstance(error, DeliveryUnknown)
             assert f"orders-{number}" in error.cause
             assert told in error.cause
@@ -176,7 +176,7 @@ def test_a_killed_broker_is_missed_by_name_and_the_others_go_on(cluster: LocalCl
         start_killed(cluster, dead)
         assert all(delivery.result(60).offset > 0 for delivery in open_ones)
         check_others_serve(producer, consumer, list(range(PARTITIONS)))
-        until(lambda: consumer.health().state == "ok", "the consumer is well again")
+        until(lambda: consumer.health().state == "ok", "the consumer is healthy again")
     assert [row.leader for row in ask.led(survivors[0], "orders")] == leaders
     while_dead = {
         number: [b"on"] * 11 if number in others else [b"off"] for number in range(PARTITIONS)

@@ -1,4 +1,4 @@
-"""Replicas of running brokers are compared; one that differs is named and fetched anew."""
+"""`ringlog cluster compare` finds a diverged replica, and `cluster refetch` replaces it."""
 
 import json
 
@@ -14,7 +14,7 @@ def compare(cluster: LocalCluster, topic: str, *options: str) -> Result:
     return ringlog("cluster", "compare", topic, "-b", cluster.bootstrap_servers, *options)
 
 
-def test_a_replica_that_differs_is_named_and_fetched_anew(cluster: LocalCluster) -> None:
+def test_diverged_replica_is_identified_and_refetched(cluster: LocalCluster) -> None:
     make_topic(cluster, "compared")
     lines = b"".join(b"%d\n" % number for number in range(1_000))
     sent = ringlog("produce", "compared", "-b", cluster.bootstrap_servers, stdin=lines)
@@ -24,7 +24,7 @@ def test_a_replica_that_differs_is_named_and_fetched_anew(cluster: LocalCluster)
     assert (equal.returncode, equal.stderr) == (0, b"")
     assert b"compared-0: equal on brokers 1, 2, 3: offsets 0 to 1000 (exclusive)" in equal.stdout
 
-    # A batch with a good checksum in the place of another: no broker can see that by itself.
+    # Substitute a batch that has a valid checksum. A broker cannot detect that on its own.
     leader = leaders(cluster, "compared")[0]
     odd = next(broker_id for broker_id in BROKERS if broker_id != leader)
     (path,) = (cluster.broker(odd).data / "compared-0").glob("*.log")
@@ -43,7 +43,7 @@ def test_a_replica_that_differs_is_named_and_fetched_anew(cluster: LocalCluster)
 
 
 def twin(segment: bytes) -> bytes:
-    """The segment with another value in its first batch."""
+    """Return the segment with different values, and a valid checksum, in its first batch."""
     header = read_header(segment)
     records = decode_records(segment)
     again = encode_batch(

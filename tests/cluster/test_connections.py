@@ -1,4 +1,4 @@
-"""The guard of connections, over real loopback connections without ZeroMQ."""
+"""Connection limits and timeouts, tested with plain loopback TCP connections."""
 
 import contextlib
 import logging
@@ -23,7 +23,7 @@ def listener() -> Iterator[socket.socket]:
 
 @contextlib.contextmanager
 def dialled(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.socket]]:
-    """(the peer's end, our end) of a new connection."""
+    """Open a connection, and yield its client socket and its server socket."""
     with socket.create_connection(listener.getsockname(), timeout=20) as peer:
         ours, _ = listener.accept()
         with ours:
@@ -44,7 +44,7 @@ def is_open(peer: socket.socket) -> bool:
         return True
 
 
-def test_the_connection_over_the_cap_is_ended_and_no_other(listener: socket.socket) -> None:
+def test_only_the_connection_over_the_limit_is_closed(listener: socket.socket) -> None:
     connections = guard(listener, most=1)
     with dialled(listener) as (first, ours_1), dialled(listener) as (second, ours_2):
         connections.opened(ours_1.fileno(), NOW_MS)
@@ -65,7 +65,7 @@ def test_the_connection_over_the_cap_is_ended_and_no_other(listener: socket.sock
         (257, "257 bytes came and no greeting of a broker; clients belong on the port of --listen"),
     ],
 )
-def test_whoever_is_hung_up_on_is_told_of_by_what_came(
+def test_log_of_unidentified_connection_depends_on_bytes_received(
     listener: socket.socket, caplog: pytest.LogCaptureFixture, sent_bytes: int, said: str
 ) -> None:
     connections = guard(listener)
@@ -80,7 +80,7 @@ def test_whoever_is_hung_up_on_is_told_of_by_what_came(
     assert said in line
 
 
-def test_a_closed_connection_makes_room(listener: socket.socket) -> None:
+def test_closed_connection_frees_its_slot(listener: socket.socket) -> None:
     connections = guard(listener, most=1)
     with dialled(listener) as (_, ours_1), dialled(listener) as (second, ours_2):
         connections.opened(ours_1.fileno(), NOW_MS)
@@ -90,8 +90,8 @@ def test_a_closed_connection_makes_room(listener: socket.socket) -> None:
         assert connections.refused == 0
 
 
-def test_silence_ends_a_connection_and_speech_keeps_it(listener: socket.socket) -> None:
-    # A stall of this machine between a word and the look makes the talking one silent, too.
+def test_silent_connection_is_closed_and_active_one_is_kept(listener: socket.socket) -> None:
+    # Retry, because a stall between a send and the check makes the active connection look silent.
     assert any(is_only_the_silent_one_ended(listener) for _ in range(ATTEMPTS))
 
 
@@ -112,7 +112,7 @@ def is_only_the_silent_one_ended(listener: socket.socket) -> bool:
         return connections.strangers == 1 and is_open(talking)
 
 
-def test_a_number_that_belongs_to_something_else_is_left_alone(listener: socket.socket) -> None:
+def test_unrelated_file_descriptors_are_left_alone(listener: socket.socket) -> None:
     connections = guard(listener, most=0, silent_ms=0)
     other_listener = socket.create_server(("127.0.0.1", 0))
     reading, writing = os.pipe()
@@ -129,7 +129,9 @@ def test_a_number_that_belongs_to_something_else_is_left_alone(listener: socket.
     os.close(writing)
 
 
-def test_what_came_is_told_read_or_not_and_zero_of_no_connection(listener: socket.socket) -> None:
+def test_received_bytes_counts_unread_data_and_is_zero_for_non_connections(
+    listener: socket.socket,
+) -> None:
     connections = guard(listener)
     reading, writing = os.pipe()
     with dialled(listener) as (peer, ours):
@@ -147,7 +149,7 @@ def test_what_came_is_told_read_or_not_and_zero_of_no_connection(listener: socke
     os.close(writing)
 
 
-def test_flooders_and_who_comes_too_late_are_ended_counted_and_told_why(
+def test_flooding_and_rejected_connections_are_closed_counted_and_logged(
     listener: socket.socket, caplog: pytest.LogCaptureFixture
 ) -> None:
     connections = guard(listener)
@@ -164,10 +166,10 @@ def test_flooders_and_who_comes_too_late_are_ended_counted_and_told_why(
     assert "max_request_bytes" in caplog.text
 
 
-def test_taking_nothing_ends_a_connection_and_taking_little_keeps_it(
+def test_stalled_reader_is_closed_and_slow_reader_is_kept(
     listener: socket.socket,
 ) -> None:
-    # A stall of this machine between a byte and the look makes the slow one deaf, too.
+    # Retry, because a pause of this process before the check makes the slow reader look stalled.
     assert any(is_only_the_deaf_one_ended(listener) for _ in range(ATTEMPTS))
 
 

@@ -1,4 +1,4 @@
-"""The consumer against a real broker: what an application sees."""
+"""The consumer's public behaviour against a real broker."""
 
 import os
 import threading
@@ -24,7 +24,10 @@ from tests.fixtures.waiting import PATIENCE_S
 
 
 def fill(address: str, topic: str, count: int, partitions: int = 1) -> None:
-    """`count` records per partition; value `<partition>:<offset>`, timestamp 1,000 x offset."""
+    """Create a topic with `count` records per partition.
+
+    Each value is `<partition>:<offset>`, and each timestamp is 1,000 times the offset.
+    """
     with Admin(address) as admin:
         admin.create_topic(topic, partitions=partitions)
     with BatchProducer(address, batch_size=7) as producer:
@@ -48,7 +51,7 @@ def take(consumer: Consumer, count: int) -> list[Record]:
     return records
 
 
-def test_all_records_of_all_partitions_in_order(broker: InProcessBroker) -> None:
+def test_reads_every_partition_in_order(broker: InProcessBroker) -> None:
     fill(broker.address, "many", 100, partitions=5)
     with Consumer(
         "many", bootstrap_servers=broker.address, auto_offset_reset="earliest"
@@ -64,7 +67,7 @@ def test_all_records_of_all_partitions_in_order(broker: InProcessBroker) -> None
         assert consumer.health().state == "ok"
 
 
-def test_the_latest_is_fixed_when_the_constructor_returns(broker: InProcessBroker) -> None:
+def test_latest_offset_is_resolved_in_the_constructor(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 10)
     with (
         Consumer("t", bootstrap_servers=broker.address) as consumer,
@@ -100,7 +103,7 @@ def test_seek_pause_and_positions(broker: InProcessBroker) -> None:
         assert consumer.beginning_offsets([two]) == {two: 0}
 
 
-def test_iteration_moves_the_position_record_by_record(broker: InProcessBroker) -> None:
+def test_iteration_advances_position_per_record(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 30)
     with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
         for record in consumer:
@@ -116,7 +119,7 @@ def test_iteration_moves_the_position_record_by_record(broker: InProcessBroker) 
             assert record.offset in {*range(5), *range(20, 30)}
 
 
-def test_replay_is_bounded_and_beside_the_positions(broker: InProcessBroker) -> None:
+def test_replay_reads_a_range_without_moving_positions(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 40, partitions=2)
     with Consumer("t", bootstrap_servers=broker.address) as consumer:
         by_offset = [(r.partition, r.offset) for r in consumer.replay("t", {0: 35}, {0: 38, 1: 2})]
@@ -127,7 +130,7 @@ def test_replay_is_bounded_and_beside_the_positions(broker: InProcessBroker) -> 
         assert consumer.position("t", 0) == 40
 
 
-def test_a_lost_range_is_an_event(broker: InProcessBroker) -> None:
+def test_deleted_offsets_call_on_lost_or_raise(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 20)
     with Admin(broker.address) as admin:
         admin.delete_records("t", 0, 12)
@@ -147,7 +150,7 @@ def test_a_lost_range_is_an_event(broker: InProcessBroker) -> None:
         assert take(consumer, 1)[0].offset == 19
 
 
-def test_a_deserializer_that_raises_stops_before_its_record(broker: InProcessBroker) -> None:
+def test_failing_deserializer_blocks_at_its_record_until_seek(broker: InProcessBroker) -> None:
     def picky(value: bytes | None) -> str:
         assert value is not None
         if value == b"0:5":
@@ -170,7 +173,7 @@ def test_a_deserializer_that_raises_stops_before_its_record(broker: InProcessBro
         assert [r.value for r in take(consumer, 2)] == ["0:6", "0:7"]
 
 
-def test_new_partitions_are_read_from_their_first_record(broker: InProcessBroker) -> None:
+def test_added_partitions_are_read_from_the_beginning(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 1)
     assigned: list[list[TopicPartition]] = []
     with Consumer(bootstrap_servers=broker.address, metadata_max_age_ms=100) as consumer:
@@ -183,7 +186,7 @@ def test_new_partitions_are_read_from_their_first_record(broker: InProcessBroker
         assert [TopicPartition("t", 1), TopicPartition("t", 2)] in assigned
 
 
-def test_kill_9_of_the_broker_under_a_consumer(broker_process: CliBroker) -> None:
+def test_consumer_resumes_after_broker_kill_9(broker_process: CliBroker) -> None:
     fill(broker_process.address, "t", 500)
     with Consumer(
         "t",
@@ -198,7 +201,7 @@ def test_kill_9_of_the_broker_under_a_consumer(broker_process: CliBroker) -> Non
         assert [r.offset for r in records] == list(range(500))
 
 
-def test_damaged_bytes_never_reach_the_application(broker_process: CliBroker) -> None:
+def test_corrupt_records_are_never_delivered(broker_process: CliBroker) -> None:
     address = broker_process.address
     fill(address, "good", 5)
     fill(address, "bad", 500)
@@ -229,7 +232,7 @@ def test_damaged_bytes_never_reach_the_application(broker_process: CliBroker) ->
         take(consumer, 5 - goods)
 
 
-def test_arguments_and_ends(broker: InProcessBroker) -> None:
+def test_invalid_arguments_raise_and_close_interrupts_poll(broker: InProcessBroker) -> None:
     with pytest.raises(UnknownTopic, match="ringlog topic create"):
         Consumer("nope", bootstrap_servers=broker.address)
     with pytest.raises(UnknownTopic, match="ringlog topic create"):
@@ -238,7 +241,7 @@ def test_arguments_and_ends(broker: InProcessBroker) -> None:
         Consumer(
             "nope",
             bootstrap_servers=broker.address,
-            auto_offset_reset="middle",  # type: ignore[arg-type]  # wrong on purpose
+            auto_offset_reset="middle",  # type: ignore[arg-type]  # deliberately invalid
         )
     consumer = Consumer(bootstrap_servers=broker.address)
     with pytest.raises(UnknownPartition, match="assign or subscribe"):

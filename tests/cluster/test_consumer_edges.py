@@ -1,4 +1,4 @@
-"""The consumer against a real broker where things go wrong: topics made again, codecs, signals."""
+"""Consumer edge cases against a real broker: recreated topics, codecs, signals and threads."""
 
 import gzip
 import subprocess
@@ -21,7 +21,7 @@ from tests.fixtures.wire_client import WireClient
 
 
 def errors_of(consumer: Consumer, *codes: str) -> tuple[list[Record], RinglogError]:
-    """Poll until an error comes: what came before, and the error."""
+    """Poll until an error with one of `codes` occurs. Return the records and the error."""
     records: list[Record] = []
     while True:
         try:
@@ -41,7 +41,7 @@ def make_again(address: str, topic: str, values: list[bytes]) -> None:
         producer.flush(PATIENCE_S)
 
 
-def test_a_topic_made_again_is_an_error_once_and_then_read_by_a_seek(
+def test_recreated_topic_raises_once_and_seek_resumes(
     broker: InProcessBroker,
 ) -> None:
     fill(broker.address, "t", 5)
@@ -53,7 +53,7 @@ def test_a_topic_made_again_is_an_error_once_and_then_read_by_a_seek(
         fetch_max_wait_ms=10,
     ) as consumer:
         take(consumer, 6)
-        # A fetch that waits while the topic is gone would say so.
+        # Pause, because a fetch that is waiting during the deletion would report an unknown topic.
         consumer.pause()
         assert consumer.poll(0.1) == []
         make_again(broker.address, "t", [b"new"] * 9)
@@ -61,7 +61,7 @@ def test_a_topic_made_again_is_an_error_once_and_then_read_by_a_seek(
         _, error = errors_of(consumer, "STALE_TOPIC")
         assert isinstance(error, StaleTopic)
         assert consumer.health().state == "stuck"
-        # Once; and the others go on.
+        # The error is raised only once, and other topics are unaffected.
         with BatchProducer(broker.address) as producer:
             producer.send("other", b"more").result(PATIENCE_S)
         assert [one.value for one in take(consumer, 1)] == [b"more"]
@@ -74,7 +74,7 @@ def test_a_topic_made_again_is_an_error_once_and_then_read_by_a_seek(
         assert consumer.health().state == "ok"
 
 
-def test_a_topic_made_again_is_read_from_its_start_by_a_subscription(
+def test_resubscribing_reads_recreated_topic_from_the_beginning(
     broker: InProcessBroker,
 ) -> None:
     fill(broker.address, "t", 5)
@@ -86,7 +86,7 @@ def test_a_topic_made_again_is_read_from_its_start_by_a_subscription(
         assert [one.value for one in take(consumer, 2)] == [b"a", b"b"]
 
 
-def test_a_deleted_topic_is_an_error_once(broker: InProcessBroker) -> None:
+def test_deleted_topic_raises_once(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 1)
     with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
         take(consumer, 1)
@@ -103,7 +103,7 @@ def test_a_deleted_topic_is_an_error_once(broker: InProcessBroker) -> None:
 
 
 def packed(value: bytes, codec: int, *, squeeze: bool) -> bytes:
-    """One record in a batch of that codec, as another client would send it."""
+    """Encode one record in a batch marked with `codec`, as another Kafka client would."""
     plain = encode_batch([value])
     records = gzip.compress(plain[HEADER_SIZE:]) if squeeze else plain[HEADER_SIZE:]
     header = msgspec.structs.replace(
@@ -112,7 +112,7 @@ def packed(value: bytes, codec: int, *, squeeze: bool) -> bytes:
     return pack_header(header, records) + records
 
 
-def test_codecs_of_other_clients_are_read_or_named(broker: InProcessBroker) -> None:
+def test_gzip_is_decoded_and_unsupported_codecs_are_named(broker: InProcessBroker) -> None:
     with WireClient(broker.address) as raw:
         raw.create_topic("t")
         raw.produce("t", packed(b"gzip", 1, squeeze=True))
@@ -132,14 +132,14 @@ def test_codecs_of_other_clients_are_read_or_named(broker: InProcessBroker) -> N
         assert [one.value for one in take(consumer, 1)] == [b"lz4" * 100]
 
 
-def test_a_client_that_closes_while_it_waits_is_nothing_to_warn_of(
+def test_closing_during_long_poll_logs_no_broker_warning(
     broker_process: CliBroker,
 ) -> None:
     address = broker_process.address
     fill(address, "t", 1)
     for _ in range(3):
         consumer = Consumer("t", bootstrap_servers=address, fetch_max_wait_ms=20_000)
-        # The position is known, so the next answer is that of a fetch that waits.
+        # The position is already known, so the only pending request is a long-polling fetch.
         assert consumer.poll(0.05) == []
         consumer.close()
     with BatchProducer(address) as producer:
@@ -151,7 +151,7 @@ def test_a_client_that_closes_while_it_waits_is_nothing_to_warn_of(
 PROGRAM = """
 import os, signal, sys, threading, time
 from ringlog.client import Consumer
-# No answer wakes it: the wait itself must end.
+# The long fetch wait ensures that the signal, not a response, ends the wait.
 consumer = Consumer("t", bootstrap_servers=sys.argv[1], fetch_max_wait_ms=20_000)
 sent = []
 def interrupt():
@@ -167,7 +167,7 @@ except KeyboardInterrupt:
 """
 
 
-def test_ctrl_c_ends_a_program_that_reads(broker: InProcessBroker) -> None:
+def test_ctrl_c_interrupts_iteration_promptly(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 1)
     times = []
     for _ in range(3):
@@ -177,12 +177,12 @@ def test_ctrl_c_ends_a_program_that_reads(broker: InProcessBroker) -> None:
         )  # fmt: skip
         assert (reader.returncode, reader.stderr) == (0, "")
         times.append(list(map(float, reader.stdout.split())))
-    # The best of a few: a busy machine may stop us at any time.
+    # Use the best of several runs, since a busy machine can delay any one of them.
     assert min(waited for waited, _ in times) < 1
     assert min(closed for _, closed in times) < 1
 
 
-def test_threads_share_what_there_is(broker: InProcessBroker) -> None:
+def test_threads_sharing_a_consumer_get_each_record_once(broker: InProcessBroker) -> None:
     fill(broker.address, "t", 2_000, partitions=3)
     seen: list[tuple[int, int]] = []
     with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
@@ -199,7 +199,9 @@ def test_threads_share_what_there_is(broker: InProcessBroker) -> None:
     assert sorted(seen) == [(number, at) for number in range(3) for at in range(2_000)]
 
 
-def test_a_start_with_reset_none_survives_records_that_go(broker: InProcessBroker) -> None:
+def test_seek_to_beginning_with_reset_none_survives_record_deletion(
+    broker: InProcessBroker,
+) -> None:
     fill(broker.address, "t", 10)
     with (
         Consumer(bootstrap_servers=broker.address, auto_offset_reset="none") as consumer,
@@ -207,7 +209,7 @@ def test_a_start_with_reset_none_survives_records_that_go(broker: InProcessBroke
     ):
         consumer.assign([TopicPartition("t", 0)])
         consumer.pause()
-        # What was fetched before the pause may be handed out; the start itself may be gone.
+        # The seek discards prefetched records, and the log start then moves before the next fetch.
         consumer.seek_to_beginning()
         admin.delete_records("t", 0, 6)
         consumer.resume()

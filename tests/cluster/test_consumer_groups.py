@@ -37,7 +37,7 @@ with Consumer(
             os._exit(9)
         consumer.ack(record)
 """
-"""Says what it is handed, before it acks it; dies of one value."""
+"""A member that prints each record before acking it, and exits on the poison value."""
 
 
 @pytest.fixture(scope="module")
@@ -50,9 +50,9 @@ def cluster(
 
 
 def consumer_of(cluster: LocalCluster, topic: str, **settings: object) -> Consumer:
-    """A member of group `g`, whose retries come soon."""
+    """Create a group member with a short retry backoff. The default group is `g`."""
     values: dict[str, object] = {"group_id": "g", "retry_backoff_ms": BACKOFF_MS, **settings}
-    return Consumer(topic, bootstrap_servers=cluster.addresses, **values)  # type: ignore[arg-type]  # by name
+    return Consumer(topic, bootstrap_servers=cluster.addresses, **values)  # type: ignore[arg-type]  # keyword settings
 
 
 def fill(cluster: LocalCluster, topic: str, values: list[bytes], partition: int = 0) -> None:
@@ -67,7 +67,7 @@ def fill(cluster: LocalCluster, topic: str, values: list[bytes], partition: int 
 def handle(
     consumer: Consumer, verdict: Callable[[Record], object], done: Callable[[], bool]
 ) -> None:
-    """Give each record its verdict until `done`."""
+    """Pass each record to the callback until `done()` returns true."""
     for record in consumer:
         verdict(record)
         if done():
@@ -85,7 +85,7 @@ def letters(cluster: LocalCluster, topic: str, group: str = "g") -> list[DeadLet
         return admin.list_dead_letters(topic, group)
 
 
-def test_a_handler_that_fails_twice_gets_its_record_again(cluster: LocalCluster) -> None:
+def test_nacked_record_is_redelivered_with_backoff(cluster: LocalCluster) -> None:
     make_topic(cluster, "twice")
     fill(cluster, "twice", [b"0", b"1", b"2"])
     seen: list[tuple[bytes, int]] = []
@@ -116,7 +116,7 @@ def await_letter(cluster: LocalCluster, topic: str, group: str) -> DeadLetter:
     return letter
 
 
-def test_what_always_fails_is_parked_as_it_was_and_no_neighbour_with_it(
+def test_record_that_always_fails_is_dead_lettered_unchanged_and_alone(
     cluster: LocalCluster,
 ) -> None:
     make_topic(cluster, "always")
@@ -148,7 +148,10 @@ def test_what_always_fails_is_parked_as_it_was_and_no_neighbour_with_it(
 
 
 def back_once(cluster: LocalCluster, topic: str) -> list[bytes | None]:
-    """Redrive the dead letters of the group named as the topic, twice; what its members get."""
+    """Redrive twice, and return the values that the group then receives.
+
+    The group has the same name as the topic. The second redrive must find nothing left to do.
+    """
     with cluster.admin() as admin:
         count = admin.redrive(topic, topic).redriven
         again = admin.redrive(topic, topic)
@@ -169,11 +172,11 @@ def back_once(cluster: LocalCluster, topic: str) -> list[bytes | None]:
     return came
 
 
-def test_while_dead_letters_cannot_be_written_nothing_settles_and_health_says_why(
+def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
     cluster: LocalCluster,
 ) -> None:
     make_topic(cluster, "full")
-    large = random.Random(1).randbytes(2_000)  # it stays large when it is compressed
+    large = random.Random(1).randbytes(2_000)  # incompressible
     fill(cluster, "full", [b"0", large, b"2"])
     with consumer_of(cluster, "full", group_id="full") as consumer, cluster.admin() as admin:
         taken: list[Record] = []
@@ -216,18 +219,19 @@ def member(
 
 
 def rows_of(text: str) -> list[tuple[int, int, int]]:
-    """(partition, offset, attempt) of each record a member was handed."""
+    """Parse a member's output into (partition, offset, attempt) tuples."""
     rows = [line.split() for line in text.splitlines()]
     return [(int(row[0]), int(row[1]), int(row[2])) for row in rows if len(row) == 3]
 
 
-def test_what_kills_its_process_is_parked_alone(cluster: LocalCluster) -> None:
+def test_poison_record_is_dead_lettered_alone(cluster: LocalCluster) -> None:
     make_topic(cluster, "poison")
     fill(cluster, "poison", [b"0", b"1", b"bad", b"3", b"4", b"5"])
     handed: list[tuple[int, int, int]] = []
     parked: list[DeadLetter] = []
     while not parked:
-        # The first death may count for a neighbour whose ack was not sent: then it takes one more.
+        # The first crash may be charged to an earlier record whose ack had not been sent, so an
+        # extra crash may be needed.
         assert len(handed) < 50
         handed += life_of_a_member(cluster, parked)
     (letter,) = parked
@@ -238,13 +242,13 @@ def test_what_kills_its_process_is_parked_alone(cluster: LocalCluster) -> None:
     with consumer_of(cluster, "poison", group_id="poison", session_timeout_ms=None) as consumer:
         until(lambda: settle_all(consumer, "poison", 6), patience_s=PATIENCE_S)
     assert len(letters(cluster, "poison", "poison")) == 1
-    with cluster.admin() as admin:  # a busy machine may keep a member waiting for a second
+    with cluster.admin() as admin:  # a busy machine could expire the 1 s session
         admin.alter_group("poison", session_timeout_ms=10_000)
     assert back_once(cluster, "poison") == [b"bad"]
 
 
 def life_of_a_member(cluster: LocalCluster, parked: list[DeadLetter]) -> list[tuple[int, int, int]]:
-    """Let one run until it dies, or dead letters are there; what it was handed."""
+    """Run a member until it crashes or a dead letter appears, and return its deliveries."""
     with member(cluster, "poison", "poison", "bad") as process:
 
         def is_over() -> bool:
@@ -253,7 +257,7 @@ def life_of_a_member(cluster: LocalCluster, parked: list[DeadLetter]) -> list[tu
             try:
                 parked.extend(letters(cluster, "poison", "poison"))
             except UnknownGroup:
-                return False  # the first has not joined yet
+                return False  # the first member has not joined yet
             return bool(parked)
 
         try:
@@ -264,7 +268,7 @@ def life_of_a_member(cluster: LocalCluster, parked: list[DeadLetter]) -> list[tu
 
 
 def settle_all(consumer: Consumer, topic: str, end: int) -> bool:
-    """Ack what comes within a moment; whether everything below `end` is settled."""
+    """Poll once and ack the records. Return True if the committed offset has reached `end`."""
     for record in consumer.poll(0.2):
         assert record.value != b"bad"
         consumer.ack(record)
@@ -273,7 +277,7 @@ def settle_all(consumer: Consumer, topic: str, end: int) -> bool:
 
 
 @pytest.mark.timeout(240)
-def test_members_and_a_coordinator_killed_under_load_cost_no_record(cluster: LocalCluster) -> None:
+def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: LocalCluster) -> None:
     make_topic(cluster, "load", 3)
     seen: dict[int, set[int]] = {0: set(), 1: set(), 2: set()}
     victim = member(cluster, "load", "load")
@@ -305,7 +309,8 @@ def test_members_and_a_coordinator_killed_under_load_cost_no_record(cluster: Loc
                 cluster.start_broker(coordinator)
                 load.advance(20)
             out, _ = victim.communicate(timeout=PATIENCE_S)
-            # The victim may have said one record that it did not get to ack: it is seen twice.
+            # The killed member may have printed a record without acking it, so duplicates can
+            # occur.
             for partition, offset, _ in rows_of(out):
                 seen[partition].add(offset)
             everything = set(range(load.rounds))
@@ -323,7 +328,7 @@ def test_members_and_a_coordinator_killed_under_load_cost_no_record(cluster: Loc
         victim.wait()
 
 
-def test_members_that_share_a_partition_process_each_record_once(cluster: LocalCluster) -> None:
+def test_shared_group_processes_each_record_once(cluster: LocalCluster) -> None:
     make_topic(cluster, "shared")
     members = [
         consumer_of(cluster, "shared", group_id="shared", group_mode="shared") for _ in range(3)
@@ -350,12 +355,12 @@ def test_members_that_share_a_partition_process_each_record_once(cluster: LocalC
 
 
 def add_to(taken: list[Record], consumer: Consumer, count: int) -> bool:
-    """Take what comes, up to `count` in all; whether these are there."""
+    """Poll once and add the records to `taken`. Return True once it has `count` records."""
     taken += consumer.poll(0.2, count - len(taken))
     return len(taken) == count
 
 
-def test_a_close_hands_back_without_an_attempt_and_a_commit_keeps_its_metadata(
+def test_close_releases_records_without_an_attempt_and_commit_keeps_metadata(
     cluster: LocalCluster,
 ) -> None:
     make_topic(cluster, "back")
@@ -378,7 +383,7 @@ def test_a_close_hands_back_without_an_attempt_and_a_commit_keeps_its_metadata(
     assert (row.committed, row.metadata) == (7, "here")
 
 
-def test_a_replay_leaves_a_live_group_alone_and_a_reset_moves_it(cluster: LocalCluster) -> None:
+def test_replay_keeps_committed_offset_and_reset_moves_it(cluster: LocalCluster) -> None:
     make_topic(cluster, "replay")
     fill(cluster, "replay", [b"%d" % number for number in range(10)])
     with consumer_of(cluster, "replay", group_id="replay") as consumer:
@@ -404,7 +409,7 @@ def test_a_replay_leaves_a_live_group_alone_and_a_reset_moves_it(cluster: LocalC
     assert handled[13:] == [8, 9]
 
 
-def test_a_member_goes_on_in_a_topic_that_is_deleted_and_made_again(cluster: LocalCluster) -> None:
+def test_member_continues_after_topic_is_recreated(cluster: LocalCluster) -> None:
     make_topic(cluster, "anew", 2)
     fill(cluster, "anew", [b"old"])
     with consumer_of(cluster, "anew", group_id="anew") as consumer, cluster.admin() as admin:
@@ -428,7 +433,7 @@ def test_a_member_goes_on_in_a_topic_that_is_deleted_and_made_again(cluster: Loc
 
 
 def verdict_of(consumer: Consumer, handled: list[int]) -> Callable[[Record], object]:
-    """Ack, and note the offset."""
+    """Return a callback that acks each record and appends its offset to `handled`."""
 
     def verdict(record: Record) -> None:
         handled.append(record.offset)

@@ -1,4 +1,4 @@
-"""Who administers the cluster: one broker at a time, and nothing is left half done when it dies."""
+"""Controller failover: one controller per epoch, and no topic is left partly created."""
 
 import json
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
         yield made
 
 
-def test_brokers_race_for_the_office_and_one_wins_each_epoch(
+def test_exactly_one_broker_wins_each_controller_epoch(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     make_topic(cluster)
@@ -45,7 +45,7 @@ def test_brokers_race_for_the_office_and_one_wins_each_epoch(
             first = await_whole(cluster)
             epoch = epoch_of(client)
             cluster.kill_broker(first)
-            end_session_of(cluster.broker(first))  # both others stand
+            end_session_of(cluster.broker(first))  # both other brokers become candidates
             others = {1, 2, 3} - {first}
             with Admin([cluster.broker(number).address for number in others]) as admin:
                 admin.alter_topic("orders", {"retention.ms": 86_400_000 + epoch})
@@ -55,11 +55,11 @@ def test_brokers_race_for_the_office_and_one_wins_each_epoch(
                 epoch + 1
             }
             cluster.start_broker(first)
-        assert await_whole(cluster) != first  # who comes back does not take it away
+        assert await_whole(cluster) != first  # the restarted broker does not take over
         assert epoch_of(client) == epoch + 1
 
 
-def test_the_controller_dies_in_the_middle_of_a_create(
+def test_topic_creation_completes_after_controller_dies(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     first = await_whole(cluster)
@@ -71,7 +71,7 @@ def test_the_controller_dies_in_the_middle_of_a_create(
         cluster.admin() as admin,
     ):
         epoch = epoch_of(client)
-        # It cannot say that it is ready: the create stops half way, known to the registry.
+        # A paused broker cannot report that it is ready, so the topic stays in `creating`.
         cluster.pause_broker(waited_for)
         made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
         try:
@@ -88,7 +88,7 @@ def test_the_controller_dies_in_the_middle_of_a_create(
         kept = topic_node(client, "orders")
         assert kept["state"] == "online"
         assert admin.describe_topic("orders").topic_uuid == topic_uuid
-        # This client may pause still before it dials the broker that was away.
+        # The client may still be backing off before it reconnects to the restarted broker.
         until(
             lambda: not any(row.error for row in admin.describe_topic("orders").partitions),
             what=lambda: admin.describe_topic("orders"),
@@ -98,14 +98,15 @@ def test_the_controller_dies_in_the_middle_of_a_create(
     assert read(cluster.addresses) == [[b"whole"]] * PARTITIONS
 
 
-def test_the_controller_and_who_asked_die_and_nothing_is_left_half_made(
+def test_creation_is_rolled_back_when_controller_and_client_die(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     first = await_whole(cluster)
     silent = next(number for number in (1, 2, 3) if number != first)
     request = m.CreateTopicRequest("orders", PARTITIONS, 1, {}, b"r" * 16, 30_000)
     with zookeeper_client(zookeeper.hosts) as client:
-        # It never says that it has made its parts. Had all said so, the topic would be online.
+        # Pause one broker so that it never reports its partitions ready and the topic stays
+        # offline.
         cluster.pause_broker(silent)
         with WireClient(cluster.broker(first).address) as asking:
             asking.send(m.ApiKey.CREATE_TOPIC, request)
@@ -113,7 +114,7 @@ def test_the_controller_and_who_asked_die_and_nothing_is_left_half_made(
         for broker_id in (silent, first):
             cluster.kill_broker(broker_id)
             end_session_of(cluster.broker(broker_id))
-        # Nobody asks any more, and parts of it are dead brokers': the third one ends it.
+        # No client retries and some partitions are on dead brokers, so the survivor rolls back.
         until(lambda: not topic_node(client, "orders"))
         cluster.start()
         until(lambda: not any("orders" in name for name in names_in(cluster)))
@@ -125,7 +126,7 @@ def test_the_controller_and_who_asked_die_and_nothing_is_left_half_made(
 
 
 def names_in(cluster: LocalCluster) -> set[str]:
-    """What is in the data directories, under a topic's name or put aside."""
+    """Return the names of all brokers' data subdirectories, except those ending in `.deleted`."""
     return {
         name
         for names in directories(cluster).values()

@@ -1,4 +1,4 @@
-"""The core over real sockets and real disks: round trips, kill -9, restart."""
+"""A broker process driven by raw requests: produce and fetch, kill -9 and restart."""
 
 import time
 
@@ -39,7 +39,7 @@ def read_all(client: WireClient, topic: str, offset: int = 0) -> list[Record]:
         offset = records[-1].offset + 1
 
 
-def test_records_go_in_and_come_out_in_order(broker_process: CliBroker) -> None:
+def test_produce_and_fetch_round_trip_in_order(broker_process: CliBroker) -> None:
     with WireClient(broker_process.address) as client:
         uuid = client.create_topic("orders", 2, {"segment.bytes": "16384"})
         sent = [b"%d" % i * 50 for i in range(200)]
@@ -60,7 +60,7 @@ def test_records_go_in_and_come_out_in_order(broker_process: CliBroker) -> None:
         assert client.list_offset("orders", m.LATEST) == 200
 
 
-def test_a_long_poll_ends_with_the_record_it_waited_for(broker_process: CliBroker) -> None:
+def test_long_poll_returns_when_a_record_arrives(broker_process: CliBroker) -> None:
     with WireClient(broker_process.address) as reader, WireClient(broker_process.address) as writer:
         writer.create_topic("t")
         target = m.FetchPartition("t", b"", 0, 0, 1 << 20)
@@ -74,7 +74,7 @@ def test_a_long_poll_ends_with_the_record_it_waited_for(broker_process: CliBroke
         assert [record.value for record in records_in(frames[0])] == [b"woken"]
 
 
-def test_a_topic_made_again_after_a_delete_is_another_one(broker_process: CliBroker) -> None:
+def test_recreated_topic_has_new_uuid_and_no_old_records(broker_process: CliBroker) -> None:
     with WireClient(broker_process.address) as client:
         old = client.create_topic("t")
         client.produce("t", batch(b"old"))
@@ -98,7 +98,7 @@ def value_of(sequence: int) -> bytes:
 
 
 def send_until_killed(client: WireClient, first: int, count: int) -> dict[int, int]:
-    """Produce `count` batches, eight in flight; returns offset -> sequence of those acked."""
+    """Produce `count` batches, eight at a time. Return the acked sequence numbers by offset."""
     acked: dict[int, int] = {}
     waiting: dict[int, int] = {}
     for sequence in range(first, first + count):
@@ -113,7 +113,7 @@ def send_until_killed(client: WireClient, first: int, count: int) -> dict[int, i
     return acked
 
 
-def test_kill_9_loses_no_acked_record_and_duplicates_are_still_known(
+def test_kill_9_keeps_acked_records_and_producer_sequences(
     broker_process: CliBroker,
 ) -> None:
     acked: dict[int, int] = {}
@@ -121,7 +121,7 @@ def test_kill_9_loses_no_acked_record_and_duplicates_are_still_known(
         with WireClient(broker_process.address) as client:
             if life == 0:
                 client.create_topic("t", 1, {"segment.bytes": "16384"})
-            # Up to seven batches behind the last ack may be stored or not: all are sent again.
+            # Up to seven batches after the last ack have an unknown outcome, so resend them all.
             first = max(acked.values(), default=-1) + 1
             acked |= send_until_killed(client, first, 300)
         broker_process.kill()
@@ -130,7 +130,7 @@ def test_kill_9_loses_no_acked_record_and_duplicates_are_still_known(
         stored = {record.offset: record.value for record in read_all(client, "t")}
         for offset, sequence in acked.items():
             assert stored[Offset(offset)] == value_of(sequence)
-        # In the order sent, without a gap, and none of them twice.
+        # The records are in the order sent, without gaps or duplicates.
         assert list(stored.values()) == [value_of(sequence) for sequence in range(len(stored))]
         with pytest.raises(OutOfOrderSequence):
             client.produce("t", batch(b"x", sequence=100_000))

@@ -1,4 +1,4 @@
-"""The cutting proxy does to connections what its methods say: to plain ones, and to ZooKeeper's."""
+"""Tests of the fault-injecting proxy itself, with plain TCP and with ZooKeeper."""
 
 import importlib
 import socket
@@ -20,11 +20,11 @@ from tests.fixtures.zookeeper import ZooKeeperChroot, ZooKeeperProcess, zookeepe
 
 PATIENCE_S = 30
 SILENCE_S = 0.2
-"""How long a test listens to hear nothing: what it would hear takes under a millisecond."""
+"""How long to wait to confirm that nothing arrives. Forwarding takes under a millisecond."""
 
 
 class Shouter:
-    """A server that notes what it gets, and answers each chunk in capitals."""
+    """A server that records each chunk that it receives and echoes it in upper case."""
 
     def __init__(self) -> None:
         self.heard: list[bytes] = []
@@ -39,7 +39,7 @@ class Shouter:
         return f"{host}:{port}"
 
     def wait_for(self, *heard: bytes) -> None:
-        """Wait until it has heard just this, all connections together."""
+        """Wait until the server has received exactly these chunks, over all connections."""
         with self.changed:
             assert self.changed.wait_for(lambda: self.heard == list(heard), PATIENCE_S), self.heard
 
@@ -119,7 +119,7 @@ def read_all(client: socket.socket, size: int) -> bytes:
     return answer
 
 
-def test_it_forwards_both_ways_and_passes_the_end_on(shouter: Shouter, proxy: CuttingProxy) -> None:
+def test_forwards_data_and_eof_in_both_directions(shouter: Shouter, proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"hello") == b"HELLO"
         assert proxy.connections == 1
@@ -129,7 +129,7 @@ def test_it_forwards_both_ways_and_passes_the_end_on(shouter: Shouter, proxy: Cu
     assert proxy.connections == 0
 
 
-def test_a_mebibyte_passes_whole(proxy: CuttingProxy) -> None:
+def test_forwards_one_mebibyte_intact(proxy: CuttingProxy) -> None:
     body = bytes(range(97, 123)) * 40_330
     with dial(proxy) as client:
         sender = threading.Thread(target=client.sendall, args=(body,))
@@ -138,9 +138,7 @@ def test_a_mebibyte_passes_whole(proxy: CuttingProxy) -> None:
         sender.join(PATIENCE_S)
 
 
-def test_a_pause_holds_both_directions_until_it_is_restored(
-    shouter: Shouter, proxy: CuttingProxy
-) -> None:
+def test_pause_blocks_both_directions_until_restore(shouter: Shouter, proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"one") == b"ONE"
         proxy.pause()
@@ -151,7 +149,7 @@ def test_a_pause_holds_both_directions_until_it_is_restored(
         assert client.recv(3) == b"TWO"
 
 
-def test_a_pause_to_the_client_lets_requests_through(shouter: Shouter, proxy: CuttingProxy) -> None:
+def test_pause_to_client_lets_requests_through(shouter: Shouter, proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"one") == b"ONE"
         proxy.pause(TO_CLIENT)
@@ -162,7 +160,7 @@ def test_a_pause_to_the_client_lets_requests_through(shouter: Shouter, proxy: Cu
         assert client.recv(3) == b"TWO"
 
 
-def test_a_pause_to_the_server_lets_what_the_server_says_through(proxy: CuttingProxy) -> None:
+def test_pause_to_server_lets_responses_through(proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"one") == b"ONE"
         proxy.pause(TO_CLIENT)
@@ -174,7 +172,7 @@ def test_a_pause_to_the_server_lets_what_the_server_says_through(proxy: CuttingP
         assert hears_nothing(client)
 
 
-def test_in_a_pause_not_even_an_end_gets_through(shouter: Shouter, proxy: CuttingProxy) -> None:
+def test_pause_also_delays_disconnects(shouter: Shouter, proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"one") == b"ONE"
         proxy.pause()
@@ -184,11 +182,11 @@ def test_in_a_pause_not_even_an_end_gets_through(shouter: Shouter, proxy: Cuttin
         shouter.wait_for(b"one")
         proxy.restore()
         assert late.recv(4) == b"LATE"
-        with shouter.changed:  # another thread of it hears that
+        with shouter.changed:  # a different server thread sees the disconnect
             assert shouter.changed.wait_for(lambda: b"end" in shouter.heard, PATIENCE_S)
 
 
-def test_a_cut_resets_both_ends_and_new_connections_are_served(
+def test_cut_resets_both_ends_and_allows_new_connections(
     shouter: Shouter, proxy: CuttingProxy
 ) -> None:
     with dial(proxy) as client, dial(proxy) as again:
@@ -204,7 +202,7 @@ def test_a_cut_resets_both_ends_and_new_connections_are_served(
         assert ask(fresh, b"three") == b"THREE"
 
 
-def test_who_is_refused_gets_in_after_restore_and_others_stay(proxy: CuttingProxy) -> None:
+def test_refuse_blocks_only_new_connections_until_restore(proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"one") == b"ONE"
         proxy.refuse()
@@ -218,21 +216,19 @@ def test_who_is_refused_gets_in_after_restore_and_others_stay(proxy: CuttingProx
         assert ask(client, b"three") == b"THREE"
 
 
-def test_a_server_that_is_away_is_a_reset_for_the_client() -> None:
+def test_unreachable_server_resets_the_client() -> None:
     def dial_and_listen(proxy: CuttingProxy) -> None:
         with dial(proxy) as client:
             client.recv(1)
 
     with CuttingProxy("127.0.0.1:1") as proxy:
-        # The system may tell as early as on connect.
+        # The reset may already be reported by connect().
         with pytest.raises(ConnectionResetError):
             dial_and_listen(proxy)
         assert proxy.connections == 0
 
 
-def test_a_lost_reply_belongs_to_a_request_that_arrived(
-    shouter: Shouter, proxy: CuttingProxy
-) -> None:
+def test_lose_reply_delivers_the_request(shouter: Shouter, proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(contains(b"write"), contains(b"WRITE"))
     with dial(proxy) as client, dial(proxy) as bystander:
         assert ask(client, b"read") == b"READ"
@@ -242,12 +238,12 @@ def test_a_lost_reply_belongs_to_a_request_that_arrived(
             client.recv(1)
         assert lost.wait(PATIENCE_S)
         assert ask(bystander, b"alive") == b"ALIVE"
-    with dial(proxy) as client:  # once only
+    with dial(proxy) as client:  # only one reply is lost
         assert ask(client, b"write") == b"WRITE"
     assert shouter.heard[:2] == [b"read", b"write"]
 
 
-def test_replies_before_the_lost_one_pass(proxy: CuttingProxy) -> None:
+def test_lose_reply_forwards_replies_that_do_not_match(proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(contains(b"first"), contains(b"SECOND"))
     with dial(proxy) as client:
         assert ask(client, b"first") == b"FIRST"
@@ -257,7 +253,7 @@ def test_replies_before_the_lost_one_pass(proxy: CuttingProxy) -> None:
         assert lost.is_set()
 
 
-def test_a_lost_request_never_arrives(shouter: Shouter, proxy: CuttingProxy) -> None:
+def test_lose_request_never_delivers_the_request(shouter: Shouter, proxy: CuttingProxy) -> None:
     with dial(proxy) as client:
         assert ask(client, b"one") == b"ONE"
         lost = proxy.lose_request(contains(b"write"))
@@ -268,7 +264,7 @@ def test_a_lost_request_never_arrives(shouter: Shouter, proxy: CuttingProxy) -> 
     shouter.wait_for(b"one", b"reset")
 
 
-def test_a_loss_may_wait_for_a_number_of_bytes(proxy: CuttingProxy) -> None:
+def test_loss_can_be_triggered_by_byte_count(proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(after_bytes(10))
     with dial(proxy) as client:
         assert ask(client, b"four") == b"FOUR"
@@ -279,7 +275,7 @@ def test_a_loss_may_wait_for_a_number_of_bytes(proxy: CuttingProxy) -> None:
             client.recv(1)
 
 
-def test_a_planned_loss_is_off_after_restore(proxy: CuttingProxy) -> None:
+def test_restore_cancels_planned_loss(proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(contains(b"write"))
     proxy.restore()
     with dial(proxy) as client:
@@ -287,15 +283,15 @@ def test_a_planned_loss_is_off_after_restore(proxy: CuttingProxy) -> None:
     assert not lost.is_set()
 
 
-# ---- ZooKeeper behind it ------------------------------------------------------------------------
+# ---- With ZooKeeper -----------------------------------------------------------------------------
 
 
 def ephemerals(server: ZooKeeperProcess) -> int:
     return int(server.mntr()["zk_ephemerals_count"])
 
 
-def test_z3_in_a_black_hole_the_server_ends_the_session(own_zookeeper: ZooKeeperProcess) -> None:
-    """The base of faults row Z3: the node is gone while the client hears nothing of it."""
+def test_pause_expires_zookeeper_session(own_zookeeper: ZooKeeperProcess) -> None:
+    """The server deletes the ephemeral znode while the client is cut off."""
     with (
         CuttingProxy(own_zookeeper.address) as proxy,
         zookeeper_client(proxy.address, timeout_s=1.0) as client,
@@ -310,8 +306,8 @@ def test_z3_in_a_black_hole_the_server_ends_the_session(own_zookeeper: ZooKeeper
         proxy.restore()
 
 
-def test_z6_a_create_whose_reply_is_lost_was_done(zookeeper: ZooKeeperChroot) -> None:
-    """The base of faults row Z6: ConnectionLoss, and yet the node is there."""
+def test_znode_is_created_when_reply_is_lost(zookeeper: ZooKeeperChroot) -> None:
+    """The client gets ConnectionLoss although the create succeeded."""
     exceptions: Any = importlib.import_module("kazoo.exceptions")
     address = zookeeper.server.address
     chroot = zookeeper.hosts.removeprefix(address)
@@ -323,7 +319,7 @@ def test_z6_a_create_whose_reply_is_lost_was_done(zookeeper: ZooKeeperChroot) ->
         assert client.retry(client.get, "/orders")[0] == b"x"
 
 
-def test_a_create_whose_request_is_lost_was_not_done(zookeeper: ZooKeeperChroot) -> None:
+def test_znode_is_not_created_when_request_is_lost(zookeeper: ZooKeeperChroot) -> None:
     exceptions: Any = importlib.import_module("kazoo.exceptions")
     address = zookeeper.server.address
     chroot = zookeeper.hosts.removeprefix(address)

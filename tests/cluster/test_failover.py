@@ -1,8 +1,9 @@
-"""Leaders are killed, stopped and replaced under load: how long a client waits, and what is lost.
+"""Failover times when leaders are killed, stopped or transferred under load.
 
-Nothing may be: each record is stored once, in its place. Gaps are what one client saw between two
-acknowledgements of a partition. Long tests print them (`pytest -rP` shows it) and hold them to the
-bars of the design; the others only to bounds that a busy machine keeps.
+Every test checks that each record is stored exactly once and in order. A gap is the time between
+two acknowledgements that the producer saw for one partition. The long tests print the gaps (use
+`pytest -rP`) and check them against the targets in docs/benchmarks.md. The other tests use looser
+limits, which also hold on a busy machine.
 """
 
 import itertools
@@ -38,21 +39,20 @@ KILL_BAR_MS = 3_000
 TRANSFER_BAR_MS = 200
 STOP_BAR_S = 20
 TOGETHER_S = 6
-"""Less than a hand-over that nobody takes may last (10 s)."""
+"""Shorter than the 10 s for which a stopping broker tries to transfer leadership."""
 BUSY = 3
-"""How much longer than the bar a gap may be on a machine that does other things too."""
+"""The factor by which a gap may exceed its target on a busy machine."""
 ELECTION_MS = 1_000
-"""No follower campaigns before the leader has been silent for so long: a gap below it tells that
-leadership was handed over."""
+"""The minimum election timeout. A shorter gap shows that no follower waited for that timeout."""
 
 
 @contextmanager
 def load_on(
     cluster: LocalCluster, topic: str, *, stopped: ZooKeeperProcess | None = None
 ) -> Iterator[SteadyLoad]:
-    """A load on a new topic; behind it, each record is stored once, in its place.
+    """Run a steady load on a new topic, then check that each record was stored once and in order.
 
-    With a ZooKeeper that is to be `stopped` the producer, its id and all it does are made without.
+    If `stopped` is given, that ZooKeeper is killed before the producer is created.
     """
     make_topic(cluster, topic, PARTITIONS)
     if stopped is not None:
@@ -65,9 +65,9 @@ def load_on(
 def kill_and_restart(
     cluster: LocalCluster, topic: str, load: SteadyLoad
 ) -> tuple[list[float], list[float]]:
-    """Kill a leader with -9, wait until all partitions are served, start it again.
+    """Kill the busiest leader, wait until all partitions accept records, and restart it.
 
-    Gives the gaps in milliseconds of the partitions it led, and those of the others.
+    Return the gaps, in milliseconds, of the partitions that it led and of the other partitions.
     """
     before = leaders(cluster, topic)
     victim = busiest_leader(cluster, topic)
@@ -82,7 +82,7 @@ def kill_and_restart(
 
 
 def transfer(cluster: LocalCluster, topic: str, load: SteadyLoad, partition: int) -> float:
-    """Hand one partition to the broker behind its leader; the gap in milliseconds."""
+    """Transfer a partition's leadership to the next broker, and return the gap in milliseconds."""
     leader = leaders(cluster, topic)[partition]
     target = BROKERS[(BROKERS.index(leader) + 1) % len(BROKERS)]
     began_s = time.monotonic()
@@ -92,27 +92,27 @@ def transfer(cluster: LocalCluster, topic: str, load: SteadyLoad, partition: int
 
 
 def report(what: str, gaps_ms: list[float], **more: object) -> None:
-    """One line of JSON with the spread of gaps."""
+    """Print the percentiles of the gaps as one line of JSON."""
     shares = {"p50": 0.5, "p99": 0.99, "max": 1.0}
     row = {name: round(percentile(gaps_ms, share)) for name, share in shares.items()}
     sys.stdout.write(json.dumps({"what": what, "gaps": len(gaps_ms), **row, **more}) + "\n")
 
 
 def first_calm(attempt: Callable[[], R], is_calm: Callable[[R], bool]) -> R:
-    """What the first attempt gives that was as quick as it should be.
+    """Repeat `attempt` until its result is fast enough, and return that result.
 
-    A stall of the machine spoils one attempt. What waits for a timeout is never calm.
+    A machine stall spoils only one attempt, whereas code that waits for a timeout fails them all.
     """
     seen = []
     for _ in range(ATTEMPTS):
         seen.append(attempt())
         if is_calm(seen[-1]):
             return seen[-1]
-    raise AssertionError(f"not one of {seen}")
+    raise AssertionError(f"no attempt was fast enough: {seen}")
 
 
 @pytest.mark.parametrize("zookeeper", ["there", "stopped"])
-def test_killed_leaders_are_replaced_and_nothing_is_lost(
+def test_killed_leader_is_replaced_without_loss(
     cluster: LocalCluster, replicas: ReplicatedWorld, zookeeper: str
 ) -> None:
     topic = f"kills-{zookeeper}"
@@ -120,8 +120,8 @@ def test_killed_leaders_are_replaced_and_nothing_is_lost(
 
     def is_calm(gaps: tuple[list[float], list[float]]) -> bool:
         hit, others = gaps
-        # A death is told by the connection that breaks: nobody waits for heartbeats that do not
-        # come. Partitions of other leaders do not wait at all.
+        # Followers detect a kill from the closed connection, without waiting for missed heartbeats.
+        # Partitions with other leaders are not delayed.
         return percentile(hit, 0.5) < ELECTION_MS > max(others, default=0.0)
 
     with load_on(cluster, topic, stopped=stopped) as load:
@@ -132,7 +132,7 @@ def test_killed_leaders_are_replaced_and_nothing_is_lost(
 
 @pytest.mark.long
 @pytest.mark.parametrize("zookeeper", ["there", "stopped"])
-def test_thirty_leaders_are_killed(
+def test_thirty_leader_kills_meet_gap_target(
     cluster: LocalCluster, replicas: ReplicatedWorld, zookeeper: str
 ) -> None:
     topic = f"thirty-kills-{zookeeper}"
@@ -148,10 +148,10 @@ def test_thirty_leaders_are_killed(
 
 
 @pytest.mark.parametrize("zookeeper", ["there", "stopped"])
-def test_leadership_is_handed_over_under_load(
+def test_leadership_transfer_under_load(
     cluster: LocalCluster, replicas: ReplicatedWorld, zookeeper: str
 ) -> None:
-    """Nobody waits for an election. The bar itself is for a quiet machine: the next test."""
+    """A transfer does not wait for an election timeout. The next test checks the exact target."""
     topic = f"transfers-{zookeeper}"
     stopped = replicas.zookeeper if zookeeper == "stopped" else None
     with load_on(cluster, topic, stopped=stopped) as load:
@@ -164,7 +164,7 @@ def test_leadership_is_handed_over_under_load(
 
 @pytest.mark.long
 @pytest.mark.parametrize("zookeeper", ["there", "stopped"])
-def test_two_hundred_transfers(
+def test_two_hundred_transfers_meet_gap_target(
     cluster: LocalCluster, replicas: ReplicatedWorld, zookeeper: str
 ) -> None:
     topic = f"many-transfers-{zookeeper}"
@@ -176,8 +176,8 @@ def test_two_hundred_transfers(
     assert percentile(gaps, 0.99) <= TRANSFER_BAR_MS, gaps
 
 
-def test_brokers_that_are_stopped_hand_over_first(cluster: LocalCluster) -> None:
-    """One after the other: a rolling restart."""
+def test_stopping_broker_transfers_leadership_first(cluster: LocalCluster) -> None:
+    """Restart the brokers one at a time, as in a rolling restart."""
     with load_on(cluster, "rolling") as load:
         for broker_id in BROKERS:
             gaps, took_s = first_calm(
@@ -187,7 +187,7 @@ def test_brokers_that_are_stopped_hand_over_first(cluster: LocalCluster) -> None
             assert took_s < STOP_BAR_S, gaps
 
 
-def test_brokers_that_are_stopped_together_end_soon(cluster: LocalCluster) -> None:
+def test_brokers_stopped_together_exit_promptly(cluster: LocalCluster) -> None:
     with load_on(cluster, "together"):
         pass
 
@@ -202,7 +202,7 @@ def test_brokers_that_are_stopped_together_end_soon(cluster: LocalCluster) -> No
 
 
 @pytest.mark.long
-def test_thirty_brokers_are_stopped(cluster: LocalCluster) -> None:
+def test_thirty_graceful_stops_meet_gap_target(cluster: LocalCluster) -> None:
     every: list[float] = []
     times = []
     with load_on(cluster, "thirty-stops") as load:
@@ -219,7 +219,11 @@ def test_thirty_brokers_are_stopped(cluster: LocalCluster) -> None:
 def stop_and_restart(
     cluster: LocalCluster, topic: str, load: SteadyLoad, broker_id: int
 ) -> tuple[list[float], float]:
-    """End one broker in order; gaps of the partitions it led (of all, if none), and the time."""
+    """Stop a broker gracefully and restart it.
+
+    Return the gaps of the partitions that it led (or of all partitions, if it led none), and the
+    seconds that the stop took.
+    """
     before = leaders(cluster, topic)
     began_s = time.monotonic()
     cluster.stop_broker(broker_id)

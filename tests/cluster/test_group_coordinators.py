@@ -1,4 +1,4 @@
-"""Coordinators of groups in real brokers: killed, restarted, replaced; what was answered stays."""
+"""Committed offsets survive when real group coordinators are killed, restarted or replaced."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,11 +19,11 @@ from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
 GROUPS = tuple(f"group-{number}" for number in range(24))
-"""Their coordinators lie on every broker."""
+"""Enough groups that every broker coordinates some."""
 
 METADATA = "x" * 4_000
 SNAPSHOT_COMMITS = 320
-"""With that metadata more than the bytes after which a snapshot is taken."""
+"""Enough commits with `METADATA` to trigger a snapshot."""
 
 
 def log_starts(address: str, partition: int) -> int:
@@ -35,14 +35,14 @@ def log_starts(address: str, partition: int) -> int:
 
 
 def fill(addresses: Sequence[str], partitions: int, records: int) -> None:
-    """Store records in each partition of `t`: offsets behind the end are no commits."""
+    """Produce records to each partition of `t`, since offsets past the end cannot be committed."""
     with BatchProducer(addresses) as producer:
         for number in range(partitions * records):
             producer.send("t", b"", partition=number % partitions)
 
 
 @pytest.mark.cluster
-def test_a_broker_alone_keeps_its_groups_over_kill_and_stop(broker_process: CliBroker) -> None:
+def test_standalone_broker_keeps_groups_across_kill_and_stop(broker_process: CliBroker) -> None:
     with Admin(broker_process.address) as admin:
         admin.create_topic("t", partitions=2)
     fill([broker_process.address], 2, SNAPSHOT_COMMITS)
@@ -59,7 +59,7 @@ def test_a_broker_alone_keeps_its_groups_over_kill_and_stop(broker_process: CliB
         broker_process.start()
         last = (SNAPSHOT_COMMITS - 1, METADATA)
         assert caller.committed("g") == dict.fromkeys((0, 1), last)
-        member.commit(1, "back")  # it is still a member, in its epoch
+        member.commit(1, "back")  # the member and its epoch survived the restart
         broker_process.stop()
         broker_process.start()
         assert caller.committed("g") == dict.fromkeys((0, 1), (1, "back"))
@@ -70,7 +70,7 @@ def test_a_broker_alone_keeps_its_groups_over_kill_and_stop(broker_process: CliB
 
 
 def kill_and_look(cluster: LocalCluster, caller: Caller, offset: int) -> None:
-    """Kill who coordinates most groups: the others have all that was answered, and go on."""
+    """Kill the busiest coordinator, and check that its successors have every committed offset."""
     members = [Member(caller, group_id, "t") for group_id in GROUPS]
     for number, member in enumerate(members):
         member.commit(offset + number)
@@ -85,7 +85,7 @@ def kill_and_look(cluster: LocalCluster, caller: Caller, offset: int) -> None:
 
 
 @pytest.mark.cluster
-def test_after_kills_of_coordinators_the_next_ones_have_all_that_was_answered(
+def test_new_coordinators_have_all_committed_offsets_after_kills(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     with replicated_cluster(tmp_path, zookeeper.hosts) as cluster:

@@ -1,4 +1,4 @@
-"""A group of a thousand members over a thousand partitions comes to rest."""
+"""A group of 1,000 members on 1,000 partitions reaches a stable assignment."""
 
 import itertools
 import json
@@ -18,25 +18,25 @@ from tests.fixtures import cluster_queries as ask
 from tests.fixtures.replicated_cluster import make_topic, replicated_world
 
 MEMBERS = 1_000
-"""And as many partitions."""
+"""The number of members, and also of partitions."""
 PROCESSES = 4
 LOOK_S = 0.25
 STABLE_S = 3.0
-"""So long nothing may change before it counts as settled."""
+"""How long the assignment must stay unchanged to count as stable."""
 TARGET_S = 10.0
 """The assignment must be complete this soon after the last member has joined."""
 PATIENCE_S = 240.0
 
 
 def join_at_once(crowds: Sequence[Crowd], members: int) -> int:
-    """All processes let their members join; when the last was in (monotonic ns)."""
+    """Join all members concurrently, and return the monotonic time in ns of the last join."""
     for number, crowd in enumerate(crowds):
         crowd.begin_to_join(len(range(number, members, len(crowds))))
     return max(crowd.joined_ns() for crowd in crowds)
 
 
 def join_one_by_one(crowds: Sequence[Crowd], members: int) -> int:
-    """Each waits until the one before is in; when the last was."""
+    """Join the members sequentially, and return the monotonic time in ns of the last join."""
     joined_ns = 0
     for crowd in itertools.islice(itertools.cycle(crowds), members):
         crowd.begin_to_join(1)
@@ -45,10 +45,10 @@ def join_one_by_one(crowds: Sequence[Crowd], members: int) -> int:
 
 
 def await_rest(crowds: Sequence[Crowd], members: int) -> int:
-    """Wait until each member has held one partition, no two the same, for `STABLE_S`.
+    """Wait until each member has owned exactly one distinct partition for `STABLE_S`.
 
     Returns:
-        When that came about (monotonic ns).
+        The monotonic time of the last assignment change, in nanoseconds.
     """
     pause = threading.Event()
     end_s = time.monotonic() + PATIENCE_S
@@ -68,20 +68,21 @@ def await_rest(crowds: Sequence[Crowd], members: int) -> int:
 
 
 def used_s(pids: Sequence[int]) -> float:
-    """Processor time of some processes since they began."""
+    """Return the total CPU time of these processes, in seconds."""
     return sum(usage_of(pid).cpu_s for pid in pids)
 
 
 def terms(cluster: LocalCluster, topic: str) -> int:
-    """Sum of the leader epochs of a topic: it grows by one with each election."""
+    """Return the sum of a topic's leader epochs, which grows with each election."""
     return sum(row.leader_epoch for row in ask.led(cluster.addresses[0], topic))
 
 
 @pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Its brokers take more connections than by default: each member has one of its own.
+    """A cluster with a raised connection limit, because each member has its own connections.
 
-    New for each crowd: the idle partitions of the one before would take a third of a core.
+    Each test gets a new cluster, since the previous test's idle partitions would use a third of a
+    core.
     """
     folder = tmp_path_factory.mktemp("crowd")
     with (
@@ -94,7 +95,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("join", [join_at_once, join_one_by_one])
-def test_a_crowd_settles(
+def test_large_group_reaches_stable_assignment(
     cluster: LocalCluster, join: Callable[[Sequence[Crowd], int], int]
 ) -> None:
     name = join.__name__
@@ -110,12 +111,12 @@ def test_a_crowd_settles(
         joined_ns = join(crowds, MEMBERS)
         settled_ns = await_rest(crowds, MEMBERS)
         row = {
-            "way": name,
+            "join method": name,
             "members": MEMBERS,
             "joined after s": round((joined_ns - began_ns) / 1e9, 1),
-            "settled behind the last join s": round((settled_ns - joined_ns) / 1e9, 1),
-            "processor s of brokers": round(used_s(brokers) - began_s[0], 1),
-            "processor s of members": round(used_s(members) - began_s[1], 1),
+            "stable after last join s": round((settled_ns - joined_ns) / 1e9, 1),
+            "broker CPU s": round(used_s(brokers) - began_s[0], 1),
+            "member CPU s": round(used_s(members) - began_s[1], 1),
             "elections": terms(cluster, name) - terms_before,
             "load": round(os.getloadavg()[0]),
         }

@@ -1,4 +1,4 @@
-"""What a rebalance costs those who lose nothing by it."""
+"""A rebalance does not pause the partitions that stay with their member."""
 
 import itertools
 import json
@@ -21,23 +21,23 @@ PARTITIONS = 12
 MEMBERS = 6
 JOINS = 10
 WINDOW_S = 10.0
-"""Before a join and behind it."""
+"""The length of the measurement before a join, and of the one after it."""
 SESSION_MS = 10_000
 PATIENCE_S = 120.0
 
 
 class Join(NamedTuple):
-    """One join of a seventh member."""
+    """The measurements from one join of a seventh member."""
 
     flows_ms: float
-    """From the word to join until the first record of a partition that moved to it."""
+    """The time from the join command until the new member processes its first record."""
     before_ms: list[float]
-    """Gaps between records of the others, partition by partition."""
+    """The gaps between records, before the join, in the partitions that did not move."""
     behind_ms: list[float]
 
 
 def gaps_ms(rows: list[Row], partitions: set[int], begin_ns: int, end_ns: int) -> Iterator[float]:
-    """Between two records of one of `partitions`, the later of which came in that time."""
+    """Yield the gaps between consecutive records of each partition that end in the time range."""
     for number in partitions:
         times = sorted(row.at_ns for row in rows if row.partition == number)
         for earlier, later in itertools.pairwise(times):
@@ -50,9 +50,9 @@ def p999(values: list[float]) -> float:
 
 
 def watch_a_join(others: list[Worker], seventh: Worker) -> Join:
-    """Let a member join, and look at the time before and behind that; it leaves again."""
+    """Add a member, measure the gaps before and after it joins, and stop it again."""
     time.sleep(WINDOW_S)
-    seventh.join()  # its interpreter is warm by then, whatever that took
+    seventh.join()  # waits for interpreter start-up, which is not measured
     joined_ns = time.monotonic_ns()
     until(seventh.rows, patience_s=PATIENCE_S)
     time.sleep(WINDOW_S)
@@ -72,7 +72,7 @@ def watch_a_join(others: list[Worker], seventh: Worker) -> Join:
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_a_seventh_member_costs_the_others_no_pause(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_joining_member_does_not_pause_the_others(cluster: LocalCluster, tmp_path: Path) -> None:
     make_topic(cluster, "seventh", PARTITIONS)
     with ExitStack() as stack:
 
@@ -93,11 +93,11 @@ def test_a_seventh_member_costs_the_others_no_pause(cluster: LocalCluster, tmp_p
     before = p999([gap for join in joins for gap in join.before_ms])
     behind = p999([gap for join in joins for gap in join.behind_ms])
     row = {
-        "flows after ms": [round(join.flows_ms) for join in joins],
+        "first record after ms": [round(join.flows_ms) for join in joins],
         "p99.9 gap before ms": round(before, 1),
-        "p99.9 gap behind ms": round(behind, 1),
+        "p99.9 gap after ms": round(behind, 1),
         "gaps before": sum(len(join.before_ms) for join in joins),
-        "gaps behind": sum(len(join.behind_ms) for join in joins),
+        "gaps after": sum(len(join.behind_ms) for join in joins),
     }
     sys.stdout.write(json.dumps(row) + "\n")
     assert behind <= 1.5 * before

@@ -1,4 +1,4 @@
-"""Members die, leave and stand still at random while a broker is killed: nothing is left out."""
+"""Every record is processed while members are killed, stopped and paused, and a broker restarts."""
 
 import json
 import random
@@ -24,11 +24,11 @@ SPARES = 2
 RUN_S = 60.0
 SESSION_MS = 2_000
 PATIENCE_S = 600.0
-"""What a dead member may have had in hand comes one record at a time, each with two commits."""
+"""Long, because a dead member's suspect records may be redelivered singly, at two commits each."""
 
 
 class Storm:
-    """Six members, each of which something becomes of again and again."""
+    """Six group members that are repeatedly killed, stopped or paused."""
 
     def __init__(self, rng: random.Random, start: Callable[[], Worker]) -> None:
         self._rng = rng
@@ -37,12 +37,12 @@ class Storm:
         self.every = [start() for _ in range(MEMBERS)]
         self._present = list(self.every)
         self._spares = [start() for _ in range(SPARES)]
-        """Started, and not yet in the group: nobody waits for an interpreter."""
+        """Processes started in advance, so that a replacement can join without start-up delay."""
         for worker in self._present:
             worker.join()
 
     def strike(self) -> None:
-        """One of them is killed, stopped, or stands still for up to three sessions."""
+        """Kill, stop or pause a random member. A killed or stopped member is replaced."""
         place = self._rng.randrange(MEMBERS)
         worker = self._present[place]
         fate = self._rng.choice(("kill", "kill", "stop", "pause"))
@@ -62,7 +62,7 @@ class Storm:
         fresh.join()
 
     def end(self) -> None:
-        """All leave in order."""
+        """Stop all members cleanly."""
         for worker in self._present:
             worker.stop()
 
@@ -70,7 +70,7 @@ class Storm:
 def await_committed(
     cluster: LocalCluster, group_id: str, ends: list[int]
 ) -> tuple[GroupProgress, ...]:
-    """Wait until a group is through; the rows of its partitions."""
+    """Wait until the group has committed the offsets `ends`, and return its partition progress."""
     found: list[GroupInfo] = []
 
     def is_through() -> bool:
@@ -89,7 +89,7 @@ def await_committed(
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("seed", range(10))
-def test_every_acknowledged_record_is_processed_whoever_dies(
+def test_every_record_is_processed_despite_member_and_broker_failures(
     cluster: LocalCluster, tmp_path: Path, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -131,7 +131,7 @@ def test_every_acknowledged_record_is_processed_whoever_dies(
         **storm.counts,
         "records": len(wanted),
         "twice or more": sum(count > 1 for count in done.values()),
-        "through after s": round(caught_up_s, 1),
+        "caught up after s": round(caught_up_s, 1),
     }
     sys.stdout.write(json.dumps(row) + "\n")
     assert wanted == done.keys(), sorted(wanted - done.keys())[:10]

@@ -1,4 +1,4 @@
-"""What `LocalCluster` does to brokers is what its methods say."""
+"""Tests of `LocalCluster` against real broker processes."""
 
 import os
 from collections.abc import Iterator
@@ -22,24 +22,24 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
 
 
 def state_of(pid: int) -> str:
-    """R, S, T (stopped) or the like, as the system tells."""
+    """Return a process's state letter from /proc, such as R, S or T (stopped)."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def test_brokers_serve_and_the_administrator_reaches_them(cluster: LocalCluster) -> None:
+def test_admin_client_reaches_the_brokers(cluster: LocalCluster) -> None:
     assert cluster.bootstrap_servers.split(",") == cluster.addresses
     with cluster.admin() as admin:
         admin.create_topic("orders", partitions=2, replication_factor=1)
         assert admin.list_topics() == ["orders"]
 
 
-def test_as_soon_as_all_are_ready_a_topic_can_be_made_on_all(cluster: LocalCluster) -> None:
+def test_replicated_topic_can_be_created_right_after_start(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         made = [admin.create_topic("two", replication_factor=2), admin.create_topic("all")]
     assert [info.replication_factor for info in made] == [2, 2]
 
 
-def test_a_killed_broker_comes_back_to_its_address_and_data(cluster: LocalCluster) -> None:
+def test_killed_broker_restarts_with_same_address_and_data(cluster: LocalCluster) -> None:
     place = cluster.broker(1).place
     first = cluster.broker(1).pid
     cluster.kill_broker(1)
@@ -54,7 +54,7 @@ def test_a_killed_broker_comes_back_to_its_address_and_data(cluster: LocalCluste
     assert place.data.is_dir()
 
 
-def test_a_restart_is_in_order(cluster: LocalCluster) -> None:
+def test_restart_stops_broker_gracefully(cluster: LocalCluster) -> None:
     cluster.restart_broker(2)
     broker = cluster.broker(2)
     until(lambda: "listening on" in broker.log())
@@ -65,7 +65,7 @@ def test_a_restart_is_in_order(cluster: LocalCluster) -> None:
     assert "stopped" not in broker.log()
 
 
-def test_a_paused_broker_stands_still_until_it_is_resumed(cluster: LocalCluster) -> None:
+def test_pause_and_resume(cluster: LocalCluster) -> None:
     pid = cluster.broker(1).pid
     cluster.pause_broker(1)
     assert state_of(pid) == "T"
@@ -73,10 +73,10 @@ def test_a_paused_broker_stands_still_until_it_is_resumed(cluster: LocalCluster)
     cluster.resume_broker(1)
     assert state_of(pid) != "T"
     cluster.pause_broker(1)
-    cluster.stop_broker(1)  # lets it go on first: a paused one hears no SIGTERM
+    cluster.stop_broker(1)  # must resume it first, or it would not handle SIGTERM
 
 
-def test_who_died_by_itself_is_known_and_no_stop_hides_it(cluster: LocalCluster) -> None:
+def test_unexpected_exit_is_reported_by_died_and_stop(cluster: LocalCluster) -> None:
     broker = cluster.broker(1)
     until(lambda: "listening on" in broker.log())
     os.kill(broker.pid, 9)
@@ -88,7 +88,9 @@ def test_who_died_by_itself_is_known_and_no_stop_hides_it(cluster: LocalCluster)
     assert cluster.died() == []
 
 
-def test_a_failing_test_shows_the_brokers_logs(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
+def test_exception_in_block_gets_broker_logs_attached(
+    tmp_path: Path, zookeeper: ZooKeeperChroot
+) -> None:
     cluster = LocalCluster(tmp_path, zookeeper.hosts, brokers=1)
 
     def fail_inside() -> None:
@@ -104,9 +106,7 @@ def test_a_failing_test_shows_the_brokers_logs(tmp_path: Path, zookeeper: ZooKee
     assert not cluster.broker(1).is_running
 
 
-def test_a_broker_that_does_not_start_leaves_no_other_behind(
-    tmp_path: Path, zookeeper: ZooKeeperChroot
-) -> None:
+def test_failed_start_stops_the_other_brokers(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     (tmp_path / "broker-2").write_text("no folder")
     cluster = LocalCluster(tmp_path, zookeeper.hosts, brokers=2)
     with pytest.raises(BrokerFailed, match="broker 2 ended with exit code"), cluster:
@@ -114,7 +114,7 @@ def test_a_broker_that_does_not_start_leaves_no_other_behind(
     assert not any(broker.is_running for broker in cluster.brokers)
 
 
-def test_one_broker_may_see_zookeeper_through_a_proxy(
+def test_one_broker_can_reach_zookeeper_through_a_proxy(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     address = zookeeper.server.address

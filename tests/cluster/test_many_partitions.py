@@ -1,6 +1,6 @@
-"""A broker that stands alone with 10,000 partitions: made, written to, killed, started again.
+"""A standalone broker with 10,000 partitions: create, produce, kill and restart.
 
-Print the figures: `pytest -rP -m long tests/cluster/test_many_partitions.py`
+To print the measurements: `pytest -rP -m long tests/cluster/test_many_partitions.py`
 """
 
 import shutil
@@ -18,16 +18,19 @@ from tests.fixtures.processes import CliBroker
 
 TOPIC, FEW, MANY = "many", 2_000, 10_000
 LONGEST_S = 1_200
-"""On a busy machine; what is judged is processor time."""
+"""A generous timeout, since the test checks CPU time and not elapsed time."""
 MOST_GROWTH = 2.0
-"""Of what one partition costs, from `FEW` to `MANY`: both have far more files than stay open.
-Seconds would judge the machine."""
+"""The maximum factor by which the CPU time per partition may grow from `FEW` to `MANY` partitions.
+
+Both sizes have far more files than the broker keeps open. A limit in seconds would depend on the
+machine.
+"""
 MOST_DESCRIPTORS = 700
-"""`max_open_files` is 512; sockets and threads have some too."""
+"""The default `max_open_files` of 512, plus a margin for sockets and threads."""
 
 
 def write(address: str, partitions: int, value: bytes) -> None:
-    """A record to each partition."""
+    """Produce one record to each partition."""
     with BatchProducer(address, delivery_timeout_ms=1000 * LONGEST_S) as producer:
         sent = [producer.send(TOPIC, value, partition=number) for number in range(partitions)]
         for delivery in sent:
@@ -35,7 +38,7 @@ def write(address: str, partitions: int, value: bytes) -> None:
 
 
 def life(folder: Path, partitions: int) -> dict[str, float]:
-    """Processor seconds of the broker for one partition, by step; an empty start is taken off."""
+    """Return the broker's CPU seconds per partition for each step, excluding its base start-up."""
     costs: dict[str, float] = {}
 
     @contextmanager
@@ -46,14 +49,14 @@ def life(folder: Path, partitions: int) -> dict[str, float]:
         used, took_s = usage_of(broker.pid), time.monotonic() - begun_s
         cpu_s, mib = used.cpu_s - before_s, used.rss_bytes >> 20
         costs[what] = cpu_s / partitions
-        print(f"{partitions:,} {what}: {took_s:.1f} s, processor {cpu_s:.1f} s, {mib} MiB")  # noqa: T201  for -rP
+        print(f"{partitions:,} {what}: {took_s:.1f} s, CPU {cpu_s:.1f} s, {mib} MiB")  # noqa: T201  for -rP
         assert len(list(Path(f"/proc/{broker.pid}/fd").iterdir())) <= MOST_DESCRIPTORS
 
     folder.mkdir()
     with CliBroker(folder, RINGLOG_STOP_TIMEOUT_MS="600000") as broker:
         empty_s = usage_of(broker.pid).cpu_s
         with (
-            step("made", is_start=False),
+            step("created", is_start=False),
             Admin(broker.address, request_timeout_ms=1000 * LONGEST_S) as admin,
         ):
             admin.create_topic(TOPIC, partitions=partitions)
@@ -70,13 +73,13 @@ def life(folder: Path, partitions: int) -> dict[str, float]:
         broker.stop(LONGEST_S)
         with step("started after a clean stop", is_start=True):
             broker.start(LONGEST_S)
-    shutil.rmtree(folder)  # or a later run of pytest spends a minute on it
+    shutil.rmtree(folder)  # otherwise a later pytest run spends a minute deleting it
     return costs
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3 * LONGEST_S)
-def test_ten_thousand_partitions_are_made_written_and_found_again(tmp_path: Path) -> None:
+def test_cpu_time_scales_linearly_to_ten_thousand_partitions(tmp_path: Path) -> None:
     few, many = life(tmp_path / "few", FEW), life(tmp_path / "many", MANY)
     growth = {what: round(many[what] / few[what], 2) for what in few}
     print(growth)  # noqa: T201  for -rP

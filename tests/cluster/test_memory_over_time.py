@@ -1,6 +1,6 @@
-"""Memory of a broker and its clients does not grow while they work.
+"""The memory use of a broker and its clients stays constant under sustained load.
 
-Print the figures: `pytest -rP -m long tests/cluster/test_memory_over_time.py`
+To print the measurements: `pytest -rP -m long tests/cluster/test_memory_over_time.py`
 """
 
 import subprocess
@@ -23,7 +23,7 @@ MOST_GROWTH = 1.05
 
 
 def resident(pids: dict[str, int]) -> dict[str, float]:
-    """Median over `LOOK_S` seconds, MiB by name."""
+    """Return each process's median resident memory in MiB, sampled for `SAMPLE_S` seconds."""
     seen: dict[str, list[float]] = {name: [] for name in pids}
     for _ in range(LOOK_S):
         time.sleep(1)
@@ -34,7 +34,7 @@ def resident(pids: dict[str, int]) -> dict[str, float]:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_after_ten_minutes_it_is_what_it_was_after_two(tmp_path: Path) -> None:
+def test_memory_does_not_grow_between_minutes_two_and_ten(tmp_path: Path) -> None:
     with CliBroker(tmp_path, RINGLOG_RETENTION_CHECK_INTERVAL_MS="1000") as broker:
         with Admin(broker.address) as admin:
             admin.create_topic(TOPIC, partitions=6, config=SETTINGS)

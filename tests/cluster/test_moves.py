@@ -1,7 +1,7 @@
-"""Replicas move between real brokers under load, and nothing that was acknowledged is lost.
+"""Replica reassignment between real brokers under load.
 
-A load runs through each test, and behind it each record is stored once, in its place
-(`tests.cluster.steady_load`). The records that were there before make a copy take a while.
+Each test runs a `SteadyLoad`, and then checks that every record was stored once and in order. Tests
+that need a slow copy fill a topic with bulk data first.
 """
 
 import json
@@ -36,11 +36,11 @@ PARTITIONS = 4
 
 BULK_PARTITIONS = 8
 BULK_BYTES = 32 << 20
-"""In each of them: more than leaders keep in memory, so that it is read from their disks."""
+"""The bytes per bulk partition. This exceeds a leader's cache, so the copy reads from disk."""
 SLOW = 64 << 10
-"""Bytes per second: no plan that moves a bulk ends at this speed while a test runs."""
+"""A throttle, in bytes per second, at which a bulk topic cannot be moved within a test."""
 MEASURED_S = 15.0
-"""How long sends are timed before a replacement, and after it."""
+"""How long latency is measured before a broker replacement, and again after it."""
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def begin(
     by: int | None = None,
     speed: int | None = None,
 ) -> str:
-    """Make a plan and let it run, at most at `speed` bytes per second; its id."""
+    """Create and start a plan, throttled to `speed` bytes per second, and return its id."""
     begun: list[str] = []
 
     def change(admin: Admin) -> None:
@@ -76,7 +76,7 @@ def begin(
 
 
 def await_end(cluster: LocalCluster, plan_id: str) -> Plan:
-    """Wait until a plan has ended, whoever is controller meanwhile."""
+    """Wait until a plan has ended, even if the controller changes."""
 
     def ended() -> Plan | None:
         with cluster.admin() as admin:
@@ -90,7 +90,7 @@ def await_end(cluster: LocalCluster, plan_id: str) -> Plan:
 
 
 def holders(cluster: LocalCluster, topic: str) -> list[set[int]]:
-    """Brokers of each partition that all lead or follow, once they do."""
+    """Wait until each partition has a leader and two followers, and return their broker ids."""
 
     def are_whole() -> list[set[int]] | None:
         with cluster.admin() as admin:
@@ -101,7 +101,7 @@ def holders(cluster: LocalCluster, topic: str) -> list[set[int]]:
     return until(are_whole)
 
 
-def test_a_broker_is_emptied_and_filled_again_under_load(cluster: LocalCluster) -> None:
+def test_decommission_and_rejoin_under_load(cluster: LocalCluster) -> None:
     make_topic(cluster, "moved", PARTITIONS)
     with SteadyLoad(cluster.addresses, "moved", PARTITIONS) as load:
         leaver = next(iter(holders(cluster, "moved")[0]))
@@ -116,7 +116,7 @@ def test_a_broker_is_emptied_and_filled_again_under_load(cluster: LocalCluster) 
 
 
 @pytest.mark.long
-def test_a_broker_with_an_empty_disk_counts_again(cluster: LocalCluster) -> None:
+def test_wiped_broker_counts_towards_majority_again(cluster: LocalCluster) -> None:
     make_topic(cluster, "wiped", PARTITIONS)
     first = holders(cluster, "wiped")[0]
     victim, other = sorted(first)[:2]
@@ -132,11 +132,11 @@ def test_a_broker_with_an_empty_disk_counts_again(cluster: LocalCluster) -> None
     load.check_stored(cluster.addresses)
 
 
-# -- long: with much to copy -------------------------------------------------------------------
+# -- Long tests with bulk data -----------------------------------------------------------------
 
 
 def make_bulk(cluster: LocalCluster, topic: str) -> None:
-    """A topic that takes a while to copy."""
+    """Create a topic that is large enough to take a while to copy."""
     make_topic(cluster, topic, BULK_PARTITIONS)
     fill(cluster, topic)
 
@@ -152,12 +152,14 @@ def fill(cluster: LocalCluster, topic: str) -> None:
 
 
 def down(cluster: LocalCluster) -> list[int]:
-    """Ids of brokers that do not run."""
+    """Return the ids of the brokers that are not running."""
     return [one.place.broker_id for one in cluster.brokers if not one.is_running]
 
 
 @pytest.mark.long
-def test_a_plan_outlives_its_controller_and_one_is_cancelled(cluster: LocalCluster) -> None:
+def test_plan_can_be_cancelled_or_completed_after_controller_dies(
+    cluster: LocalCluster,
+) -> None:
     make_bulk(cluster, "slow")
     make_topic(cluster, "beside", PARTITIONS)
     before = holders(cluster, "slow")
@@ -184,10 +186,10 @@ def test_a_plan_outlives_its_controller_and_one_is_cancelled(cluster: LocalClust
 
 
 @pytest.mark.long
-def test_producers_hardly_notice_that_a_broker_is_replaced(tmp_path: Path) -> None:
-    """Prints how long sends took before, during and after: one run is no proof of a time.
+def test_broker_replacement_under_load_completes_and_prints_latency(tmp_path: Path) -> None:
+    """Print the produce latency before, during and after the replacement.
 
-    docs/testing.md has the medians of several, and the bar.
+    The latency is not asserted, because a single run is too noisy. See docs/benchmarks.md.
     """
     with (
         ZooKeeperProcess(tmp_path / "zookeeper") as server,

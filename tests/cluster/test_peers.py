@@ -1,4 +1,4 @@
-"""Peer links over real sockets: up and down, silence and death, strangers and floods."""
+"""Broker-to-broker connections over real sockets: gossip, failure detection and invalid input."""
 
 import contextlib
 import random
@@ -38,11 +38,11 @@ def leader_at(node: MeshNode, partition: int) -> Leader | None:
     return node.do(lambda: node.mesh.leader_of(TOPIC, partition))
 
 
-# -- Honest brokers ----------------------------------------------------------------------
+# -- Gossip between healthy brokers ------------------------------------------------------
 
 
-def test_three_brokers_tell_each_other_everything_and_changes_at_once() -> None:
-    # No digest comes during the test: what arrives was told.
+def test_three_brokers_exchange_full_state_and_push_changes() -> None:
+    # Digests are effectively disabled, so every update must have been pushed.
     nodes = [MeshNode(number, digest_interval_ms=NEVER_MS) for number in range(3)]
     for node in nodes:
         for partition in range(1000):
@@ -62,7 +62,7 @@ def test_three_brokers_tell_each_other_everything_and_changes_at_once() -> None:
         assert all(node.mesh.refused == {} for node in nodes)
 
 
-def test_a_broker_that_stops_is_missed_and_its_next_run_is_found_at_the_same_address() -> None:
+def test_stopped_broker_is_detected_and_reconnected_after_restart() -> None:
     stays, stops = MeshNode(1), MeshNode(2, boot_id="first")
     stops.mesh.hold(leading(1))
     stops.mesh.hold(leading(2))
@@ -81,11 +81,11 @@ def test_a_broker_that_stops_is_missed_and_its_next_run_is_found_at_the_same_add
             assert stays.rows() == {2: {2: leading(2, epoch=5)}}
 
 
-# -- Links, without a mesh ---------------------------------------------------------------
+# -- Connections without gossip ----------------------------------------------------------
 
 
 class Ear:
-    """Peer sockets on a thread; what they tell is written down."""
+    """Runs the peer sockets on a thread, and records their events and messages."""
 
     def __init__(self, **settings: int) -> None:
         config = BrokerConfig(**settings)  # type: ignore[arg-type]  # checked by BrokerConfig
@@ -138,7 +138,7 @@ class Ear:
         return self.believes
 
 
-def test_what_accepts_connections_and_says_nothing_is_not_up() -> None:
+def test_silent_listener_is_not_reported_up() -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute, Ear(handshake_timeout_ms=100) as ear:
         ear.do(lambda: ear.peers.dial(5, f"127.0.0.1:{mute.getsockname()[1]}"))
         until(lambda: len(ear.events) >= 2)
@@ -147,7 +147,7 @@ def test_what_accepts_connections_and_says_nothing_is_not_up() -> None:
         assert reasons == {"something listens there, but no ringlog broker answers"}
 
 
-def test_where_nothing_listens_is_dialled_again_until_it_does() -> None:
+def test_refused_connection_is_retried_until_peer_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     with Ear() as ear:
@@ -161,7 +161,7 @@ def test_where_nothing_listens_is_dialled_again_until_it_does() -> None:
         until(lambda: ear.events[-1] != (5, "up"))
 
 
-def test_a_name_is_looked_up_without_waiting_and_anew_each_time(
+def test_host_name_is_resolved_in_background_on_every_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     look_up, asked, answer = socket.getaddrinfo, threading.Event(), threading.Event()
@@ -178,7 +178,7 @@ def test_a_name_is_looked_up_without_waiting_and_anew_each_time(
     with Ear() as ear, Ear() as other:
         ear.do(lambda: ear.peers.dial(5, f"broker5.example:{other.endpoint.port}"))
         assert asked.wait(20)
-        ear.do(lambda: None)  # the reactor turns meanwhile
+        ear.do(lambda: None)  # the reactor is not blocked by the lookup
         answer.set()
         until(lambda: len(ear.events) >= 1)
         assert "'broker5.example' does not resolve" in ear.events[0][1]
@@ -186,7 +186,7 @@ def test_a_name_is_looked_up_without_waiting_and_anew_each_time(
         until(lambda: ear.events[-1] == (5, "up"))
 
 
-def test_a_numeric_address_is_dialled_without_a_look_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_numeric_address_needs_no_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
 
     def unknown(host: object, _port: int, **_options: int) -> object:
@@ -201,7 +201,7 @@ def test_a_numeric_address_is_dialled_without_a_look_up(monkeypatch: pytest.Monk
         until(lambda: (5, "up") in ear.events)
 
 
-def test_an_address_that_is_none_is_said_and_a_link_given_up_is_not_heard_of_again() -> None:
+def test_invalid_address_is_reported_and_closed_connection_emits_no_events() -> None:
     with Ear() as ear, Ear() as other:
         inside: list[tuple[int, str]] = []
 
@@ -211,7 +211,7 @@ def test_an_address_that_is_none_is_said_and_a_link_given_up_is_not_heard_of_aga
 
         ear.do(dial)
         until(lambda: ear.events != [])
-        assert inside == []  # nothing is told inside the call
+        assert inside == []  # the event is not delivered re-entrantly
         assert ear.events[0] == (5, "'nonsense' is not HOST:PORT")
         ear.do(lambda: ear.peers.hang_up(5))
         ear.do(lambda: ear.peers.hang_up(5))
@@ -222,7 +222,7 @@ def test_an_address_that_is_none_is_said_and_a_link_given_up_is_not_heard_of_aga
         assert ear.events[-1] == (5, "up")
 
 
-def test_a_link_given_up_while_its_name_is_looked_up_is_not_made(
+def test_connection_cancelled_during_lookup_is_not_opened(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     look_up, answer = socket.getaddrinfo, threading.Event()
@@ -243,7 +243,7 @@ def test_a_link_given_up_while_its_name_is_looked_up_is_not_made(
         assert len(other.peers.connections) == 2
 
 
-def test_the_reactor_goes_on_without_peers_that_were_closed() -> None:
+def test_reactor_keeps_running_after_peer_sockets_close() -> None:
     with Ear() as ear, Ear() as other:
         ear.do(lambda: ear.peers.dial(5, str(other.endpoint)))
         until(lambda: ear.events == [(5, "up")])
@@ -254,9 +254,9 @@ def test_the_reactor_goes_on_without_peers_that_were_closed() -> None:
         until(lambda: len(other.peers.connections) == 0)
 
 
-def test_sending_to_a_broker_that_does_not_read_fails_instead_of_waiting() -> None:
+def test_send_to_stalled_peer_fails_instead_of_blocking() -> None:
     context = zmq.Context()
-    stuck: zmq.Socket[bytes] = context.socket(zmq.ROUTER)  # nobody reads
+    stuck: zmq.Socket[bytes] = context.socket(zmq.ROUTER)  # never read
     stuck.setsockopt(zmq.RCVHWM, 4)
     port = stuck.bind_to_random_port("tcp://127.0.0.1")
     message = [bytes(MAX_MESSAGE_BYTES)]
@@ -270,14 +270,14 @@ def test_sending_to_a_broker_that_does_not_read_fails_instead_of_waiting() -> No
             return not any(sent[-10:])
 
         until(send_some)
-        # The two queues and what the kernel holds of a connection.
+        # The bound covers the send queue, the receive queue and the kernel's socket buffers.
         assert sent.count(True) < 4 * SEND_QUEUE
         assert ear.events == [(5, "up")]
         ear.do(lambda: ear.peers.hang_up(5))
     context.destroy(linger=0)
 
 
-def test_an_address_that_cannot_be_bound_is_refused_with_a_way_out() -> None:
+def test_bind_failure_includes_a_hint() -> None:
     with Ear() as ear:
         reactor = Reactor(BrokerConfig())
         second = Peers(reactor, BrokerConfig())
@@ -289,14 +289,12 @@ def test_an_address_that_cannot_be_bound_is_refused_with_a_way_out() -> None:
         reactor.close()
 
 
-# -- Silence and death -------------------------------------------------------------------
+# -- Failure detection -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hanging"])
-def test_a_process_that_dies_or_hangs_is_missed_within_its_heartbeats(
-    tmp_path: Path, how: signal.Signals
-) -> None:
-    # Digests, whose silence would tell too, are minutes away. By heartbeats it takes 1.5 s.
+def test_heartbeats_detect_killed_or_paused_peer(tmp_path: Path, how: signal.Signals) -> None:
+    # Digests are effectively disabled, so only heartbeats can detect a pause. They need 1.5 s.
     node = MeshNode(1, digest_interval_ms=NEVER_MS)
     (tmp_path / "1").write_text(str(node.endpoint), encoding="utf-8")
     with process(2, tmp_path) as other, running(node):
@@ -309,7 +307,7 @@ def test_a_process_that_dies_or_hangs_is_missed_within_its_heartbeats(
         until(lambda: not node.do(lambda: node.mesh.is_connected(2)))
 
 
-def test_who_speaks_before_its_connection_was_counted_is_no_stranger(
+def test_message_before_accept_event_still_identifies_the_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock_ms = [1000]
@@ -318,24 +316,24 @@ def test_who_speaks_before_its_connection_was_counted_is_no_stranger(
     ear.believes = True
     with dealer(ear.endpoint) as speaker:
         speaker.send(b"hello")
-        # Both wait for the first turn of the reactor: the word, and the news of its connection.
+        # Both the message and the accept event are queued before the reactor first runs.
         assert ear.peers._router.poll(20_000)
         with ear:
             until(lambda: ear.received == [[b"hello"]])
             clock_ms[0] += NEVER_MS
             ear.do(lambda: None)
-            ear.do(lambda: None)  # what was due by then has run
+            ear.do(lambda: None)  # all timers that were due have now fired
             assert len(ear.peers.connections) == 1
             assert ear.peers.connections.strangers == 0
 
 
-# -- Strangers ---------------------------------------------------------------------------
+# -- Unidentified connections ------------------------------------------------------------
 
 
 @contextlib.contextmanager
 def pair(*, handshake_timeout_ms: int = 3000) -> Iterator[MeshNode]:
-    """Two nodes; in the end they still tell each other changes at once."""
-    # No heartbeat that is missed while this process stands still ends their links.
+    """Connect two nodes and yield the first. Afterwards, check that gossip still works."""
+    # Use a long heartbeat interval, so that a stall of this process does not disconnect the nodes.
     one, other = (
         MeshNode(
             number, handshake_timeout_ms=handshake_timeout_ms, peer_heartbeat_interval_ms=60_000
@@ -368,8 +366,8 @@ def has_refused(node: MeshNode, messages: int) -> bool:
     return node.mesh.refused.total() >= messages
 
 
-def test_garbage_is_refused_and_counted() -> None:
-    # No handshake timeout ends a stranger before all of it has been read.
+def test_garbage_is_rejected_and_counted() -> None:
+    # Use a long handshake timeout, so that every message is read before the connection is closed.
     with pair(handshake_timeout_ms=60_000) as node:
         for times in (1, 2):
             with dealer(node.endpoint) as stranger:
@@ -388,7 +386,7 @@ def test_garbage_is_refused_and_counted() -> None:
         assert node.rows() == {}
 
 
-def test_whoever_says_nothing_but_garbage_is_hung_up_on() -> None:
+def test_sender_of_only_garbage_is_disconnected() -> None:
     with pair(handshake_timeout_ms=100) as node:
         before = node.peers.connections.strangers
         for _ in range(2):
@@ -398,7 +396,7 @@ def test_whoever_says_nothing_but_garbage_is_hung_up_on() -> None:
                     stranger.send_multipart(message)
                 assert monitor.poll(20_000)
                 monitor.close(linger=0)
-        # The other broker's connection is older than the second stranger's, and was let be.
+        # The real peer's connection is older than the second garbage connection, and stayed open.
         until(lambda: node.peers.connections.strangers >= before + 2)
         assert node.peers.connections.strangers == before + 2
         assert node.rows() == {}
@@ -409,7 +407,7 @@ def test_whoever_says_nothing_but_garbage_is_hung_up_on() -> None:
     [b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(200), b"", b"GET / HTTP/1.1\r\n"],
     ids=["a TLS hello", "nothing", "HTTP"],
 )
-def test_whatever_is_no_broker_is_hung_up_on(text: bytes) -> None:
+def test_non_zeromq_connection_is_closed(text: bytes) -> None:
     with pair(handshake_timeout_ms=100) as node:
         place = (node.endpoint.host, node.endpoint.port)
         with socket.create_connection(place, timeout=20) as stranger:
@@ -426,8 +424,8 @@ def test_whatever_is_no_broker_is_hung_up_on(text: bytes) -> None:
     ],
     ids=["ZMTP 1.0", "ZMTP 2.0", "noise"],
 )
-def test_strangers_of_old_protocols_are_hung_up_on_and_end_nobody(text: bytes) -> None:
-    """Messages of ZMTP 1.0 and 2.0 do not say on which connection they came."""
+def test_old_zmtp_versions_are_disconnected_without_affecting_brokers(text: bytes) -> None:
+    """ZMTP 1.0 and 2.0 messages do not identify the connection on which they arrived."""
     with pair(handshake_timeout_ms=100) as node:
         place = (node.endpoint.host, node.endpoint.port)
         for _ in range(2):
@@ -436,15 +434,15 @@ def test_strangers_of_old_protocols_are_hung_up_on_and_end_nobody(text: bytes) -
                 assert is_hung_up(stranger)
 
 
-def test_a_frame_over_the_limit_ends_its_connection_only() -> None:
+def test_oversized_frame_closes_only_its_connection() -> None:
     with pair() as node, shaken_hands(str(node.endpoint)) as stranger:
-        stranger.sendall(struct.pack(">BQ", 2, MAX_FRAME_BYTES + 1))  # it is only announced
+        stranger.sendall(struct.pack(">BQ", 2, MAX_FRAME_BYTES + 1))  # only the frame header
         assert is_hung_up(stranger)
         assert node.do(lambda: node.peers.connections.strangers) == 0, "not for its silence"
         assert node.mesh.refused == {}
 
 
-def test_connections_over_the_cap_are_closed_and_brokers_stay_connected() -> None:
+def test_connections_over_limit_are_closed_and_brokers_stay_connected() -> None:
     with pair() as node:
         node.peers.connections.most = 3
         place = (node.endpoint.host, node.endpoint.port)
@@ -453,5 +451,5 @@ def test_connections_over_the_cap_are_closed_and_brokers_stay_connected() -> Non
                 stack.enter_context(socket.create_connection(place, timeout=20)) for _ in range(20)
             ]
             assert all(is_hung_up(stranger) for stranger in flood[2:])
-        # Some may have been ended as strangers, before they were counted as one too many.
+        # Some may have been closed as unidentified before they were counted against the limit.
         assert node.peers.connections.refused >= 10

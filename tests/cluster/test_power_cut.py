@@ -1,4 +1,4 @@
-"""D4, D5: the power goes at random moments under load, and all that was acknowledged is there."""
+"""Acknowledged records survive simulated power cuts at random moments under load."""
 
 import json
 import subprocess
@@ -21,7 +21,7 @@ pytestmark = [
 
 
 def cut(mode: str, folder: Path, images: int) -> dict[str, int]:
-    """Take and judge images in a sandbox; the run itself says what was broken."""
+    """Run `power_cut_run` in a sandbox, assert that its checks pass, and return its statistics."""
     program = (sys.executable, "-m", "tests.cluster.power_cut_run", mode)
     done = subprocess.run(
         sandbox.inside(*program, "--images", str(images), "--folder", str(folder)),
@@ -39,11 +39,11 @@ def cut(mode: str, folder: Path, images: int) -> dict[str, int]:
 
 
 @pytest.mark.parametrize(("mode", "images"), [("alone", 20), ("cluster", 10)])
-def test_d4_each_acknowledged_record_survives(tmp_path: Path, mode: str, images: int) -> None:
+def test_acknowledged_records_survive_power_cut(tmp_path: Path, mode: str, images: int) -> None:
     found = cut(mode, tmp_path, images)
     assert found["lost"] == 0 < found["acknowledged"]
 
 
 @pytest.mark.parametrize(("mode", "images"), [("alone-os", 20), ("cluster-lies", 3)])
-def test_d5_what_is_not_flushed_is_lost(tmp_path: Path, mode: str, images: int) -> None:
+def test_unflushed_records_are_lost_in_power_cut(tmp_path: Path, mode: str, images: int) -> None:
     assert cut(mode, tmp_path, images)["images_that_lost"] >= 1

@@ -1,4 +1,4 @@
-"""The client core against a real broker: what is promised, over restarts and limits."""
+"""The producer and the admin client against a real broker, across restarts and size limits."""
 
 import threading
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ from tests.fixtures.wire_client import WireClient, records_in
 
 
 def records_of(address: str, topic: str, partition: int = 0) -> list[Record]:
-    """Everything a partition holds, read without the code under test."""
+    """Read all records of a partition with raw requests, bypassing the client under test."""
     found: list[Record] = []
     with WireClient(address) as client:
         while True:
@@ -40,8 +40,8 @@ def records_of(address: str, topic: str, partition: int = 0) -> list[Record]:
             found += records
 
 
-def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker_process: CliBroker) -> None:
-    """Three kills while four batches and more are under way; the port stays the same."""
+def test_broker_kills_lose_and_duplicate_no_records(broker_process: CliBroker) -> None:
+    """Kill and restart the broker three times on the same port while batches are in flight."""
     address = broker_process.address
     with Admin(address) as admin:
         admin.create_topic("orders", partitions=2)
@@ -80,7 +80,7 @@ def test_kill_9_under_a_producer_loses_and_doubles_nothing(broker_process: CliBr
     assert offsets == [number // 2 for number in range(len(deliveries))]
 
 
-def test_without_acks_nothing_that_a_broker_refuses_is_dropped(broker: InProcessBroker) -> None:
+def test_acks_0_does_not_silently_drop_rejected_batches(broker: InProcessBroker) -> None:
     values = [b"%0500d" % number for number in range(100)]
     with (
         Admin(broker.address) as admin,
@@ -99,7 +99,7 @@ def test_without_acks_nothing_that_a_broker_refuses_is_dropped(broker: InProcess
 
 
 @pytest.mark.parametrize("settings", [{}, {"acks": 0}, {"enable_idempotence": False}], ids=str)
-def test_records_that_are_refused_fail_alone(
+def test_rejected_record_does_not_fail_the_rest_of_its_batch(
     broker: InProcessBroker, settings: dict[str, Any]
 ) -> None:
     faults = {3: InvalidTimestamp, 5: BatchTooLarge}
@@ -122,7 +122,7 @@ def test_records_that_are_refused_fail_alone(
     assert stored == [b"%d" % number for number in range(301) if number % 7 not in faults]
 
 
-def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(broker: InProcessBroker) -> None:
+def test_oversized_batch_is_split_to_fit_topic_limit(broker: InProcessBroker) -> None:
     with Admin(broker.address) as admin:
         admin.create_topic("small", config={"max.message.bytes": 2_000})
     with BatchProducer(broker.address) as producer:
@@ -138,7 +138,7 @@ def test_a_batch_over_the_topics_limit_is_divided_until_it_fits(broker: InProces
     assert values == [*(b"%0500d" % number for number in range(60)), b"after"]
 
 
-def test_a_topic_deleted_and_made_again_gets_what_follows(broker: InProcessBroker) -> None:
+def test_producer_follows_recreated_topic(broker: InProcessBroker) -> None:
     with Admin(broker.address) as admin:
         admin.create_topic("orders")
         with BatchProducer(broker.address) as producer:
@@ -152,7 +152,7 @@ def test_a_topic_deleted_and_made_again_gets_what_follows(broker: InProcessBroke
                 producer.send("orders", b"gone").result(30)
 
 
-def test_administration_of_a_topic(broker: InProcessBroker) -> None:
+def test_topic_administration(broker: InProcessBroker) -> None:
     with Admin(broker.address) as admin:
         admin.create_topic("orders", partitions=2, config={"retention.ms": 86_400_000})
         assert admin.list_topics() == ["orders"]
@@ -187,8 +187,8 @@ def test_administration_of_a_topic(broker: InProcessBroker) -> None:
 
 
 @needs_ipv6
-def test_records_survive_a_graceful_restart_with_the_producer_open(tmp_path: Path) -> None:
-    """And a member of a group; over IPv6, and both have something to send behind the end."""
+def test_producer_and_member_survive_graceful_restart_over_ipv6(tmp_path: Path) -> None:
+    """Both clients send on their old connection after the broker has closed it."""
     broker = CliBroker(tmp_path)
     broker.address = f"[::1]:{free_port()}"
     with (
@@ -209,17 +209,17 @@ def test_records_survive_a_graceful_restart_with_the_producer_open(tmp_path: Pat
             member.ack(record)
         broker.start()
         assert (first.offset, second.result(30).offset) == (0, 1)
-        while record.value != b"second":  # the first may come again
+        while record.value != b"second":  # the first record may be redelivered
             (record,) = read(member, 1)
             member.ack(record)
         member.commit()
         assert member.committed("orders", 0) == 2
 
 
-def test_idempotence_holds_when_answers_get_lost(
+def test_idempotence_survives_lost_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every third answer to a produce request vanishes; the request times out and goes again."""
+    """Drop every third produce response, so that the request times out and is retried."""
     answers: list[object] = []
     send = PeerReply.send
 
@@ -249,10 +249,10 @@ def test_idempotence_holds_when_answers_get_lost(
         assert stored == [b"%d" % number for number in range(300)]
 
 
-def test_no_batch_of_records_that_fit_is_refused_for_the_topics_limit(
+def test_batches_are_built_within_topic_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # As after an attempt without an answer: what is refused cannot be divided.
+    # Disable splitting, as is the case for a batch whose earlier attempt got no response.
     monkeypatch.setattr("ringlog.client.producer.sender.split_batch", lambda *_: ())
     with InProcessBroker(tmp_path) as broker:
         with Admin(broker.address) as admin:

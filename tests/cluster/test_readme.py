@@ -1,4 +1,4 @@
-"""What README and guides tell a stranger to type does what they say, on a broker of its own."""
+"""Run the examples in the README and the guides against a real broker."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from tests.fixtures.zookeeper import ZooKeeperChroot
 
 GUIDES = ("README.md", "docs/groups.md", "docs/cluster.md")
 BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-# Run by other means: the environment has ringlog already, and these run themselves.
+# Commands that are skipped here, because they install ringlog or are tested separately.
 NOT_RUN = {
     "tools/quickstart",
     "tools/test",
@@ -30,29 +30,29 @@ NOT_RUN = {
 
 
 def blocks(kind: str) -> list[str]:
-    """The code blocks of that kind in the README and the guides behind it."""
+    """Return the code blocks of the given language in the README and the guides."""
     text = "".join((ROOT / name).read_text(encoding="utf-8") for name in GUIDES)
     return [body for name, body in BLOCK.findall(text) if name == kind]
 
 
 def is_worker(block: str) -> bool:
-    """Whether that Python goes on until it is stopped."""
+    """Return True if the Python example runs until it receives SIGTERM."""
     return "SIGTERM" in block
 
 
 def commands() -> list[str]:
-    """What stands behind the prompts of the console blocks."""
+    """Return the commands that follow the `$` prompts in the console blocks."""
     lines = [line for body in blocks("console") for line in body.splitlines()]
     return [line.removeprefix("$ ") for line in lines if line.startswith("$ ")]
 
 
 def free_address() -> str:
-    """A loopback address that nobody listens on."""
+    """Return an unused loopback address."""
     return f"{HOST}:{free_port()}"
 
 
 def environment(address: str) -> dict[str, str]:
-    """The shell of somebody who has activated the environment and works at `address`."""
+    """Return environment variables for an activated virtualenv and a broker at `address`."""
     return {
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -63,12 +63,12 @@ def environment(address: str) -> dict[str, str]:
 
 @contextmanager
 def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterator[None]:
-    """Run the README's broker command until the block is left; it serves when it begins."""
+    """Run a broker command from the docs during the block, once it is ready for requests."""
     process = subprocess.Popen(
         ["bash", "-c", f"exec {command}"], cwd=folder, env=shell, stderr=subprocess.PIPE, text=True
     )
     try:
-        # What is typed next looks for a broker for some seconds, and this machine may stall.
+        # Wait here, because the example commands retry for only a few seconds.
         with Admin(shell["RINGLOG_BOOTSTRAP_SERVERS"], bootstrap_timeout_ms=60_000) as admin:
             admin.describe_cluster()
         yield
@@ -78,7 +78,7 @@ def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterato
     assert process.returncode == 0, complaints
 
 
-def test_the_commands_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
+def test_readme_commands(tmp_path: Path) -> None:
     shell = environment(free_address())
     typed = [command for command in commands() if command not in NOT_RUN]
     assert typed[0] == "ringlog broker &"
@@ -94,7 +94,7 @@ def test_the_commands_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
     assert (tmp_path / "ringlog-data").is_dir()
 
 
-def test_the_python_of_the_readme_does_what_it_says(tmp_path: Path) -> None:
+def test_python_examples(tmp_path: Path) -> None:
     address = free_address()
     code = "\n".join(block for block in blocks("python") if not is_worker(block))
     assert code.count("127.0.0.1:5555") == 7
@@ -118,7 +118,7 @@ def test_the_python_of_the_readme_does_what_it_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("number", "group_id"), [(0, "warehouse"), (1, "couriers")])
-def test_the_workers_of_the_guide_park_what_is_no_json_and_leave_at_sigterm(
+def test_worker_examples_dead_letter_invalid_json_and_leave_on_sigterm(
     tmp_path: Path, number: int, group_id: str
 ) -> None:
     address = free_address()
@@ -156,7 +156,7 @@ def print(value):  # what the example does with a record
 """
 
 
-def test_a_loop_of_ones_own_settles_what_it_has_in_hand_at_sigterm(tmp_path: Path) -> None:
+def test_manual_loop_example_acks_processed_records_on_sigterm(tmp_path: Path) -> None:
     address = free_address()
     code = list(filter(is_worker, blocks("python")))[2]
     code = STOPPED_AMID + code.replace("127.0.0.1:5555", address)
@@ -190,8 +190,8 @@ with BatchProducer() as producer, Trickled("t", group_id="g") as consumer:
 """
 
 
-def test_who_writes_in_bulk_does_so_also_while_records_trickle(tmp_path: Path) -> None:
-    """No poll is empty, and 200 records would take longer than the first has for its verdict."""
+def test_bulk_write_example_flushes_while_records_trickle_in(tmp_path: Path) -> None:
+    """No poll is empty, and waiting for 200 records would exceed the first record's ack timeout."""
     address = free_address()
     (code,) = [block for block in blocks("python") if "def write_in_bulk" in block]
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
@@ -200,7 +200,9 @@ def test_who_writes_in_bulk_does_so_also_while_records_trickle(tmp_path: Path) -
         assert 0 < int(subprocess.check_output(words, env=environment(address))) < 200
 
 
-def test_the_brokers_of_the_cluster_meet(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
+def test_cluster_example_brokers_find_each_other(
+    tmp_path: Path, zookeeper: ZooKeeperChroot
+) -> None:
     (block,) = [block for block in blocks("sh") if "--zookeeper" in block]
     addresses = [free_address(), free_address()]
     with ExitStack() as running:
@@ -217,9 +219,7 @@ def test_the_brokers_of_the_cluster_meet(tmp_path: Path, zookeeper: ZooKeeperChr
 
 
 @pytest.mark.parametrize("last_byte", [b"\n", b"x"])
-def test_quickstart_sends_a_file_and_compares_what_comes_back(
-    tmp_path: Path, last_byte: bytes
-) -> None:
+def test_quickstart_round_trips_a_file(tmp_path: Path, last_byte: bytes) -> None:
     sent = bytes(range(256)) * 50 + b"\r\n\n" + last_byte
     (tmp_path / "file").write_bytes(sent)
     shell = {**os.environ, "RINGLOG_VENV": sys.prefix, "XDG_CACHE_HOME": str(tmp_path / "cache")}
@@ -238,7 +238,7 @@ def test_quickstart_sends_a_file_and_compares_what_comes_back(
     assert list((tmp_path / "cache").rglob("quickstart.*")) == []
 
 
-def test_quickstart_keeps_the_broker_when_asked(tmp_path: Path) -> None:
+def test_quickstart_keep_leaves_broker_running(tmp_path: Path) -> None:
     shell = {**os.environ, "RINGLOG_VENV": sys.prefix, "XDG_CACHE_HOME": str(tmp_path / "cache")}
     command = [str(ROOT / "tools/quickstart"), "--keep"]
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Real files go through `ringlog produce` and come out of `ringlog consume` as they were."""
+"""Real files pass unchanged through `ringlog produce` and `ringlog consume`."""
 
 import json
 import random
@@ -12,17 +12,17 @@ from tests.fixtures.processes import CliBroker, ringlog
 
 
 def as_it_comes_back(content: bytes) -> bytes:
-    """What a consumer writes of a file: the file, its last line ended."""
+    """Return the expected output of `consume`: the content, with a final newline if it had none."""
     return content if content.endswith(b"\n") or not content else content + b"\n"
 
 
-def test_there_are_files_to_send() -> None:
+def test_sample_files_exist() -> None:
     assert real_files(), f"no *.log in {FOLDER}"
     assert sum(path.stat().st_size for path in real_files()) > 100_000
 
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-def test_files_come_back_as_they_were_also_after_kill_9(
+def test_files_round_trip_before_and_after_kill_9(
     broker_process: CliBroker, compression: str
 ) -> None:
     files = {f"file-{number}": path for number, path in enumerate(real_files())}
@@ -37,13 +37,13 @@ def test_files_come_back_as_they_were_also_after_kill_9(
     broker_process.stop()
     dumped = ringlog("log", "dump", broker_process.data, "--json")
     codecs = {json.loads(line)["codec"] for line in dumped.stdout.splitlines()}
-    # A batch that compression makes no smaller is sent as it is: one of few records may be.
+    # A batch is sent uncompressed if compression does not shrink it, as can happen to a small one.
     assert compression in codecs <= {"none", compression}
     assert ringlog("log", "verify", broker_process.data).returncode == 0
 
 
 def binary_content() -> bytes:
-    """All byte values, empty lines, two runs of 3 MiB without a line end, no line end behind."""
+    """Return data with every byte value, empty lines, two 3 MiB lines and no final newline."""
     rng = random.Random(2)
     table = bytes(value for value in range(256) if value != 10)
     run = rng.randbytes(3 << 20).translate(bytes.maketrans(b"\n", b"\0"))
@@ -61,7 +61,7 @@ def binary_content() -> bytes:
 
 
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-def test_a_binary_file_comes_back_as_it_was(
+def test_binary_file_round_trips(
     broker_process: CliBroker, tmp_path: Path, compression: str
 ) -> None:
     content = binary_content()
@@ -76,7 +76,7 @@ def test_a_binary_file_comes_back_as_it_was(
 
 
 def keyed_lines() -> list[bytes]:
-    """Lines of all files in order, each with one of 97 keys in front."""
+    """Return the lines of all sample files, each prefixed with one of 97 keys."""
     lines = [line for path in real_files() for line in path.read_bytes().split(b"\n")]
     return [b"key %d:%b" % (number * 31 % 97, line) for number, line in enumerate(lines)]
 
@@ -88,7 +88,7 @@ def by_key(lines: list[bytes]) -> dict[bytes, list[bytes]]:
     return found
 
 
-def test_lines_with_keys_over_16_partitions_are_equal_and_in_order_per_key(
+def test_keyed_lines_keep_per_key_order_across_16_partitions(
     broker_process: CliBroker,
 ) -> None:
     lines = keyed_lines()

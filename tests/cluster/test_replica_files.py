@@ -1,4 +1,4 @@
-"""What the three replicas of a partition hold after death, loss and damage: the same bytes, all."""
+"""A partition's three replicas hold identical bytes after crashes, disk loss and corruption."""
 
 import shutil
 import signal
@@ -40,7 +40,7 @@ def send(cluster: LocalCluster, topic: str, values: Sequence[bytes]) -> None:
 
 
 def stored(cluster: LocalCluster, topic: str) -> list[bytes | None]:
-    """All records of partition 0, read by a client."""
+    """Return the values of all records in partition 0, as a consumer reads them."""
     return [record.value for record in ask.everything_in(cluster.bootstrap_servers, topic)[0]]
 
 
@@ -49,7 +49,7 @@ def numbered(count: int, first: int = 0) -> list[bytes]:
 
 
 @pytest.mark.parametrize("times", [1, pytest.param(5, marks=pytest.mark.long)])
-def test_all_brokers_are_killed_at_once_and_every_replica_has_every_acknowledged_record(
+def test_every_replica_has_all_acked_records_after_all_brokers_are_killed(
     cluster: LocalCluster, times: int
 ) -> None:
     partitions = 4
@@ -69,7 +69,7 @@ def test_all_brokers_are_killed_at_once_and_every_replica_has_every_acknowledged
         )
 
 
-def test_a_wiped_broker_is_filled_again_and_votes(
+def test_wiped_broker_is_re_replicated_and_votes_again(
     cluster: LocalCluster,
 ) -> None:
     make_topic(cluster, "wiped")
@@ -80,17 +80,17 @@ def test_a_wiped_broker_is_filled_again_and_votes(
     wiped = next(broker_id for broker_id in BROKERS if broker_id != leader)
     cluster.kill_broker(wiped)
     shutil.rmtree(cluster.broker(wiped).data)
-    end_session_of(cluster.broker(wiped))  # it would keep the id for the dead one
+    end_session_of(cluster.broker(wiped))  # the old session would block the broker id
     cluster.start_broker(wiped)
     assert await_equal_replicas(cluster, "wiped") == before
-    # Leadership is handed to nobody who does not vote.
+    # Only a voter can become the leader, so this transfer shows that the replica votes.
     hand_over(cluster, "wiped", 0, wiped)
     send(cluster, "wiped", more := numbered(10, first=RECORDS))
     assert values_in(await_equal_replicas(cluster, "wiped")) == values + more
     assert stored(cluster, "wiped") == values + more
 
 
-def test_a_flipped_byte_of_a_follower_is_fetched_again_and_never_served(
+def test_corrupt_follower_is_re_replicated_and_never_serves_bad_data(
     cluster: LocalCluster,
 ) -> None:
     make_topic(cluster, "flipped")
@@ -106,13 +106,13 @@ def test_a_flipped_byte_of_a_follower_is_fetched_again_and_never_served(
     cluster.start_broker(damaged)
     assert await_equal_replicas(cluster, "flipped") == before
     await_in_step(cluster, "flipped")
-    # It has its vote back in the very term in which it lost its log.
+    # The replica regains its vote within the term in which it discarded its log.
     hand_over(cluster, "flipped", 0, damaged)
     until(lambda: leaders(cluster, "flipped") == [damaged])
     assert stored(cluster, "flipped") == values
 
 
-def test_followers_damaged_one_after_the_other_and_then_the_leader_starts_again(
+def test_leader_can_restart_after_both_followers_were_repaired(
     cluster: LocalCluster,
 ) -> None:
     make_topic(cluster, "in-turn")
@@ -138,7 +138,10 @@ def test_followers_damaged_one_after_the_other_and_then_the_leader_starts_again(
 
 
 def raft_state(place: Path) -> RaftState:
-    """As it is on the disk; it is replaced as a whole."""
+    """Read the Raft state from disk.
+
+    The file is replaced atomically, so the broker may be running.
+    """
     directory = RealDirectory(str(place))
     return load_raft_state(directory, seed=load_partition_identity(directory).checksum_seed)
 

@@ -1,4 +1,4 @@
-"""The broker shell over real sockets: start, answers, stop, fatal errors."""
+"""The server over real sockets, with a stub core: requests, start, stop and fatal errors."""
 
 import signal
 import subprocess
@@ -43,17 +43,17 @@ def produce(acks: int = -1, partitions: int = 1) -> ProduceRequest:
 
 
 def waiting_fetch(client: WireClient, broker: StubBroker) -> int:
-    """Send a fetch that waits and make sure that it has arrived."""
+    """Send a long-polling fetch, wait until the broker has it, and return its correlation id."""
     correlation = client.send(ApiKey.FETCH, FetchRequest(FOR_EVER_MS, 1, 1, []))
     client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
     assert broker.core.waiting
     return correlation
 
 
-# -- Answers ------------------------------------------------------------------------------
+# -- Responses ----------------------------------------------------------------------------
 
 
-def test_versions_names_the_broker_and_every_api_it_serves(tmp_path: Path) -> None:
+def test_versions_response_lists_cluster_id_and_supported_apis(tmp_path: Path) -> None:
     with StubBroker(tmp_path) as broker, broker.client() as client:
         answer = client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         assert answer.cluster_id == broker.core.context.cluster_id
@@ -61,7 +61,7 @@ def test_versions_names_the_broker_and_every_api_it_serves(tmp_path: Path) -> No
         assert answer.max_message_bytes == broker.config.max_message_bytes
 
 
-def test_a_produce_is_answered_after_its_flush(tmp_path: Path) -> None:
+def test_produce_response_is_sent_after_flush(tmp_path: Path) -> None:
     with StubBroker(tmp_path) as broker, broker.client() as client:
         answer = client.call_next(
             ApiKey.PRODUCE, produce(partitions=2), ProduceResponse, [b"abc", bytes(1 << 20)]
@@ -70,19 +70,19 @@ def test_a_produce_is_answered_after_its_flush(tmp_path: Path) -> None:
         until(lambda: len(broker.server._reactor.sessions) == 0)
 
 
-def test_large_frames_are_not_copied_in_and_small_ones_keep_nothing_alive(tmp_path: Path) -> None:
+def test_large_frames_are_zero_copy_and_small_frames_are_copied(tmp_path: Path) -> None:
     with StubBroker(tmp_path) as broker, broker.client() as client:
         frames = [b"small", bytes(100_000)]
         client.call_next(ApiKey.PRODUCE, produce(partitions=2), ProduceResponse, frames)
         assert broker.core.frames == [("bytes", 5), ("Frame", 100_000)]
 
 
-def test_many_answers_at_once_wait_for_room_and_for_no_clock(
+def test_queued_responses_are_sent_without_waiting_for_a_timer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reactor, "LOOK_MS", FOR_EVER_MS)
-    # zmq_poll may take in a signal between two looks of its own, and tell nobody: once in thousands
-    # of runs the sweep is needed, but a reactor that lives by it would need dozens of them.
+    # zmq_poll misses a wake-up about once in thousands of runs, so the periodic sweep must stay on.
+    # It is slow enough that a reactor that relied on it would time out, as it would need dozens.
     monkeypatch.setattr(reactor, "SWEEP_INTERVAL_MS", 15_000)
     with (
         StubBroker(tmp_path, heartbeat_interval_ms=FOR_EVER_MS) as broker,
@@ -95,18 +95,18 @@ def test_many_answers_at_once_wait_for_room_and_for_no_clock(
         assert [client.receive()[0].correlation_id for _ in sent] == sent
 
 
-def test_large_replies_arrive_whole_and_give_their_credit_back(tmp_path: Path) -> None:
+def test_large_responses_arrive_intact_and_release_their_buffer_space(tmp_path: Path) -> None:
     with StubBroker(tmp_path) as broker, broker.client() as client:
         for _ in range(3):
             client.send(ApiKey.FETCH, FetchRequest(0, 1, 8 << 20, []))
             _, frames = client.receive()
             assert frames == [bytes(8 << 20)]
-        # A waiting fetch is answered by the stop; by then all credit is back.
+        # Check after the broker has stopped, when all buffer space must have been released.
         sessions = broker.server._reactor.sessions
     assert sessions.outbound_bytes == 0
 
 
-def test_a_bug_in_a_handler_is_answered_and_the_broker_goes_on(
+def test_handler_exception_returns_internal_error_and_broker_continues(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with StubBroker(tmp_path) as broker, broker.client() as client:
@@ -121,7 +121,7 @@ def test_a_bug_in_a_handler_is_answered_and_the_broker_goes_on(
 # -- Start --------------------------------------------------------------------------------
 
 
-def test_it_announces_where_it_listens_and_writes_the_ready_file(tmp_path: Path) -> None:
+def test_start_prints_address_and_writes_ready_file(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     with StubBroker(tmp_path, ready_file=str(ready)) as broker:
         assert broker.lines[-1] == f"listening on {broker.endpoint}"
@@ -140,7 +140,7 @@ def test_ipv6_loopback_works(tmp_path: Path) -> None:
     assert broker.server.stop() == EXIT_OK
 
 
-def test_a_second_broker_on_the_same_directory_is_refused_before_it_listens(
+def test_second_broker_on_same_directory_fails_before_listening(
     tmp_path: Path,
 ) -> None:
     first, second = StubBroker(tmp_path), StubBroker(tmp_path)
@@ -155,7 +155,7 @@ def test_a_second_broker_on_the_same_directory_is_refused_before_it_listens(
         pass
 
 
-def test_a_port_that_is_taken_is_refused_with_a_way_out(tmp_path: Path) -> None:
+def test_port_in_use_fails_with_a_hint(tmp_path: Path) -> None:
     first = StubBroker(tmp_path / "1")
     with first:
         second = StubBroker(tmp_path / "2", listen=str(first.endpoint))
@@ -163,35 +163,35 @@ def test_a_port_that_is_taken_is_refused_with_a_way_out(tmp_path: Path) -> None:
             second.server.start()
         assert str(first.endpoint) in caught.value.cause
         assert "--listen" in caught.value.hint
-    # The lock was given back all the same.
+    # The failed start released the directory lock.
     with StubBroker(tmp_path / "2"):
         pass
 
 
-def test_a_directory_of_another_broker_is_refused(tmp_path: Path) -> None:
+def test_directory_of_another_broker_is_rejected(tmp_path: Path) -> None:
     with StubBroker(tmp_path):
         pass
     with pytest.raises(WrongDirectory):
         StubBroker(tmp_path, broker_id=1, zookeeper="127.0.0.1:1").server.start()
 
 
-def test_a_core_that_cannot_start_ends_the_start(tmp_path: Path) -> None:
+def test_core_start_error_fails_the_start(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path)
     build = broker.server._build_core
 
     def broken(context: object) -> object:
-        core = build(context)  # type: ignore[arg-type]  # handed through
+        core = build(context)  # type: ignore[arg-type]  # passed through
         core.start_error = LogDirFailed("planted")  # type: ignore[attr-defined]  # a StubCore
         return core
 
-    broker.server._build_core = broken  # type: ignore[assignment]  # the planted one
+    broker.server._build_core = broken  # type: ignore[assignment]  # test double
     with pytest.raises(LogDirFailed, match="planted"):
         broker.server.start()
     assert broker.server.wait() == EXIT_FAILED
     assert broker.lines == []
 
 
-def test_a_start_that_fails_leaves_nothing_behind(
+def test_failed_start_leaves_directory_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker = StubBroker(tmp_path)
@@ -206,7 +206,7 @@ def test_a_start_that_fails_leaves_nothing_behind(
 # -- Stop ---------------------------------------------------------------------------------
 
 
-def test_a_graceful_stop_answers_who_waits_and_exits_0(tmp_path: Path) -> None:
+def test_graceful_stop_answers_waiting_requests_and_exits_0(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path)
     broker.server.start()
     with broker.client() as client:
@@ -219,7 +219,7 @@ def test_a_graceful_stop_answers_who_waits_and_exits_0(tmp_path: Path) -> None:
     assert broker.server.failure is None
 
 
-def test_while_it_stops_writes_are_refused_and_reads_are_not(tmp_path: Path) -> None:
+def test_stopping_broker_rejects_writes_but_serves_reads(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path)
     broker.server.start()
     with broker.client() as client:
@@ -234,7 +234,7 @@ def test_while_it_stops_writes_are_refused_and_reads_are_not(tmp_path: Path) -> 
         assert broker.server.wait() == EXIT_OK
 
 
-def test_a_stop_that_takes_too_long_ends_anyway_and_says_so(tmp_path: Path) -> None:
+def test_stop_timeout_exits_with_an_error(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path, stop_timeout_ms=100)
     broker.server.start()
     broker.core.stop_hangs = True
@@ -244,20 +244,20 @@ def test_a_stop_that_takes_too_long_ends_anyway_and_says_so(tmp_path: Path) -> N
     assert broker.core.abandoned is not None
 
 
-def test_an_end_that_a_disk_holds_up_is_given_up_on(tmp_path: Path) -> None:
+def test_stop_blocked_by_disk_triggers_forced_exit(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path, stop_timeout_ms=100)
     gave_up, disk_answers = threading.Event(), threading.Event()
     broker.server._give_up = lambda wait_s: threading.Timer(wait_s, gave_up.set).start()
     broker.server.start()
     broker.core.context.shell.run(lambda: disk_answers.wait(20), lambda _result, _error: None)
     broker.server.request_stop()
-    # Here a process would end by force.
+    # At this point a real broker process would be forced to exit.
     assert gave_up.wait(20)
     disk_answers.set()
     assert broker.server.wait() == EXIT_OK
 
 
-def test_an_end_is_forced_while_a_call_into_c_keeps_the_interpreter() -> None:
+def test_forced_exit_works_while_c_code_holds_the_gil() -> None:
     program = (
         "import ctypes; from ringlog.broker.runtime.process_limits import end_process_in;"
         "pause = ctypes.PyDLL(None).pause; end_process_in(0.2); pause()"
@@ -268,7 +268,7 @@ def test_an_end_is_forced_while_a_call_into_c_keeps_the_interpreter() -> None:
     assert (ended.returncode, b"Timeout" in ended.stderr) == (1, True)
 
 
-def test_an_end_is_forced_without_the_interpreter_and_without_a_reader() -> None:
+def test_forced_exit_works_with_gil_held_and_stderr_blocked() -> None:
     program = (
         "import ctypes; from ringlog.broker.runtime import stdio, process_limits;"
         "stdio.LAST_WORDS_S = 0; pause = ctypes.PyDLL(None).pause;"
@@ -281,10 +281,10 @@ def test_an_end_is_forced_without_the_interpreter_and_without_a_reader() -> None
     assert ended.returncode == -signal.SIGALRM
 
 
-def test_a_stop_during_the_start_does_not_wait_for_its_end(
+def test_stop_during_start_does_not_wait_for_start_to_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(StubCore, "start", lambda _core, _on_done: None)  # it never ends
+    monkeypatch.setattr(StubCore, "start", lambda _core, _on_done: None)  # never completes
     broker = StubBroker(tmp_path)
     broker.server.request_stop()
     assert broker.server.serve() == EXIT_OK
@@ -295,7 +295,7 @@ def test_a_stop_during_the_start_does_not_wait_for_its_end(
 # -- Fatal errors -------------------------------------------------------------------------
 
 
-def test_a_failed_flush_answers_storage_failed_and_ends_with_1(tmp_path: Path) -> None:
+def test_failed_flush_returns_storage_failed_and_exits_1(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path)
     broker.server.start()
     with broker.client() as client:
@@ -312,7 +312,7 @@ def test_a_failed_flush_answers_storage_failed_and_ends_with_1(tmp_path: Path) -
     assert not broker.core.stopped
 
 
-def test_a_broken_callback_ends_the_broker(
+def test_exception_in_callback_stops_the_broker(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker = StubBroker(tmp_path)
@@ -327,7 +327,7 @@ def test_a_broken_callback_ends_the_broker(
     assert "Traceback" in caplog.text
 
 
-def test_an_error_while_waiters_are_told_still_ends_the_broker(tmp_path: Path) -> None:
+def test_error_while_failing_waiting_requests_still_stops_the_broker(tmp_path: Path) -> None:
     broker = StubBroker(tmp_path)
     broker.server.start()
     broker.core.abandon_fails = True

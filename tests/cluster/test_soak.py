@@ -1,4 +1,4 @@
-"""`ringlog soak` against a real broker: what is well, and what a stranger put there."""
+"""`ringlog soak` passes against a healthy broker, and detects foreign or missing records."""
 
 import json
 import shlex
@@ -22,7 +22,7 @@ def topics(broker: CliBroker) -> list[str]:
         return admin.list_topics()
 
 
-def test_a_run_judges_its_records_and_tidies_up(tmp_path: Path) -> None:
+def test_clean_run_passes_and_foreign_record_is_reported(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         options = ("--check", "--duration", "1.5", "--rest-every", "1", "--json")
         result = broker.run("soak", "verified", *options)
@@ -46,7 +46,7 @@ def test_a_run_judges_its_records_and_tidies_up(tmp_path: Path) -> None:
     assert judge_file(path).anomalies == {"phantom": 1}
 
 
-def test_records_that_are_deleted_are_lost_unless_somebody_may(tmp_path: Path) -> None:
+def test_deleted_records_count_as_lost_unless_deletions_are_allowed(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         where = ("verified", "--partition", "0", "--before-offset", "-1", "-b", broker.address)
         fault = shlex.join(command("topic", "delete-records", *where))
@@ -65,14 +65,14 @@ def test_records_that_are_deleted_are_lost_unless_somebody_may(tmp_path: Path) -
 
 
 def leave_the_group(soak: Soak) -> None:
-    """A part whose only member stops before the records come."""
+    """Run a soak phase whose only group member stops before the records arrive."""
     with soak.part() as part:
         part.members[0].stop()
         until(lambda: part.acknowledged > 100)
 
 
 @pytest.mark.long
-def test_what_a_group_was_never_given_is_judged_and_told(tmp_path: Path) -> None:
+def test_records_never_delivered_to_group_are_reported(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         with Admin(broker.address) as admin:
             admin.create_topic("verified")

@@ -1,4 +1,4 @@
-"""`tools/cluster` runs a cluster in the foreground, says where it is, and leaves nothing behind."""
+"""`tools/cluster` runs a cluster in the foreground, prints its addresses and cleans up on exit."""
 
 import os
 import re
@@ -24,7 +24,7 @@ PATIENCE_S = 90
 
 
 def free_base_port(brokers: int) -> int:
-    """A base port behind which all ports of that many brokers and ZooKeeper are free."""
+    """Return the start of a free port range that fits `brokers` brokers and ZooKeeper."""
     for _ in range(100):
         base = free_port()
         wanted = range(base, base + PORTS_PER_BROKER * (brokers + 1))
@@ -34,7 +34,7 @@ def free_base_port(brokers: int) -> int:
 
 
 class Run:
-    """The script, running; what it printed once all brokers served."""
+    """A running `tools/cluster` process and its start-up output."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self.process = process
@@ -50,7 +50,7 @@ class Run:
 
     @property
     def rows(self) -> list[list[str]]:
-        """The table: id, address, address for brokers, process id, data directory."""
+        """The rows of the printed table: id, client address, peer address, pid, data directory."""
         lines = self.text.splitlines()
         assert lines[0].split() == ["broker", "clients", "brokers", "process", "data"]
         return [line.split() for line in lines[1:] if line[0].isdigit()]
@@ -65,7 +65,7 @@ class Run:
         return line.partition("=")[2]
 
     def end(self) -> tuple[int, str]:
-        """(exit code, standard error)."""
+        """Wait for the script to exit, and return its exit code and standard error."""
         _, stderr = self.process.communicate(timeout=PATIENCE_S)
         return self.process.returncode, stderr
 
@@ -95,7 +95,7 @@ def runs(pid: int) -> bool:
     return True
 
 
-def test_a_cluster_starts_ends_in_order_and_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_cluster_stops_cleanly_and_restarts_with_its_data(tmp_path: Path) -> None:
     base = free_base_port(3)
     with script(tmp_path / "cluster", "--base-port", str(base)) as run:
         run.wait_until_it_serves()
@@ -119,7 +119,7 @@ def test_a_cluster_starts_ends_in_order_and_goes_on_where_it_was(tmp_path: Path)
         assert run.end() == (0, "")
 
 
-def test_a_broker_that_dies_is_reported_and_the_others_stay(
+def test_dead_broker_is_reported_and_others_keep_running(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     base = free_base_port(2)
@@ -148,7 +148,7 @@ def test_a_broker_that_dies_is_reported_and_the_others_stay(
     until(zookeeper.server.serves)
 
 
-def test_a_cluster_of_which_all_died_is_at_its_end(
+def test_script_exits_when_all_brokers_have_died(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     base = free_base_port(1)
@@ -161,7 +161,7 @@ def test_a_cluster_of_which_all_died_is_at_its_end(
     assert stderr.count("died") == 1
 
 
-def test_one_that_died_before_the_watch_began_is_reported(
+def test_broker_that_died_before_monitoring_began_is_reported(
     tmp_path: Path,
     zookeeper: ZooKeeperChroot,
     monkeypatch: pytest.MonkeyPatch,
@@ -179,7 +179,7 @@ def test_one_that_died_before_the_watch_began_is_reported(
     assert capsys.readouterr().err.count("died: signal 9") == 1
 
 
-def test_a_broker_that_cannot_start_is_shown_with_its_log_and_all_others_end(
+def test_failed_broker_start_shows_its_log_and_stops_the_others(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     (tmp_path / "broker-2").write_text("no folder")
@@ -194,7 +194,7 @@ def test_a_broker_that_cannot_start_is_shown_with_its_log_and_all_others_end(
     assert is_free(base)
 
 
-def test_taken_ports_are_named_before_anything_starts(tmp_path: Path) -> None:
+def test_ports_in_use_are_reported_before_anything_starts(tmp_path: Path) -> None:
     base = free_base_port(2)
     with (
         socket.create_server(("127.0.0.1", base + 10)),
@@ -217,14 +217,14 @@ def test_taken_ports_are_named_before_anything_starts(tmp_path: Path) -> None:
         (["--broker", "3"], "unrecognized arguments"),
     ],
 )
-def test_bad_usage_is_refused(tmp_path: Path, options: list[str], cause: str) -> None:
+def test_invalid_arguments_are_rejected(tmp_path: Path, options: list[str], cause: str) -> None:
     with script(tmp_path, *options) as run:
         code, stderr = run.end()
     assert code == 2
     assert cause in stderr
 
 
-def test_ports_that_do_not_fit_are_refused(tmp_path: Path) -> None:
+def test_port_range_past_65535_is_rejected(tmp_path: Path) -> None:
     with script(tmp_path, "--base-port", "65530") as run:
         code, stderr = run.end()
     assert code == 1

@@ -1,4 +1,4 @@
-"""`tools/zookeeper` runs one server in the foreground and leaves none behind."""
+"""`tools/zookeeper` runs a server in the foreground and stops it on exit."""
 
 import os
 import signal
@@ -33,7 +33,7 @@ def script(*arguments: str | Path) -> Iterator["subprocess.Popen[str]"]:
 
 
 def text_of(process: "subprocess.Popen[str]") -> str:
-    """All that it prints once the server serves."""
+    """Wait until the server is ready, and return the script's start-up output."""
     assert process.stdout is not None
     lines = []
     for line in process.stdout:
@@ -44,7 +44,7 @@ def text_of(process: "subprocess.Popen[str]") -> str:
 
 
 def server_in(text: str) -> int:
-    """Process id of the server."""
+    """Extract the server's process id from the start-up output."""
     words = text.splitlines()[0].split()
     assert words[:3] == ["ZooKeeper", "serves", "on"], words
     return int(words[-1])
@@ -60,9 +60,7 @@ def runs(pid: int) -> bool:
 
 @pytest.mark.usefixtures("no_ignored_signals")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_it_serves_until_a_signal_and_ends_its_server(
-    tmp_path: Path, number: signal.Signals
-) -> None:
+def test_signal_stops_the_server_and_exits_0(tmp_path: Path, number: signal.Signals) -> None:
     port = free_port()
     with script("--port", str(port), "--data-dir", tmp_path / "zookeeper") as process:
         text = text_of(process)
@@ -75,7 +73,7 @@ def test_it_serves_until_a_signal_and_ends_its_server(
     assert not runs(server_in(text))
 
 
-def test_signals_while_it_ends_leave_no_server_behind(tmp_path: Path) -> None:
+def test_repeated_signals_during_shutdown_leave_no_server_running(tmp_path: Path) -> None:
     with script("--port", str(free_port()), "--data-dir", tmp_path) as process:
         pid = server_in(text_of(process))
         for _ in range(20):
@@ -85,7 +83,7 @@ def test_signals_while_it_ends_leave_no_server_behind(tmp_path: Path) -> None:
     assert not runs(pid)
 
 
-def test_a_server_that_dies_is_a_failure_with_its_log(tmp_path: Path) -> None:
+def test_server_crash_exits_1_and_shows_its_log(tmp_path: Path) -> None:
     with script("--port", str(free_port()), "--data-dir", tmp_path) as process:
         os.kill(server_in(text_of(process)), signal.SIGKILL)
         _, stderr = process.communicate(timeout=PATIENCE_S)
@@ -95,7 +93,7 @@ def test_a_server_that_dies_is_a_failure_with_its_log(tmp_path: Path) -> None:
     assert "Traceback" not in stderr
 
 
-def test_a_taken_port_is_one_line_and_a_hint(
+def test_port_in_use_prints_error_and_hint(
     tmp_path: Path, shared_zookeeper: ZooKeeperProcess
 ) -> None:
     with script("--port", str(shared_zookeeper.port), "--data-dir", tmp_path) as process:
@@ -105,7 +103,7 @@ def test_a_taken_port_is_one_line_and_a_hint(
 
 
 @pytest.mark.parametrize("port", ["0", "65536", "x"])
-def test_what_is_no_port_is_refused(tmp_path: Path, port: str) -> None:
+def test_invalid_port_is_rejected(tmp_path: Path, port: str) -> None:
     with script("--port", port, "--data-dir", tmp_path) as process:
         _, stderr = process.communicate(timeout=PATIENCE_S)
     assert process.returncode == 2

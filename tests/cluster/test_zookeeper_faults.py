@@ -1,4 +1,4 @@
-"""Whole brokers under the faults Z1 to Z6 of ZooKeeper: records flow on, nothing is doubled."""
+"""Broker processes keep serving records through ZooKeeper outages, expiries and lost responses."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -47,7 +47,7 @@ from tests.fixtures.zookeeper import (
 def cluster(
     tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
-    """As `three_brokers` says."""
+    """A `three_brokers` cluster with long sessions."""
     with three_brokers(tmp_path, zookeeper, proxy) as made:
         yield made
 
@@ -59,7 +59,7 @@ def three_brokers(
     proxy: CuttingProxy,
     settings_of_1: Mapping[str, str] = LONG_SESSION,
 ) -> Iterator[LocalCluster]:
-    """Of them broker 1 sees ZooKeeper through the proxy and is the controller."""
+    """Start three brokers. Broker 1 is the controller and reaches ZooKeeper through the proxy."""
     chroot = zookeeper.hosts.partition("/")[2]
     through = {1: f"{proxy.address}/{chroot}"}
     made = LocalCluster(folder, zookeeper.hosts, zookeeper_of=through, settings=LONG_SESSION)
@@ -75,14 +75,17 @@ def three_brokers(
 
 
 def broker_1_has_the_office(cluster: LocalCluster) -> bool:
-    """If a stall has cost broker 1 its session, whoever came in goes, and comes back without."""
+    """Return True if broker 1 is the controller. Otherwise restart the current controller.
+
+    A machine stall can expire broker 1's session, and the restart forces another election.
+    """
     controller = await_whole(cluster)
     if controller != 1:
         cluster.restart_broker(controller)
     return controller == 1
 
 
-def test_z1_zookeeper_is_killed_and_only_administration_waits(
+def test_zookeeper_outage_affects_only_administration(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess
 ) -> None:
     with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
@@ -90,7 +93,8 @@ def test_z1_zookeeper_is_killed_and_only_administration_waits(
         go_on_without_zookeeper(cluster)
         with Traffic(cluster.addresses) as traffic:
             own_zookeeper.kill()
-            # Also before anybody knows that it is away, and whoever was the controller.
+            # Every broker fails promptly, including the controller, even before it detects the
+            # outage.
             for address in cluster.addresses:
                 error, after_s = refusal(address)
                 assert isinstance(error, RegistryUnavailable)
@@ -106,7 +110,7 @@ def test_z1_zookeeper_is_killed_and_only_administration_waits(
         send(cluster.addresses, b"from a new producer")
         before = read(cluster.addresses)
         cluster.kill_broker(2)
-        cluster.start_broker(2)  # from what it kept
+        cluster.start_broker(2)  # starts from its cached copy of the registry
         assert not status_of(cluster.addresses[1]).registry_connected
         send(cluster.addresses, b"after a restart without ZooKeeper")
         added = b"after a restart without ZooKeeper"
@@ -121,13 +125,13 @@ def test_z1_zookeeper_is_killed_and_only_administration_waits(
 def expiring(
     tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
-    """As `three_brokers` says; the session of broker 1 ends 3 s behind its last word."""
+    """A `three_brokers` cluster in which broker 1 has a 3 s session timeout."""
     settings = {"RINGLOG_ZOOKEEPER_SESSION_TIMEOUT_MS": str(RENEWED_SOON_MS)}
     with three_brokers(tmp_path, zookeeper, proxy, settings) as made:
         yield made
 
 
-def test_z2_a_session_expires_and_the_data_path_does_not_notice(
+def test_session_expiry_does_not_affect_produce_and_fetch(
     expiring: LocalCluster, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     cluster = expiring
@@ -143,16 +147,16 @@ def test_z2_a_session_expires_and_the_data_path_does_not_notice(
         await_whole(cluster, [2, 3])
         send(others, b"when they know")
         assert all(b"when they know" in rows for rows in read(others))
-        create_topic(cluster, "meanwhile", broker_ids=[2, 3])  # the office went to one of them
+        create_topic(cluster, "meanwhile", broker_ids=[2, 3])  # broker 2 or 3 is now the controller
         with Admin(others) as admin:
             assert {row.leader for row in admin.describe_topic("orders").partitions} == {1, 2, 3}
         proxy.restore()
         await_whole(cluster)
         traffic.advance()
-        assert registrations(client) == came_and_went + 2  # gone once, come once
+        assert registrations(client) == came_and_went + 2  # one deletion and one creation
 
 
-def test_z3_a_black_hole_of_four_sessions(
+def test_black_hole_lasting_four_session_timeouts(
     tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     with (
@@ -165,7 +169,7 @@ def test_z3_a_black_hole_of_four_sessions(
             proxy.pause()
             until(lambda: not status_of(cluster.addresses[0]).registry_connected)
             seen = status_of(cluster.addresses[0])
-            assert seen.controller != 1  # by its own timer
+            assert seen.controller != 1  # its own session timer has expired
             until(lambda: registered_ids(client) == [2, 3])
             without_1 = registrations(client)
             traffic.run_for(4 * SHORT_SESSION_MS)
@@ -182,7 +186,7 @@ def test_z3_a_black_hole_of_four_sessions(
         assert "meanwhile" in topics_of(cluster.addresses[0])
 
 
-def test_z4_connections_to_zookeeper_that_are_reset_cost_nothing(
+def test_connection_resets_keep_sessions_and_controller(
     tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     through = f"{proxy.address}/{zookeeper.hosts.partition('/')[2]}"
@@ -195,7 +199,7 @@ def test_z4_connections_to_zookeeper_that_are_reset_cost_nothing(
         with Traffic(cluster.addresses) as traffic, cluster.admin() as admin:
             came_and_went = registrations(client)
             for number in range(5):
-                proxy.cut()  # all watches are gone
+                proxy.cut()  # this drops all watches
                 admin.create_topic(f"t{number}", partitions=3, replication_factor=1)
             traffic.advance()
             assert await_whole(cluster) == controller
@@ -204,7 +208,7 @@ def test_z4_connections_to_zookeeper_that_are_reset_cost_nothing(
         until(lambda: all(topics_of(address) == wanted for address in cluster.addresses))
 
 
-def test_z5_a_broker_killed_and_started_at_once_waits_for_its_dead_session(
+def test_restart_waits_for_previous_session_and_duplicate_id_is_rejected(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot, tmp_path: Path
 ) -> None:
     make_topic(cluster)
@@ -224,7 +228,7 @@ def test_z5_a_broker_killed_and_started_at_once_waits_for_its_dead_session(
         send(cluster.addresses, b"after")
         assert read(cluster.addresses) == [[b"before", b"after"]] * PARTITIONS
 
-        # Another data directory with the same id, while its owner lives.
+        # Start a second broker with the same id and another data directory while the first runs.
         owner = owner_of(client, 3)
         thief = ringlog(
             *("broker", "--id", "3", "--listen", "127.0.0.1:0"),
@@ -236,7 +240,7 @@ def test_z5_a_broker_killed_and_started_at_once_waits_for_its_dead_session(
         assert registrations(client) == came_and_went + 2
 
 
-def test_z6_the_answer_to_a_create_is_lost_and_there_is_one_topic(
+def test_lost_response_creates_or_deletes_topic_exactly_once(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b"/topics/orders"))
@@ -257,7 +261,7 @@ def test_z6_the_answer_to_a_create_is_lost_and_there_is_one_topic(
     assert read(cluster.addresses) == [[b"once"]] * PARTITIONS
 
 
-def test_z6_the_answer_is_lost_and_the_office_with_it(
+def test_lost_response_followed_by_controller_change(
     expiring: LocalCluster, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> None:
     cluster = expiring
@@ -265,7 +269,7 @@ def test_z6_the_answer_is_lost_and_the_office_with_it(
 
     def and_nobody_gets_in(chunk: bytes) -> bool:
         if reply(chunk):
-            proxy._stop_listening()  # on the proxy's thread
+            proxy._stop_listening()  # this callback runs on the proxy's thread
             return True
         return False
 
@@ -278,10 +282,10 @@ def test_z6_the_answer_is_lost_and_the_office_with_it(
         made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
         assert lost.wait(PATIENCE_S)
         assert await_whole(cluster, [2, 3]) != 1
-        # It was made, and waits for the broker that cannot know of it.
+        # The topic is in the registry, and waits for broker 1, which cannot see it.
         assert topic_node(client, "orders")["state"] == "creating"
         assert not made.done()
-        proxy.restore()  # whoever administers now goes on from what the registry holds
+        proxy.restore()  # the new controller continues from the state in the registry
         topic_uuid = made.result(PATIENCE_S).topic_uuid
         await_whole(cluster)
         assert client.get_children("/ringlog/topics") == ["orders"]
@@ -296,7 +300,7 @@ def topics_of(address: str) -> list[str]:
 
 
 def owner_of(client: KazooClient, broker_id: int) -> int:
-    """Session that holds a broker's node."""
+    """Return the id of the session that owns a broker's znode."""
     stat = client.exists(f"/ringlog/brokers/ids/{broker_id}")
     assert stat is not None
     return int(stat.ephemeralOwner)

@@ -1,7 +1,7 @@
-"""Fault Z8: a broker dies, and neither ZooKeeper nor the other brokers are overrun.
+"""A broker's death causes no thundering herd on ZooKeeper or on the other brokers.
 
-What is counted: requests that ZooKeeper received (`zk_packets_received` of `mntr`) less what the
-brokers that are left send while nothing happens, and the metadata requests that were answered.
+The test counts the packets that ZooKeeper received (`zk_packets_received` in `mntr`), minus the
+idle traffic of the surviving brokers, and the metadata responses that the clients received.
 """
 
 import subprocess
@@ -29,35 +29,41 @@ CLIENTS_PER_PROCESS = 50
 IDLE_S = 2
 READS_PER_BROKER = 20
 AT_FIRST_PER_CLIENT_AND_S = 16.0
-"""A client that waits for a leader asks each 50 to 100 ms for about as long as an election takes
-(`refresher.ELECTION_QUESTIONS`); then its pauses double to 1 s. They begin anew when an answer
-brings something new: the broker has gone from the list, another one is the controller."""
+"""The limit on metadata requests per client and second just after the failure.
+
+A client that is waiting for a leader polls every 50 to 100 ms for about the length of an election
+(see `client/network/metadata_refresh.py`). Its backoff then doubles up to 1 s. The backoff resets
+when the metadata changes, for example when the broker is deregistered or the controller changes.
+"""
 CALM_PER_CLIENT_AND_S = 2.0
-"""At the end of that the pause is 0.5 to 1 s (`retry_backoff_max_ms`)."""
+"""The limit once the backoff has reached its maximum of 0.5 to 1 s (`retry_backoff_max_ms`)."""
 CALM_S = 2
-"""So many seconds in a row have to be calm. They come about 6 s behind the death: ZooKeeper notices
-it within 2 s, and four more until the pauses are long again."""
+"""The number of consecutive seconds for which the rate must stay within the lower limit.
+
+This happens about 6 s after the kill: 2 s for ZooKeeper to notice it, and 4 s for the backoff to
+grow.
+"""
 
 
 class Counts(NamedTuple):
-    """What one death cost."""
+    """The load caused by one broker failure."""
 
     reads: float
-    """Packets ZooKeeper received until the clients were calm, beyond the idle ones."""
+    """The packets above the idle rate that ZooKeeper received until the clients backed off."""
     idle_per_s: float
-    """Packets that each broker sends while nothing happens."""
+    """The packets per second that each idle broker sends."""
     metadata_per_s: list[float]
-    """Metadata answers of all clients, second by second."""
+    """The rate of metadata responses to all clients, for each second."""
 
 
 class Herd:
-    """Processes of clients."""
+    """A set of `herd_of_clients.py` processes."""
 
     def __init__(self, processes: "list[subprocess.Popen[str]]") -> None:
         self._processes = processes
 
     def count(self) -> tuple[int, int]:
-        """(answers to metadata requests since the beginning, connections)."""
+        """Return the total number of metadata responses so far, and of open connections."""
         for process in self._processes:
             assert process.stdin is not None
             process.stdin.write("\n")
@@ -66,9 +72,10 @@ class Herd:
         return sum(int(line[0]) for line in lines), sum(int(line[1]) for line in lines)
 
     def rates_until_calm(self, calm_per_s: float) -> list[float]:
-        """Metadata answers per second, second by second, until so many were not exceeded.
+        """Sample the metadata response rate each second, until it stays at or below the limit.
 
-        Each is counted over a time that has the asking in it at both ends: a stall makes it less.
+        Each interval includes the time to query the processes at both ends, so a stall can only
+        lower a rate.
         """
         pause = threading.Event()
         rates: list[float] = []
@@ -93,7 +100,7 @@ class Herd:
 
 @contextmanager
 def herd(cluster: LocalCluster, clients: int) -> Iterator[Herd]:
-    """So many clients, at work."""
+    """Run `clients` producers and consumers during the block."""
     sizes = [min(CLIENTS_PER_PROCESS, clients - n) for n in range(0, clients, CLIENTS_PER_PROCESS)]
     processes = [
         subprocess.Popen(
@@ -121,10 +128,10 @@ def herd(cluster: LocalCluster, clients: int) -> Iterator[Herd]:
 
 @pytest.fixture
 def cluster(tmp_path: Path, own_zookeeper: ZooKeeperProcess) -> Iterator[LocalCluster]:
-    """Broker 1 is the controller, and ZooKeeper notices its death soon.
+    """A cluster in which broker 1 is the controller and has a short session timeout.
 
-    The sessions of the others outlive a stall of this machine under so many clients: they would be
-    counted.
+    The other brokers keep the default timeout, which survives a stall under this load. An expiry of
+    their sessions would inflate the counts.
     """
     made = LocalCluster(tmp_path / "brokers", own_zookeeper.address)
     made.broker(1).settings = SHORT_SESSION
@@ -139,7 +146,7 @@ def cluster(tmp_path: Path, own_zookeeper: ZooKeeperProcess) -> Iterator[LocalCl
 
 
 def death(cluster: LocalCluster, server: ZooKeeperProcess, clients: int) -> Counts:
-    """Kill broker 1 under that many clients, and count."""
+    """Kill broker 1 while `clients` clients run, and measure the resulting load."""
     left = len(cluster.brokers) - 1
     pause = threading.Event()
     with herd(cluster, clients) as crowd, ThreadPoolExecutor(1) as aside:
@@ -150,7 +157,7 @@ def death(cluster: LocalCluster, server: ZooKeeperProcess, clients: int) -> Coun
         rates = aside.submit(crowd.rates_until_calm, clients * CALM_PER_CLIENT_AND_S)
         present = int(server.mntr()["zk_ephemerals_count"])
         cluster.kill_broker(1)
-        # One answer tells that its nodes have gone and how much had come by then.
+        # Each `mntr` sample has both the number of ephemeral znodes and the packet count.
         seen: list[dict[str, str]] = [server.mntr()]
 
         def has_gone() -> bool:
@@ -171,12 +178,12 @@ def packets(server: ZooKeeperProcess) -> int:
 
 
 @pytest.mark.parametrize("clients", [50, pytest.param(200, marks=pytest.mark.long)])
-def test_z8_a_broker_dies_under_many_clients(
+def test_broker_death_with_many_clients_causes_bounded_load(
     cluster: LocalCluster,
     own_zookeeper: ZooKeeperProcess,
     clients: int,
 ) -> None:
     counts = death(cluster, own_zookeeper, clients)
-    sys.stdout.write(f"{clients} clients: {counts}\n")  # pytest -rP shows it
+    sys.stdout.write(f"{clients} clients: {counts}\n")  # shown by pytest -rP
     assert counts.reads <= READS_PER_BROKER * len(cluster.brokers), counts
     assert max(counts.metadata_per_s) <= clients * AT_FIRST_PER_CLIENT_AND_S, counts

@@ -1,4 +1,4 @@
-"""Fault Z7 for whole brokers: ZooKeeper is wiped or put back, and no record goes with it."""
+"""Broker processes lose no records when ZooKeeper is wiped or restored from an old backup."""
 
 from functools import partial
 from pathlib import Path
@@ -31,7 +31,7 @@ from tests.fixtures.zookeeper import ZooKeeperProcess, zookeeper_client
 
 
 @pytest.mark.parametrize("while_down", [False, True], ids=["running", "down"])
-def test_z7_zookeeper_is_wiped_and_nothing_is_deleted(
+def test_wiped_zookeeper_deletes_no_data(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess, while_down: bool
 ) -> None:
     with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
@@ -46,7 +46,7 @@ def test_z7_zookeeper_is_wiped_and_nothing_is_deleted(
         cluster.start()
         serves_on_and_refuses_changes(cluster, "the registry was wiped", held)
         with zookeeper_client(own_zookeeper.address) as client:
-            assert client.get_children("/") == ["zookeeper"]  # nobody made anything of it
+            assert client.get_children("/") == ["zookeeper"]  # no broker has recreated any znode
         assert read(cluster.addresses)[0][:1] == [b"before"]
         is_put_right(cluster, held)
         with cluster.admin() as admin:
@@ -56,7 +56,7 @@ def test_z7_zookeeper_is_wiped_and_nothing_is_deleted(
 
 
 @pytest.mark.parametrize("while_down", [False, True], ids=["running", "down"])
-def test_z7_zookeeper_is_put_back_and_nothing_moves_back(
+def test_restored_zookeeper_rolls_back_no_topics(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess, while_down: bool
 ) -> None:
     with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
@@ -87,7 +87,7 @@ def test_z7_zookeeper_is_put_back_and_nothing_moves_back(
 
 
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["away", "wiped"])
-def test_a_cluster_stopped_broker_by_broker_finds_itself_without_the_registry(
+def test_cluster_stopped_one_broker_at_a_time_restarts_without_registry(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess, is_wiped: bool
 ) -> None:
     with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
@@ -117,8 +117,8 @@ def _has_trouble(address: str, trouble: str) -> bool:
 def serves_on_and_refuses_changes(
     cluster: LocalCluster, trouble: str, held: dict[str, set[str]]
 ) -> None:
-    """While the registry is lost: records flow, administration is refused, nothing is touched."""
-    # All of them first: a request goes on to whoever was the controller.
+    """Check that brokers serve records, reject admin requests and keep their directories."""
+    # Wait for all brokers first, because requests are redirected to the former controller.
     for address in cluster.addresses:
         until(partial(_has_trouble, address, trouble))
     for address in cluster.addresses:
@@ -136,7 +136,7 @@ def serves_on_and_refuses_changes(
 
 
 def is_put_right(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
-    """One broker's knowledge is written again, all follow it, and topics can be made."""
+    """Republish the registry, and check that the cluster is healthy and accepts admin requests."""
     until(lambda: is_republished(cluster))
     await_whole(cluster)
     assert directories(cluster) == held
@@ -149,8 +149,8 @@ def is_put_right(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
 
 
 def is_republished(cluster: LocalCluster) -> bool:
-    """Write one broker's knowledge; False when this machine stalled, and it is to be repeated."""
-    # Whoever saw the newest version: all have, here.
+    """Run `ringlog cluster republish`. Return False if it timed out and must be retried."""
+    # The source must have the newest registry version, which all brokers have in these tests.
     done = ringlog("cluster", "republish", "--broker", "2", "-b", cluster.bootstrap_servers)
     stalled = b"ZooKeeper does not answer" in done.stderr.replace(b"\n", b" ")
     assert done.returncode == 0 or stalled, done.stderr

@@ -1,4 +1,4 @@
-"""The tests' ZooKeeper does to real clients what its methods say, and shows its log on failure."""
+"""Tests of the ZooKeeper server fixture itself, with real clients."""
 
 import os
 import socket
@@ -32,7 +32,7 @@ def create(server: ZooKeeperProcess, name: str) -> None:
         client.create(f"/{name}", b"x")
 
 
-def test_what_was_written_outlives_kill_and_restart_on_the_same_port(
+def test_data_and_port_survive_kill_and_restart(
     own_zookeeper: ZooKeeperProcess,
 ) -> None:
     address = own_zookeeper.address
@@ -47,7 +47,7 @@ def test_what_was_written_outlives_kill_and_restart_on_the_same_port(
     assert names_at(own_zookeeper) == {"kept"}
 
 
-def test_kill_is_at_once_and_stop_ends_it_in_order(own_zookeeper: ZooKeeperProcess) -> None:
+def test_stop_and_kill_end_the_process(own_zookeeper: ZooKeeperProcess) -> None:
     first = own_zookeeper.pid
     own_zookeeper.stop()
     with pytest.raises(ProcessLookupError):
@@ -57,11 +57,11 @@ def test_kill_is_at_once_and_stop_ends_it_in_order(own_zookeeper: ZooKeeperProce
     own_zookeeper.kill()
     with pytest.raises(ProcessLookupError):
         os.kill(second, 0)
-    own_zookeeper.kill()  # ended already: nothing to do
+    own_zookeeper.kill()  # does nothing if the server is already down
     own_zookeeper.stop()
 
 
-def test_a_wiped_server_knows_nothing(own_zookeeper: ZooKeeperProcess) -> None:
+def test_wipe_removes_all_znodes(own_zookeeper: ZooKeeperProcess) -> None:
     create(own_zookeeper, "forgotten")
     own_zookeeper.kill()
     own_zookeeper.wipe()
@@ -69,7 +69,7 @@ def test_a_wiped_server_knows_nothing(own_zookeeper: ZooKeeperProcess) -> None:
     assert names_at(own_zookeeper) == set()
 
 
-def test_a_restored_server_knows_what_it_knew_at_the_backup(
+def test_restore_returns_to_the_backup(
     own_zookeeper: ZooKeeperProcess,
 ) -> None:
     create(own_zookeeper, "old")
@@ -84,7 +84,9 @@ def test_a_restored_server_knows_what_it_knew_at_the_backup(
     assert names_at(own_zookeeper) == {"old"}
 
 
-def test_its_data_is_not_touched_while_it_runs(shared_zookeeper: ZooKeeperProcess) -> None:
+def test_wipe_backup_and_restore_require_a_stopped_server(
+    shared_zookeeper: ZooKeeperProcess,
+) -> None:
     for method in ("wipe", "backup", "restore"):
         with pytest.raises(AssertionError, match="stop or kill it first"):
             getattr(shared_zookeeper, method)()
@@ -92,16 +94,16 @@ def test_its_data_is_not_touched_while_it_runs(shared_zookeeper: ZooKeeperProces
 
 
 @pytest.mark.parametrize("session_ms", [MIN_SESSION_MS, MAX_SESSION_MS])
-def test_sessions_may_be_a_second_short_and_a_minute_long(
+def test_session_timeouts_from_one_second_to_one_minute_are_granted(
     shared_zookeeper: ZooKeeperProcess, session_ms: int
 ) -> None:
-    # The server decides how long the session lasts, not what the client asked for. One that a
-    # stall ends is made anew.
+    # Check the timeout that the server granted, not the one requested. Poll, because a stall can
+    # expire the session and force a new one.
     with zookeeper_client(shared_zookeeper.address, timeout_s=session_ms / 1000):
         until(lambda: f"to={session_ms}" in shared_zookeeper.four_letter("cons"))
 
 
-def test_its_figures_count(own_zookeeper: ZooKeeperProcess) -> None:
+def test_mntr_reports_metrics(own_zookeeper: ZooKeeperProcess) -> None:
     before = own_zookeeper.mntr()
     create(own_zookeeper, "one-more")
     after = own_zookeeper.mntr()
@@ -109,7 +111,7 @@ def test_its_figures_count(own_zookeeper: ZooKeeperProcess) -> None:
     assert after["zk_server_state"] == "standalone"
 
 
-def test_two_tests_do_not_see_each_others_nodes(
+def test_chroots_are_isolated(
     zookeeper: ZooKeeperChroot, shared_zookeeper: ZooKeeperProcess
 ) -> None:
     other = shared_zookeeper.make_chroot("other-test")
@@ -120,7 +122,7 @@ def test_two_tests_do_not_see_each_others_nodes(
     assert zookeeper.server is shared_zookeeper
 
 
-def test_every_path_may_be_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_paths_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "java").symlink_to(find_java())
     monkeypatch.chdir(tmp_path)
@@ -130,7 +132,7 @@ def test_every_path_may_be_relative(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert {path.name for path in tmp_path.iterdir()} == {"bin", "zookeeper"}
 
 
-def test_a_server_that_cannot_start_shows_its_log(tmp_path: Path) -> None:
+def test_failed_start_shows_server_log(tmp_path: Path) -> None:
     server = ZooKeeperProcess(tmp_path)
     server.settings = replace(server.settings, more={"tickTime": "soon"})
     with pytest.raises(ZooKeeperFailed, match=r'exit code \d+(?s:.*)For input string: "soon"'):
@@ -138,7 +140,7 @@ def test_a_server_that_cannot_start_shows_its_log(tmp_path: Path) -> None:
     assert not server.is_running
 
 
-def test_a_taken_port_is_named(tmp_path: Path, shared_zookeeper: ZooKeeperProcess) -> None:
+def test_port_in_use_is_reported(tmp_path: Path, shared_zookeeper: ZooKeeperProcess) -> None:
     server = ZooKeeperProcess(tmp_path, port=shared_zookeeper.port)
     with pytest.raises(ZooKeeperFailed, match=f"{shared_zookeeper.address} is taken"):
         server.start()
@@ -151,7 +153,7 @@ def fail_inside(server: ZooKeeperProcess) -> None:
         raise KeyError("a test that fails")
 
 
-def test_a_failing_test_shows_the_servers_log(tmp_path: Path) -> None:
+def test_exception_in_block_gets_server_log_attached(tmp_path: Path) -> None:
     server = ZooKeeperProcess(tmp_path)
     with pytest.raises(KeyError) as failure:
         fail_inside(server)
@@ -162,7 +164,7 @@ def test_a_failing_test_shows_the_servers_log(tmp_path: Path) -> None:
 
 
 def make_pair(folder: Path, name: str, signer: str | None = None) -> Path:
-    """A key with its certificate in one PEM file; signed by itself unless a signer is named."""
+    """Create a PEM file with a key and a certificate, self-signed unless `signer` is given."""
     key, certificate = folder / f"{name}.key", folder / f"{name}.crt"
     signing = (
         ["-CA", str(folder / f"{signer}.crt"), "-CAkey", str(folder / f"{signer}.key")]
@@ -183,7 +185,7 @@ def make_pair(folder: Path, name: str, signer: str | None = None) -> Path:
     return both
 
 
-def test_over_tls_only_a_client_with_a_certificate_gets_in(tmp_path: Path) -> None:
+def test_tls_requires_a_trusted_client_certificate(tmp_path: Path) -> None:
     make_pair(tmp_path, "authority")
     tls = Tls(
         key_and_certificate=make_pair(tmp_path, "server", "authority"),
@@ -206,7 +208,7 @@ def test_over_tls_only_a_client_with_a_certificate_gets_in(tmp_path: Path) -> No
         until(server.serves)
 
 
-def test_a_free_port_is_outside_the_range_of_outgoing_connections() -> None:
+def test_free_port_is_below_the_ephemeral_range() -> None:
     for _ in range(50):
         port = free_port()
         assert port < first_ephemeral_port()

@@ -1,4 +1,4 @@
-"""A registry in a real ZooKeeper, while nothing fails."""
+"""The ZooKeeper registry against a real, healthy server."""
 
 import threading
 from collections.abc import Iterator, Sequence
@@ -42,12 +42,12 @@ def world(server: ZooKeeperProcess, request: pytest.FixtureRequest) -> Iterator[
         yield made
 
 
-def test_the_first_start_makes_the_registry_and_later_ones_find_it(world: Registries) -> None:
+def test_first_start_creates_cluster_id_and_later_starts_read_it(world: Registries) -> None:
     assert world.fetch(propose=CLUSTER) == CLUSTER
     assert world.fetch(propose="another") == CLUSTER
 
 
-def test_first_starts_at_once_agree(world: Registries) -> None:
+def test_concurrent_first_starts_agree_on_cluster_id(world: Registries) -> None:
     proposals = [f"cluster-{number}" for number in range(5)]
     found: list[str] = []
     threads = [
@@ -62,13 +62,13 @@ def test_first_starts_at_once_agree(world: Registries) -> None:
     assert len(set(found)) == 1
 
 
-def test_topics_live_from_creating_to_gone_and_every_broker_sees_it(world: Registries) -> None:
+def test_topic_lifecycle_is_visible_to_every_broker(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
     made = controller.create_topic(topic())
     assert made.state is TopicState.CREATING
-    assert controller.create_topic(topic()) == made  # the same request
+    assert controller.create_topic(topic()) == made  # a retry with the same request id
     online = controller.set_online("orders", made.topic_uuid)
     assert online.state is TopicState.ONLINE
     altered = controller.alter_topic("orders", b"", {"retention.ms": "5"})
@@ -89,7 +89,7 @@ def test_topics_live_from_creating_to_gone_and_every_broker_sees_it(world: Regis
     assert one.view().version == 8
 
 
-def test_a_refused_change_changes_nothing(world: Registries) -> None:
+def test_rejected_change_leaves_view_unchanged(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -112,7 +112,7 @@ def test_only_the_controller_changes_topics(world: Registries) -> None:
     assert not other.view().topics
 
 
-def test_a_change_is_visible_and_told_before_its_method_returns(world: Registries) -> None:
+def test_change_is_visible_and_notified_before_method_returns(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -125,7 +125,7 @@ def test_a_change_is_visible_and_told_before_its_method_returns(world: Registrie
     assert (1, False) in seen
 
 
-def test_the_office_passes_on_when_the_controller_leaves(world: Registries) -> None:
+def test_another_broker_becomes_controller_when_controller_leaves(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -138,21 +138,21 @@ def test_the_office_passes_on_when_the_controller_leaves(world: Registries) -> N
     other.create_topic(topic())
 
 
-def test_a_deposed_controller_is_refused_by_its_epoch(world: Registries) -> None:
+def test_deposed_controller_is_fenced_by_epoch(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
     with world.client() as client:
         data, _ = client.get("/ringlog/controller_epoch")
-        client.set("/ringlog/controller_epoch", data)  # somebody was elected since
+        client.set("/ringlog/controller_epoch", data)  # bump the znode version, as an election does
     with pytest.raises(NotController):
         one.create_topic(topic())
     assert not one.view().topics
-    until(lambda: one.membership().controller_epoch == 2)  # stands again
+    until(lambda: one.membership().controller_epoch == 2)  # it is elected again
     one.create_topic(topic())
 
 
-def test_a_broker_restarts_on_what_it_kept_and_reads_what_it_missed(world: Registries) -> None:
+def test_restarted_broker_catches_up_from_its_cached_copy(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -160,7 +160,7 @@ def test_a_broker_restarts_on_what_it_kept_and_reads_what_it_missed(world: Regis
     until(lambda: one.view() == two.view())
     other = two if controller is one else one
     other.close()
-    for number in range(2, 80):  # further than the journal reaches
+    for number in range(2, 80):  # more changes than the journal holds
         controller.create_topic(topic(f"t{number}", number))
     controller.mark_deleting("t5", b"")
     controller.remove_topic("t5", b"\x05" * 16)
@@ -170,7 +170,7 @@ def test_a_broker_restarts_on_what_it_kept_and_reads_what_it_missed(world: Regis
     assert len(again.view().topics) == 78
 
 
-def test_a_start_ends_only_once_it_sees_itself_registered(
+def test_start_completes_only_after_own_registration_is_visible(
     world: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Membership] = []
@@ -193,12 +193,12 @@ def test_a_start_ends_only_once_it_sees_itself_registered(
     assert [broker.broker_id for broker in seen[0].brokers] == [1]
 
 
-def test_asked_for_brokers_those_that_have_just_registered_are_known(
+def test_explicit_refresh_finds_newly_registered_brokers(
     world: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.fetch()
     one = world.open(1)
-    # It would hear of the others a tenth of a second later, or never: here never.
+    # Disable the watch, which would report the new brokers about 100 ms later.
     monkeypatch.setattr(one._thread.member, "on_brokers_signal", lambda _now_ms: None)
     for number in (2, 3):
         world.open(number)
@@ -206,7 +206,7 @@ def test_asked_for_brokers_those_that_have_just_registered_are_known(
     assert [broker.broker_id for broker in one.membership().brokers] == [1, 2, 3]
 
 
-def test_two_brokers_with_one_id_are_refused(world: Registries) -> None:
+def test_duplicate_broker_id_is_rejected(world: Registries) -> None:
     world.fetch()
     world.open(1)
     world.directories.pop(1)
@@ -216,9 +216,9 @@ def test_two_brokers_with_one_id_are_refused(world: Registries) -> None:
         world.open(1, directory_id="another")
 
 
-def test_a_crashed_broker_waits_for_its_own_dead_session(world: Registries) -> None:
+def test_crashed_broker_waits_for_its_previous_session(world: Registries) -> None:
     world.fetch()
-    # Not so short that it ends, while this machine stalls, before it is looked for.
+    # Long enough that a machine stall does not expire the session before the check below.
     one = world.open(1, settings=world.settings(session_timeout_ms=4000))
     crash(one)
     with world.client() as client:
@@ -229,7 +229,7 @@ def test_a_crashed_broker_waits_for_its_own_dead_session(world: Registries) -> N
     assert membership.brokers[0].boot_id == again._me.boot_id
 
 
-def test_a_node_that_appears_while_we_register_is_no_success(
+def test_registration_fails_if_znode_appears_concurrently(
     world: Registries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.fetch()
@@ -249,23 +249,23 @@ def test_a_node_that_appears_while_we_register_is_no_success(
         assert client.get("/ringlog/brokers/ids/1")[0] == theirs
 
 
-def test_a_directory_in_use_twice_is_refused_in_the_end(world: Registries) -> None:
+def test_directory_in_use_twice_is_rejected_after_waiting(world: Registries) -> None:
     world.fetch()
     world.open(1)
     copy = world.directories.pop(1)
     assert copy.exists(FILE_NAME)
-    short = world.settings(session_timeout_ms=SHORT_SESSION_MS)  # it waits for two of them
+    short = world.settings(session_timeout_ms=SHORT_SESSION_MS)  # it waits for two session timeouts
     with pytest.raises(RegistryRefused, match="in use twice"):
-        world.open(1, settings=short)  # the same directory id, another process
+        world.open(1, settings=short)  # same directory id, different boot id
 
 
-def test_another_clusters_registry_is_refused(world: Registries) -> None:
+def test_registry_of_another_cluster_is_rejected(world: Registries) -> None:
     world.fetch()
     with pytest.raises(RegistryRefused, match="belongs to cluster"):
         world.open(1, cluster_id="another")
 
 
-def test_a_registry_without_cluster_id_is_refused_to_a_new_broker(world: Registries) -> None:
+def test_new_broker_rejects_registry_without_cluster_id(world: Registries) -> None:
     world.fetch()
     with world.client() as client:
         client.delete("/ringlog/cluster_id")
@@ -275,10 +275,10 @@ def test_a_registry_without_cluster_id_is_refused_to_a_new_broker(world: Registr
         world.open(1)
 
 
-def test_a_start_without_zookeeper_names_the_addresses(tmp_path: Path) -> None:
+def test_start_without_zookeeper_lists_the_addresses_tried(tmp_path: Path) -> None:
     world = Registries("127.0.0.1:1,127.0.0.1:2/x")
     settings = world.settings(start_timeout_ms=2000)
-    with ThreadPoolExecutor() as aside:  # each asks until its time is over
+    with ThreadPoolExecutor() as aside:  # in parallel, since each retries until its timeout
         fetched, opened = (
             aside.submit(world.fetch, settings),
             aside.submit(world.open, 1, settings=settings),
@@ -292,14 +292,14 @@ def test_a_start_without_zookeeper_names_the_addresses(tmp_path: Path) -> None:
         fetched.result()
 
 
-def test_a_start_is_interruptible() -> None:
+def test_start_can_be_interrupted() -> None:
     world = Registries("127.0.0.1:1")
     settings = world.settings(start_timeout_ms=60_000)
     with pytest.raises(RegistryAway):
         world.open(1, settings=settings, stopping=lambda: True)
 
 
-def test_plans_are_kept_the_newest_sixteen(world: Registries) -> None:
+def test_newest_sixteen_plans_are_kept(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -313,7 +313,7 @@ def test_plans_are_kept_the_newest_sixteen(world: Registries) -> None:
         other.store_plan(_plan(99))
 
 
-def test_a_broker_that_stood_alone_brings_its_topics(world: Registries) -> None:
+def test_adoption_publishes_standalone_topics(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -336,10 +336,10 @@ def test_a_broker_that_stood_alone_brings_its_topics(world: Registries) -> None:
     with pytest.raises(RegistryRefused, match="cannot join"):
         controller.adopt([topic("c", 3), topic("A", 9)])
     assert "c" not in controller.view().topics
-    controller.create_topic(topic("d", 4))  # the journal went on
+    controller.create_topic(topic("d", 4))  # the controller can still append to the journal
 
 
-def test_two_registries_race_and_every_change_is_made_once(world: Registries) -> None:
+def test_concurrent_changes_from_two_registries_are_each_applied_once(world: Registries) -> None:
     world.fetch()
     one, two = world.open(1), world.open(2)
     controller = controller_of(one, two)
@@ -354,8 +354,8 @@ def test_two_registries_race_and_every_change_is_made_once(world: Registries) ->
     assert len(one.view().topics) == 60
 
 
-def test_close_leaves_at_once_and_leaves_no_thread(world: Registries) -> None:
-    before = set(threading.enumerate())  # pyzmq's own, of a test before this, stays for ever
+def test_close_deregisters_immediately_and_leaks_no_thread(world: Registries) -> None:
+    before = set(threading.enumerate())  # may include a permanent pyzmq thread from earlier tests
     world.fetch()
     one, two = world.open(1), world.open(2)
     until(lambda: len(one.membership().brokers) == 2)
@@ -371,7 +371,7 @@ def test_close_leaves_at_once_and_leaves_no_thread(world: Registries) -> None:
         one.create_topic(topic())
 
 
-def test_the_phase_of_a_registered_broker(world: Registries) -> None:
+def test_opened_registry_is_in_registered_phase(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     assert one._thread.member.registration.phase is Phase.REGISTERED

@@ -1,4 +1,4 @@
-"""The ZooKeeper registry under the faults Z1 to Z6 and Z8: a real server, a proxy that cuts."""
+"""The ZooKeeper registry under outages and network faults, with a real server behind a proxy."""
 
 import threading
 import time
@@ -23,7 +23,7 @@ from tests.fixtures.zookeeper import SHORT_SESSION_MS, ZooKeeperChroot, ZooKeepe
 
 ATTEMPTS = 5
 FAST_S = 15.0
-"""Without waiting for anything, on a machine that stalls."""
+"""The time allowed, on a busy machine, for a call that must not wait for a timeout."""
 
 
 def open_behind(
@@ -37,7 +37,7 @@ def is_away(registry: ZooKeeperRegistry) -> bool:
     return not registry.membership().connected
 
 
-def test_z1_without_zookeeper_administration_waits_and_all_else_is_known(
+def test_outage_fails_changes_but_keeps_cached_metadata(
     own_zookeeper: ZooKeeperProcess,
 ) -> None:
     world = Registries(own_zookeeper.address, RENEWED_SOON_MS)
@@ -52,7 +52,7 @@ def test_z1_without_zookeeper_administration_waits_and_all_else_is_known(
     began_s = time.monotonic()
     with pytest.raises(RegistryAway, match="ZooKeeper does not answer"):
         one.create_topic(topic("b", 2))
-    assert time.monotonic() - began_s < FAST_S  # a change may take 30 s
+    assert time.monotonic() - began_s < FAST_S  # the change timeout is 30 s
     assert one.view() is known
     one.close()
     restarted = world.open(1, settings=world.settings(start_timeout_ms=200))
@@ -67,7 +67,7 @@ def test_z1_without_zookeeper_administration_waits_and_all_else_is_known(
     world.close()
 
 
-def test_z3_the_own_timer_ends_before_zookeeper_drops_the_broker(
+def test_local_session_timer_expires_before_zookeeper_session(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
@@ -76,14 +76,14 @@ def test_z3_the_own_timer_ends_before_zookeeper_drops_the_broker(
             until(lambda: not is_away(one))
             proxy.pause()
             until(lambda: is_away(one))
-            # The look is in time unless this machine stalls for the last third of the session.
+            # The znode still exists, unless the machine stalls for the last third of the session.
             if client.exists("/ringlog/brokers/ids/1"):
                 return
             proxy.restore()
-    raise AssertionError("ZooKeeper was quicker")
+    raise AssertionError("ZooKeeper expired the session before the local timer did")
 
 
-def test_z3_a_black_hole_costs_the_office_and_ends(
+def test_black_hole_deposes_controller_which_later_re_registers(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
@@ -108,7 +108,9 @@ def test_z3_a_black_hole_costs_the_office_and_ends(
     until(lambda: len(two.membership().brokers) == 2)
 
 
-def test_z3_a_black_hole_for_the_answers_only(registries: Registries, proxy: CuttingProxy) -> None:
+def test_recovers_from_black_hole_that_drops_only_responses(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
     proxy.pause(TO_CLIENT)
     until(lambda: is_away(one))
@@ -117,7 +119,7 @@ def test_z3_a_black_hole_for_the_answers_only(registries: Registries, proxy: Cut
         until(lambda: not is_away(one) and client.exists("/ringlog/brokers/ids/1"))
 
 
-def test_z4_a_short_cut_costs_no_registration_and_no_change(
+def test_short_disconnect_keeps_session_and_misses_no_change(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     two = registries.open(2)
@@ -130,7 +132,7 @@ def test_z4_a_short_cut_costs_no_registration_and_no_change(
     for number in range(1, 6):
         proxy.refuse()
         proxy.cut()
-        two.create_topic(topic(f"t{number}", number))  # its watch is gone by now
+        two.create_topic(topic(f"t{number}", number))  # broker 1 has no watch at this point
         proxy.restore()
         until(lambda: one.view() == two.view())
     assert away
@@ -138,7 +140,7 @@ def test_z4_a_short_cut_costs_no_registration_and_no_change(
     assert one._thread.link.session_id == session
 
 
-def test_z5_a_broker_whose_id_was_taken_meanwhile_says_so_and_comes_back(
+def test_broker_whose_id_was_taken_reports_it_and_re_registers_later(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
@@ -157,7 +159,7 @@ def test_z5_a_broker_whose_id_was_taken_meanwhile_says_so_and_comes_back(
     until(lambda: not is_away(one))
 
 
-def test_a_running_broker_ends_when_its_data_directory_runs_twice(
+def test_running_broker_fails_when_a_copy_of_its_directory_registers(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=3000)
@@ -167,11 +169,11 @@ def test_a_running_broker_ends_when_its_data_directory_runs_twice(
     with registries.client() as client:
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
     registries.directories.pop(1)
-    twin = registries.open(1)  # a copy: the same directory id
+    twin = registries.open(1)  # a copy with the same directory id
     told.clear()
     proxy.restore()
-    # "By a later run" says: at once and not after 8 s (two sessions, and two more). That wait is
-    # for earlier runs, and this broker was registered before the other.
+    # "by a later run" shows that it failed at once. The 8 s wait (two session timeouts plus 2 s)
+    # applies only when the other registration may be from an earlier run.
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
     assert "this data directory at 127.0.0.1:5001, by a later run" in str(failure)
@@ -181,7 +183,7 @@ def test_a_running_broker_ends_when_its_data_directory_runs_twice(
     assert not is_away(twin)
 
 
-def test_a_broker_that_began_without_zookeeper_ends_when_its_data_directory_runs_twice(
+def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     registries.open(1).close()
@@ -198,7 +200,9 @@ def test_a_broker_that_began_without_zookeeper_ends_when_its_data_directory_runs
     assert not is_away(twin)
 
 
-def test_z6_a_lost_answer_is_looked_up(registries: Registries, proxy: CuttingProxy) -> None:
+def test_outcome_of_change_is_looked_up_after_lost_response(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
     one = open_behind(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_reply(*zookeeper_reply_to(b"/topics/orders"))
@@ -212,7 +216,7 @@ def test_z6_a_lost_answer_is_looked_up(registries: Registries, proxy: CuttingPro
     assert one.view().version == 2
 
 
-def test_z6_a_lost_request_is_sent_again(registries: Registries, proxy: CuttingProxy) -> None:
+def test_lost_request_is_retried(registries: Registries, proxy: CuttingProxy) -> None:
     one = open_behind(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_request(contains(b"/topics/orders"))
@@ -221,9 +225,7 @@ def test_z6_a_lost_request_is_sent_again(registries: Registries, proxy: CuttingP
     assert one.view().version == 1
 
 
-def test_z6_the_answer_to_a_registration_is_lost(
-    registries: Registries, proxy: CuttingProxy
-) -> None:
+def test_registration_survives_lost_response(registries: Registries, proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b'"endpoint":"127.0.0.1:5001"'))
     one = open_behind(registries, proxy, 1)
     assert lost.is_set()
@@ -231,7 +233,9 @@ def test_z6_the_answer_to_a_registration_is_lost(
     controller_of(one)
 
 
-def test_z6_the_answer_to_an_election_is_lost(registries: Registries, proxy: CuttingProxy) -> None:
+def test_controller_election_survives_lost_response(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b'"boot_id":"boot-1"}'))
     one = open_behind(registries, proxy, 1)
     controller_of(one)
@@ -240,7 +244,7 @@ def test_z6_the_answer_to_an_election_is_lost(registries: Registries, proxy: Cut
     one.create_topic(topic())
 
 
-def test_z6_what_cannot_be_looked_up_in_time_is_unknown(
+def test_outcome_is_unknown_if_lookup_times_out(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     one = open_behind(registries, proxy, 1, change_timeout_ms=4000)
@@ -250,7 +254,7 @@ def test_z6_what_cannot_be_looked_up_in_time_is_unknown(
 
     def and_nobody_gets_in(chunk: bytes) -> bool:
         if reply(chunk):
-            proxy._stop_listening()  # on the proxy's thread
+            proxy._stop_listening()  # this callback runs on the proxy's thread
             refused.set()
             return True
         return False
@@ -264,7 +268,9 @@ def test_z6_what_cannot_be_looked_up_in_time_is_unknown(
     assert one.view().version == 1
 
 
-def test_z6_the_answer_to_a_plan_is_lost(registries: Registries, proxy: CuttingProxy) -> None:
+def test_plan_is_stored_once_after_lost_response(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
     from tests.cluster.test_zookeeper_registry import _plan
 
     one = open_behind(registries, proxy, 1)
@@ -278,7 +284,7 @@ def test_z6_the_answer_to_a_plan_is_lost(registries: Registries, proxy: CuttingP
 def at_most(
     limit: int, packets: Callable[[], int], change: Callable[[], None], undo: Callable[[], None]
 ) -> None:
-    """A change costs ZooKeeper so many packets. What a stall brings about spoils one attempt."""
+    """Assert that `change` sends ZooKeeper at most `limit` packets. Retry, as a stall adds some."""
     seen = []
     for _ in range(ATTEMPTS):
         before = packets()
@@ -290,10 +296,10 @@ def at_most(
     raise AssertionError(f"{seen} packets, at most {limit}")
 
 
-def test_z8_a_broker_that_goes_costs_each_other_two_reads(zookeeper: ZooKeeperChroot) -> None:
+def test_departing_broker_costs_each_other_broker_two_reads(zookeeper: ZooKeeperChroot) -> None:
     world = Registries(zookeeper.hosts)
     world.fetch()
-    calm = world.settings(session_timeout_ms=60_000)  # no heartbeat falls into what is counted
+    calm = world.settings(session_timeout_ms=60_000)  # no heartbeats during the measurement
     brokers = {number: world.open(number, settings=calm) for number in range(1, 7)}
     controller = controller_of(*brokers.values())
     for number in range(1, 31):
@@ -329,11 +335,13 @@ def test_z8_a_broker_that_goes_costs_each_other_two_reads(zookeeper: ZooKeeperCh
     world.close()
 
 
-def test_kazoos_threads_never_call_zookeeper(registries: Registries, proxy: CuttingProxy) -> None:
+def test_only_the_registry_thread_calls_zookeeper(
+    registries: Registries, proxy: CuttingProxy
+) -> None:
     one = open_behind(registries, proxy, 1)
     client = one._thread.link._client
     callers: set[str] = set()
-    call = client._call  # type: ignore[attr-defined]  # not in the stub: only tests look
+    call = client._call  # type: ignore[attr-defined]  # private, so not in the stub
 
     def watched(*arguments: object) -> object:
         callers.add(threading.current_thread().name)
@@ -348,14 +356,14 @@ def test_kazoos_threads_never_call_zookeeper(registries: Registries, proxy: Cutt
     assert callers == {"ringlog-registry"}
 
 
-def test_the_session_that_zookeeper_grants_drives_the_own_timer(registries: Registries) -> None:
+def test_local_timer_uses_the_granted_session_timeout(registries: Registries) -> None:
     one = registries.open(1, settings=registries.settings(session_timeout_ms=600_000))
     assert one._thread.link.session_timeout_ms == 60_000
     registration = one._thread.member.registration
     assert registration.next_deadline_ms() < time.monotonic_ns() // 1_000_000 + 41_000
 
 
-def test_close_is_quick_in_a_black_hole(registries: Registries, proxy: CuttingProxy) -> None:
+def test_close_is_prompt_during_black_hole(registries: Registries, proxy: CuttingProxy) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=60_000)
     proxy.pause()
     began_s = time.monotonic()
@@ -365,13 +373,11 @@ def test_close_is_quick_in_a_black_hole(registries: Registries, proxy: CuttingPr
     proxy.restore()
 
 
-def test_a_client_that_ended_by_itself_is_made_anew(
-    registries: Registries, proxy: CuttingProxy
-) -> None:
+def test_stopped_kazoo_client_is_replaced(registries: Registries, proxy: CuttingProxy) -> None:
     one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
     controller_of(one)
     client = one._thread.link._client
-    client.stop()  # as after an error that kazoo does not survive
+    client.stop()  # simulate an error that is fatal to kazoo
     until(lambda: is_away(one))
     until(lambda: not is_away(one))
     assert one._thread.link._client is not client

@@ -1,4 +1,7 @@
-"""Untrusted znodes, ACLs, paths and feature levels: a bad node costs that node, with its name."""
+"""The ZooKeeper registry with malformed znodes, ACLs, chroots and feature levels.
+
+A malformed znode affects only the topic or broker that it describes, and errors give its path.
+"""
 
 from collections.abc import Iterator
 
@@ -41,7 +44,7 @@ def world(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
 
 
 @pytest.mark.parametrize("kind", GARBAGE)
-def test_a_bad_topic_costs_that_topic(world: Registries, kind: str) -> None:
+def test_malformed_topic_znode_affects_only_that_topic(world: Registries, kind: str) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -55,7 +58,7 @@ def test_a_bad_topic_costs_that_topic(world: Registries, kind: str) -> None:
     one.close()
     controller_of(two)
     again = world.open(1)
-    assert again.view() == known  # who knew it, knows it
+    assert again.view() == known  # its cached copy still has the topic
     two.alter_topic("good", b"", {"retention.ms": "1"})
     with pytest.raises(RegistryRefused, match="topics/bad"):
         two.create_topic(topic("bad", 3))
@@ -65,7 +68,7 @@ def test_a_bad_topic_costs_that_topic(world: Registries, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", GARBAGE)
-def test_a_bad_broker_costs_that_broker(world: Registries, kind: str) -> None:
+def test_malformed_broker_znode_affects_only_that_broker(world: Registries, kind: str) -> None:
     world.fetch()
     one = world.open(1)
     with world.client() as client:
@@ -78,9 +81,9 @@ def test_a_bad_broker_costs_that_broker(world: Registries, kind: str) -> None:
             world.open(7)
 
 
-def test_a_bad_journal_stops_administration_until_it_is_put_back(world: Registries) -> None:
+def test_malformed_journal_blocks_changes_until_restored(world: Registries) -> None:
     world.fetch()
-    # It looks again at each heartbeat, a sixth of its session.
+    # Use a short session, because the registry rechecks on each heartbeat (a sixth of the timeout).
     one = world.open(1, settings=world.settings(session_timeout_ms=RENEWED_SOON_MS))
     create(topic(), one)
     known = one.view()
@@ -97,7 +100,7 @@ def test_a_bad_journal_stops_administration_until_it_is_put_back(world: Registri
     create(topic("b", 2), one)
 
 
-def test_a_controller_made_by_hand_is_named(world: Registries) -> None:
+def test_manually_created_controller_znode_is_reported(world: Registries) -> None:
     world.fetch()
     with world.client() as client:
         client.create("/ringlog/controller", b'{"format":1,"broker_id":9,"epoch":9,"boot_id":"x"}')
@@ -109,7 +112,7 @@ def test_a_controller_made_by_hand_is_named(world: Registries) -> None:
         until(lambda: not one.membership().trouble)
 
 
-def test_a_bad_epoch_is_named_and_mended(world: Registries) -> None:
+def test_malformed_controller_epoch_is_reported_until_restored(world: Registries) -> None:
     world.fetch()
     with world.client() as client:
         good, _ = client.get("/ringlog/controller_epoch")
@@ -120,7 +123,7 @@ def test_a_bad_epoch_is_named_and_mended(world: Registries) -> None:
         controller_of(one)
 
 
-def test_a_newer_feature_level_is_refused(world: Registries) -> None:
+def test_newer_feature_level_is_rejected(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     with world.client() as client:
@@ -128,12 +131,12 @@ def test_a_newer_feature_level_is_refused(world: Registries) -> None:
     for start in (world.fetch, lambda: world.open(2)):
         with pytest.raises(RegistryRefused, match="feature level 2, this software knows"):
             start()
-    # Whoever runs goes on, until it has to read everything anew; then it says why it does not.
+    # A running broker continues until its next full resync, and then reports the feature level.
     seen = one.membership()
     assert seen.connected or "feature level 2" in seen.trouble
 
 
-def test_a_newer_feature_level_is_refused_without_zookeeper_too(world: Registries) -> None:
+def test_newer_feature_level_in_cached_copy_is_rejected(world: Registries) -> None:
     world.fetch()
     world.open(1).close()
     keeper = Keeper(world.directories[1])
@@ -145,7 +148,7 @@ def test_a_newer_feature_level_is_refused_without_zookeeper_too(world: Registrie
         world.open(1, settings=world.settings("127.0.0.1:1"))
 
 
-def test_the_chroot_is_made_and_its_missing_parent_is_named(world: Registries) -> None:
+def test_chroot_is_created_and_missing_parent_is_reported(world: Registries) -> None:
     hosts = f"{world.hosts}/below"
     world.fetch(world.settings(hosts))
     one = world.open(1, settings=world.settings(hosts))
@@ -157,7 +160,7 @@ def test_the_chroot_is_made_and_its_missing_parent_is_named(world: Registries) -
         world.fetch(world.settings(f"{world.hosts}/absent/below"))
 
 
-def test_with_credentials_nobody_else_may_read_or_write(world: Registries) -> None:
+def test_credentials_restrict_access_to_all_znodes(world: Registries) -> None:
     settings = world.settings(credentials=("ringlog", "secret"))
     world.fetch(settings)
     one = world.open(1, settings=settings)
@@ -185,7 +188,7 @@ def test_with_credentials_nobody_else_may_read_or_write(world: Registries) -> No
     assert "secret" not in repr(one.membership())
 
 
-def test_open_nodes_are_refused_once_there_are_credentials(world: Registries) -> None:
+def test_world_writable_znodes_are_rejected_when_credentials_are_set(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)
@@ -208,7 +211,7 @@ def test_open_nodes_are_refused_once_there_are_credentials(world: Registries) ->
     assert "orders" in controller_of(one).view().topics
 
 
-def test_a_topic_that_no_znode_can_hold_is_refused(world: Registries) -> None:
+def test_topic_too_large_for_a_znode_is_rejected(world: Registries) -> None:
     world.fetch()
     one = world.open(1)
     controller_of(one)

@@ -1,4 +1,4 @@
-"""Fault Z7: ZooKeeper's data is wiped or put back. Nothing follows it; republish mends it."""
+"""The registry ignores a wiped or restored ZooKeeper until `republish` rewrites it."""
 
 from collections.abc import Iterator
 
@@ -38,7 +38,7 @@ def await_well(*registries: ZooKeeperRegistry) -> None:
     until(all_well)
 
 
-def test_z7_a_wiped_registry_is_not_followed_and_is_written_again(
+def test_wiped_registry_is_ignored_until_republished(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one, two = world.open(1), world.open(2)
@@ -59,9 +59,9 @@ def test_z7_a_wiped_registry_is_not_followed_and_is_written_again(
     with pytest.raises(RegistryLost, match="wiped"):
         one.create_topic(topic("new", 50))
     with world.client() as client:
-        assert client.get_children("/") == ["zookeeper"]  # nothing was registered
+        assert client.get_children("/") == ["zookeeper"]  # no broker has registered
     two.close()
-    two = world.open(2)  # a broker that starts now serves what it kept
+    two = world.open(2)  # a broker that starts now uses its cached copy
     assert two.view() == known
     assert two.membership().is_lost
     one.republish()
@@ -76,7 +76,7 @@ def test_z7_a_wiped_registry_is_not_followed_and_is_written_again(
         one.republish()
 
 
-def test_z7_a_registry_put_back_is_not_followed_and_is_written_again(
+def test_restored_registry_is_ignored_until_republished(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one, two = world.open(1), world.open(2)
@@ -103,7 +103,7 @@ def test_z7_a_registry_put_back_is_not_followed_and_is_written_again(
     until(lambda: one.view() == two.view())
 
 
-def test_z7_a_registry_put_back_and_changed_since_is_not_followed_either(
+def test_restored_and_modified_registry_is_also_ignored(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
@@ -117,7 +117,7 @@ def test_z7_a_registry_put_back_and_changed_since_is_not_followed_either(
     own_zookeeper.kill()
     own_zookeeper.restore()
     own_zookeeper.start()
-    fresh = world.open(3)  # knows nothing, so it follows, and administers
+    fresh = world.open(3)  # has no cached copy, so it accepts the restored data
     create(topic("c", 3), fresh)
     assert fresh.view().version == known.version
     one = world.open(1)
@@ -131,7 +131,7 @@ def test_z7_a_registry_put_back_and_changed_since_is_not_followed_either(
         assert "1" not in client.get_children("/ringlog/brokers/ids")
 
 
-def test_z7_a_topic_made_again_beyond_the_journals_reach_is_not_taken_for_ours(
+def test_topic_recreated_beyond_journal_range_is_detected_by_uuid(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
@@ -146,7 +146,7 @@ def test_z7_a_topic_made_again_beyond_the_journals_reach_is_not_taken_for_ours(
     own_zookeeper.kill()
     own_zookeeper.restore()
     own_zookeeper.start()
-    fresh = world.open(3)  # knows nothing, so it follows, and administers
+    fresh = world.open(3)  # has no cached copy, so it accepts the restored data
     for number in range(2, MAX_RECENT + 4):
         create(topic(f"t{number}", number), fresh)
     create(topic("a", 200), fresh)
@@ -158,7 +158,7 @@ def test_z7_a_topic_made_again_beyond_the_journals_reach_is_not_taken_for_ours(
         assert "1" not in client.get_children("/ringlog/brokers/ids")
 
 
-def test_z7_a_registry_set_back_under_our_feet_is_left(world: Registries) -> None:
+def test_brokers_deregister_when_journal_is_rolled_back_while_connected(world: Registries) -> None:
     one, two = world.open(1), world.open(2)
     create(topic("a", 1), one, two)
     with world.client() as client:
@@ -177,7 +177,7 @@ def test_z7_a_registry_set_back_under_our_feet_is_left(world: Registries) -> Non
     assert one.view().topics == known.topics
 
 
-def test_z7_a_new_cluster_in_the_place_of_the_old_is_another(
+def test_new_cluster_in_wiped_zookeeper_is_rejected(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)
@@ -196,7 +196,7 @@ def test_z7_a_new_cluster_in_the_place_of_the_old_is_another(
         world.open(1)
 
 
-def test_z7_a_republish_that_was_cut_off_is_repeated(
+def test_interrupted_republish_can_be_repeated(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one = world.open(1)

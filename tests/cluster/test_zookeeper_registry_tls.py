@@ -1,4 +1,4 @@
-"""The ZooKeeper registry over TLS: both sides show a certificate, and both are checked."""
+"""The ZooKeeper registry over mutual TLS."""
 
 import gc
 import socket
@@ -22,12 +22,12 @@ PATIENCE_MS = 4000
 
 @dataclass(frozen=True)
 class Certificates:
-    """Files of one authority and what it signed."""
+    """A directory with a certificate authority and the test certificates."""
 
     folder: Path
 
     def settings(self, world: Registries, name: str, **more: object) -> ZooKeeperSettings:
-        """Those of a client that shows certificate `name`."""
+        """Return the settings for a client that presents the certificate `name`."""
         return world.settings(
             tls_ca=str(self.folder / "authority.crt"),
             tls_certificate=str(self.folder / f"{name}.crt"),
@@ -57,7 +57,9 @@ def server_with(certificates: Certificates, folder: Path, name: str) -> ZooKeepe
     return ZooKeeperProcess(folder, tls=tls)
 
 
-def test_a_cluster_over_tls(certificates: Certificates, tmp_path: Path) -> None:
+def test_registry_works_over_tls_and_rejects_untrusted_certificates(
+    certificates: Certificates, tmp_path: Path
+) -> None:
     with server_with(certificates, tmp_path, "server") as server:
         world = Registries(f"{server.address}/tls")
         settings = certificates.settings(world, "client", credentials=("ringlog", "secret"))
@@ -67,13 +69,13 @@ def test_a_cluster_over_tls(certificates: Certificates, tmp_path: Path) -> None:
         world.close()
         mine = certificates.settings(world, "client", start_timeout_ms=PATIENCE_MS)
         stranger = str(certificates.folder / "stranger.crt")
-        with ThreadPoolExecutor() as aside:  # each asks again until its time is over
+        with ThreadPoolExecutor() as aside:  # in parallel, since each retries until its timeout
             refused = [
                 aside.submit(world.fetch, each)
                 for each in (
                     world.settings(start_timeout_ms=PATIENCE_MS),  # plain TCP
                     certificates.settings(world, "stranger", start_timeout_ms=PATIENCE_MS),
-                    msgspec.structs.replace(mine, tls_ca=stranger),  # nobody vouches for the server
+                    msgspec.structs.replace(mine, tls_ca=stranger),  # the server is not trusted
                 )
             ]
         for each in refused:
@@ -81,7 +83,7 @@ def test_a_cluster_over_tls(certificates: Certificates, tmp_path: Path) -> None:
         assert "certificate verify failed" in str(refused[-1].exception())
 
 
-def test_a_server_with_a_certificate_for_another_host_is_refused(
+def test_server_certificate_for_another_host_is_rejected(
     certificates: Certificates, tmp_path: Path
 ) -> None:
     with server_with(certificates, tmp_path, "elsewhere") as server:
@@ -91,7 +93,7 @@ def test_a_server_with_a_certificate_for_another_host_is_refused(
             world.fetch(settings)
 
 
-def test_files_that_are_not_there_are_named(certificates: Certificates) -> None:
+def test_missing_certificate_file_is_reported(certificates: Certificates) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         world = Registries(f"127.0.0.1:{listener.getsockname()[1]}")
         settings = msgspec.structs.replace(
@@ -99,11 +101,11 @@ def test_files_that_are_not_there_are_named(certificates: Certificates) -> None:
         )
         with pytest.raises(RegistryAway, match="No such file"):
             world.fetch(settings)
-        gc.collect()  # a socket left open would fail this test
+        gc.collect()  # a leaked socket would raise ResourceWarning here
 
 
 def _make_for(folder: Path, name: str, host: str) -> None:
-    """A certificate of the authority for another host."""
+    """Create a certificate for `host`, signed by the test authority."""
     key, certificate = folder / f"{name}.key", folder / f"{name}.crt"
     authority = ["-CA", str(folder / "authority.crt"), "-CAkey", str(folder / "authority.key")]
     subprocess.run(

@@ -1,4 +1,4 @@
-"""Records that keep flowing through a cluster while a test disturbs its ZooKeeper."""
+"""A background producer and consumer that run while a test disrupts ZooKeeper."""
 
 import threading
 import time
@@ -13,10 +13,11 @@ from tests.fixtures.waiting import PATIENCE_S, until
 
 
 class Traffic:
-    """One producer and one consumer of a topic, running inside a `with`.
+    """One producer and one consumer that run for the duration of a `with` block.
 
-    The producer sends rounds: one record to each partition, acknowledged before the next round.
-    No delivery may fail. At the end each record was read once, in its place.
+    In each round, the producer sends one record to each partition and waits for the
+    acknowledgements. The test fails if a delivery fails, or unless every record is consumed exactly
+    once and in order.
     """
 
     def __init__(self, addresses: Iterable[str], topic: str = "orders") -> None:
@@ -29,7 +30,7 @@ class Traffic:
         self._read: dict[int, list[bytes]] = defaultdict(list)
         self._errors: list[BaseException] = []
         self.longest_ms = 0.0
-        """The longest time a round took."""
+        """The duration of the slowest round."""
         self._threads = [
             threading.Thread(target=self._guarded, args=(run,), name=name)
             for run, name in ((self._produce, "traffic-out"), (self._consume, "traffic-in"))
@@ -58,12 +59,12 @@ class Traffic:
             consumer.join()
 
     def advance(self, rounds: int = 20) -> None:
-        """Return when that many rounds that had not begun yet are stored and read."""
+        """Wait until `rounds` more rounds have been produced and consumed."""
         goal = self._sent + rounds
         until(lambda: self._is_at(goal))
 
     def run_for(self, duration_ms: int) -> None:
-        """Rounds for at least that long."""
+        """Wait for further rounds until at least `duration_ms` has passed."""
         end_s = time.monotonic() + duration_ms / 1000
         while time.monotonic() < end_s:
             self.advance(1)
@@ -81,12 +82,12 @@ class Traffic:
     def _guarded(self, run: Callable[[], None]) -> None:
         try:
             run()
-        except BaseException as error:  # noqa: BLE001  the test's thread raises it
+        except BaseException as error:  # noqa: BLE001  reported on the test's thread
             self._errors.append(error)
 
     def _produce(self) -> None:
         with BatchProducer(self._addresses, delivery_timeout_ms=20_000) as producer:
-            while not self._stop.wait(0.005):  # leaves some of the machine to the brokers
+            while not self._stop.wait(0.005):  # leave some CPU time for the brokers
                 began_s = time.monotonic()
                 value = b"%d" % self._sent
                 self._sent += 1
@@ -104,5 +105,5 @@ class Traffic:
             consumer.assign([TopicPartition(self._topic, n) for n in range(PARTITIONS)])
             while not self._ended.is_set():
                 for record in consumer.poll(0.2):
-                    if record.value.isdigit():  # else another producer's
+                    if record.value.isdigit():  # skip the records of other producers
                         self._read[record.partition].append(record.value)

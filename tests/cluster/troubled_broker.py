@@ -1,8 +1,9 @@
-"""A broker whose clock jumps and whose disk is slow or lies, as a file says.
+"""Run a broker with an offset wall clock, slow flushes, or flushes that do nothing.
 
-Run as a program: `troubled_broker.py FILE broker --id 1 ...`. FILE has what `Troubles` says, as
-JSON; when it is missing there is no trouble. The broker itself knows nothing of it: calls to the
-system are exchanged before it begins.
+Run this file as a program with the arguments `FILE broker --id 1 ...`. FILE holds a `BrokerFaults`
+value as JSON and is polled while the broker runs. If it is missing, no faults are injected. The
+broker code is unmodified: `time.time_ns`, `os.fsync` and `os.fdatasync` are patched before it
+starts.
 """
 
 import json
@@ -15,21 +16,21 @@ from typing import NamedTuple
 
 
 class Troubles(NamedTuple):
-    """Of one broker."""
+    """The faults to inject into one broker."""
 
     clock_ms: int = 0
-    """So far its wall clock is from the truth."""
+    """The offset added to the wall clock."""
     flush_ms: int = 0
-    """So much longer each flush takes."""
+    """The delay added to each flush."""
     lies: bool = False
-    """Whether flushes report success and do nothing."""
+    """If true, flushes report success without doing anything."""
 
 
 LOOK_EVERY_S = 0.02
 
 
 def write(path: Path, troubles: Troubles) -> None:
-    """Let the broker with that file have them, within some hundredths of a second."""
+    """Atomically replace a broker's fault file. The broker picks it up within about 20 ms."""
     new = path.with_suffix(".new")
     new.write_text(json.dumps(troubles))
     new.replace(path)
@@ -66,7 +67,7 @@ def _exchange_calls(path: Path) -> None:
             true_fsync(fd)
 
     time.time_ns = time_ns
-    os.fdatasync = fdatasync  # type: ignore[assignment]  # it takes descriptors only
+    os.fdatasync = fdatasync  # type: ignore[assignment]  # the wrapper takes only descriptors
     os.fsync = fsync  # type: ignore[assignment]  # as above
 
 

@@ -1,9 +1,10 @@
-"""A member of a group in a process of its own, and the process as tests handle it.
+"""A program that runs one group member, and the class with which tests control it.
 
     python working_member.py FILE TOPIC GROUP SESSION_MS ADDRESS...
 
-It joins when it is told a line. It writes `partition offset attempt monotonic-ns` to FILE for each
-record, which is its work, and acks it then. What is in the file was processed, however it ended.
+The program joins the group after reading a line from standard input. For each record, it appends
+`partition offset attempt monotonic-ns` to FILE and then acks the record. FILE therefore lists every
+processed record, even if the process is killed.
 """
 
 import os
@@ -26,11 +27,11 @@ class Row(NamedTuple):
     offset: int
     attempt: int
     at_ns: int
-    """Monotonic; all processes of a machine have the same clock."""
+    """The processing time, on the monotonic clock that all processes share."""
 
 
 class Worker:
-    """One such process, started with its interpreter warm and not yet in the group."""
+    """A member process. It starts at once, but joins the group only when `join` is called."""
 
     def __init__(
         self, path: Path, topic: str, group_id: str, addresses: list[str], *, session_ms: int
@@ -43,7 +44,7 @@ class Worker:
         )
 
     def join(self) -> None:
-        """Let it join once it is ready; returns then, and not when it is in."""
+        """Wait until the process is ready and ask it to join. The join itself is not awaited."""
         assert self._process.stdout is not None
         assert self._process.stdin is not None
         assert self._process.stdout.readline() == b"ready\n", "it ended before"
@@ -52,30 +53,30 @@ class Worker:
 
     @property
     def is_running(self) -> bool:
-        """Whether the process is there."""
+        """True until the process has exited."""
         return self._process.poll() is None
 
     def kill(self) -> None:
-        """Kill -9."""
+        """Kill the process with SIGKILL."""
         self._process.kill()
         self._process.communicate()
 
     def stop(self) -> None:
-        """Let it leave in order, and wait for its end."""
+        """Make the member leave the group cleanly, and wait for the process to exit."""
         self._process.send_signal(signal.SIGTERM)
         self._process.communicate(timeout=END_S)
         assert self._process.returncode == 0
 
     def pause(self) -> None:
-        """Let it run no further."""
+        """Pause the process with SIGSTOP."""
         self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on."""
+        """Resume the paused process."""
         self._process.send_signal(signal.SIGCONT)
 
     def rows(self) -> list[Row]:
-        """What it has processed by now."""
+        """Return the records processed so far."""
         if not self._path.exists():
             return []
         return [Row(*map(int, line.split())) for line in self._path.read_text().splitlines()]
@@ -86,7 +87,7 @@ def _leave(_number: int, _frame: object) -> NoReturn:
 
 
 def main(path: str, topic: str, group_id: str, session_ms: str, *addresses: str) -> None:
-    """See the module."""
+    """Join the group when asked to, and process records until SIGTERM."""
     signal.signal(signal.SIGTERM, _leave)
     done = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     sys.stdout.write("ready\n")

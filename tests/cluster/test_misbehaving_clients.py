@@ -1,6 +1,6 @@
-"""What peers that do not keep the protocol can do to a broker: nothing that others notice.
+"""Clients that violate the protocol do not affect a broker's other clients.
 
-Every test ends with an honest client being served. Rows W1 to W7 of the fault catalogue.
+Every test ends by checking that a well-behaved client is still served.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ METADATA = MetadataRequest(["topic-a", "topic-b"])
 
 @contextlib.contextmanager
 def serving(directory: Path, **settings: object) -> Iterator[StubBroker]:
-    """A broker that must still serve an honest client at the end, without an internal error."""
+    """Run a broker, then check that it still serves a client and had no internal error."""
     with StubBroker(directory, **settings) as broker:
         yield broker
         with broker.client() as honest:
@@ -51,14 +51,14 @@ def valid_header() -> bytes:
     return framing.encode_request(int(ApiKey.METADATA), 0, 1, METADATA)
 
 
-# -- Malformed bodies (W4) ---------------------------------------------------------------
+# -- Malformed requests ------------------------------------------------------------------
 
 
 def answered(client: WireClient, count: int) -> list[framing.ResponseHeader]:
     return [client.receive()[0] for _ in range(count)]
 
 
-def test_every_truncation_of_a_request_is_answered(tmp_path: Path) -> None:
+def test_every_truncated_request_gets_an_error(tmp_path: Path) -> None:
     header = valid_header()
     with serving(tmp_path) as broker, broker.client() as client:
         for end in range(len(header)):
@@ -68,7 +68,7 @@ def test_every_truncation_of_a_request_is_answered(tmp_path: Path) -> None:
         assert {error.code for error in errors if error} == {ErrorCode.INVALID_REQUEST}
 
 
-def test_every_flipped_bit_of_a_request_is_answered(tmp_path: Path) -> None:
+def test_every_request_with_a_flipped_bit_gets_a_response(tmp_path: Path) -> None:
     header = valid_header()
     with serving(tmp_path) as broker, broker.client() as client:
         for place in range(len(header)):
@@ -79,7 +79,7 @@ def test_every_flipped_bit_of_a_request_is_answered(tmp_path: Path) -> None:
             answered(client, 8)
 
 
-def test_trailing_junk_and_random_bytes_are_answered(tmp_path: Path) -> None:
+def test_trailing_junk_and_random_bytes_get_a_response(tmp_path: Path) -> None:
     rng = random.Random(7)
     with serving(tmp_path) as broker, broker.client() as client:
         client.send_frames([valid_header() + b"\x00"])
@@ -94,9 +94,7 @@ def test_trailing_junk_and_random_bytes_are_answered(tmp_path: Path) -> None:
     [-1, 2**31, 2**63, 2**64 - 1, None, "x", 1.5, [], {}],
     ids=repr,
 )
-def test_wrong_values_in_every_field_of_the_header_are_answered(
-    tmp_path: Path, value: object
-) -> None:
+def test_invalid_value_in_any_header_field_gets_a_response(tmp_path: Path, value: object) -> None:
     with serving(tmp_path) as broker, broker.client() as client:
         for place in range(4):
             fields: list[object] = [int(ApiKey.METADATA), 0, 1, METADATA]
@@ -112,20 +110,20 @@ def test_wrong_values_in_every_field_of_the_header_are_answered(
         b"\xc6\xff\xff\xff\xff",  # a byte string that claims 4 GiB
         b"\x94\x01\x00\x01" + b"\xdd\xff\xff\xff\xff",
         b"\x94\x01\x00\x01" + b"\x91" * 100_000,  # nested 100,000 deep
-        b"\x94\x01\x00\x01\x91\x91\xdb\xff\xff\xff\xff",  # a text that claims 4 GiB
+        b"\x94\x01\x00\x01\x91\x91\xdb\xff\xff\xff\xff",  # a string that claims 4 GiB
         b"\x94\x01\x00\x01\x91\x91\xa2\xc3\x28",  # not UTF-8
-        b"\xc1",  # a byte that MessagePack does not have
+        b"\xc1",  # a byte that MessagePack never uses
         b"\x00" * (framing.MAX_HEADER_BYTES + 1),
     ],
     ids=lambda header: header[:12].hex(),
 )
-def test_lengths_that_lie_and_deep_nesting_are_answered(tmp_path: Path, header: bytes) -> None:
+def test_false_lengths_and_deep_nesting_get_an_error(tmp_path: Path, header: bytes) -> None:
     with serving(tmp_path) as broker, broker.client() as client:
         client.send_frames([header])
         assert client.receive_error()[0] == ErrorCode.INVALID_REQUEST
 
 
-def test_an_unknown_api_and_a_future_version_are_answered(tmp_path: Path) -> None:
+def test_unknown_api_and_future_version_get_an_error(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as client:
         client.send_frames([framing.encode_request(999, 0, 1, METADATA)])
         code, cause = client.receive_error()
@@ -137,10 +135,10 @@ def test_an_unknown_api_and_a_future_version_are_answered(tmp_path: Path) -> Non
         assert "0 to 0" in cause
 
 
-# -- Too much (W3) -----------------------------------------------------------------------
+# -- Size and count limits ---------------------------------------------------------------
 
 
-def test_300_000_empty_frames_are_drained_and_refused_while_others_are_served(
+def test_300_000_empty_frames_are_rejected_while_others_are_served(
     tmp_path: Path,
 ) -> None:
     with serving(tmp_path) as broker, broker.client() as flood, broker.client() as honest:
@@ -157,7 +155,7 @@ def test_300_000_empty_frames_are_drained_and_refused_while_others_are_served(
 
 
 @pytest.mark.parametrize(("frames", "refused"), [(1024, False), (1025, True)])
-def test_the_cap_on_frames_is_exact(tmp_path: Path, frames: int, refused: bool) -> None:
+def test_frame_count_limit_is_exact(tmp_path: Path, frames: int, refused: bool) -> None:
     request = ProduceRequest(-1, 1000, [])
     with serving(tmp_path) as broker, broker.client() as client:
         client.send(ApiKey.PRODUCE, request, [b"x"] * frames)
@@ -165,7 +163,7 @@ def test_the_cap_on_frames_is_exact(tmp_path: Path, frames: int, refused: bool) 
         assert (response.error is not None) == refused
 
 
-def test_a_message_over_the_bytes_of_a_session_is_refused_without_being_kept(
+def test_message_over_session_byte_limit_is_rejected_and_discarded(
     tmp_path: Path,
 ) -> None:
     small = 1 << 20
@@ -184,13 +182,13 @@ def test_a_message_over_the_bytes_of_a_session_is_refused_without_being_kept(
         assert response.error is None
 
 
-def test_a_frame_over_the_limit_ends_the_connection_only(tmp_path: Path) -> None:
+def test_oversized_frame_closes_only_its_connection(tmp_path: Path) -> None:
     with serving(tmp_path, max_message_bytes=1 << 20) as broker, broker.client() as client:
         client.send_frames([valid_header(), bytes((1 << 20) + 1)])
         assert client.is_silent(300)
 
 
-def test_too_many_requests_at_once_get_busy(tmp_path: Path) -> None:
+def test_too_many_concurrent_requests_get_busy(tmp_path: Path) -> None:
     with serving(tmp_path, max_session_requests=16) as broker, broker.client() as client:
         for _ in range(18):
             client.send(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
@@ -199,14 +197,14 @@ def test_too_many_requests_at_once_get_busy(tmp_path: Path) -> None:
         assert [client.receive()[0].error for _ in range(16)] == [None] * 16
 
 
-# -- Peers that do not read, or leave (W1, W2) -------------------------------------------
+# -- Clients that stop reading or disconnect ---------------------------------------------
 
 
 def slow_reader_options() -> dict[int, int]:
     return {zmq.RCVHWM: 1, zmq.RCVBUF: 4096}
 
 
-def test_a_slow_reader_is_bounded_and_others_are_served(tmp_path: Path) -> None:
+def test_slow_reader_has_bounded_buffer_and_others_are_served(tmp_path: Path) -> None:
     reply_bytes = 1 << 20
     settings = {
         "send_queue": 1, "max_session_outbound_bytes": 9 << 20, "max_message_bytes": reply_bytes,
@@ -219,17 +217,17 @@ def test_a_slow_reader_is_bounded_and_others_are_served(tmp_path: Path) -> None:
             for _ in range(20):
                 honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
             assert sessions.outbound_bytes <= (11 << 20) + reply_bytes + 512
-            # What was promised arrives in order once it reads; the rest was refused or counted.
+            # Once the client reads, each response either arrives once or is counted as dropped.
             correlations: list[int] = []
             while len(correlations) + sessions.drops.outbound_full < 100:
-                if not slow.is_silent(50):  # another may have been dropped meanwhile
+                if not slow.is_silent(50):  # poll briefly, since the drop count can still rise
                     correlations.append(slow.receive()[0].correlation_id)
             assert len(set(correlations)) == len(correlations)
             assert sessions.drops.outbound_full + sessions.refused > 0
         assert sessions.drops.vanished == 0
 
 
-def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connections(
+def test_clients_that_fill_response_buffer_without_reading_are_disconnected(
     tmp_path: Path,
 ) -> None:
     reply_bytes = 10 << 20
@@ -247,7 +245,7 @@ def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connect
         def has_room_again() -> bool:
             for connection in deaf:
                 with contextlib.suppress(ConnectionError):
-                    connection.sendall(PING)  # they are not silent
+                    connection.sendall(PING)  # avoid the idle timeout
             is_one_ended = len(broker.server._reactor.connections) <= len(deaf)
             return is_one_ended and sessions.room_bytes(b"anybody") > 0
 
@@ -256,7 +254,7 @@ def test_those_who_fill_the_room_for_replies_and_take_nothing_lose_their_connect
         honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
-def test_replies_to_a_vanished_client_are_dropped_and_counted(tmp_path: Path) -> None:
+def test_responses_to_disconnected_client_are_dropped_and_counted(tmp_path: Path) -> None:
     with serving(tmp_path) as broker:
         sessions = broker.server._reactor.sessions
         with broker.client() as client:
@@ -269,7 +267,7 @@ def test_replies_to_a_vanished_client_are_dropped_and_counted(tmp_path: Path) ->
         until(lambda: len(sessions) == 0)
 
 
-def test_a_handler_can_tell_whose_connection_has_ended(tmp_path: Path) -> None:
+def test_handler_can_detect_disconnected_client(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as staying:
         with broker.client() as leaving:
             for client in (staying, leaving):
@@ -284,7 +282,7 @@ def test_a_handler_can_tell_whose_connection_has_ended(tmp_path: Path) -> None:
         staying.receive()
 
 
-def test_a_second_client_with_the_same_routing_id_gets_nobody_s_replies(tmp_path: Path) -> None:
+def test_duplicate_routing_id_does_not_receive_other_clients_responses(tmp_path: Path) -> None:
     with serving(tmp_path) as broker, broker.client() as first:
         first.close()
         sockets = []
@@ -305,7 +303,7 @@ def test_a_second_client_with_the_same_routing_id_gets_nobody_s_replies(tmp_path
         context.destroy(linger=0)
 
 
-# -- Peers that are no peers (W5, W6) ----------------------------------------------------
+# -- Other protocols and connection floods -----------------------------------------------
 
 
 def connect(broker: StubBroker) -> socket.socket:
@@ -317,8 +315,8 @@ def connect(broker: StubBroker) -> socket.socket:
     [b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(200), b"", b"\xff"],
     ids=["a TLS hello", "nothing", "one byte"],
 )
-def test_a_stranger_is_hung_up_on_within_the_handshake_time(tmp_path: Path, text: bytes) -> None:
-    # Heartbeats, which would end it too, are a minute away.
+def test_incomplete_handshake_is_disconnected_after_timeout(tmp_path: Path, text: bytes) -> None:
+    # Use a long heartbeat interval, so that only the handshake timeout can close the connection.
     with (
         serving(tmp_path, handshake_timeout_ms=200, heartbeat_interval_ms=60_000) as broker,
         connect(broker) as stranger,
@@ -329,7 +327,7 @@ def test_a_stranger_is_hung_up_on_within_the_handshake_time(tmp_path: Path, text
                 pass
 
 
-def test_a_silent_stranger_is_hung_up_on_and_a_silent_client_is_not(tmp_path: Path) -> None:
+def test_silent_http_connection_is_closed_and_idle_client_is_kept(tmp_path: Path) -> None:
     with serving(tmp_path, heartbeat_interval_ms=100) as broker, broker.client() as idle:
         idle.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         connections = broker.server._reactor.connections
@@ -343,7 +341,7 @@ def test_a_silent_stranger_is_hung_up_on_and_a_silent_client_is_not(tmp_path: Pa
         idle.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
-def test_connections_over_the_cap_are_closed_and_the_rest_is_served(tmp_path: Path) -> None:
+def test_connections_over_limit_are_closed_and_others_are_served(tmp_path: Path) -> None:
     with serving(tmp_path, max_connections=3) as broker:
         reactor = broker.server._reactor
         with contextlib.ExitStack() as stack:
@@ -362,7 +360,7 @@ def test_connections_over_the_cap_are_closed_and_the_rest_is_served(tmp_path: Pa
         until(lambda: len(reactor.connections) == 0)
 
 
-def test_nothing_is_left_of_a_flood_of_requests_from_many_peers(tmp_path: Path) -> None:
+def test_request_flood_from_many_clients_leaks_no_state(tmp_path: Path) -> None:
     with serving(tmp_path) as broker:
         for _ in range(20):
             with broker.client() as client:

@@ -1,4 +1,4 @@
-"""Files of a data directory that are lost or swapped: named by verify and by the broker."""
+"""`ringlog log verify` and the broker both report missing or swapped files in a data directory."""
 
 import shutil
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from tests.fixtures.waiting import until
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Data of a broker that was stopped in order; `t` has a record in each of two partitions."""
+    """The data of a cleanly stopped broker. Topic `t` has one record in each of two partitions."""
     with CliBroker(tmp_path_factory.mktemp("stopped")) as made:
         made.output_of("topic", "create", "t", "--partitions", "2")
         for number in ("0", "1"):
@@ -24,7 +24,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def broker(tmp_path: Path, stopped: Path) -> Iterator[CliBroker]:
-    """Not started yet, on such data."""
+    """A broker with a copy of that data. The test starts it."""
     made = CliBroker(tmp_path)
     shutil.copytree(stopped, made.data)
     with ExitStack() as ends:
@@ -36,7 +36,7 @@ def verified(broker: CliBroker) -> Result:
     return ringlog("log", "verify", broker.data)
 
 
-def test_a_lost_registry_is_damage_and_no_broker_starts(broker: CliBroker) -> None:
+def test_missing_registry_is_damage_and_prevents_start(broker: CliBroker) -> None:
     assert verified(broker).returncode == 0
     (broker.data / "registry.json").unlink()
     result = verified(broker)
@@ -48,7 +48,7 @@ def test_a_lost_registry_is_damage_and_no_broker_starts(broker: CliBroker) -> No
     assert not (broker.data / "registry.json").exists()
 
 
-def test_swapped_directories_are_damage_for_verify_as_for_the_broker(broker: CliBroker) -> None:
+def test_swapped_directories_are_reported_by_verify_and_broker(broker: CliBroker) -> None:
     (broker.data / "t-0").rename(broker.data / "aside")
     (broker.data / "t-1").rename(broker.data / "t-0")
     (broker.data / "aside").rename(broker.data / "t-1")
@@ -60,7 +60,7 @@ def test_swapped_directories_are_damage_for_verify_as_for_the_broker(broker: Cli
     assert b"damaged" in broker.run("topic", "describe", "t").stdout
 
 
-def test_a_directory_the_registry_does_not_know_is_named(broker: CliBroker) -> None:
+def test_directory_missing_from_registry_is_reported(broker: CliBroker) -> None:
     shutil.copytree(broker.data / "t-0", broker.data / "old-0")
     result = verified(broker)
     assert result.returncode == 6
@@ -71,9 +71,7 @@ def test_a_directory_the_registry_does_not_know_is_named(broker: CliBroker) -> N
 
 
 @pytest.mark.parametrize("name", ["partition.json", "raft-log", "00000000000000000000.log"])
-def test_a_file_that_cannot_be_opened_costs_its_partition_alone(
-    broker: CliBroker, name: str
-) -> None:
+def test_unreadable_file_affects_only_its_partition(broker: CliBroker, name: str) -> None:
     path = broker.data / "t-0" / name
     path.unlink()
     path.mkdir()

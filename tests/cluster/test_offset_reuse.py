@@ -1,4 +1,4 @@
-"""A real log comes back shorter and gives its lost offsets to new records: nobody misses those."""
+"""When a log loses its tail and reuses those offsets, no consumer skips the new records."""
 
 import shutil
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from tests.fixtures.waiting import until
 
 TOPIC = "orders"
 KEPT, OLD_END = 10, 20
-"""The log has `OLD_END` records, and comes back with `KEPT`."""
+"""The log has `OLD_END` records before it loses its tail, and `KEPT` records afterwards."""
 
 
 def produce(address: str, word: str, count: int) -> list[bytes]:
@@ -34,7 +34,7 @@ def produce(address: str, word: str, count: int) -> list[bytes]:
 
 
 def read(consumer: Consumer, wanted: list[bytes], *, acks: bool) -> None:
-    """Poll until all of `wanted` has come."""
+    """Poll until every value in `wanted` has arrived."""
     missing = set(wanted)
 
     def has_all() -> bool:
@@ -53,7 +53,7 @@ def segment_of(broker: BrokerProcess) -> Path:
 
 
 def power_cut(broker: BrokerProcess, kept_bytes: int) -> None:
-    """What `flush.policy=os` has not flushed does not reach the disk."""
+    """Kill the broker and truncate its segment, like a power cut with `flush.policy=os`."""
     broker.kill()
     segment = segment_of(broker)
     segment.write_bytes(segment.read_bytes()[:kept_bytes])
@@ -70,7 +70,10 @@ def repair(broker: BrokerProcess, kept_bytes: int) -> None:
 
 
 def refill_unseen(broker: BrokerProcess, count: int) -> list[bytes]:
-    """New records come where no client that runs can look."""
+    """Produce new records through a broker on another port, then restart the original broker.
+
+    The running clients therefore never see the log before it has been refilled.
+    """
     with CliBroker(broker.folder) as elsewhere:
         new = produce(elsewhere.address, "new", count)
     broker.start()
@@ -78,10 +81,10 @@ def refill_unseen(broker: BrokerProcess, count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("lose", "count"), [(power_cut, 25), (repair, 5)])
-def test_no_reader_passes_over_the_records_that_took_lost_offsets(
+def test_no_consumer_skips_records_at_reused_offsets(
     broker_process: CliBroker, lose: Callable[[BrokerProcess, int], None], count: int
 ) -> None:
-    """With 25 the log has grown past its old end when anybody looks, with 5 it is still shorter."""
+    """With 25 new records the log has grown past its old end. With 5 it is still shorter."""
     address = broker_process.address
     with Admin(bootstrap_servers=address) as admin, ExitStack() as stack:
         admin.create_topic(TOPIC, 1, config={"flush.policy": "os"})
@@ -106,7 +109,7 @@ def test_no_reader_passes_over_the_records_that_took_lost_offsets(
             consumer.commit()
         idle.close()
         read(plain, old, acks=False)
-        read(slow, old, acks=False)  # its ledger knows nothing of what it has in hand
+        read(slow, old, acks=False)  # the coordinator has no acks for these records
 
         lose(broker_process, kept_bytes)
         new = refill_unseen(broker_process, count)
@@ -123,7 +126,7 @@ def test_no_reader_passes_over_the_records_that_took_lost_offsets(
 
 
 def in_hand(consumer: Consumer, value: bytes) -> Record:
-    """Poll until that has come, and give no verdict."""
+    """Poll until the record with `value` arrives, and return it without acking it."""
     got: dict[bytes, Record] = {}
 
     def has_come() -> bool:
@@ -135,7 +138,7 @@ def in_hand(consumer: Consumer, value: bytes) -> Record:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_what_is_said_of_lost_records_is_not_taken_for_new_ones(
+def test_acks_for_lost_records_do_not_apply_to_new_records(
     broker_process: CliBroker, mode: str
 ) -> None:
     address, partition = broker_process.address, TopicPartition(TOPIC, 0)
@@ -167,7 +170,7 @@ def test_what_is_said_of_lost_records_is_not_taken_for_new_ones(
             assert commits[-1]
 
 
-def test_a_group_goes_back_with_the_backup_that_holds_it(
+def test_restoring_a_backup_also_restores_group_offsets(
     broker_process: CliBroker, tmp_path: Path
 ) -> None:
     address = broker_process.address

@@ -1,4 +1,4 @@
-"""A broker of a cluster that has no descriptor left: it goes on and comes back."""
+"""A cluster broker survives running out of file descriptors, and limits connections at start-up."""
 
 import resource
 import socket
@@ -16,16 +16,19 @@ from tests.fixtures.waiting import PATIENCE_S, until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
 FEW_FILES = 16
-"""Fewer than a broker holds for good, and more than it polls: poll(2) refuses more than that."""
+"""A descriptor limit below what a broker keeps open, but above the number that it polls.
+
+poll(2) fails if it is given more descriptors than the limit.
+"""
 
 
 @pytest.fixture
 def cluster(
     tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
-    """Of one broker, which sees ZooKeeper through the proxy."""
+    """A single-broker cluster that reaches ZooKeeper through the proxy."""
     hosts = f"{proxy.address}/{zookeeper.hosts.partition('/')[2]}"
-    # Strangers are to be ended for their number, not for their silence.
+    # Use a long handshake timeout, so that only the connection limit closes connections.
     settings = {**SHORT_SESSION, "RINGLOG_HANDSHAKE_TIMEOUT_MS": "60000"}
     with LocalCluster(tmp_path, hosts, brokers=1, settings=settings) as made:
         await_whole(made)
@@ -40,7 +43,7 @@ def few_files(broker: LocalBroker) -> Iterator[None]:
     resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_a_broker_that_cannot_dial_zookeeper_waits_and_comes_back(
+def test_broker_without_descriptors_reconnects_to_zookeeper_later(
     cluster: LocalCluster, proxy: CuttingProxy
 ) -> None:
     broker = cluster.broker(1)
@@ -66,7 +69,7 @@ def stranger_at(broker: LocalBroker) -> socket.socket | None:
         return None
 
 
-def test_strangers_are_counted_while_a_start_waits_for_zookeeper(
+def test_peer_connection_limit_applies_while_start_waits_for_zookeeper(
     cluster: LocalCluster, proxy: CuttingProxy
 ) -> None:
     broker = cluster.broker(1)

@@ -1,6 +1,6 @@
-"""What a coordinator keeps of records that nobody settles is bounded: memory at `max_unsettled`.
+"""A coordinator's memory use is bounded when every partition reaches `max_unsettled`.
 
-Print the figures: `pytest -rP -m long tests/cluster/test_memory_of_ledgers.py`
+To print the measurements: `pytest -rP -m long tests/cluster/test_unacked_memory.py`
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from tests.fixtures.waiting import until
 TOPIC = "t"
 PARTITIONS = 16
 RECORDS = 3 * MAX_UNSETTLED
-"""In each partition: more than a member gets before it has to pause."""
+"""The number of records per partition. It is enough for a member to reach `max_unsettled`."""
 DAY_MS = 86_400_000
 PATIENCE_S = 120
 
@@ -25,24 +25,24 @@ Verdict = Callable[[Consumer, Record], object]
 
 
 def settle(consumer: Consumer, record: Record) -> object:
-    """Nothing stays open."""
+    """Ack every record."""
     return consumer.ack(record)
 
 
 def settle_every_other(consumer: Consumer, record: Record) -> object:
-    """As many settled ranges as there are records left out."""
+    """Ack every second record, so that the coordinator tracks one range per skipped record."""
     return record.offset % 2 == 0 or consumer.ack(record)
 
 
 def fail_every_other(consumer: Consumer, record: Record) -> object:
-    """A retry between every two settled ranges."""
+    """Ack and nack records alternately, so that a pending retry separates the acked ranges."""
     if record.offset % 2:
         return consumer.ack(record)
     return consumer.nack(record, delay_ms=DAY_MS, reason="no good")
 
 
 def read(broker: CliBroker, group_id: str, verdict: Verdict, mode: str) -> tuple[float, int]:
-    """One member takes what it gets: memory of the broker then, and the ranges that it keeps."""
+    """Consume until delivery stops. Return the broker's memory in MiB and its count of ranges."""
     with (
         Admin(broker.address) as admin,
         Consumer(TOPIC, group_id=group_id, bootstrap_servers=broker.address,
@@ -68,10 +68,10 @@ def read(broker: CliBroker, group_id: str, verdict: Verdict, mode: str) -> tuple
     ("verdict", "mode", "most_bytes"),
     [(settle_every_other, "ordered", 100), (fail_every_other, "shared", 400)],
 )
-def test_a_member_that_settles_nothing_old_costs_its_coordinator_little(
+def test_unacked_records_use_little_coordinator_memory(
     tmp_path: Path, verdict: Verdict, mode: str, most_bytes: int
 ) -> None:
-    """`most_bytes` of memory for each range: 16 are its bounds, a retry says why and when too."""
+    """`most_bytes` is the limit per range: 16 bytes of bounds, plus a retry's reason and time."""
     with CliBroker(tmp_path) as broker:
         with Admin(broker.address) as admin:
             admin.create_topic(TOPIC, partitions=PARTITIONS)

@@ -1,4 +1,4 @@
-"""What bad input gets from `ringlog`: one line with cause and next step, and an exit code."""
+"""For bad input, `ringlog` prints one line with the cause and a hint, and sets the exit code."""
 
 import re
 import socket
@@ -22,7 +22,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliBroker]:
 
 
 def refused(result: Result, code: int, *texts: str) -> str:
-    """Check an end without output and with one line of error; gives the line."""
+    """Assert that the command printed only a one-line error with `texts`, and return the line."""
     line = result.stderr.decode()
     assert (result.returncode, result.stdout) == (code, b""), line
     assert line.count("\n") == 1, line
@@ -40,7 +40,7 @@ def refused(result: Result, code: int, *texts: str) -> str:
         ("<&-", "produce t", "standard input is closed; name a file"),
     ],
 )
-def test_a_closed_standard_stream_is_named(
+def test_closed_standard_stream_is_reported(
     broker: CliBroker, redirection: str, arguments: str, text: str
 ) -> None:
     words = command(*arguments.split())
@@ -59,7 +59,7 @@ def test_a_closed_standard_stream_is_named(
 
 @contextmanager
 def silent_addresses() -> Iterator[tuple[str, str]]:
-    """Two loopback addresses: nobody listens at one, the other never answers."""
+    """Yield two loopback addresses: one refuses connections, and the other never responds."""
     with socket.socket() as closed, socket.socket() as mute:
         closed.bind(("127.0.0.1", 0))
         mute.bind(("127.0.0.1", 0))
@@ -77,8 +77,8 @@ COMMANDS = (
 )
 
 
-def test_no_broker_each_address_was_tried_and_why_it_failed() -> None:
-    # Each tries for some seconds: all at once.
+def test_connection_error_lists_each_address_and_its_failure() -> None:
+    # Each command retries for several seconds, so run them in parallel.
     with ThreadPoolExecutor() as aside, silent_addresses() as (closed, mute):
         servers = f"{closed},{mute},no-such-host.invalid:1"
         runs = [aside.submit(ringlog, *typed, "-b", servers, stdin=b"x\n") for typed in COMMANDS]
@@ -91,7 +91,7 @@ def test_no_broker_each_address_was_tried_and_why_it_failed() -> None:
 
 
 @pytest.mark.parametrize("address", ["nowhere", "host:port", "tcp://127.0.0.1:1", ":1", ""])
-def test_an_address_that_is_none_is_bad_usage(address: str) -> None:
+def test_malformed_address_is_a_usage_error(address: str) -> None:
     refused(ringlog("topic", "list", "-b", address), 2)
 
 
@@ -109,19 +109,19 @@ def test_an_address_that_is_none_is_bad_usage(address: str) -> None:
     ],
     ids=" ".join,
 )
-def test_an_unknown_topic_is_not_made_on_the_way(broker: CliBroker, typed: tuple[str, ...]) -> None:
+def test_unknown_topic_is_not_auto_created(broker: CliBroker, typed: tuple[str, ...]) -> None:
     line = refused(broker.run(*typed, stdin=b"x\n"), 3, "missing")
     assert "ringlog topic create missing" in line
     assert broker.output_of("topic", "list") == b""
 
 
 @pytest.mark.parametrize("name", ["a b", "..", "é", "x" * 250, "a/b", "$(x)", "a\x1b[31m"])
-def test_a_bad_topic_name_is_refused_and_shown_safely(broker: CliBroker, name: str) -> None:
+def test_invalid_topic_name_is_rejected_and_escaped(broker: CliBroker, name: str) -> None:
     line = refused(broker.run("topic", "create", name), 3, "topic name")
     assert "\x1b" not in line
 
 
-def test_a_topic_there_is_a_setting_there_is_not_and_numbers_that_cannot_be(
+def test_existing_topic_unknown_setting_and_invalid_numbers_are_rejected(
     broker: CliBroker,
 ) -> None:
     broker.output_of("topic", "create", "taken")
@@ -140,7 +140,7 @@ def test_a_topic_there_is_a_setting_there_is_not_and_numbers_that_cannot_be(
         broker.output_of("topic", "delete", "taken")
 
 
-def test_a_record_over_the_limit_is_named_and_those_before_it_are_stored(
+def test_oversized_record_is_reported_and_earlier_records_are_stored(
     broker: CliBroker,
 ) -> None:
     limit = ("--config", "max.message.bytes=2000")
@@ -150,7 +150,7 @@ def test_a_record_over_the_limit_is_named_and_those_before_it_are_stored(
         result = broker.run("produce", "limited", stdin=good + b"y" * 5000 + b"\nafter\n")
         line = refused(result, 3, "2000")
         assert "the first 100 records are stored; resume at record 101" in line
-        # The line behind it may have left before the refusal came back; then that is said.
+        # The next line may have been sent before the error arrived. If so, the message says so.
         came = broker.everything_in("limited")
         assert came == good + (b"after\n" if "1 behind it are stored too" in line else b"")
         huge = broker.run("produce", "limited", stdin=b"z" * (11 << 20))
@@ -169,7 +169,7 @@ def test_a_record_over_the_limit_is_named_and_those_before_it_are_stored(
         (("--listen", "127.0.0.1"), {}, "127.0.0.1"),
     ],
 )
-def test_a_broker_that_cannot_be_is_refused_and_leaves_nothing(
+def test_invalid_broker_config_is_rejected_without_creating_data(
     tmp_path: Path, options: tuple[str, ...], settings: dict[str, str], text: str
 ) -> None:
     data = tmp_path / "data"
@@ -178,20 +178,20 @@ def test_a_broker_that_cannot_be_is_refused_and_leaves_nothing(
     assert not data.exists()
 
 
-def test_an_unknown_key_in_the_file_is_refused_with_the_nearest_one(tmp_path: Path) -> None:
+def test_unknown_config_key_is_rejected_with_suggestion(tmp_path: Path) -> None:
     path = tmp_path / "broker.toml"
     path.write_text("disk_reserve_byte = 1\n")
     result = ringlog("broker", "--config", path, "--data-dir", tmp_path / "data")
     refused(result, 3, f"disk_reserve_byte in {path}", "did you mean disk_reserve_bytes?")
 
 
-def test_a_second_broker_on_the_directory_names_the_first(broker: CliBroker) -> None:
+def test_locked_data_directory_error_names_the_owning_process(broker: CliBroker) -> None:
     result = ringlog("broker", "--listen", "127.0.0.1:0", "--data-dir", broker.data)
     refused(result, 1, f"in use by process {broker.pid}")
     assert broker.output_of("topic", "list") == b""
 
 
-def test_a_second_broker_at_the_address_names_it(broker: CliBroker, tmp_path: Path) -> None:
+def test_address_in_use_error_names_the_address(broker: CliBroker, tmp_path: Path) -> None:
     result = ringlog("broker", "--listen", broker.address, "--data-dir", tmp_path / "other")
     assert result.returncode == 1
     line = result.stderr.decode().splitlines()[-1]
@@ -199,7 +199,7 @@ def test_a_second_broker_at_the_address_names_it(broker: CliBroker, tmp_path: Pa
     assert "in use" in line
 
 
-def test_a_directory_that_holds_something_else_stays_as_it_is(tmp_path: Path) -> None:
+def test_directory_with_foreign_files_is_rejected_and_untouched(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years of work")
     result = ringlog("broker", "--listen", "127.0.0.1:0", "--data-dir", tmp_path)
     refused(result, 1, "thesis.txt")

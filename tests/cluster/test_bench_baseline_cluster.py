@@ -1,4 +1,4 @@
-"""The raw loop of several processes is worth comparing with: it waits for a majority's flush."""
+"""The replicated benchmark baseline is a fair comparison: it waits for a majority to flush."""
 
 import multiprocessing
 import os
@@ -18,13 +18,13 @@ def files_of(folder: Path) -> list[bytes]:
 
 
 def pause(process: BaseProcess) -> None:
-    """Let a process run no further; it stands still on return."""
+    """Send SIGSTOP to a process, and wait until it has stopped."""
     assert process.pid is not None
     os.kill(process.pid, signal.SIGSTOP)
     os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
 
-def test_a_majority_has_each_batch_and_without_one_nothing_is_acknowledged(tmp_path: Path) -> None:
+def test_batch_is_acknowledged_only_after_a_majority_has_it(tmp_path: Path) -> None:
     with baseline_cluster.running(tmp_path, replicas=3) as socket:
         baseline_write.produce(socket, VALUES, 40)
         leader, *followers = sorted(multiprocessing.active_children(), key=lambda one: one.pid or 0)
@@ -42,7 +42,7 @@ def test_a_majority_has_each_batch_and_without_one_nothing_is_acknowledged(tmp_p
         assert leader.is_alive()
 
 
-def test_a_single_process_is_its_own_majority(tmp_path: Path) -> None:
+def test_single_replica_acknowledges_on_its_own(tmp_path: Path) -> None:
     with baseline_cluster.running(tmp_path, replicas=1) as socket:
         assert baseline_write.produce(socket, VALUES, 20) > 0
         (stored,) = files_of(tmp_path)

@@ -1,4 +1,4 @@
-"""Places that are not there: told at once, with what is there."""
+"""Out-of-range offsets, partitions, sizes and names fail at once, and the error gives the limit."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliBroker]:
 
 
 @pytest.mark.parametrize("more", [(), ("--until-end",)])
-def test_an_offset_behind_the_end_is_exit_3_with_the_range(
+def test_offset_past_the_end_exits_3_with_valid_range(
     broker: CliBroker, more: tuple[str, ...]
 ) -> None:
     found = broker.run("consume", "t", "--partition", "0", "--offset", "999", *more)
@@ -29,20 +29,20 @@ def test_an_offset_behind_the_end_is_exit_3_with_the_range(
     assert b"outside [0, 2]" in found.stderr
 
 
-def test_a_partition_that_is_not_there_is_exit_3_with_the_count(broker: CliBroker) -> None:
+def test_unknown_partition_exits_3_with_partition_count(broker: CliBroker) -> None:
     found = broker.run("consume", "t", "--partition", "7")
     assert (found.returncode, found.stdout) == (3, b"")
     assert b"t-7 does not exist: the topic has 1" in found.stderr
 
 
-def test_a_first_record_larger_than_the_broker_takes_is_refused_unsent(broker: CliBroker) -> None:
+def test_oversized_first_record_is_rejected_before_sending(broker: CliBroker) -> None:
     with BatchProducer(broker.address) as producer:
         with pytest.raises(RecordTooLarge, match="take at most"):
             producer.send("t", b"x" * 300_000)
         assert producer.send("t", b"c").result(30).offset == 2
 
 
-def test_a_name_that_is_no_text_is_a_usage_error(broker: CliBroker) -> None:
+def test_undecodable_topic_name_is_a_usage_error(broker: CliBroker) -> None:
     found = ringlog("topic", "create", "\udcff\udcfe", "-b", broker.address)
     assert found.returncode == 2
     assert b"1 to 249 characters" in found.stderr

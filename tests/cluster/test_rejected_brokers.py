@@ -1,4 +1,4 @@
-"""Brokers that must not join end with one line that says why, and leave everything as it was."""
+"""A broker that cannot join a cluster exits with a one-line reason and changes nothing."""
 
 import dataclasses
 import shutil
@@ -38,7 +38,7 @@ def place_in(folder: Path, zookeeper: str, broker_id: int) -> BrokerPlace:
 
 
 def refusal(place: BrokerPlace, **settings: str) -> str:
-    """The last line of a broker that must end with exit code 1."""
+    """Start a broker, assert that it exits with code 1, and return its last line of output."""
     broker = LocalBroker(place, settings, [])
     broker.spawn()
     try:
@@ -58,7 +58,7 @@ def brokers_of(cluster: LocalCluster) -> list[tuple[int, str]]:
         return [(row.broker_id, row.endpoint) for row in admin.describe_cluster().brokers]
 
 
-def test_the_id_of_a_live_broker_is_refused(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_id_of_live_broker_is_rejected(cluster: LocalCluster, tmp_path: Path) -> None:
     live = cluster.broker(1).place
     line = refusal(place_in(tmp_path / "other", live.zookeeper, 1))
     assert f"broker id 1 is taken by the live broker at {live.address}" in line
@@ -68,31 +68,31 @@ def test_the_id_of_a_live_broker_is_refused(cluster: LocalCluster, tmp_path: Pat
 
 
 def start_beside_a_dead_session(cluster: LocalCluster, told: str) -> None:
-    """Start broker 1, which was killed: it tells that it waits, and serves when the wait is over.
+    """Restart the killed broker 1, and check that it waits for its previous session to end.
 
-    It is over when the node of the dead run goes.
+    The broker must log the expected message, and start serving only after its old znode is deleted.
     """
     broker = cluster.broker(1)
     broker.spawn()
-    until(lambda: told in broker.log(), f"it tells: {told}")
+    until(lambda: told in broker.log(), f"the broker logs: {told}")
     assert "listening on" not in broker.log()
     end_session_of(broker)
     broker.wait_until_ready()
     assert brokers_of(cluster) == [(1, broker.address)]
 
 
-def test_its_own_dead_session_is_waited_for(cluster: LocalCluster) -> None:
+def test_restarted_broker_waits_for_its_previous_session(cluster: LocalCluster) -> None:
     cluster.kill_broker(1)
     start_beside_a_dead_session(cluster, "an earlier run of broker 1 is still registered")
 
 
-def test_with_its_data_wiped_it_waits_for_its_dead_session_too(cluster: LocalCluster) -> None:
+def test_wiped_broker_also_waits_for_its_previous_session(cluster: LocalCluster) -> None:
     cluster.kill_broker(1)
     shutil.rmtree(cluster.broker(1).data)
     start_beside_a_dead_session(cluster, "is still registered from another data directory")
 
 
-def test_the_directory_of_another_broker_is_refused(cluster: LocalCluster) -> None:
+def test_directory_of_another_broker_is_rejected(cluster: LocalCluster) -> None:
     cluster.stop_broker(1)
     theirs = cluster.broker(1).place
     place = place_in(theirs.folder, theirs.zookeeper, 2)
@@ -104,7 +104,7 @@ def test_the_directory_of_another_broker_is_refused(cluster: LocalCluster) -> No
     assert brokers_of(cluster) == [(1, theirs.address)]
 
 
-def test_the_directory_of_another_cluster_is_refused(
+def test_directory_of_another_cluster_is_rejected(
     cluster: LocalCluster, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     elsewhere = zookeeper.server.make_chroot(f"other-{tmp_path.name}-{free_port()}")
@@ -119,7 +119,7 @@ def test_the_directory_of_another_cluster_is_refused(
     assert [row.leader for row in ask.led(place.address, "orders")] == [1]
 
 
-def test_a_new_broker_without_zookeeper_gives_up_and_leaves_nothing(tmp_path: Path) -> None:
+def test_new_broker_without_zookeeper_exits_without_creating_data(tmp_path: Path) -> None:
     address = f"{HOST}:{free_port()}"
     place = place_in(tmp_path, address, 1)
     line = refusal(place, RINGLOG_ZOOKEEPER_START_TIMEOUT_MS="700")
@@ -127,7 +127,7 @@ def test_a_new_broker_without_zookeeper_gives_up_and_leaves_nothing(tmp_path: Pa
     assert not place.data.exists()
 
 
-def test_a_port_that_somebody_has_is_named(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
+def test_peer_port_in_use_is_reported(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     place = place_in(tmp_path, zookeeper.hosts, 1)
     with socket.create_server((HOST, int(place.peer_address.rpartition(":")[2]))):
         line = refusal(place)
@@ -137,7 +137,7 @@ def test_a_port_that_somebody_has_is_named(tmp_path: Path, zookeeper: ZooKeeperC
         assert brokers_of(cluster) == [(1, cluster.addresses[0])]
 
 
-def test_two_replicas_are_refused_by_name(cluster: LocalCluster) -> None:
+def test_replication_factor_above_broker_count_is_rejected(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         with pytest.raises(InvalidReplicationFactor, match="replication factor 2 was asked for"):
             admin.create_topic("twice", replication_factor=2)

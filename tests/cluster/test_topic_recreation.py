@@ -1,6 +1,7 @@
-"""A topic is deleted and made again, over and over, while clients write and read it.
+"""A topic is deleted and recreated while clients produce to it and consume from it.
 
-Its name stays, its UUID does not: nobody is given records of one for records of the other.
+The name stays the same but the UUID changes, so records of the old and the new topic are never
+mixed.
 """
 
 import threading
@@ -38,7 +39,7 @@ KEPT = 10 * PARTITIONS
 BATCH = encode_batch([b"raw"], timestamps=1_700_000_000_000)
 
 Life = dict[int, list[bytes]]
-"""Values that a consumer was given between two errors, by partition."""
+"""The values that a consumer received between two topic errors, by partition."""
 
 
 @pytest.fixture
@@ -48,7 +49,7 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
 
 
 class Traffic:
-    """One producer and one consumer that go on whatever becomes of topic `orders`."""
+    """A background producer and consumer that keep running while `orders` is recreated."""
 
     def __init__(self, bootstrap: str) -> None:
         self.sent: list[tuple[bytes, Delivery]] = []
@@ -77,11 +78,11 @@ class Traffic:
         assert not self.failures, self.failures
 
     def until_acknowledged(self, since: int, count: int) -> None:
-        """Wait until the broker has stored `count` records sent at place `since` or behind."""
+        """Wait until `count` of the records in `sent[since:]` have been acknowledged."""
         until(lambda: len(acknowledged(self.sent[since:])) >= count, "the producer gets through")
 
     def until_read(self, value: bytes) -> None:
-        """Wait until the consumer has been given a value."""
+        """Wait until the consumer has received `value`."""
         until(
             lambda: any(value in rows for rows in list(self.lives[-1].values())),
             f"the consumer reads {value!r}",
@@ -90,7 +91,7 @@ class Traffic:
     def _guard(self, job: Callable[[], None]) -> None:
         try:
             job()
-        except BaseException as error:  # noqa: BLE001 told by __exit__
+        except BaseException as error:  # noqa: BLE001  reported by __exit__
             self.failures.append(error)
 
     def _write(self) -> None:
@@ -124,7 +125,7 @@ def acknowledged(sent: list[tuple[bytes, Delivery]]) -> set[bytes]:
 
 
 def uuids_on_disk(broker: LocalBroker) -> Counter[bytes]:
-    """UUIDs of the topics of which a broker's data directory holds partitions of `orders`."""
+    """Count the `orders` partitions in a broker's data directory, by topic UUID."""
     found: Counter[bytes] = Counter()
     paths = set(broker.data.glob("orders-*")) - set(broker.data.glob("*.deleted"))
     for path in paths:
@@ -139,12 +140,12 @@ def held_back(cluster: LocalCluster) -> bool:
 
 
 def kill(cluster: LocalCluster, broker_id: int) -> None:
-    """Kill a broker for everybody: ZooKeeper has dropped it, too."""
+    """Kill a broker and remove its ZooKeeper registration."""
     cluster.kill_broker(broker_id)
     end_session_of(cluster.broker(broker_id))
 
 
-def test_records_of_one_are_never_taken_for_records_of_the_next(cluster: LocalCluster) -> None:
+def test_records_of_old_and_new_topic_are_never_mixed(cluster: LocalCluster) -> None:
     uuids: list[bytes] = []
     of_before: set[bytes] = set()
     with Traffic(cluster.bootstrap_servers) as traffic:
@@ -175,7 +176,7 @@ def test_records_of_one_are_never_taken_for_records_of_the_next(cluster: LocalCl
                 cluster.start_broker(dead)
             for address in cluster.addresses:
                 check_holds(address, [*kept, *of_now], of_before)
-    until(lambda: not held_back(cluster), "no broker holds anything deleted")
+    until(lambda: not held_back(cluster), "no deletion is pending")
     assert len(set(uuids)) == len(uuids)
     on_disk = sum((uuids_on_disk(broker) for broker in cluster.brokers), Counter())
     assert on_disk == {uuids[-1]: PARTITIONS}
@@ -196,7 +197,7 @@ def check_holds(address: str, own: list[bytes], foreign: set[bytes]) -> None:
 
 
 def check_lives(lives: list[Life], *, turns: int) -> None:
-    """The consumer was told of each end, and never given two topics in a row as one partition."""
+    """Assert that the consumer saw each deletion, and never mixed old and new records."""
     assert len(lives) >= turns
     seen = set()
     for life in lives:
@@ -208,7 +209,7 @@ def check_lives(lives: list[Life], *, turns: int) -> None:
     assert seen == {b"%d" % turn for turn in range(turns)}
 
 
-def test_a_broker_that_was_dead_comes_back_without_what_was_deleted_meanwhile(
+def test_restarted_broker_removes_topic_deleted_while_it_was_down(
     cluster: LocalCluster,
 ) -> None:
     with cluster.admin() as admin:
@@ -222,13 +223,13 @@ def test_a_broker_that_was_dead_comes_back_without_what_was_deleted_meanwhile(
         assert admin.list_topics() == []
         assert uuids_on_disk(cluster.broker(dead)) == held
         assert held_back(cluster)
-        # Nobody waits for it: the name is free, and goes to brokers that are there.
+        # The name can be reused at once, and the new topic is placed on the live brokers.
         new = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1).topic_uuid
         survivor = next(one for one in cluster.brokers if one.place.broker_id != dead)
         replicas = {row.leader for row in ask.led(survivor.place.address, "orders")}
         assert replicas == {1, 2, 3} - {dead}
         cluster.start_broker(dead)
-        until(lambda: not held_back(cluster), "the dead one has put aside what it held")
+        until(lambda: not held_back(cluster), "the restarted broker drops its replicas")
         assert uuids_on_disk(cluster.broker(dead)) == {}
         until(
             lambda: not list(cluster.broker(dead).data.glob("*.deleted")),
@@ -237,7 +238,7 @@ def test_a_broker_that_was_dead_comes_back_without_what_was_deleted_meanwhile(
         assert admin.describe_topic("orders").topic_uuid == new
 
 
-def test_a_topic_is_made_at_once_where_a_broker_has_just_died(
+def test_topic_creation_succeeds_right_after_a_broker_dies(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
     controller = ask.controller(cluster.addresses[0])
@@ -247,7 +248,7 @@ def test_a_topic_is_made_at_once_where_a_broker_has_just_died(
         zookeeper_client(zookeeper.hosts) as client,
         ThreadPoolExecutor(1) as aside,
     ):
-        # Registered until its session ends: partitions are placed on it, and are taken back.
+        # The dead broker is still registered, so the first attempt uses it and is rolled back.
         cluster.kill_broker(dead)
         made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
         until(lambda: topic_node(client, "orders"), "the first attempt is registered")
@@ -260,7 +261,7 @@ def test_a_topic_is_made_at_once_where_a_broker_has_just_died(
     assert not list(cluster.broker(dead).data.glob("orders-*"))
 
 
-def test_who_missed_the_change_is_told_and_not_given_records_of_the_other(
+def test_consumer_that_missed_recreation_gets_an_error_instead_of_new_records(
     cluster: LocalCluster,
 ) -> None:
     with (
@@ -271,14 +272,14 @@ def test_who_missed_the_change_is_told_and_not_given_records_of_the_other(
         old = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1).topic_uuid
         consumer.subscribe("orders")
         consumer.seek_to_end()
-        consumer.pause(*consumer.assignment)  # it asks nobody, so nobody tells it of the end
+        consumer.pause(*consumer.assignment)  # it sends no fetches, so it misses the deletion
         admin.delete_topic("orders")
         new = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1).topic_uuid
         for number in range(PARTITIONS):
             producer.send("orders", b"new", partition=number).result(30)
         consumer.resume(*consumer.assignment)
         with pytest.raises((StaleTopic, UnknownTopic)):
-            until(lambda: consumer.poll(0.1), "records of a topic it never asked for")
+            until(lambda: consumer.poll(0.1), "the stale consumer raises an error")
         for row in ask.led(cluster.addresses[0], "orders"):
             with WireClient(cluster.broker(row.leader).place.address) as client:
                 with pytest.raises(StaleTopic):

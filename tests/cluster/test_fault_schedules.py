@@ -1,6 +1,6 @@
-"""The schedule that broke another system, on five broker processes under load.
+"""A fault schedule that lost data in another system, run on five broker processes under load.
 
-In simulation, where the power goes too: `tests/faults/test_schedules_that_broke_others.py`.
+`tests/faults` runs the same schedule in simulation, with power cuts as well.
 """
 
 from pathlib import Path
@@ -19,10 +19,10 @@ BROKERS = 5
 @pytest.mark.long
 @pytest.mark.timeout(280)
 @pytest.mark.parametrize("is_flipped", [False, True])
-def test_d07_a_crash_between_two_majorities_costs_no_record(
+def test_crash_between_two_majorities_loses_no_records(
     tmp_path: Path, zookeeper: ZooKeeperChroot, *, is_flipped: bool
 ) -> None:
-    """The one that ends is in both majorities; perhaps a bit of its disk turns over, too."""
+    """Crash the only broker that is in both majorities, and optionally flip a bit in its log."""
     with cluster_of(tmp_path, zookeeper.hosts, BROKERS) as cluster:
         create_topic(cluster, "five", 1, BROKERS)
         leader = ask.led(cluster.addresses[0], "five")[0].leader
@@ -43,7 +43,7 @@ def test_d07_a_crash_between_two_majorities_costs_no_record(
             cluster.start_broker(crasher)
             if not is_flipped:
                 load.advance(100)
-            # With a flipped bit the two that slept are no majority: only the others know all.
+            # With a corrupt log, no leader can be elected until a broker with all records resumes.
             for number in awake:
                 cluster.resume_broker(number)
             load.advance(100)

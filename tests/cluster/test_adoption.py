@@ -1,4 +1,4 @@
-"""A broker that stood alone is taken into a cluster with all it holds, for good."""
+"""`ringlog broker --adopt` permanently brings a standalone broker and its data into a cluster."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,14 +24,14 @@ TOPICS: dict[str, tuple[int, dict[str, object]]] = {
     "memory": (2, {"storage": "memory"}),
     "plain": (1, {}),
 }
-"""Partitions and settings of the topics of the broker that stands alone."""
+"""The partition count and settings of each topic on the standalone broker."""
 
 SURVIVE = ("orders", "weak", "plain")
 
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[CliBroker]:
-    """Serves alone, on the directory and address of broker 1 of a `LocalCluster` there."""
+    """A standalone broker that uses the data directory of broker 1 of a `LocalCluster`."""
     broker = CliBroker(tmp_path)
     broker.data = tmp_path / "broker-1"
     broker.address = f"{HOST}:{free_port()}"
@@ -42,7 +42,7 @@ def alone(tmp_path: Path) -> Iterator[CliBroker]:
 def broker_in(
     folder: Path, zookeeper: str, broker_id: int, address: str = "", *options: str
 ) -> LocalBroker:
-    """A broker of the cluster that is not started yet."""
+    """Return a cluster broker that has not been started."""
     place = BrokerPlace(
         broker_id,
         address=address or f"{HOST}:{free_port()}",
@@ -68,7 +68,7 @@ def fill(address: str) -> None:
 
 
 def topics_of(address: str, names: tuple[str, ...] = SURVIVE) -> list[TopicInfo]:
-    """Topics in full; who leads, and since when, left out."""
+    """Describe the topics, with leaders, leader epochs and replicas blanked for comparison."""
     with Admin(address) as admin:
         found = [admin.describe_topic(name) for name in names]
     return [
@@ -83,7 +83,7 @@ def topics_of(address: str, names: tuple[str, ...] = SURVIVE) -> list[TopicInfo]
     ]
 
 
-def test_topics_records_and_running_clients_go_on_in_the_cluster(
+def test_topics_records_and_clients_survive_adoption(
     alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     fill(alone.address)
@@ -103,13 +103,13 @@ def test_topics_records_and_running_clients_go_on_in_the_cluster(
                 for topic in SURVIVE:
                     assert ask.everything_in(alone.address, topic) == records[topic]
                 assert {row.leader for row in ask.led(alone.address, "orders")} == {1}
-                # Again it is harmless, also after kill -9.
+                # Repeating --adopt is harmless, even after kill -9.
                 first.kill()
                 end_session_of(first)
                 first.start()
-            # A position of before, and a producer of before, go on where they were.
+            # The producer and the consumer from before the adoption continue where they were.
             assert producer.send("plain", b"on").result(30).offset == RECORDS
-            until(lambda: consumer.poll(0.1), "the running consumer reads on")
+            until(lambda: consumer.poll(0.1), "the running consumer gets the record")
             assert consumer.position("plain", 0) == RECORDS + 1
             assert producer.send("memory", b"anew").result(30).topic == "memory"
             check_second_broker(tmp_path, zookeeper.hosts, alone.address)
@@ -122,7 +122,7 @@ def test_topics_records_and_running_clients_go_on_in_the_cluster(
 
 
 def check_second_broker(folder: Path, zookeeper: str, address: str) -> None:
-    """Another broker joins: old topics stay where they are, a new one spreads over both."""
+    """Start a second broker, and check that old topics stay put and a new one uses both brokers."""
     second = broker_in(folder, zookeeper, 2)
     second.start()
     try:
@@ -147,7 +147,7 @@ def check_second_broker(folder: Path, zookeeper: str, address: str) -> None:
         second.stop()
 
 
-def test_a_name_that_the_cluster_has_keeps_it_alone(
+def test_topic_name_conflict_prevents_adoption(
     alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     alone.output_of("topic", "create", "Orders.eu", "--partitions", "2")
@@ -169,7 +169,7 @@ def test_a_name_that_the_cluster_has_keeps_it_alone(
             assert admin.list_topics() == ["orders_eu"]
             until(
                 lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1],
-                "the refused one is not registered",
+                "the rejected broker is not registered",
             )
     joining.data.rename(alone.data)
     alone.start()

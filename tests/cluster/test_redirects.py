@@ -1,4 +1,4 @@
-"""Any broker is a way in: the wrong one says who to ask, and clients go there by themselves."""
+"""Any broker can bootstrap a client: a wrong broker names the right one, and clients follow."""
 
 import dataclasses
 from collections.abc import Callable, Iterator
@@ -35,7 +35,7 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
         yield cluster
 
 
-def test_the_wrong_broker_names_the_right_one_for_every_request(cluster: LocalCluster) -> None:
+def test_non_leader_redirects_every_request_to_the_leader(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1)
     rows = ask.led(cluster.addresses[0], "orders")
@@ -55,7 +55,7 @@ def test_the_wrong_broker_names_the_right_one_for_every_request(cluster: LocalCl
                 assert error.retriable
 
 
-def test_the_wrong_broker_names_the_controller(cluster: LocalCluster) -> None:
+def test_non_controller_redirects_to_the_controller(cluster: LocalCluster) -> None:
     controller = ask.controller(cluster.addresses[0])
     for broker in cluster.brokers:
         if broker.place.broker_id == controller:
@@ -69,7 +69,7 @@ def test_the_wrong_broker_names_the_controller(cluster: LocalCluster) -> None:
     assert len(ask.led(cluster.addresses[0], "here")) == 1
 
 
-def test_clients_that_know_one_broker_reach_everything(cluster: LocalCluster) -> None:
+def test_clients_with_one_bootstrap_broker_reach_all_partitions(cluster: LocalCluster) -> None:
     for broker in cluster.brokers:
         name, address = f"of-{broker.place.broker_id}", broker.address
         with (
@@ -109,10 +109,10 @@ def _read_until(consumer: Consumer, came: dict[int, list[object]], count: int) -
     until(is_read, f"{count} records are read")
 
 
-def test_running_clients_follow_a_broker_to_other_ports(cluster: LocalCluster) -> None:
+def test_running_clients_follow_a_broker_to_new_ports(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1)
-    # One set of clients knows only a broker that stays, one only the broker that moves.
+    # One pair of clients bootstraps from a broker that stays, the other from the one that moves.
     stays, moves = cluster.broker(1).place, cluster.broker(2).place
     with (
         BatchProducer(stays.address) as producer,

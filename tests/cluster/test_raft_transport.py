@@ -1,4 +1,4 @@
-"""Replicas' words over real sockets: megabytes, heartbeats, hanging peers, cuts, strangers."""
+"""Raft messages over real sockets: large appends, ordering, network faults and invalid senders."""
 
 import contextlib
 import random
@@ -39,7 +39,8 @@ MIB = 1 << 20
 LARGEST_BATCH = 10 * MIB
 ATTEMPTS = 5
 QUEUED = 50
-"""Heartbeats on their way at once: where many more wait they are dropped, not kept."""
+"""The most heartbeats that a test keeps in flight. The transport drops them if many more queue up.
+"""
 ORIGIN = Position(Offset(0), 0)
 
 
@@ -52,7 +53,7 @@ def append(number: int) -> Append:
 
 
 class Speaker:
-    """A node with one replica, and what it says and hears."""
+    """A node with one replica, which sends Raft messages and records those that it receives."""
 
     def __init__(self, node: MeshNode) -> None:
         self.node = node
@@ -64,7 +65,7 @@ class Speaker:
         self.node.do(lambda: links.send(directory(to), TOPIC, 0, message, payload))
 
     def reaches(self, *brokers: int) -> bool:
-        """Both links to these are up."""
+        """Return True if the control and bulk connections to all of these brokers are up."""
         listed = self.node.replica_links._peers
         return self.node.do(
             lambda: all(
@@ -80,19 +81,19 @@ class Speaker:
         return any(said == message for _, said, _ in list(self.replica.heard))
 
     def has_said(self, to: int, message: Message, payload: Payload = ()) -> bool:
-        """Say it, in a condition that is asked again and again."""
+        """Send a message and return True, for use inside an `until` condition."""
         self.say(to, message, payload)
         return True
 
     def tells(self, to: int, number: int) -> bool:
-        """Say it again; whether an answer has come by now."""
+        """Send a heartbeat, and return True if a response to it has already arrived."""
         self.say(to, beat(number))
         return self.hears(HeartbeatAnswer(number, ORIGIN, 0))
 
 
 @contextlib.contextmanager
 def pair(*, handshake_timeout_ms: int = 3000) -> Iterator[tuple[Speaker, Speaker]]:
-    # No heartbeat that is missed while this process stands still ends their links.
+    # Use a long heartbeat interval, so that a stall of this process does not disconnect the nodes.
     one, other = (
         Speaker(
             MeshNode(
@@ -107,10 +108,10 @@ def pair(*, handshake_timeout_ms: int = 3000) -> Iterator[tuple[Speaker, Speaker
         assert one.node.mesh.refused.total() == 0
 
 
-# -- Honest brokers ------------------------------------------------------------------------
+# -- Healthy brokers -----------------------------------------------------------------------
 
 
-def test_the_largest_batch_passes_whole_and_heartbeats_pass_it(tmp_path: Path) -> None:
+def test_largest_batches_arrive_intact_alongside_heartbeats(tmp_path: Path) -> None:
     del tmp_path
     batch = random.Random(1).randbytes(LARGEST_BATCH)
     with pair() as (one, other):
@@ -126,7 +127,7 @@ def test_the_largest_batch_passes_whole_and_heartbeats_pass_it(tmp_path: Path) -
         assert one.node.replica_links.lost.total() == 0
 
 
-def test_a_thousand_partitions_and_small_batches_keep_their_order() -> None:
+def test_heartbeats_and_small_appends_keep_their_order() -> None:
     with pair() as (one, other):
         for number in range(1, 301):
             one.say(2, beat(number))
@@ -140,7 +141,7 @@ def test_a_thousand_partitions_and_small_batches_keep_their_order() -> None:
         assert all(b"".join(p).startswith(b"%d" % m.term) for _, m, p in heard if p)
 
 
-def test_who_joins_and_who_stops_is_told() -> None:
+def test_replica_is_notified_when_peer_connects_and_disconnects() -> None:
     with pair() as (one, other):
         until(lambda: one.replica.peers == [(directory(2), True)])
         other.node.reactor.post(other.node.peers.close)
@@ -148,12 +149,12 @@ def test_who_joins_and_who_stops_is_told() -> None:
         assert not one.node.replica_links.is_up(directory(2))
 
 
-# -- Death, hanging, cuts ------------------------------------------------------------------
+# -- Crashes, pauses and network faults ----------------------------------------------------
 
 
 @contextlib.contextmanager
 def beside_a_process(tmp_path: Path) -> Iterator[tuple[Speaker, "subprocess.Popen[bytes]"]]:
-    """Broker 1 here, and broker 2 as a process that answers."""
+    """Run broker 1 in this process, connected to an echoing broker 2 in a child process."""
     speaker = Speaker(MeshNode(1))
     (tmp_path / "1").write_text(str(speaker.node.endpoint), encoding="utf-8")
     with process(2, tmp_path) as other, running(speaker.node):
@@ -167,11 +168,11 @@ def beside_a_process(tmp_path: Path) -> Iterator[tuple[Speaker, "subprocess.Pope
 @pytest.mark.parametrize(
     ("how", "within_ms"), [(signal.SIGKILL, 1000), (signal.SIGSTOP, 2500)], ids=["killed", "hangs"]
 )
-def test_the_death_of_a_peer_is_told_in_time_for_a_failover(
+def test_dead_peer_is_detected_in_time_for_failover(
     tmp_path: Path, how: signal.Signals, within_ms: int
 ) -> None:
-    # A hanging one within 1.5 s by its heartbeats; the rest is for a busy machine. One that stalls
-    # may spoil an attempt.
+    # Heartbeats detect a paused peer within 1.5 s, and the rest of the limit is a margin. Retry,
+    # because a machine stall can spoil an attempt.
     took_ms: list[int] = []
     for attempt in range(ATTEMPTS):
         (tmp_path / str(attempt)).mkdir()
@@ -185,7 +186,7 @@ def test_the_death_of_a_peer_is_told_in_time_for_a_failover(
     raise AssertionError(f"{took_ms} ms, within {within_ms}")
 
 
-def test_what_waits_for_a_peer_that_hangs_is_bounded_and_gone_with_its_link(
+def test_queue_for_paused_peer_is_bounded_and_cleared_on_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 8 * MIB)
@@ -213,7 +214,7 @@ def cut_and_carry_on(proxy: CuttingProxy, one: Speaker, number: int) -> None:
     until(lambda: one.hears(Accepted(number, Position(Offset(number), 0), 0)))
 
 
-def test_links_that_are_cut_are_made_again_and_carry_on(tmp_path: Path) -> None:
+def test_reset_connections_are_reestablished(tmp_path: Path) -> None:
     del tmp_path
     one, other = Speaker(MeshNode(1)), MeshNode(2)
     other.replica_links.join(TOPIC, 0, EchoReplica(other.replica_links))
@@ -230,7 +231,7 @@ def test_links_that_are_cut_are_made_again_and_carry_on(tmp_path: Path) -> None:
         assert other.replica_links.lost.total() == other.mesh.refused.total() == 0
 
 
-def test_a_black_hole_is_noticed_and_nothing_from_before_comes_on_the_next_link() -> None:
+def test_black_hole_is_detected_and_old_messages_are_not_resent() -> None:
     one, other = Speaker(MeshNode(1)), Speaker(MeshNode(2))
     with (
         CuttingProxy(str(other.node.endpoint)) as proxy,
@@ -251,7 +252,7 @@ def test_a_black_hole_is_noticed_and_nothing_from_before_comes_on_the_next_link(
         assert not other.hears(append(2))
 
 
-def test_an_append_gets_over_a_link_on_which_it_takes_longer_than_three_heartbeats() -> None:
+def test_append_slower_than_three_heartbeats_still_arrives() -> None:
     one, other = Speaker(MeshNode(1)), Speaker(MeshNode(2, peer_heartbeat_interval_ms=200))
     with (
         CuttingProxy(str(other.node.endpoint)) as proxy,
@@ -266,13 +267,13 @@ def test_an_append_gets_over_a_link_on_which_it_takes_longer_than_three_heartbea
         until(lambda: other.hears(append(1)))
 
 
-# -- Strangers -----------------------------------------------------------------------------
+# -- Unidentified senders and invalid messages ---------------------------------------------
 
 
 def hung_up_on(node: MeshNode, frames: list[bytes], *, ends: bool) -> int:
-    """Say the same again and again until the other side has had enough; how much was taken.
+    """Send `frames` repeatedly until the node disconnects, and return the number of bytes sent.
 
-    By hand: ZeroMQ itself sends nothing of a message before its end.
+    This uses a raw socket, because ZeroMQ does not send any part of an unfinished message.
     """
     last = len(frames) - 1
     text = b"".join(
@@ -281,7 +282,7 @@ def hung_up_on(node: MeshNode, frames: list[bytes], *, ends: bool) -> int:
     taken_bytes = 0
     with (
         shaken_hands(str(node.endpoint)) as stranger,
-        # A sender that finds no room when the other side closes may wait for room for ever.
+        # A send that is blocked when the peer closes may block forever, hence the timeout.
         contextlib.suppress(ConnectionError, TimeoutError),
     ):
         stranger.settimeout(2)
@@ -296,16 +297,14 @@ STREAM = encode([Addressed(TOPIC, 0, append(1), (bytes(MIB),))])
 @pytest.mark.parametrize(
     ("frames", "ends"),
     [(STREAM, True), ([bytes(MIB)], True), ([bytes(MIB)], False), ([b"x" * 1000] * 2000, True)],
-    ids=["replicas' words", "large frames", "a message without end", "many frames"],
+    ids=["Raft messages", "large frames", "endless message", "many frames"],
 )
-def test_whoever_is_not_proven_is_hung_up_on_before_it_has_sent_much(
-    frames: list[bytes], ends: bool
-) -> None:
-    # No handshake timeout ends it during the test.
+def test_unidentified_sender_of_bulk_data_is_disconnected(frames: list[bytes], ends: bool) -> None:
+    # Use a long handshake timeout, so that only the byte limit can close the connection.
     with pair(handshake_timeout_ms=60_000) as (one, other):
         strangers = one.node.peers.connections
         taken_bytes = hung_up_on(one.node, frames, ends=ends)
-        # What comes between two looks depends on the machine: loopback is quick.
+        # The bound is loose, because loopback can carry a lot of data between two checks.
         assert taken_bytes < 1 << 30
         until(lambda: strangers.strangers >= 1)
         other.say(1, append(5), (bytes(MIB),))
@@ -314,7 +313,7 @@ def test_whoever_is_not_proven_is_hung_up_on_before_it_has_sent_much(
         one.node.mesh.refused.clear()
 
 
-def test_words_under_another_s_name_are_not_handed_on() -> None:
+def test_messages_from_impersonated_broker_are_not_delivered() -> None:
     with pair() as (one, other), dealer(one.node.endpoint) as stranger:
         words = encode([Addressed(TOPIC, 0, beat(66))])
         stranger.send_multipart(words)
@@ -328,7 +327,7 @@ def test_words_under_another_s_name_are_not_handed_on() -> None:
         one.node.mesh.refused.clear()
 
 
-def test_bad_words_of_a_broker_are_ignored_and_its_links_stay() -> None:
+def test_malformed_messages_from_a_broker_are_ignored_without_disconnect() -> None:
     with pair() as (one, other):
 
         def has_ignored(count: int) -> bool:
@@ -337,20 +336,21 @@ def test_bad_words_of_a_broker_are_ignored_and_its_links_stay() -> None:
         words: list[list[Buffer]] = [[b"\x92\x01\xc1"], [b"\x92"], [*encode([]), b"x"]]
         for count, frames in enumerate(words, 1):
             assert other.node.do(partial(other.node.peers.send_bulk, 1, frames))
-            until(partial(has_ignored, count))  # the link queues only a few, and refuses more
+            until(partial(has_ignored, count))  # the send queue is short, so send one at a time
         other.say(1, append(5), (b"x",))
         until(lambda: one.hears(append(5)))
         assert one.node.replica_links.lost == {Lost.BAD: 3}
 
 
-def test_a_reset_behind_much_and_a_ping_does_not_end_the_process(tmp_path: Path) -> None:
-    # libzmq 4.3.5 aborts then, if its receive queue was full.
+def test_connection_reset_after_burst_and_ping_does_not_crash_process(tmp_path: Path) -> None:
+    # libzmq 4.3.5 aborts on this sequence if its receive queue is full.
     with beside_a_process(tmp_path) as (speaker, other):
         tick = threading.Event()
         for number in range(40):
             with shaken_hands((tmp_path / "2").read_text(encoding="utf-8")) as stranger:
                 stranger.sendall(b"\x00\x01x" * 20 + PING + b"\x00\x01x" * 5)
-                # It has to be read before the reset, and not yet by the reactor: luck, so often.
+                # libzmq must read the data before the reset, but the reactor must not have consumed
+                # it yet. That is a race, so try a range of delays.
                 tick.wait(number / 20_000)
                 stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         until(lambda: speaker.tells(2, 9))

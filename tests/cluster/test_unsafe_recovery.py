@@ -1,4 +1,4 @@
-"""Two of three brokers are lost with their disks: what is left goes on when it is told to."""
+"""`ringlog cluster recover` restores a partition after two of its three replicas are lost."""
 
 import shutil
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ from tests.fixtures.waiting import until
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """One of its own: two of its disks are lost."""
+    """A separate cluster, because the test deletes two of its data directories."""
     with replicated_world(tmp_path) as world, world.whole() as running:
         yield running
 
@@ -32,7 +32,7 @@ def produce(cluster: LocalCluster, lines: bytes) -> Result:
 
 
 @pytest.mark.long
-def test_a_partition_goes_on_from_the_replica_that_is_left(cluster: LocalCluster) -> None:
+def test_unsafe_recovery_continues_from_the_remaining_replica(cluster: LocalCluster) -> None:
     make_topic(cluster, "lost")
     lines = b"".join(b"%d\n" % number for number in range(1_000))
     assert produce(cluster, lines).returncode == 0
