@@ -1,7 +1,7 @@
-"""client: the wire protocol and the client library, synchronous and for asyncio.
+"""The blocking and asyncio client library, and the wire protocol.
 
-Applications import from here; a name loads its module at first use, so that
-`import ringlog.client` costs next to nothing.
+Applications import the public names from this package. Each name's module is loaded on first use,
+which keeps `import ringlog.client` fast.
 """
 
 import importlib
@@ -167,11 +167,11 @@ _HOMES = {
     "Record": "record",
     "RecordMetadata": "producer.delivery",
 }
-"""Public name -> module of this package; what is not here is an error, but for one."""
+"""Public name -> defining submodule. The other names are errors, except `TopicPartition`."""
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name at first use (PEP 562)."""
+    """Import a public name on first use (PEP 562)."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "TopicPartition":

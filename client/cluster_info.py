@@ -1,10 +1,4 @@
-"""The cluster and its plans as `Admin` shows them.
-
-Owns the public shapes. Must not know who is asked.
-
-Invariants:
-    CI1 What is healthy is said in one place, for programs and for people.
-"""
+"""Result types of the `Admin` calls for clusters and reassignment plans."""
 
 from typing import Self
 
@@ -17,7 +11,7 @@ PLAN_KINDS = ("join", "decommission", "replace", "weight")
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):
-    """One broker and the address it advertises."""
+    """A broker and its advertised address."""
 
     broker_id: int
     endpoint: str
@@ -25,9 +19,9 @@ class BrokerInfo(msgspec.Struct, frozen=True):
 
 
 class ClusterInfo(msgspec.Struct, frozen=True):
-    """The brokers, and which of them is the controller (a broker id, -1: none).
+    """The cluster's brokers and the id of its controller (-1 if there is none).
 
-    `Admin.cluster_status` tells more.
+    `Admin.cluster_status` returns more detail.
     """
 
     cluster_id: str
@@ -36,30 +30,30 @@ class ClusterInfo(msgspec.Struct, frozen=True):
 
 
 class BrokerStatus(msgspec.Struct, frozen=True):
-    """One broker, as the broker that was asked sees it."""
+    """The status of a broker, as seen by the broker that handled the request."""
 
     broker_id: int
     endpoint: str
-    """`host:port` for clients."""
+    """The `host:port` that clients connect to."""
     peer_endpoint: str
-    """`host:port` for other brokers."""
+    """The `host:port` that other brokers connect to."""
     rack: str
     weight: int
     software_version: str
     registered: bool
-    """The registry lists it."""
+    """True if the broker is registered as live in the registry."""
     connected: bool
-    """The broker that was asked has a link to it, or is it."""
+    """True if the reporting broker is connected to this broker, or is this broker."""
     replicas: int
-    """Replicas assigned to it."""
+    """The number of replicas assigned to the broker."""
     preferred: int
-    """Partitions of which it is the preferred leader."""
+    """The number of partitions for which the broker is the preferred leader."""
     leading: int
-    """Partitions it leads now."""
+    """The number of partitions that the broker currently leads."""
 
 
 class TopicTrouble(msgspec.Struct, frozen=True):
-    """A topic that is not whole. `partition` -1: the topic as such."""
+    """A problem with one partition, or with the whole topic if `partition` is -1."""
 
     topic: str
     partition: int
@@ -67,70 +61,77 @@ class TopicTrouble(msgspec.Struct, frozen=True):
 
 
 class PlanMove(msgspec.Struct, frozen=True):
-    """One partition's replicas (broker ids, the first the preferred leader)."""
+    """The reassignment of one partition.
+
+    `before` and `after` list the replicas' broker ids, with the preferred leader first.
+    """
 
     topic: str
     partition: int
     before: tuple[int, ...]
     after: tuple[int, ...]
     generation: int
-    """Of the assignment `before`."""
+    """The generation of the `before` assignment."""
     state: str
-    """`waiting`, `moving`, `done`, or `dropped`: the partition is gone, or was moved otherwise."""
+    """`waiting`, `moving`, `done` or `dropped` (the partition was deleted or reassigned by other
+    means).
+    """
     percent: int
-    """How much of it the new replicas hold, 0 to 100."""
+    """The percentage of the partition that has been copied to the new replicas."""
     obstacle: str = ""
-    """Why it does not get on, and what helps, such as a broker to start; empty: it does."""
+    """Why the move is blocked and how to unblock it. Empty if it is not blocked."""
 
     @classmethod
     def of(cls, found: cluster.PlanMove) -> Self:
-        """From how it travels."""
+        """Convert from the wire message."""
         fields = {name: getattr(found, name) for name in cls.__struct_fields__}
         return cls(**fields | {"before": tuple(found.before), "after": tuple(found.after)})
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):
-    """The cluster as one broker sees it. Times are milliseconds since 1970."""
+    """The cluster's status as seen by one broker. Times are Unix time in milliseconds."""
 
     cluster_id: str
     broker_id: int
-    """Who was asked."""
+    """The id of the reporting broker."""
     controller: int
-    """Broker id, -1: none just now."""
+    """The controller's broker id, or -1 if there is currently no controller."""
     controller_epoch: int
     registry: str
-    """`standalone`, or the address of ZooKeeper."""
+    """The ZooKeeper address, or `standalone`."""
     registry_connected: bool
     registry_trouble: str
-    """Empty: none."""
+    """The current problem with the registry. Empty if there is none."""
     registry_hint: str
     registry_since_ms: int
-    """Since when it is as it is."""
+    """The time at which the registry's status last changed."""
     registry_version: int
     feature_level: int
     brokers: tuple[BrokerStatus, ...]
     topics: int
     partitions: int
     troubles: tuple[TopicTrouble, ...]
-    """At most 1,000; where there are more, a warning says how many."""
+    """Problems with topics and partitions.
+
+    At most 1,000 are listed, and a warning gives the number if there are more.
+    """
     pending_deletions: int
-    """Deleted topics whose directories some absent broker still holds."""
+    """The number of deleted topics that still have directories on a broker that is down."""
     warnings: tuple[str, ...]
-    """What works and should be known, such as topics with a weak flush policy."""
+    """Conditions that are not failures but deserve attention, such as a weak flush policy."""
     moves: tuple[PlanMove, ...] = ()
-    """Partitions that move to other brokers now, also where the plans cannot be read; at most
-    1,000, as `troubles`."""
+    """The reassignments in progress (at most 1,000). Available even if the plans cannot be read."""
 
     @property
     def is_healthy(self) -> bool:
-        """Whether every topic is whole, there is a controller, and the registry is well."""
+        """True if there is a controller, and neither the registry nor a topic has a problem."""
         has_controller = self.controller != NO_CONTROLLER
         registry_is_well = self.registry_connected and not self.registry_trouble
         return has_controller and registry_is_well and not self.troubles
 
     @classmethod
     def of(cls, found: cluster.DescribeClusterResponse) -> Self:
-        """From how it travels."""
+        """Convert from the wire message."""
         fields = {name: getattr(found, name) for name in _SAME}
         return cls(
             **fields,
@@ -156,50 +157,51 @@ _SAME = set(ClusterStatus.__struct_fields__) - {
     "warnings",
     "moves",
 }
-"""Fields that are the same as they travel."""
+"""The fields that are copied unchanged from the wire message."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """Moves of replicas that together reach one aim."""
+    """A reassignment plan: the replica moves needed for one change to the cluster."""
 
     plan_id: str
     kind: str
     """`join`, `decommission`, `replace` or `weight`."""
     broker_id: int
-    """Who joins, leaves, is replaced or weighed anew."""
+    """The broker that joins, is decommissioned, is replaced or gets a new weight."""
     by: int | None
-    """Who replaces it."""
+    """The replacement broker of a `replace` plan."""
     weight: int | None
-    """The new weight of `broker_id`."""
+    """The broker's new weight in a `weight` plan."""
     registry_version: int
-    """What the plan was made from."""
+    """The registry version from which the plan was computed."""
     created_ms: int
-    """Milliseconds since 1970."""
+    """Unix time in milliseconds."""
     replicas: int
-    """Replicas of all partitions that were looked at."""
+    """The total number of replicas that the planner considered."""
     moves: tuple[PlanMove, ...]
     state: str
-    """`made`, `stale` (made, and its replicas were moved since), `running`, `cancelling`, `done` or
-    `cancelled`."""
+    """`made` (not yet applied), `stale` (not applied, and its replicas have moved since),
+    `running`, `cancelling`, `done` or `cancelled`.
+    """
     max_bytes_per_second: int
-    """Most that one broker sends to new replicas; 0: it was never carried out."""
+    """Each broker's rate limit for copying to new replicas, or 0 if the plan was never applied."""
     waits_because: str
-    """What the next move waits for, such as room on a disk; empty: for nothing but its turn."""
+    """Why the next move cannot start, such as a lack of disk space. Empty if nothing blocks it."""
 
     @property
     def is_under_way(self) -> bool:
-        """Whether replicas move for it, or are to."""
+        """True if the plan is running or being cancelled."""
         return self.state in {"running", "cancelling"}
 
     @property
     def percent(self) -> int:
-        """How much of it is done, 0 to 100; each move counts the same."""
+        """The plan's progress from 0 to 100, with all moves weighted equally."""
         there = sum(100 if move.state == "dropped" else move.percent for move in self.moves)
         return there // len(self.moves)
 
     @classmethod
     def of(cls, found: cluster.PlanDescription) -> Self:
-        """From how it travels."""
+        """Convert from the wire message."""
         return cls(
             found.plan_id,
             found.kind,

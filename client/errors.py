@@ -1,29 +1,13 @@
-"""Every error a user of ringlog can meet, and the one table of wire codes.
+"""The exceptions that ringlog raises to applications, and the wire error codes.
 
-    RinglogError                    code, retriable, cause, hint
-    ├── BrokerError                 a broker answered with a code: one subclass per table row
-    └── ClientError                 found on this side of the wire
-        ├── InvalidArgument         also a ValueError
-        ├── RecordTooLarge          also a ValueError
-        ├── SerializationFailed     a serializer raised; the record was not sent
-        ├── DeserializationFailed   a deserializer raised; topic, partition and offset are known
-        ├── CorruptRecord           bytes from a broker fail a check; never handed out
-        ├── NoBrokerReachable       also a ConnectionError; each address with its reason
-        ├── ClientClosed            the object was closed
-        ├── ClientForked            the object belongs to the parent process
-        ├── UnsupportedRuntime      no GIL, or threads that gevent or eventlet has patched
-        └── DeadlineExceeded        also a TimeoutError
-            ├── BufferFull          no room came free in time; the record was not taken
-            ├── OutcomeUnknown      no answer in time: the change may have been carried out
-            ├── DeliveryExpired     the delivery has ended: the record is definitely not stored
-            └── DeliveryUnknown     no answer in time: the record may be stored
+Every exception derives from `RinglogError` through one of two classes:
 
-Owns texts and facts (retriable, refresh_metadata). Must not know sockets or storage.
+- `BrokerError` is an error that a broker returned. Each `ErrorCode` except OK has exactly one
+  subclass.
+- `ClientError` is an error that the client detected itself.
 
-Invariants:
-    E1  Each `ErrorCode` but OK has exactly one `BrokerError` subclass, and the reverse.
-    E2  A deadline that passes after a record left this process is `DeliveryUnknown`, never a
-        failure.
+A timeout that occurs after a record has been sent is always reported as `DeliveryUnknown`, never as
+a definite failure, because the broker may have stored the record.
 """
 
 import copy
@@ -38,7 +22,7 @@ from ringlog.client.record import Record
 
 
 class ErrorCode(enum.IntEnum):
-    """Codes on the wire. Numbers are never reused."""
+    """Error codes of the wire protocol. Numbers are never reused."""
 
     OK = 0
     INTERNAL = 1
@@ -85,27 +69,27 @@ class ErrorCode(enum.IntEnum):
 
 
 class ErrorInfo(msgspec.Struct, array_like=True, frozen=True):
-    """An error as it travels: code, cause (a sentence), hint (the next step), and a redirect."""
+    """The wire form of an error: its code, cause and hint, and an optional redirect."""
 
     code: int
     cause: str
     hint: str = ""
     broker_id: int = -1
-    """NOT_LEADER, NOT_CONTROLLER: the broker to ask; -1: not known."""
+    """For NOT_LEADER and NOT_CONTROLLER, the broker to retry at, or -1 if unknown."""
     endpoint: str = ""
-    """Its `host:port`."""
+    """The `host:port` of `broker_id`."""
     leader_epoch: int = -1
-    """NOT_LEADER: the epoch in which that broker leads."""
+    """For NOT_LEADER, the leader epoch of `broker_id`."""
 
 
 class RinglogError(Exception):
-    """Base of every ringlog error.
+    """The base class of all ringlog errors.
 
     Attributes:
-        code: name of the wire code, or the class name of a client-side error.
-        retriable: whether the same call may succeed later without a change by the user.
-        cause: what happened, one sentence.
-        hint: what to do next, a sentence or a command; may be empty.
+        code: The name of the wire error code, or the class name of a client-side error.
+        retriable: True if the same call may succeed later without action by the user.
+        cause: A sentence that says what went wrong.
+        hint: The suggested next step, as a sentence or a command. May be empty.
     """
 
     code: str = "ERROR"
@@ -121,14 +105,17 @@ _E = TypeVar("_E", bound=RinglogError)
 
 
 def own_copy(error: _E) -> _E:
-    """For one of several callers: a traceback holds the variables of whoever it was raised to."""
+    """Return a copy of `error` to raise to one of several callers.
+
+    Callers must not share an instance, because its traceback keeps their local variables alive.
+    """
     own = copy.copy(error)
     own.__cause__ = error.__cause__
     return own
 
 
 def reworded(error: _E, *, about: str = "", hint: str | None = None) -> _E:
-    """A copy from whoever knows more: what it is `about` before its cause, or a hint that fits."""
+    """Return a copy of `error` with `about` prefixed to its cause, or with another hint."""
     own = own_copy(error)
     cause = f"{about}: {error.cause}" if about else error.cause
     RinglogError.__init__(own, cause, hint=error.hint if hint is None else hint)
@@ -136,13 +123,13 @@ def reworded(error: _E, *, about: str = "", hint: str | None = None) -> _E:
 
 
 class BrokerError(RinglogError):
-    """A broker refused or failed a request.
+    """A broker rejected a request or failed to execute it.
 
     Attributes:
-        refresh_metadata: the client should look up where to go.
-        broker_id: the broker to ask instead, where the broker that refused knows it; else -1.
-        endpoint: its `host:port`, or empty.
-        leader_epoch: the epoch in which that broker leads, or -1.
+        refresh_metadata: True if the client should refresh its metadata after this error.
+        broker_id: The broker to retry at, or -1 if the response names none.
+        endpoint: The `host:port` of that broker, or an empty string.
+        leader_epoch: The leader epoch of that broker, or -1.
     """
 
     error_code: ClassVar[ErrorCode] = ErrorCode.INTERNAL
@@ -165,7 +152,7 @@ class BrokerError(RinglogError):
     def __init_subclass__(
         cls, *, wire: ErrorCode, retriable: bool = False, refresh_metadata: bool = False
     ) -> None:
-        """Register the table row: the class is its row."""
+        """Set the subclass's wire code and retry behaviour from its class keywords."""
         super().__init_subclass__()
         cls.error_code = wire
         cls.code = wire.name
@@ -173,7 +160,7 @@ class BrokerError(RinglogError):
         cls.refresh_metadata = refresh_metadata
 
     def info(self) -> ErrorInfo:
-        """The error as it travels."""
+        """Return the wire form of this error."""
         return ErrorInfo(
             int(self.error_code),
             self.cause,
@@ -185,99 +172,99 @@ class BrokerError(RinglogError):
 
 
 class InternalError(BrokerError, wire=ErrorCode.INTERNAL):
-    """A bug in the broker; its log has the traceback."""
+    """The broker hit a bug. Its log has the traceback."""
 
 
 class UnsupportedVersion(BrokerError, wire=ErrorCode.UNSUPPORTED_VERSION):
-    """An api key or version this broker does not speak."""
+    """The broker does not support this API key or version."""
 
 
 class InvalidRequest(BrokerError, wire=ErrorCode.INVALID_REQUEST):
-    """A request that does not decode or is against a limit."""
+    """The request is malformed or violates a limit."""
 
 
 class UnknownTopic(BrokerError, wire=ErrorCode.UNKNOWN_TOPIC, refresh_metadata=True):
-    """No topic of that name exists."""
+    """The topic does not exist."""
 
 
 class UnknownPartition(BrokerError, wire=ErrorCode.UNKNOWN_PARTITION, refresh_metadata=True):
-    """The topic exists, the partition number does not."""
+    """The topic has no partition with this number."""
 
 
 class TopicExists(BrokerError, wire=ErrorCode.TOPIC_EXISTS):
-    """A topic of that name (or one that collides with it) exists."""
+    """A topic with the same name or a colliding name already exists."""
 
 
 class InvalidTopicName(BrokerError, wire=ErrorCode.INVALID_TOPIC_NAME):
-    """A name outside [A-Za-z0-9._-]{1,249}, or "." or ".."."""
+    """The topic name does not match `[A-Za-z0-9._-]{1,249}`, or is `.` or `..`."""
 
 
 class InvalidConfig(BrokerError, wire=ErrorCode.INVALID_CONFIG):
-    """An unknown setting or a value outside its limits."""
+    """A setting is unknown or has an invalid value."""
 
 
 class InvalidPartitions(BrokerError, wire=ErrorCode.INVALID_PARTITIONS):
-    """A partition count that is not positive, not growing, or over the limit."""
+    """The partition count is not positive, not an increase, or above the limit."""
 
 
 class InvalidReplicationFactor(BrokerError, wire=ErrorCode.INVALID_REPLICATION_FACTOR):
-    """More replicas than this cluster can hold."""
+    """The cluster cannot provide this number of replicas."""
 
 
 class NotLeader(BrokerError, wire=ErrorCode.NOT_LEADER, retriable=True, refresh_metadata=True):
-    """Another broker leads the partition; the cause names its endpoint."""
+    """Another broker leads the partition. The cause gives its address."""
 
 
 class CorruptBatch(BrokerError, wire=ErrorCode.CORRUPT_BATCH):
-    """The broker found a record batch that fails a check; nothing was stored."""
+    """A record batch failed the broker's validation and was not stored."""
 
 
 class BatchTooLarge(BrokerError, wire=ErrorCode.BATCH_TOO_LARGE):
-    """A record batch over `max.message.bytes`."""
+    """A record batch is larger than `max.message.bytes`."""
 
 
 class InvalidTimestamp(BrokerError, wire=ErrorCode.INVALID_TIMESTAMP):
-    """A record timestamp over an hour ahead of the broker's clock, or negative."""
+    """A timestamp is negative or more than an hour ahead of the broker's clock."""
 
 
 class OffsetOutOfRange(BrokerError, wire=ErrorCode.OFFSET_OUT_OF_RANGE):
-    """An offset below the log start or beyond the high watermark."""
+    """The offset is below the log start offset or above the high watermark."""
 
 
 class OutOfOrderSequence(BrokerError, wire=ErrorCode.OUT_OF_ORDER_SEQUENCE):
-    """A gap in an idempotent producer's sequence: an earlier batch is missing."""
+    """An idempotent producer's sequence has a gap: an earlier batch is missing."""
 
 
 class ProducerFenced(BrokerError, wire=ErrorCode.PRODUCER_FENCED):
-    """A newer epoch of the same producer id has written."""
+    """A newer epoch of the same producer id has written to the partition."""
 
 
 class DiskFull(BrokerError, wire=ErrorCode.DISK_FULL, retriable=True):
-    """The broker keeps its last disk space for itself; nothing was stored."""
+    """The broker's free disk space is below its reserve. Nothing was stored."""
 
 
 class Busy(BrokerError, wire=ErrorCode.BUSY, retriable=True):
-    """A limit on requests or bytes in flight is reached; nothing was stored."""
+    """Too many requests or bytes are in flight. Nothing was stored."""
 
 
 class PartitionDamaged(BrokerError, wire=ErrorCode.PARTITION_DAMAGED):
-    """Flushed bytes of it fail their check, and no other replica can make them good."""
+    """The partition has corrupt data on disk that no other replica can repair."""
 
 
 class BrokerStopping(
     BrokerError, wire=ErrorCode.BROKER_STOPPING, retriable=True, refresh_metadata=True
 ):
-    """The broker is shutting down; nothing was stored."""
+    """The broker is shutting down. Nothing was stored."""
 
 
 class RequestTimedOut(
     BrokerError, wire=ErrorCode.REQUEST_TIMED_OUT, retriable=True, refresh_metadata=True
 ):
-    """The broker did not finish in time, or ceased to lead. The outcome is unknown."""
+    """The broker timed out or lost leadership. The outcome is unknown."""
 
 
 class StaleTopic(BrokerError, wire=ErrorCode.STALE_TOPIC, retriable=True, refresh_metadata=True):
-    """The topic was deleted and made again since the client looked it up."""
+    """The topic was deleted and recreated after the client fetched its metadata."""
 
 
 class OffsetNotAvailable(BrokerError, wire=ErrorCode.OFFSET_NOT_AVAILABLE, retriable=True):
@@ -285,67 +272,67 @@ class OffsetNotAvailable(BrokerError, wire=ErrorCode.OFFSET_NOT_AVAILABLE, retri
 
 
 class StorageFailed(BrokerError, wire=ErrorCode.STORAGE_FAILED, retriable=True):
-    """A write or flush failed: the broker stops. The outcome is unknown."""
+    """A write or flush failed, and the broker is stopping. The outcome is unknown."""
 
 
 class LimitExceeded(BrokerError, wire=ErrorCode.LIMIT_EXCEEDED):
-    """A configured cap on topics, partitions, connections or waits is reached."""
+    """A configured limit on topics, partitions, connections or waiting requests was reached."""
 
 
 class NotController(
     BrokerError, wire=ErrorCode.NOT_CONTROLLER, retriable=True, refresh_metadata=True
 ):
-    """Another broker administers the cluster; the cause names its endpoint."""
+    """Another broker is the controller. The cause gives its address."""
 
 
 class LeaderNotAvailable(
     BrokerError, wire=ErrorCode.LEADER_NOT_AVAILABLE, retriable=True, refresh_metadata=True
 ):
-    """No broker that can be reached leads the partition; the cause names who holds it."""
+    """The partition has no reachable leader. The cause names its replicas."""
 
 
 class RegistryUnavailable(BrokerError, wire=ErrorCode.REGISTRY_UNAVAILABLE, retriable=True):
-    """The cluster's registry (ZooKeeper) cannot be reached: nothing can be administered."""
+    """The registry (ZooKeeper) is unreachable, so administrative requests fail."""
 
 
 class RegistryLost(BrokerError, wire=ErrorCode.REGISTRY_LOST):
-    """The registry was wiped, put back or is another cluster's: brokers do not follow it."""
+    """The brokers ignore the registry: it was wiped or restored, or is another cluster's."""
 
 
 class LogDiverged(BrokerError, wire=ErrorCode.LOG_DIVERGED):
-    """Records that were read are not in the log any more, others are in their place (KIP-320)."""
+    """Records that the client read have since been replaced in the log (KIP-320)."""
 
 
 class UnknownGroup(BrokerError, wire=ErrorCode.UNKNOWN_GROUP):
-    """No group of that id exists."""
+    """The group does not exist."""
 
 
 class UnknownMember(BrokerError, wire=ErrorCode.UNKNOWN_MEMBER):
-    """The member is not in the group (any more): its session ended. It may join anew."""
+    """The member is not in the group because its session ended. It may rejoin."""
 
 
 class FencedMember(BrokerError, wire=ErrorCode.FENCED_MEMBER):
-    """The partition was given to somebody else since, or the lease has ended."""
+    """The partition was reassigned to another member, or the lease has ended."""
 
 
 class GroupTaken(BrokerError, wire=ErrorCode.GROUP_TAKEN, retriable=True):
-    """The group's mode is `exclusive` and somebody is in it."""
+    """The group is in `exclusive` mode and already has a member."""
 
 
 class GroupSettingsDiffer(BrokerError, wire=ErrorCode.GROUP_SETTINGS_DIFFER):
-    """A member names a setting of the group otherwise than it is; the cause has both values."""
+    """A member's setting differs from the group's. The cause gives both values."""
 
 
 class GroupNotEmpty(BrokerError, wire=ErrorCode.GROUP_NOT_EMPTY):
-    """The group has members, and what was asked needs it idle."""
+    """The operation requires a group without members."""
 
 
 class InvalidGroup(BrokerError, wire=ErrorCode.INVALID_GROUP):
-    """A group id, a setting or a dead-letter name that no group can have."""
+    """The group id, a group setting or the dead-letter topic name is invalid."""
 
 
 class CoordinatorNotReady(BrokerError, wire=ErrorCode.COORDINATOR_NOT_READY, retriable=True):
-    """A new coordinator still reads the state of its groups."""
+    """A new coordinator is still loading its groups."""
 
 
 class DeadLetterTopicTaken(BrokerError, wire=ErrorCode.DEAD_LETTER_TOPIC_TAKEN):
@@ -353,7 +340,7 @@ class DeadLetterTopicTaken(BrokerError, wire=ErrorCode.DEAD_LETTER_TOPIC_TAKEN):
 
 
 class NeedsCluster(BrokerError, wire=ErrorCode.NEEDS_CLUSTER):
-    """Asked of a broker that stands alone."""
+    """A standalone broker does not support this request."""
 
 
 _BY_CODE: dict[int, type[BrokerError]] = {
@@ -362,11 +349,11 @@ _BY_CODE: dict[int, type[BrokerError]] = {
 
 
 def error_from(info: ErrorInfo) -> BrokerError:
-    """The exception for an error that came over the wire. Unknown codes keep their number."""
+    """Return the exception for a wire error. An unknown code becomes an `InternalError`."""
     subclass = _BY_CODE.get(info.code)
     if subclass is None:
         return InternalError(
-            f"error code {info.code} of a newer broker: {info.cause}", hint=info.hint
+            f"unknown error code {info.code} from a newer broker: {info.cause}", hint=info.hint
         )
     return subclass(
         info.cause,
@@ -378,45 +365,49 @@ def error_from(info: ErrorInfo) -> BrokerError:
 
 
 class ClientError(RinglogError):
-    """An error found on this side of the wire."""
+    """An error that the client detected itself."""
 
     def __init_subclass__(cls, *, retriable: bool = False) -> None:
-        """The class name is the code."""
+        """Use the subclass's name as its error code."""
         super().__init_subclass__()
         cls.code = cls.__name__
         cls.retriable = retriable
 
 
 class InvalidArgument(ClientError, ValueError):
-    """An argument that no call can accept."""
+    """An argument is invalid."""
 
 
 class RecordTooLarge(ClientError, ValueError):
-    """A record that no batch can hold; the text gives size, limit and the setting."""
+    """A record does not fit in a batch. The message gives its size, the limit and the setting."""
 
 
 class SerializationFailed(ClientError):
-    """A serializer raised. The record was not sent."""
+    """A serializer raised an exception. The record was not sent."""
 
 
 class DeserializationFailed(ClientError):
-    """A deserializer raised. `record` is the raw record, with topic, partition and offset."""
+    """A deserializer raised an exception. The `record` attribute holds the raw record."""
 
     def __init__(self, cause: str, *, record: Record, hint: str = "") -> None:
         super().__init__(cause, hint=hint)
         self.record = record
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Python's own knows no keywords: a process pool would die of one that it cannot read."""
+        """Support pickling despite the required keyword argument `record`.
+
+        The default implementation omits keyword arguments, and an exception that cannot be
+        unpickled breaks a process pool.
+        """
         return functools.partial(type(self), record=self.record), self.args, vars(self)
 
 
 class CorruptRecord(ClientError):
-    """Bytes from a broker that fail a check. They are never handed out."""
+    """Fetched data failed validation. It is never returned to the application."""
 
 
 class NoBrokerReachable(ClientError, ConnectionError, retriable=True):
-    """No bootstrap address answered. `reasons` has one (address, reason) pair each."""
+    """No broker could be reached. `reasons` has an (address, reason) pair for each address."""
 
     def __init__(
         self, cause: str, *, reasons: tuple[tuple[str, str], ...] = (), hint: str = ""
@@ -426,38 +417,38 @@ class NoBrokerReachable(ClientError, ConnectionError, retriable=True):
 
 
 class ClientClosed(ClientError):
-    """The object was closed; make a new one."""
+    """The client has been closed. Create a new one."""
 
 
 class ClientForked(ClientError):
-    """The object was made before a fork; make a new one in this process."""
+    """The client belongs to the parent of this forked process. Create a new one."""
 
 
 class UnsupportedRuntime(ClientError):
-    """This Python runs without the GIL, is shutting down, or gevent or eventlet has patched it."""
+    """Python is running without the GIL, shutting down, or patched by gevent or eventlet."""
 
 
 class DeadlineExceeded(ClientError, TimeoutError, retriable=True):
-    """A call did not end in time."""
+    """A call timed out."""
 
 
 class BufferFull(DeadlineExceeded, retriable=True):
-    """No room came free within `max_block_ms`. The record was not taken."""
+    """No buffer space became free within `max_block_ms`. The record was not accepted."""
 
 
 class OutcomeUnknown(DeadlineExceeded, retriable=False):
-    """A change was sent and no answer came in time: it may have been carried out."""
+    """A request timed out after it was sent, so the change may have been applied."""
 
 
 class DeliveryExpired(DeadlineExceeded, retriable=True):
-    """The delivery has ended for lack of time. The record is definitely not stored."""
+    """The delivery timed out, and the record was definitely not stored."""
 
 
 class DeliveryUnknown(DeadlineExceeded, retriable=False):
-    """The record was sent and no answer came in time: it may be stored."""
+    """The delivery timed out after the record was sent, so it may have been stored."""
 
 
 def some_of(names: Sequence[object], most: int = 12) -> str:
-    """Names for the text of an error: there may be thousands."""
+    """Join the first `most` names for an error message, and count the rest."""
     rest = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(map(str, names[:most])) + rest

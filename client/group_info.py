@@ -1,10 +1,7 @@
-"""What the administration calls tell about consumer groups and dead letters.
+"""Result types of the `Admin` calls for consumer groups and dead letters.
 
-Owns those shapes, and the words for an offset behind the end or at lost records. Must not know how
-they are asked for.
-
-Invariants:
-    GI1 What is not known has a value that says so: -1, None or empty.
+A record is *finished* when the group will not deliver it again, for example because it was acked or
+dead-lettered. Unknown values are reported as -1, None or an empty string.
 """
 
 from typing import Self
@@ -16,13 +13,13 @@ from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
 DEAD_LETTER_PREFIX = "ringlog.dlq."
-"""Of the headers that a dead letter has behind its own."""
+"""The prefix of the headers that the broker appends to a dead letter's original headers."""
 
-NO_END_HINT = "it goes on once a leader answers; ringlog cluster status shows what is missing"
+NO_END_HINT = "the group resumes when the partition's leader responds; check ringlog cluster status"
 
 
 class GroupListing(msgspec.Struct, frozen=True):
-    """One group in a list."""
+    """The summary of a group in a list of groups."""
 
     group_id: str
     state: str
@@ -33,63 +30,73 @@ class GroupListing(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, row: GroupRow) -> Self:
-        """From the wire."""
+        """Convert from the wire message."""
         return cls(row.group_id, row.state, row.group_mode, row.members, tuple(row.topics))
 
 
 class GroupMember(msgspec.Struct, frozen=True):
-    """One member of a group."""
+    """A member of a consumer group."""
 
     member_id: str
     client_id: str
     topics: tuple[str, ...]
     partitions: tuple[TopicPartition, ...]
-    """What it owns; none in mode `shared`."""
+    """The partitions that the member owns. Empty in `shared` mode."""
     idle_ms: int
-    """Time since its last heartbeat."""
+    """The time since the member's last heartbeat."""
 
 
 class GroupProgress(msgspec.Struct, frozen=True):
-    """How far a group is with one partition. Offsets are exclusive ends; -1: not known."""
+    """A group's progress in one partition. End offsets are exclusive, and -1 means unknown."""
 
     topic: str
     partition: int
     owner: str
-    """Member id, or empty."""
+    """The id of the member that owns the partition. Empty if there is no owner."""
     committed: int
-    """Everything below is settled; -1: where the group begins is not decided yet."""
+    """The first offset that the group has not finished, or -1 if no start position has been chosen
+    yet.
+    """
     log_start: int
     high_watermark: int
     unsettled: int
-    """Settled ranges and retries that wait behind the committed offset."""
+    """The number of finished, retrying and dead-lettering ranges tracked above the committed
+    offset.
+    """
     retrying: int
-    """Records that have failed, and wait for another attempt."""
+    """The number of failed records that are waiting for a retry."""
     parking: int
-    """Records on their way to the dead-letter topic."""
+    """The number of records that are being copied to the dead-letter topic."""
     parked: int
-    """Records that went there, ever."""
+    """The total number of records that have been dead-lettered."""
     lost: int
-    """Records that retention took before they were settled, ever. While no member has the topic,
-    all from `committed` to `log_start` are taken for such."""
+    """The total number of records that retention deleted before the group finished them.
+
+    While no member subscribes to the topic, this includes all offsets from `committed` to
+    `log_start`.
+    """
     metadata: str
     trouble: str
-    """Why it does not get on; empty: it does."""
+    """Why the group cannot make progress in this partition. Empty if it can."""
     hint: str
     rejected: int = 0
-    """Records that were rejected without dead letters, ever: they were dropped."""
+    """The total number of rejected records that were dropped because dead letters are disabled."""
     rewound: int = 0
-    """Settled records that their log has lost, ever: the group went back for their offsets."""
+    """The total number of finished records that the log later lost.
+
+    The group rewound to read the new records at those offsets.
+    """
 
     @property
     def lag(self) -> int:
-        """Records that are left between the committed offset and the end; -1: not known."""
+        """The number of records from the committed offset to the end, or -1 if unknown."""
         if self.high_watermark < 0:
             return -1
         return self.high_watermark - max(self.committed, self.log_start)
 
     @classmethod
     def of(cls, row: GroupPartition) -> Self:
-        """From the wire."""
+        """Convert from the wire message."""
         return cls(
             row.topic,
             row.partition,
@@ -111,16 +118,19 @@ class GroupProgress(msgspec.Struct, frozen=True):
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
-    """One group in full."""
+    """The full description of a consumer group."""
 
     group_id: str
     state: str
     settings: dict[str, str | int]
-    """Every setting with the value in force; `dead_letter_topic` empty: off."""
+    """The effective value of every setting.
+
+    `dead_letter_topic` is empty if dead letters are disabled.
+    """
     members: tuple[GroupMember, ...]
     partitions: tuple[GroupProgress, ...]
     coordinator: int
-    """Broker id."""
+    """The coordinator's broker id."""
     health: str
     """`ok`, `waiting` or `stuck`."""
     why: str
@@ -128,15 +138,15 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """Records from the committed offset to the end, in all partitions where that is known.
+        """The sum of the lag of all partitions whose lag is known.
 
-        While it is not known of one, `health` is not `ok`.
+        `health` is not `ok` while any partition's lag is unknown.
         """
         return sum(max(0, row.lag) for row in self.partitions)
 
     @classmethod
     def of(cls, found: DescribeGroupResponse) -> Self:
-        """From the wire."""
+        """Convert from the wire message."""
         settings = found.settings
         return cls(
             found.group_id,
@@ -165,33 +175,33 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
-    """A record in a dead-letter topic, with what the broker wrote of it."""
+    """A record in a dead-letter topic, with the failure details that the broker added."""
 
     record: Record
-    """As it stands there; its headers begin with those of the original."""
+    """The record as stored in the dead-letter topic. Its original headers come first."""
     topic: str
-    """Where it was read, and failed."""
+    """The source topic. `partition`, `offset` and `timestamp_ms` also describe the original."""
     partition: int
     offset: int
     timestamp_ms: int
     group_id: str
     member_id: str
-    """Who had it last."""
+    """The last member to which the record was delivered."""
     attempts: int
     reason: str
     parked_ms: int
     redriven: bool = False
-    """Whether a redrive has brought it back; it stays until it is purged."""
+    """True if the record has been redriven. It stays in the topic until it is purged."""
 
     @property
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
-        """Headers of the original."""
+        """The headers of the original record."""
         own = self.record.headers
         return own[: len(own) - len(_NAMES)]
 
     @classmethod
     def of(cls, record: Record) -> Self | None:
-        """Read a record of a dead-letter topic; None: the broker did not write it."""
+        """Parse a record of a dead-letter topic. Return None if no broker wrote it."""
         added = record.headers[-len(_NAMES) :]
         if tuple(name for name, _ in added) != _NAMES:
             return None
@@ -214,22 +224,22 @@ class DeadLetter(msgspec.Struct, frozen=True):
 
 
 class RedriveResult(msgspec.Struct, frozen=True):
-    """What a redrive did with the letters that were there when it began."""
+    """The outcome of a redrive, for the dead letters that existed when it started."""
 
     redriven: int
-    """Sent back (with `dry_run`: would be)."""
+    """The number sent back to the source topic (with `dry_run`, the number that would be)."""
     unmatched: int
-    """Left for later, as `match` said."""
+    """The number skipped because `match` did not select them."""
     already: int
-    """Brought back by an earlier redrive."""
+    """The number that an earlier redrive had already sent back."""
     strange: int
-    """Records that no broker wrote there for this topic and group: left alone."""
+    """The number skipped because they are not dead letters of this topic and group."""
     stopped: str = ""
-    """Why it ended before the last letter; empty: it did not."""
+    """Why the redrive stopped early. Empty if it completed."""
     refused: int = 0
-    """Left where they are: the topic cannot take them."""
+    """The number not sent back because the source topic cannot accept them."""
     why: str = ""
-    """Why not, of the first of them, and what to do."""
+    """The reason and a hint for the first record counted in `refused`."""
 
 
 _NAMES = tuple(
@@ -239,25 +249,30 @@ _NAMES = tuple(
         *("member", "attempts", "reason", "parked_ms"),
     )
 )
-"""Headers of a dead letter, in their order."""
+"""The names of the headers that the broker appends to a dead letter, in order."""
 
 
 def for_group(hint: str, group_id: str) -> str:
-    """The hint of a leader, which does not know who reads, as that group can paste it."""
+    """Substitute the group id for the placeholder in a partition leader's hint.
+
+    The leader does not know which group is fetching. The matched text arrives over the wire, also
+    from brokers of release 0.1.0, so it must not be reworded.
+    """
     return hint.replace("ringlog group reset GROUP ", f"ringlog group reset {group_id} ")
 
 
 def behind_end(
     group_id: str, topic: str, partition: int, committed: int, end: int
 ) -> tuple[str, str]:
-    """(why, what to do) of a group whose partition has come back shorter than it had read."""
+    """Return (reason, hint) for a partition that ends below a group's committed offset."""
     why = (
         f"{topic}-{partition} ends at offset {end}, below the committed offset {committed}: its "
         f"log has lost records"
     )
     hint = (
-        f"with a member the group goes back by itself; if this is still said then, new records are "
-        f"passed over: ringlog group reset {group_id} {topic} --offset {partition}={end} --force, "
-        f"or with the offset of the first record that was produced since the loss"
+        "the group rewinds automatically once it has a member; if this message "
+        f"persists, it is skipping new records: run ringlog group reset {group_id} "
+        f"{topic} --offset {partition}={end} --force, or use the offset of the first "
+        "record produced after the loss"
     )
     return why, hint

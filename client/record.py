@@ -1,7 +1,4 @@
-"""The record a consumer hands out.
-
-Owns its shape. Must not know fetching, positions or how a batch is decoded.
-"""
+"""The record type that consumers return."""
 
 from typing import Any
 
@@ -9,20 +6,22 @@ import msgspec
 
 
 class Record(msgspec.Struct, gc=False, frozen=True):
-    """One record as an application sees it."""
+    """A record received by a consumer."""
 
     topic: str
     partition: int
     offset: int
     timestamp: int
-    """Milliseconds since 1970; -1: none."""
+    """Unix time in milliseconds, or -1 if the record has no timestamp."""
     key: Any
-    """bytes or None, or what `key_deserializer` made of it."""
+    """Bytes or None, or the result of `key_deserializer`."""
     value: Any
-    """bytes or None, or what `value_deserializer` made of it."""
+    """Bytes or None, or the result of `value_deserializer`."""
     headers: tuple[tuple[str, bytes | None], ...]
-    """(name, value) pairs in the order sent; a name may come twice."""
+    """(name, value) pairs in the order they were sent. Names may repeat."""
     attempt: int = 1
-    """1 on the first delivery. Without a group there is no other."""
+    """The delivery attempt, starting at 1. Always 1 for a consumer without a group."""
     generation: int = 0
-    """In a group: tells equal offsets apart, where a topic was made again or a log lost records."""
+    """In a group, distinguishes records that have the same offset because the topic was recreated
+    or its log lost records.
+    """

@@ -1,9 +1,9 @@
-"""What the administration calls tell about topics and their partitions.
+"""Result types of the `Admin` calls for topics and partitions.
 
-Owns those shapes. Must not know how they are asked for.
+Values that a broker does not report are -1, 0 or empty.
 
-Invariants:
-    TI1 What a broker does not tell has a value that says so: -1, 0 or empty.
+Brokers send the three replica conditions below over the wire, and the CLI compares them as strings,
+also in release 0.1.0. They must not be reworded.
 """
 
 from collections.abc import Mapping
@@ -15,36 +15,37 @@ from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.protocol.messages import DescribeTopicResponse
 
 NO_SPACE = "its disk is below the reserve: it may fall behind"
-"""Condition of a replica whose broker has announced that."""
+"""The condition of a replica whose broker is low on disk space."""
 
 FETCHED_ANEW = "being fetched anew"
-"""Condition of a replica that lost its log, and does not hold all of it again yet."""
+"""The condition of a replica that lost its log and is still re-replicating it."""
 
 NOT_THERE = "not there"
-"""Condition of a replica whose broker is away."""
+"""The condition of a replica whose broker is down."""
 
 
 class CreatedTopic(msgspec.Struct, frozen=True):
-    """A topic that is online."""
+    """A topic that was created and is online."""
 
     name: str
     topic_uuid: bytes
     partitions: int
     replication_factor: int = 0
-    """Replicas of each partition; 0: an older broker does not tell."""
+    """The number of replicas per partition, or 0 if the broker is too old to report it."""
     warnings: tuple[str, ...] = ()
-    """What works and should be known, such as 2 replicas or a weak flush policy."""
+    """Risks of the chosen configuration, such as two replicas or a weak flush policy."""
 
 
 class PartitionInfo(msgspec.Struct, frozen=True):
-    """One partition. `log_end` and `high_watermark` are exclusive; sizes in bytes.
+    """The state of a partition. `log_end` and `high_watermark` are exclusive.
 
-    Offsets and size are -1 where no broker leads the partition, or its leader does not answer.
+    The offsets and the size are -1 if the partition has no leader or its leader does not respond.
     """
 
     partition: int
     leader: int
-    """Broker id, -1: nobody; then `error` says why."""
+    """The leader's broker id, or -1 if there is no leader. In that case `error` gives the reason.
+    """
     leader_epoch: int
     replicas: tuple[int, ...]
     log_start: int
@@ -53,30 +54,32 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     size_bytes: int
     error: RinglogError | None = None
     conditions: tuple[str, ...] = ()
-    """Of each of `replicas`, as its leader's broker sees it: `leading`, `following`, or a few
-    words on why it does neither (`not there`). Empty: an older broker does not tell."""
+    """The condition of each of `replicas` as seen by the leader's broker: `leading`, `following`,
+    or a short description of a problem, such as `not there` (broker down). Empty if the broker
+    is too old to report it.
+    """
     adding_replicas: tuple[int, ...] = ()
-    """Brokers that a plan is filling; they are not among `replicas` yet (KIP-455)."""
+    """The brokers that a reassignment is adding, which are not yet in `replicas` (KIP-455)."""
 
 
 class TopicInfo(msgspec.Struct, frozen=True):
-    """One topic in full."""
+    """The full description of a topic."""
 
     name: str
     topic_uuid: bytes
     state: str
     replication_factor: int
     config: Mapping[str, str]
-    """Every setting with the value in force."""
+    """The effective value of every setting."""
     overrides: tuple[str, ...]
-    """Settings that this topic has of its own; the others are defaults."""
+    """The names of the settings that are set on this topic. The others have their defaults."""
     partitions: tuple[PartitionInfo, ...]
     warnings: tuple[str, ...] = ()
-    """What works and should be known, such as 2 replicas or a weak flush policy."""
+    """Risks of the topic's configuration, such as two replicas or a weak flush policy."""
 
     @classmethod
     def of(cls, found: DescribeTopicResponse) -> Self:
-        """What a broker tells, for users."""
+        """Convert from the wire message."""
         return cls(
             found.name,
             found.topic_uuid,

@@ -1,17 +1,13 @@
-"""One connection to one address: its state, what waits on it and what is in flight.
-
-Owns the transition table, the greeting (versions) and the way a request's frames are made. Must
-not know routing, retries or sockets: `session` decides, `connection` acts.
+"""The state of one connection, its handshake, and request encoding and response decoding.
 
     IDLE --open--> OPENING --opened--> GREETING --versions--> READY
       ^               |                    |                    |
       +---------------+------- lost -------+--------------------+
 
-Invariants:
-    K1  Requests are sent only in READY, the greeting only in GREETING.
-    K2  A request is in at most one of `queue` and `in_flight` of at most one link.
-    K3  A link whose address failed for good (`fatal`: no ringlog broker, or one of another
-        version) is tried again, but counts as hopeless for the first call.
+The handshake is a VERSIONS request, sent in state GREETING. All other requests are sent only in
+READY. A request is in the `queue` or the `in_flight` map of at most one connection.
+
+This module does no I/O. `ConnectionPool` changes the state, and `Engine` owns the sockets.
 """
 
 import enum
@@ -50,28 +46,28 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.types import Buffer
 
-NO_ANSWER = "no answer yet"
+NO_ANSWER = "no response yet"
 ACCEPTS = "accepts connections"
-"""How reasons begin that tell of somebody who is there, and answers nothing."""
+"""Prefixes of the failure reasons for an address that does not respond to the handshake."""
 
-NO_LOOK_UP = "the look-up of its name has no answer"
-"""How the reason begins where nobody was dialled yet."""
+NO_LOOK_UP = "DNS lookup has not completed"
+"""The prefix of the failure reason when the host name was not resolved in time."""
 
-DAMAGED = "messages are damaged on the way"
-"""How the reason begins where bytes do not come as they were sent."""
+DAMAGED = "messages are being corrupted in transit"
+"""The prefix of the failure reason when a message is corrupt."""
 
-STRANGER = "a broker of another cluster answers"
-"""How the reason begins where an address has gone to somebody else."""
+STRANGER = "the broker belongs to another cluster"
+"""The prefix of the failure reason when the handshake returns an unexpected cluster id."""
 
 NO_THREAD = "no thread can be started"
 NO_FILE = "too many open files"
-"""How reasons begin that lie with this process."""
+"""Prefixes of the failure reasons for local resource limits. `NO_FILE` matches `os.strerror`."""
 
 GREETING_ID = 0
-"""Correlation id of the greeting; requests count from 1."""
+"""The correlation id of the handshake. Other requests are numbered from 1."""
 
 NEEDED_APIS = (ApiKey.VERSIONS, ApiKey.METADATA)
-"""A broker that shares no version of these is of no use at all."""
+"""The APIs for which client and broker must share a version for the handshake to succeed."""
 
 _decoders: dict[ApiKey, msgspec.msgpack.Decoder[Message]] = {
     key: msgspec.msgpack.Decoder(api.response) for key, api in APIS.items()
@@ -79,7 +75,7 @@ _decoders: dict[ApiKey, msgspec.msgpack.Decoder[Message]] = {
 
 
 class LinkState(enum.Enum):
-    """Where a connection stands."""
+    """The states of a connection. GREETING means that the handshake is in progress."""
 
     IDLE = "idle"
     OPENING = "opening"
@@ -88,7 +84,11 @@ class LinkState(enum.Enum):
 
 
 class Link:
-    """One address. Owned by the session."""
+    """The client's state for one broker address, which is kept across reconnects.
+
+    `fatal` is set if the peer is not a ringlog broker or has an incompatible version. The address
+    is still retried, but bootstrapping fails at once if this is true of every address.
+    """
 
     __slots__ = (
         "address",
@@ -118,18 +118,18 @@ class Link:
         self.queue: deque[Request] = deque()
         self.in_flight: dict[int, Request] = {}
         self.answered_id = 0
-        """Highest correlation id that was answered."""
+        """The highest correlation id for which a response has arrived."""
         self.is_looking_up: Callable[[], bool] = lambda: False
-        """Whether its last attempt has not got beyond the look-up of its name."""
+        """Returns True if the latest connection attempt is still resolving the host name."""
         self.is_silent = False
-        """Whether an answer is late, and nothing came since."""
+        """True if a response is overdue and nothing has been received since."""
         self.timer: TimedCall | None = None
         self.attempts = 0
         self.retry_at_ms = 0
         self.reason = ""
-        """Why it ended last, or could not be made; empty: it stands, or was never tried."""
+        """Why the connection last failed or closed. Empty if it is ready or was never tried."""
         self.advertised_by = -1
-        """Id of the broker that names this address, where nobody else did."""
+        """The id of the broker that advertises this address, or -1 for a bootstrap address."""
         self.fatal: RinglogError | None = None
         self.broker_id = -1
         self.broker_version = ""
@@ -140,17 +140,17 @@ class Link:
 
     @property
     def has_just_been_lost(self) -> bool:
-        """Whether it failed once since it greeted."""
+        """True if the connection has failed exactly once since its last handshake."""
         return self.broker_id >= 0 and self.attempts == 1
 
     def greeting(self, client_id: str, client_version: str) -> bytes:
-        """The frame that opens every connection."""
+        """Return the encoded handshake request."""
         body = VersionsRequest(client_id, client_version)
         version = APIS[ApiKey.VERSIONS].max_version
         return seal(encode_request(ApiKey.VERSIONS, version, GREETING_ID, body), ())
 
     def on_greeting(self, body: VersionsResponse, client_version: str) -> None:
-        """Take over what the broker says of itself. Raises UnsupportedVersion."""
+        """Store the broker's identity, versions and limits. Raises UnsupportedVersion."""
         self.versions = {api.api_key: (api.min_version, api.max_version) for api in body.apis}
         self.broker_version = body.broker_version
         for api in NEEDED_APIS:
@@ -161,44 +161,44 @@ class Link:
         self.max_payload_frames = body.max_payload_frames
 
     def version_of(self, api: ApiKey, client_version: str) -> int:
-        """Newest version of `api` that both sides speak. Raises UnsupportedVersion."""
+        """Return the newest version of `api` that both sides support. Raises UnsupportedVersion."""
         ours = APIS[api]
         theirs = self.versions.get(api)
         if theirs is not None:
             version = min(ours.max_version, theirs[1])
             if version >= max(ours.min_version, theirs[0]):
                 return version
-        spoken = "not at all" if theirs is None else f"in versions {theirs[0]} to {theirs[1]}"
+        spoken = "no version" if theirs is None else f"versions {theirs[0]} to {theirs[1]}"
         raise UnsupportedVersion(
-            f"broker {self.broker_version} at {self.address} speaks {api.name} {spoken}, "
-            f"this client (ringlog {client_version}) in versions {ours.min_version} to "
-            f"{ours.max_version}",
-            hint="install a client of the broker's version",
+            f"broker {self.broker_version} at {self.address} supports {spoken} of "
+            f"{api.name}, but this client (ringlog {client_version}) supports versions "
+            f"{ours.min_version} to {ours.max_version}",
+            hint="install the client version that matches the broker",
         )
 
     def encode(self, request: Request, client_version: str) -> list[Buffer]:
-        """The frames of a request. Raises UnsupportedVersion, InvalidArgument."""
+        """Return the frames of a request. Raises UnsupportedVersion or InvalidArgument."""
         version = self.version_of(request.api, client_version)
-        # The broker would hang up, and on all else that is under way to it.
+        # An oversized frame would make the broker disconnect, failing all other requests in flight.
         if (size_bytes := max(map(len, request.frames), default=0)) > self.max_message_bytes:
             request.frame_limit_bytes = self.max_message_bytes
             raise InvalidArgument(
-                f"a batch has {size_bytes} bytes, max_message_bytes of {self.address} is "
-                f"{self.max_message_bytes}",
-                hint="raise max_message_bytes of the brokers",
+                f"a batch has {size_bytes} bytes, but max_message_bytes of "
+                f"{self.address} is {self.max_message_bytes}",
+                hint="increase max_message_bytes on the brokers",
             )
         header = encode_request(request.api, version, request.correlation_id, request.body)
         if len(header) > MAX_HEADER_BYTES - SEAL_BYTES:
             raise InvalidArgument(
-                f"{request.api.name} would have {len(header)} bytes, a broker takes "
-                f"{MAX_HEADER_BYTES - SEAL_BYTES}",
-                hint="name fewer things at once",
+                f"{request.api.name} request of {len(header)} bytes exceeds the "
+                f"broker's limit of {MAX_HEADER_BYTES - SEAL_BYTES}",
+                hint="split the call into several smaller ones",
             )
         return [seal(header, request.frames), *request.frames]
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """A response that was read: the correlation id, and a body or an error."""
+    """A decoded response message: its correlation id, and either a body or an error."""
 
     correlation_id: int
     body: Message | None
@@ -206,11 +206,11 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 def read_reply(frames: Sequence[Buffer], in_flight: Mapping[int, Request]) -> Reply | None:
-    """Read a response. None: it answers nothing that is still waited for.
+    """Decode a response. Return None if its request is no longer in flight.
 
     Raises:
-        DamagedMessage: it is not as it was sent, or tells that of a request.
-        MalformedFrame: what came is no response, or a body of another type.
+        CorruptMessage: The response is corrupt, or reports that a request was corrupt.
+        MalformedFrame: The message is not a response, or its body has the wrong type.
     """
     header, *payload = frames
     response = decode_response(memoryview(header))

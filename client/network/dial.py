@@ -1,17 +1,13 @@
-"""Finding out whether an address can be reached, and why not.
+"""Host name resolution and TCP probes, which find a reachable endpoint for an address.
 
-Owns one attempt to connect and the texts of its failures, which `aio.dialling` uses too, and
-waiting for it by blocking, for a thread of its own. Must not know what is spoken there.
+ZeroMQ does not report why a connection fails, so the client first probes with a plain socket to get
+a useful reason. `probe_address` blocks, and the asyncio client drives `attempt` itself.
 
-Invariants:
-    DI1 Each failure has a reason that a person can act on: the name, the time, or what the
-        operating system says. zmq tells none of them.
-    DI2 An address that accepts connections, and at which no broker has answered, comes behind the
-        others of its name: the one that was tried longest ago first.
-    DI3 Every address of a name is dialled within the time, however many before it say nothing: the
-        next is begun beside them. The last has a third of the time at least, for a slow link.
-        The first that accepts the connection ends the attempt, whether a broker is there or not.
-    DI4 Whoever loses patience can tell whether it is the look-up of a name that takes so long.
+- Every IP address of a host is tried within the timeout. Probes start at intervals and overlap, so
+  an unresponsive address does not block the next. The last gets at least a third of the time.
+- The first address that accepts the connection wins, whether or not it is a broker.
+- Endpoints that accepted a connection but never completed a handshake are tried last, starting with
+  the least recently tried.
 """
 
 import errno
@@ -25,16 +21,16 @@ from typing import Any
 
 from ringlog.client.runtime.config import split_address
 
-NO_ADDRESS = "the name has no address"
+NO_ADDRESS = "the host name has no IP address"
 SHARES = 3
-"""The last address gets one share of the time (DI3); with fewer addresses the shares are fewer."""
+"""The last IP address gets 1/SHARES of the timeout, or more if there are fewer addresses."""
 
 Place = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
-"""A row of `getaddrinfo`."""
+"""One entry in the result of `socket.getaddrinfo`."""
 
 
 class Dialled:
-    """What became of dialling: a zmq endpoint, or the reason there is none."""
+    """The result of a probe: a ZeroMQ endpoint, or None and the reason for the failure."""
 
     __slots__ = ("endpoint", "reason")
 
@@ -44,34 +40,34 @@ class Dialled:
 
 
 class Progress:
-    """How far one attempt is (DI4), and what it is known by. Any thread may read it."""
+    """Identifies one probe and tracks whether it is resolving a name. Readable by any thread."""
 
     is_late = False
-    """Whether it was given up amid its look-up."""
+    """True if the probe was abandoned during the DNS lookup."""
     _is_looking_up = False
 
     def is_looking_up(self) -> bool:
-        """Whether it has not got beyond the look-up of a name."""
+        """Return True if the DNS lookup has started and has not succeeded."""
         return self._is_looking_up
 
     @contextmanager
     def looking_up(self, host: str) -> Iterator[None]:
-        """The block asks for the addresses of `host`; for a number nobody is asked."""
+        """Mark the block as a DNS lookup, unless `host` is an IP address."""
         self._is_looking_up = ":" not in host and not host.replace(".", "").isdigit()
-        yield  # one that fails ends the attempt
+        yield  # no `finally`: a failed lookup ends the probe
         self._is_looking_up = False
 
 
 Wait = tuple[list[int], float]
-"""Until one of these descriptors can be written to, or so many seconds have passed."""
+"""A request to wait until one of the descriptors is writable, for at most this many seconds."""
 
 
 def dial(
     address: str, timeout_s: float, in_vain: Sequence[str] = (), progress: Progress | None = None
 ) -> Dialled:
-    """Resolve `host:port` and try its addresses; waits, `timeout_s` at most behind the look-up.
+    """Resolve `host:port` and probe its IP addresses.
 
-    `in_vain`: see `in_order`.
+    Blocks for the DNS lookup plus at most `timeout_s`. The endpoints in `in_vain` are tried last.
     """
     host, port = split_address(address)
     try:
@@ -79,7 +75,7 @@ def dial(
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return unresolved(host, error)
-    clock_s = time.monotonic  # noqa: TID251 this is the shell that waits
+    clock_s = time.monotonic  # noqa: TID251 this function does blocking I/O
     with closing(attempt(in_order(found, port, in_vain), port, timeout_s, clock_s)) as steps:
         while not isinstance(step := next(steps), Dialled):
             _writable(*step)
@@ -89,7 +85,11 @@ def dial(
 def attempt(
     places: Sequence[Place], port: int, timeout_s: float, clock_s: Callable[[], float]
 ) -> Generator[Wait | Dialled, None, None]:
-    """Dial `places` (DI3). Yields what to wait for, and at last the outcome; then close it."""
+    """Probe the given addresses with staggered, overlapping connects.
+
+    Yields a `Wait` whenever the caller must wait, and finally the result. The caller must then
+    close the generator to release the sockets.
+    """
     end_s = clock_s() + timeout_s
     shares = min(len(places), SHARES) or 1
     head_start_s = (timeout_s - timeout_s / shares) / max(1, len(places) - 1)
@@ -118,13 +118,13 @@ def attempt(
 
 
 def _begin(probe: socket.socket, place: tuple[object, ...]) -> None:
-    probe.setblocking(False)  # noqa: FBT003 the signature is the standard library's
+    probe.setblocking(False)  # noqa: FBT003 standard library signature
     with suppress(BlockingIOError):
         probe.connect(place)
 
 
 def _writable(descriptors: Sequence[int], wait_s: float) -> list[int]:
-    """Those that have connected or failed, in their order, once there is one."""
+    """Wait up to `wait_s`, and return the descriptors that connected or failed, in order."""
     poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLOUT)
@@ -133,33 +133,33 @@ def _writable(descriptors: Sequence[int], wait_s: float) -> list[int]:
 
 
 def in_order(found: Sequence[Place], port: int, in_vain: Sequence[str]) -> list[Place]:
-    """As they were found, but for the endpoints of `in_vain`: those last, in its order (DI2)."""
+    """Return `found` with the endpoints in `in_vain` moved to the end, in that list's order."""
     ranks: dict[str | None, int] = {endpoint: rank for rank, endpoint in enumerate(in_vain)}
     return sorted(found, key=lambda one: ranks.get(reached(one[4], port).endpoint, -1))
 
 
 def unresolved(host: str, error: Exception) -> Dialled:
-    """What is said when a name has no answer."""
+    """Return the result for a failed DNS lookup."""
     if getattr(error, "errno", None) in {errno.EMFILE, errno.ENFILE}:
-        return Dialled(None, _text(error).lower())  # no fault of the name
+        return Dialled(None, _text(error).lower())  # a local limit, not a DNS problem
     return Dialled(None, f"the name {host!r} does not resolve ({_text(error)})")
 
 
 def unconnected(error: OSError, timeout_s: float) -> str:
-    """What is said when nothing connects at an address (a TimeoutError is one, too)."""
+    """Return the failure reason for a connect error or timeout."""
     if isinstance(error, TimeoutError):
         return f"no connection within {timeout_s:g} s"
     return (_text(error) if error.errno is None else os.strerror(error.errno)).lower()
 
 
 def reached(place: Sequence[object], port: int) -> Dialled:
-    """Where zmq is to connect."""
+    """Return a successful result with the ZeroMQ endpoint of a socket address."""
     ip = ip_of(place)
     return Dialled(f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}")
 
 
 def ip_of(place: Sequence[object]) -> str:
-    """Of a socket address; a link-local one with its interface, without which it leads nowhere."""
+    """Return the IP of a socket address, including the interface if it is link-local."""
     match place:
         case ip, _, _, interface if interface:
             return f"{ip}%{interface}"

@@ -1,16 +1,15 @@
-"""Session, agents and connections of one client object, and the round they take together.
+"""The event-loop iteration that the threaded and asyncio clients share.
 
-Owns the order of a round: what was posted, what is due, the agents' turns, then the session's
-effects. Must not know who waits for events: `connection` does so on a thread, `aio.client` in an
-asyncio loop. How names are resolved is theirs too.
+An `Engine` connects a `NetworkClient` and the agents (producer and consumer state machines) to the
+sockets. Each iteration runs the posted calls, the due timers and the agents, and then executes the
+resulting effects. It repeats this until no effects remain. Subclasses in `client.network.io_thread`
+and `client.aio.io_loop` wait for I/O and resolve host names.
 
-Invariants:
-    EN1 After `_settle` nothing that could be done is left undone.
-    EN2 A connection that closed is never reused: the next one resolves the name anew. But a
-        look-up that outlasts its attempt serves the next one: else a slow one would never do.
-    EN3 Answers that have come are taken in before the end of their connection, and before their
-        deadlines, however many they are. Only what nobody asked for may be left.
-    EN4 After `_refuse_inbox` everything that was open is answered, whatever failed on the way.
+- A closed socket is never reused, and each reconnect resolves the host name again. If a DNS lookup
+  outlasts its attempt, the next attempt uses the result, so that slow DNS still works.
+- All responses that have arrived are processed before a disconnect or a timeout is. Only
+  unsolicited messages may be left unread.
+- When the client stops, every pending request is completed, even if some callbacks raise.
 """
 
 import logging
@@ -48,85 +47,86 @@ from ringlog.storage.types import Buffer
 log = logging.getLogger("ringlog.client")
 
 MESSAGES_PER_ROUND = 64
-"""Messages taken from one connection before the others have their turn, unless it owes more."""
+"""The most messages to read from one socket per iteration, unless more responses are outstanding.
+"""
 
 CLOSE_LINGER_MS = 1_000
-"""How long a closing client lets what it has sent leave the process."""
+"""How long a closing client waits for its outgoing messages to be transmitted."""
 
 MAX_IN_VAIN = 64
-"""Endpoints of one name that are remembered: those behind it may change for ever."""
+"""The most unverified endpoints to remember per address, as its DNS records may keep changing."""
 
 Question = tuple[Route, Message] | tuple[Route, Message, Sequence[Buffer]]
-"""Where to, what, and payload frames if any."""
+"""A request to send: its route, its body and optionally its payload frames."""
 
 
 class Agent(Protocol):
-    """A sans-IO core that the client drives."""
+    """A state machine without I/O, such as a producer or consumer, that the engine drives."""
 
     def turn(self, now_ms: int) -> int | None:
-        """Do what is due. Called after every round of events.
+        """Do any work that is due. Called in every event-loop iteration.
 
         Returns:
-            When it wants to be called again even if nothing happens (monotonic ms), or None.
+            The monotonic time in milliseconds at which to be called again at the latest, or None.
         """
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """The client ended with `error`: end whatever is open. Again when more came late."""
+        """Fail all pending work with `error`. Called again if more work is posted later."""
 
 
 class Host(Protocol):
-    """What an agent may ask of the client that drives it."""
+    """The part of a client that agents use."""
 
     @property
     def config(self) -> ClientConfig:
-        """Settings of connections and retries."""
+        """The connection and retry settings."""
 
     @property
     def session(self) -> Session:
-        """Touched in turns and posted calls only."""
+        """The network client. Use it only in `Agent.tick` and in posted calls."""
 
     def post(self, fn: Callable[[int], None]) -> None:
-        """Call `fn(now_ms)` in the next round."""
+        """Call `fn(now_ms)` in the next event-loop iteration."""
 
     def refuse_io_thread(self, what: str) -> None:
-        """Raise InvalidArgument where waiting would wait for itself."""
+        """Raise InvalidArgument on the I/O thread, where blocking would deadlock."""
 
 
 class Driver(Host, Protocol):
-    """What a façade may ask of its client besides."""
+    """The part of a client that the public producer and consumer classes use."""
 
     @property
     def is_io_thread(self) -> bool:
-        """Whether waiting here would wait for itself."""
+        """True on the I/O thread, where blocking would deadlock."""
 
     @property
     def forked(self) -> bool:
-        """Whether this is a child's copy of what the parent uses."""
+        """True in a forked child if the parent had started this client."""
 
     def attach(self, agent: Agent) -> None:
-        """Drive `agent` from the first call on; before that call only."""
+        """Register an agent. Must be called before the client starts."""
 
 
 def closed_error() -> ClientClosed:
-    """What everything that is open at the end of a client is answered with."""
-    return ClientClosed("the client is closed", hint="make a new one")
+    """Return the error for calls that are pending when the client closes, or made later."""
+    return ClientClosed("the client is closed", hint="create a new client")
 
 
 def forked_error() -> ClientForked:
-    """What every call in the child of a fork raises."""
+    """Return the error for calls on a client that was inherited through a fork."""
     return ClientForked(
-        "this object was used before the fork and belongs to the parent process",
-        hint="make a new one in the child",
+        "this client was used before the fork and belongs to the parent process",
+        hint="create a new client in the child process",
     )
 
 
 def monotonic_ms() -> int:
-    """The clock of every deadline, in milliseconds."""
+    """Return the monotonic time in milliseconds, which all deadlines use."""
     return time.monotonic_ns() // 1_000_000
 
 
 def wall_ms() -> int:
-    """Milliseconds since 1970."""
+    """Return the Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
@@ -134,7 +134,7 @@ _rngs: "weakref.WeakSet[random.Random]" = weakref.WeakSet()
 
 
 def new_rng() -> random.Random:
-    """For jitter and choices, nothing secret. Each child of a fork draws numbers of its own."""
+    """Return a non-cryptographic random generator that is reseeded in forked children."""
     rng = random.Random()  # noqa: S311 not for cryptography
     _rngs.add(rng)
     return rng
@@ -149,10 +149,13 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class Engine:
-    """See the module. One thread at a time calls what begins with an underscore."""
+    """The base class of the threaded and asyncio clients.
+
+    The private methods are not thread-safe.
+    """
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
-        """Begin with nothing open; `rng` is for jitter and choice of addresses."""
+        """Create an unconnected engine. `rng` is used for jitter and for choosing brokers."""
         check_runtime()
         self.config = config
         self._rng = rng or new_rng()
@@ -160,41 +163,41 @@ class Engine:
         self._agents: list[Agent] = []
         self._inbox: deque[Callable[[int], None]] = deque()
         self._effects: deque[Effect] = deque()
-        """Not yet carried out."""
+        """The effects that have not been executed yet."""
         self._failure: RinglogError | None = None
-        """Why it ended."""
+        """The error with which the client stopped, or None if it has not."""
         self._maker = WireMaker(config.connect_timeout_ms)
         self._wires: dict[str, Wire] = {}
         self._found_late: dict[str, Dialled] = {}
-        """Address -> where its next attempt connects to (EN2)."""
+        """Address -> result of a probe that outlasted its attempt, for the next attempt to use."""
         self._probes: dict[str, Progress] = {}
-        """Address -> what its dialling is known by, while it goes on."""
+        """Address -> its running probe."""
         self._in_vain: dict[str, list[str]] = {}
-        """Address -> its endpoints where no broker has greeted; last that of its connection."""
+        """Address -> its endpoints without a completed handshake, the most recently tried last."""
         self._ungreeted: set[Wire] = set()
         self._look_ms = 0
-        """When to look for connections on which nothing comes."""
+        """The time of the next check for silent connections."""
         self._moved_ms = 0
-        """When a request whose time was up last found its connection at work (LA3)."""
+        """The last time at which a timeout check found a transfer in progress."""
 
-    # -- who waits ----------------------------------------------------------------------------
+    # -- Implemented by subclasses ------------------------------------------------------------
 
     def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
-        """Find out whether `address` can be reached (`dialling.dial`), then post `_dialled`."""
+        """Start probing `address` in the background, and post `_on_probed` with the result."""
         raise NotImplementedError
 
     def _watch(self, wire: Wire) -> None:
-        """Wait for this connection, too, from now on."""
+        """Start polling a transport's sockets."""
         raise NotImplementedError
 
     def _unwatch(self, wire: Wire) -> None:
-        """Wait for it no more."""
+        """Stop polling a transport's sockets."""
         raise NotImplementedError
 
-    # -- a round ------------------------------------------------------------------------------
+    # -- One iteration ------------------------------------------------------------------------
 
     def _settle(self, now_ms: int) -> int | None:
-        """Run everything that is due; returns when something is due next."""
+        """Run all due work, and return the next deadline or None."""
         session = self.session
         self._end_silent(now_ms)
         while True:
@@ -227,7 +230,7 @@ class Engine:
             inbox.popleft()(now_ms)
 
     def _receive(self, address: str, wire: Wire, now_ms: int) -> None:
-        """Take in what came, up to a bound that the other side cannot raise (EN3)."""
+        """Process the received messages, up to a limit that a flooding peer cannot raise."""
         for _ in range(max(MESSAGES_PER_ROUND, wire.owed)):
             if not wire.has_message():
                 return
@@ -237,11 +240,12 @@ class Engine:
                 self._in_vain[address].pop()
 
     def _look_for_end(self, address: str, wire: Wire, now_ms: int) -> None:
-        """Take in the end of a connection, if it has come."""
+        """Handle a disconnect, if there was one, after reading the remaining messages."""
         for reason in wire.ends():
             self._receive(address, wire, now_ms)
             if self._wires.get(address) is wire:
-                # A full broker hangs up amid zmq's handshake or just behind it, as chance has it.
+                # A broker at its connection limit may disconnect during or after the ZMTP
+                # handshake.
                 is_turned_away = reason == HUNG_UP and wire in self._ungreeted
                 self._drop(address)
                 self.session.on_closed(address, TURNED_AWAY if is_turned_away else reason, now_ms)
@@ -264,12 +268,12 @@ class Engine:
         return found
 
     def _discard_unsent(self, address: str, now_ms: int) -> None:
-        """Nobody waits for it any more, and it would take the link from the next connection."""
+        """Drop a closing connection's unsent data, which would compete with the next one."""
         wire = self._wires.get(address)
         if wire is not None and wire.transit(now_ms).is_leaving:
             wire.discard_unsent()
 
-    # -- opening and closing ------------------------------------------------------------------
+    # -- Opening and closing ------------------------------------------------------------------
 
     def _open(self, address: str, now_ms: int) -> None:
         token = self._probes[address] = Progress()
@@ -316,7 +320,7 @@ class Engine:
         )
 
     def _end(self, error: RinglogError) -> None:
-        """Answer everything, refuse what comes, close every connection."""
+        """Fail all pending and future requests with `error`, and close every connection."""
         self._failure = error
         self._last_call(partial(self.session.close, error))
         self._refuse_inbox()
@@ -325,12 +329,12 @@ class Engine:
         self._refuse_inbox()
 
     def _refuse_inbox(self) -> None:
-        """Run what was posted against the closed session.
+        """Run the remaining posted calls after the client has stopped, failing their requests.
 
-        Whatever fails here, everybody else who waits is told.
+        An exception in one callback does not prevent the others from running.
         """
         now_ms, error = monotonic_ms(), self._failure
-        assert error is not None, "the client has ended"
+        assert error is not None, "the client is still running"
         while self._inbox:
             self._last_call(partial(self._inbox.popleft(), now_ms))
         self._effects.extend(self.session.take_effects())
@@ -345,13 +349,13 @@ class Engine:
         try:
             call()
         except Exception:
-            log.exception("at the end of client %s", self.config.client_id)
+            log.exception("error while stopping client %s", self.config.client_id)
 
 
 def request_of(
     question: Question, on_done: Callable[..., None], *, timeout_ms: int, retry: bool
 ) -> Request:
-    """A question as a request. One to a leader is about its partition alone."""
+    """Build a `Request` from a spec. One routed to a leader must be for a single partition."""
     route, body, *frames = question
     return Request(
         route,

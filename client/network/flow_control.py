@@ -1,23 +1,18 @@
-"""What a link is asked to carry, so that a slow one gets on and a dead one fills no memory.
+"""Bandwidth estimation that sizes requests for slow connections and bounds unsent data.
 
-Owns the size of fetches, and of produce requests their size, their time and how much of them is on
-its way at once. Must not know partitions, sockets or the clock.
-
-Invariants:
-    FW1 A fetch asks for what its link was seen to bring in `SPAN_MS`: heartbeats of a group wait
-        behind the answer.
-    FW2 A produce request gets its time once more for each `BYTES_A_TIMEOUT` that have to pass the
-        link until it is through: sent again sooner, it would only stand behind itself.
-    FW3 There is room for more while less is on its way than the link was seen to carry in
-        `SPAN_MS`, and than `MOST_ON_ITS_WAY_BYTES`: zmq holds a copy of it, and takes nothing back.
-    FW4 A request is on its way until it has ended, or one behind it is answered: what has arrived
-        and waits for its commit takes no room.
-    FW5 Distance is no lack of bandwidth: the span counts on top of the round trip. That is taken
-        only from a question that stood behind nothing and waits for no disk, and anew when answers
-        are late, at most once in `SPANS_A_TRIP`. A link that is full is let run empty for it.
-
-Source: TCP's slow start (RFC 5681) for FW1; draft-cheng-iccrg-delivery-rate-estimation for what an
-answer says of a link that carries several requests; BBR's ProbeRTT (draft-ietf-ccwg-bbr) for FW5.
+- A fetch asks for as much as the connection has delivered in `SPAN_MS`, because group heartbeats
+  queue behind the response. The estimate grows like TCP slow start (RFC 5681).
+- A produce request gets one extra timeout period for each `BYTES_PER_TIMEOUT` in transit, including
+  its own. An earlier retry would only queue behind the original.
+- More may be sent while the bytes in transit are below both the estimate for `SPAN_MS` and
+  `MAX_IN_TRANSIT_BYTES`. ZeroMQ keeps a copy of each message, and a send cannot be cancelled.
+- A request is in transit until it ends or a later request gets a response. One that has arrived and
+  is only waiting to commit no longer counts. Rates are sampled as in
+  draft-cheng-iccrg-delivery-rate-estimation.
+- The round-trip time (RTT) is added to the span, so that latency is not mistaken for low bandwidth.
+  It is measured with an empty request on an idle connection. When responses are late, it is
+  measured again, at most once per `SPANS_PER_RTT_PROBE` spans. A saturated connection is drained
+  first, as in BBR's ProbeRTT (draft-ietf-ccwg-bbr).
 """
 
 from collections import deque
@@ -29,20 +24,27 @@ LEAST_BYTES = 64 << 10
 BYTES_A_TIMEOUT = 1 << 20
 MOST_ON_ITS_WAY_BYTES = 16 << 20
 REQUEST_BYTES = 1 << 20
-"""However fast a link was: it may be slow by now, and a request ends as a whole."""
+"""The cap on a request with several batches.
+
+A fast connection may suddenly slow down, and a request times out as a whole.
+"""
 REQUESTS_A_SPAN = 4
 SPANS_A_TRIP = 5
 LONGEST_TRIP_SPANS = 2
-"""What takes longer is rather a broker that stood still, and a slow link would be overfilled."""
+"""The cap on the RTT, in spans.
+
+A longer RTT more likely means that the broker stalled, and using it would overload a slow
+connection.
+"""
 
 
 def _first_bytes(time_ms: int) -> int:
-    """What a link of which nothing is known is trusted to carry in that time."""
+    """Return the bytes that an unmeasured connection is assumed to carry in `time_ms`."""
     return max(LEAST_BYTES, FIRST_BYTES * time_ms // SPAN_MS)
 
 
 class Gauge:
-    """What one link carries, in one direction, in a span of time."""
+    """An estimate of the bytes that a connection carries in one direction per span."""
 
     __slots__ = ("_trip_due_ms", "is_late", "most_bytes", "span_ms", "trip_ms", "wants_trip")
 
@@ -51,27 +53,27 @@ class Gauge:
         self.most_bytes = _first_bytes(span_ms)
         self.trip_ms = 0
         self.is_late = False
-        """Whether the last answer took half a span more than the round trip: there is a queue."""
+        """True if the last response took over half a span longer than the RTT, implying a queue."""
         self.wants_trip = False
-        """Whether the round trip is to be measured (FW5)."""
+        """True if the RTT should be measured again."""
         self._trip_due_ms = 0
 
     def on_answer(self, size_bytes: int, since_ms: int, now_ms: int, *, held_ms: int = 0) -> None:
-        """So much has passed in that time; the broker may have held it back for `held_ms`."""
+        """Update the estimate after a transfer. `held_ms` is the broker's long-poll allowance."""
         took_ms = now_ms - since_ms
         fitting_bytes = size_bytes * (self.trip_ms + self.span_ms) // max(1, took_ms)
         late_ms = took_ms - self.trip_ms - held_ms
-        # A small answer in good time says nothing against the link.
+        # Only a slow response lowers the estimate. A small one may just mean there was little data.
         is_slow = late_ms > self.span_ms
         self.most_bytes = max(fitting_bytes, LEAST_BYTES if is_slow else self.most_bytes)
         self.is_late = late_ms > self.span_ms // 2
         self.wants_trip |= self.is_late and now_ms >= self._trip_due_ms
 
     def on_trip(self, since_ms: int, now_ms: int) -> None:
-        """A question that stood behind nothing, and waited for nothing, is answered."""
+        """Update the RTT from a probe that was neither queued nor delayed by the broker."""
         trip_ms = min(now_ms - since_ms, LONGEST_TRIP_SPANS * self.span_ms)
         if trip_ms > self.trip_ms + self.span_ms // 2:
-            # What was held against the link was its length.
+            # The earlier delays were latency, not low bandwidth, so undo their effect.
             self.is_late = False
             self.most_bytes = max(self.most_bytes, _first_bytes(trip_ms + self.span_ms))
         self.trip_ms, self.wants_trip = trip_ms, False
@@ -79,21 +81,21 @@ class Gauge:
 
 
 class Passage(NamedTuple):
-    """One request on its way."""
+    """The bookkeeping for one request in transit."""
 
     number: int
     size_bytes: int
     timeouts: int
-    """How many it gets (FW2)."""
+    """The request's timeout as a multiple of the base timeout."""
     arrived_bytes: int
-    """What had arrived when it left, by `arrived_ms`."""
+    """The total bytes delivered when this request was sent, as of `arrived_ms`."""
     arrived_ms: int
     is_trip: bool = False
-    """Whether it is empty and stands behind nothing (FW5)."""
+    """True for an RTT probe: an empty request sent with no data ahead of it."""
 
 
 class Outflow:
-    """To one broker."""
+    """The send window for produce requests to one broker."""
 
     __slots__ = (
         "_arrived_bytes",
@@ -113,43 +115,43 @@ class Outflow:
         self._count = self._arrived_bytes = self._arrived_ms = 0
         self._is_draining = False
         self._lost_number = 0
-        """Of the last that was given up and may still be on the link; 0: none."""
+        """The number of the last abandoned request that may still be in transit, or 0."""
 
     @property
     def room_bytes(self) -> int:
-        """How much more may leave (FW3); the last batch may be larger than that."""
+        """The bytes that may still be sent. The last batch may exceed this."""
         if self._is_draining and self.on_way_bytes:
             return 0
         return min(self._gauge.most_bytes, MOST_ON_ITS_WAY_BYTES) - self.on_way_bytes
 
     @property
     def request_bytes(self) -> int:
-        """Of a request with several batches."""
+        """The size limit for a request with several batches."""
         return min(self._gauge.most_bytes // REQUESTS_A_SPAN, REQUEST_BYTES)
 
     @property
     def is_slow(self) -> bool:
-        """Whether the link has set the bound, and neither memory nor that it is still growing."""
+        """True if low bandwidth limits the window, rather than the memory cap or slow start."""
         return self._gauge.is_late and self._gauge.most_bytes < MOST_ON_ITS_WAY_BYTES
 
     @property
     def ends_in_batches(self) -> bool:
-        """Whether the last request on its way has any: its answer may wait for a commit (FW4)."""
+        """True if the last request in transit has batches, so its response may await a commit."""
         return bool(self._passages) and self._passages[-1].size_bytes > 0
 
     @property
     def wants_trip(self) -> bool:
-        """Whether an empty request is to go ahead of what leaves now (FW5)."""
+        """True if an empty request should be sent first to measure the RTT."""
         return self._gauge.wants_trip and not self.on_way_bytes and not self._lost_number
 
     def is_on_way(self, passage: Passage) -> bool:
-        """Whether it is neither known to have arrived nor given up (FW4)."""
+        """Return True if the request is neither known to have arrived nor abandoned."""
         return passage in self._passages
 
     def send(self, size_bytes: int, now_ms: int) -> Passage:
-        """A request leaves."""
+        """Record that a request of `size_bytes` is being sent."""
         if not self._passages:
-            self._arrived_ms = now_ms  # a pause is not the link's fault
+            self._arrived_ms = now_ms  # exclude idle time from the rate
         is_trip = not size_bytes and self.wants_trip
         if is_trip:
             self._gauge.wants_trip = self._is_draining = False
@@ -164,7 +166,10 @@ class Outflow:
         return passage
 
     def on_heard(self, passage: Passage, now_ms: int, *, is_full: bool = False) -> None:
-        """It is answered, so all before it has arrived too. `is_full`: somebody waits for room."""
+        """Record a response, which proves that all earlier requests have arrived too.
+
+        `is_full` is true if batches are waiting for space in the window.
+        """
         passages = self._passages
         if not passages or passages[0].number > passage.number:
             return
@@ -182,7 +187,7 @@ class Outflow:
         self._is_draining = self._gauge.wants_trip and (is_full or self._is_draining)
 
     def on_lost(self, passage: Passage, now_ms: int) -> None:
-        """It has ended without an answer."""
+        """Record that a request ended without a response."""
         if self.is_on_way(passage):
             self._passages.remove(passage)
             self._lost_number = max(self._lost_number, passage.number)

@@ -1,23 +1,16 @@
-"""One IO thread per client object: it waits for the sockets and drives the engine.
-
-Owns the thread, its one poll, the wake-up, and blocking calls. Decides nothing: `session` does,
-and the agents (the producer's and the consumer's cores); the round is `engine`'s. The API::
+"""The blocking client, which runs the engine on its own I/O thread.
 
     client = Client(config)
-    answer = client.call(AtLeader("orders", 0), body, frames)     blocks; any thread but the IO's
-    client.submit(request)                                        any thread; request.on_done on IO
-    client.post(fn)                                               fn(now_ms) on the IO thread
-    client.attach(agent)                                          agent.turn(now_ms) after events
-    client.session                                                IO thread only
+    response = client.call(AtLeader("orders", 0), body, frames)  # blocks; not on the I/O thread
+    client.submit(request)  # any thread; request.on_done runs on the I/O thread
+    client.post(fn)         # runs fn(now_ms) on the I/O thread
+    client.attach(agent)    # runs agent.tick(now_ms) in every iteration
 
-Invariants:
-    C1  Sockets, session and agents are touched by the IO thread alone.
-    C2  The IO thread never waits but in its one poll; names are resolved on a thread of their own.
-        Only where none can be started it dials itself, for `DIAL_HERE_S` behind the look-up.
-    C3  A caller's wait ends with its deadline or an interrupt, also when the IO thread dies: that
-        answers everything with the error that killed it, at once, whatever stood half done.
-    C4  After a fork the child's copy refuses every call with `ClientForked`; it touches neither
-        the sockets nor the thread, which are the parent's.
+- Only the I/O thread touches the sockets, the `NetworkClient` and the agents.
+- The I/O thread blocks only in its poll. DNS lookups and probes run on separate threads. If none
+  can be started, the I/O thread probes by itself, for at most `INLINE_PROBE_S` after the lookup.
+- A blocked caller is always woken. If the I/O thread dies, all pending requests fail at once.
+- In a forked child, every call raises `ClientForked`, and the parent's sockets are left alone.
 """
 
 import contextlib
@@ -77,28 +70,32 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class Client(Engine):
-    """See the module. Starts its thread at the first call."""
+    """An engine with an I/O thread, which starts on the first call."""
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         super().__init__(config, rng)
         self._asleep = False
         self._stopping = False
         self.forked = False
-        """Whether this is a child's copy of what the parent uses."""
+        """True in a forked child if the parent had started this client."""
         self._ending = threading.RLock()
-        """Callbacks run under it, and may call this client: it refuses them."""
+        """Serializes `_drain_inbox`. Reentrant, because callbacks run under it and may post."""
         self._thread: threading.Thread | None = None
         self._joining = NotAgain()
         _clients.add(self)
 
-    # -- any thread -------------------------------------------------------------------------
+    # -- Called from any thread -------------------------------------------------------------
 
     def post(self, fn: Callable[[int], None], after_ms: int = 0) -> None:
-        """Call `fn(now_ms)` on the IO thread, soon; or `after_ms` later, if it still runs then.
+        """Run `fn(now_ms)` on the I/O thread after `after_ms`.
+
+        A delayed call is dropped if the client stops first.
 
         Raises:
-            ClientClosed, ClientForked, or the error that stopped the IO thread.
-            NoBrokerReachable: the process has no file or no thread to spare for that thread.
+            ClientClosed: The client is closed.
+            ClientForked: The client belongs to the parent process.
+            InternalError: The I/O thread has failed.
+            NoBrokerReachable: The process lacks the descriptors or threads to start the client.
         """
         if self._thread is None or self._failure is not None or self.forked:
             self._start()
@@ -108,14 +105,14 @@ class Client(Engine):
                 self._asleep = False
                 self._wake()
             except BaseException:
-                self._wake()  # Ctrl-C came in between, and nobody else would
+                self._wake()  # interrupted after clearing `_asleep`, so no one else will wake it
                 raise
         elif self._failure is not None:
-            # The thread ended between the check and the append; nobody else empties the inbox.
+            # The I/O thread stopped between the check and the append, so drain the inbox here.
             self._refuse_inbox()
 
     def submit(self, request: Request) -> None:
-        """Start a request; `request.on_done(answer, now_ms)` is called on the IO thread."""
+        """Start a request. `request.on_done(response, now_ms)` is called on the I/O thread."""
         self.post(lambda now_ms: self.session.submit(request, now_ms))
 
     def call(
@@ -127,10 +124,10 @@ class Client(Engine):
         timeout_ms: int | None = None,
         retry: bool = True,
     ) -> Answer:
-        """Send a request and wait for its answer, which may hold an error.
+        """Send a request and return its response, which may contain an error.
 
         Raises:
-            InvalidArgument: called on the IO thread, by a callback.
+            InvalidArgument: Called from a callback on the I/O thread.
         """
         wait_ms = self.config.request_timeout_ms if timeout_ms is None else timeout_ms
         (answer,) = self.call_all([(route, body, frames)], timeout_ms=wait_ms, retry=retry)
@@ -139,14 +136,14 @@ class Client(Engine):
     def call_all(
         self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
     ) -> list[Answer]:
-        """Send requests side by side; `answers[i]`, which may hold an error, is to question i.
+        """Send requests concurrently and return their responses in order, including errors.
 
         Raises:
-            InvalidArgument: called on the IO thread, by a callback.
+            InvalidArgument: Called from a callback on the I/O thread.
         """
         self.refuse_io_thread("a blocking call")
         refuse_at_shutdown()
-        # Its `put` waits for nobody, not even for a thread whose signal handler waits for us.
+        # SimpleQueue.put never blocks, even if a signal handler has interrupted the reading thread.
         answered: queue.SimpleQueue[tuple[int, Answer]] = queue.SimpleQueue()
         answers: dict[int, Answer] = {}
 
@@ -157,52 +154,52 @@ class Client(Engine):
             on_place = partial(on_done, place)
             self.submit(request_of(question, on_place, timeout_ms=timeout_ms, retry=retry))
         while len(answers) < len(questions):
-            # The session answers by the deadline; the guard only catches a thread that is stuck.
+            # Requests time out by themselves. This guard only detects a stuck I/O thread.
             try:
                 place, answer = _guarded(answered, timeout_ms)
             except queue.Empty:
                 if monotonic_ms() - self._moved_ms < _GUARD_MS:
-                    continue  # the deadline is put off for a slow link
+                    continue  # a slow transfer has extended the deadline
                 raise InternalError(
-                    f"the client's IO thread did not answer within {timeout_ms + _GUARD_MS} ms",
-                    hint="a callback that blocks holds it up",
+                    f"the client's I/O thread did not respond within {timeout_ms + _GUARD_MS} ms",
+                    hint="check for a callback that blocks",
                 ) from None
             answers[place] = answer
         return [answers[place] for place in range(len(questions))]
 
     @property
     def is_running(self) -> bool:
-        """Whether this process runs its IO thread, and has not told it to stop."""
+        """True if the I/O thread was started in this process and has not been asked to stop."""
         is_over = self._failure is not None or self._stopping
         return self._thread is not None and not (is_over or self.forked)
 
     @property
     def has_thread(self) -> bool:
-        """Whether its IO thread is there, if only to finish."""
+        """True if the I/O thread is alive in this process, even if it is stopping."""
         return self._thread is not None and not self.forked and self._thread.is_alive()
 
     @property
     def is_io_thread(self) -> bool:
-        """Whether this is called on the IO thread, by a callback."""
+        """True if the caller is running on the I/O thread, for example in a callback."""
         return threading.current_thread() is self._thread
 
     def refuse_io_thread(self, what: str) -> None:
-        """Raise InvalidArgument on the IO thread: waiting there for itself would never end."""
+        """Raise InvalidArgument on the I/O thread, where blocking would deadlock."""
         if self.is_io_thread:
             raise InvalidArgument(
-                f"{what} inside a callback would wait for itself",
-                hint="hand the work to another thread",
+                f"{what} inside a callback would deadlock",
+                hint="make the call from another thread",
             )
 
     def attach(self, agent: Agent) -> None:
-        """Drive `agent` from the first call on; before that call only."""
-        assert self._thread is None, "agents are attached before the thread runs"
+        """Register an agent. Must be called before the I/O thread starts."""
+        assert self._thread is None, "agents must be attached before the I/O thread starts"
         self._agents.append(agent)
 
     def close(self, timeout: float | None = None) -> None:
-        """Stop the thread; everything still open is answered with ClientClosed. Idempotent."""
+        """Stop the I/O thread and fail all pending requests with ClientClosed. Idempotent."""
         error = closed_error()
-        # In one piece (see `batch`), as is what a new IO thread looks at.
+        # Atomic under the GIL (see `client.producer.batch`), like the matching check in `_run`.
         thread = self._thread
         if thread is None and self._failure is None:
             self._failure = error
@@ -214,18 +211,19 @@ class Client(Engine):
             self._joining.call(lambda: thread.join(timeout))
 
     def on_forked(self) -> None:
-        """In the child: leave everything to the parent, unless nothing was started."""
+        """Disable this client in a forked child, unless the parent never started it."""
         self.forked = self._thread is not None
 
     def _start(self) -> None:
-        """Have an IO thread. Needs no lock: of several that are started at once one stays (`_run`).
+        """Start the I/O thread if needed, or raise the error that prevents using the client.
 
-        A signal handler that comes in between, and calls this client, starts its own.
+        This takes no lock, so a signal handler can safely call the client in the middle of it. If
+        several threads are started at once, all but one exit in `_run`.
         """
         if self.forked:
             raise forked_error()
         if self._thread is None and self._failure is None:
-            check_runtime()  # again: a server may load the application, fork, and patch then
+            check_runtime()  # check again: a server may monkey-patch after loading and forking
             try:
                 begun = self._start_thread()
             except OSError as error:
@@ -236,10 +234,10 @@ class Client(Engine):
             raise self._failure.with_traceback(None)
 
     def _start_thread(self) -> Completion:
-        """Gives what ends once it runs. Raises OSError: no files, or no thread."""
+        """Start a thread, and return an event that completes once it runs. Raises OSError."""
         wakers = socket.socketpair()
         for one in wakers:
-            one.setblocking(False)  # noqa: FBT003 the signature is the standard library's
+            one.setblocking(False)  # noqa: FBT003 standard library signature
         begun = Completion()
         name = f"ringlog-client-{self.config.client_id}"
         try:
@@ -256,14 +254,15 @@ class Client(Engine):
         try:
             self._wake_out.send(b"\0")
         except (BlockingIOError, OSError):
-            # Full: the thread will wake anyway. Closed: the thread has ended.
+            # If the socket is full, a wake-up is already pending. If closed, the thread has
+            # stopped.
             return
 
-    # -- the IO thread ----------------------------------------------------------------------
+    # -- Called on the I/O thread -----------------------------------------------------------
 
     def _run(self, wake_in: socket.socket, wake_out: socket.socket, begun: Completion) -> None:
         mine = threading.current_thread()
-        # In one piece (see `batch`).
+        # This check and the assignments are atomic under the GIL (see `client.producer.batch`).
         if self._thread is None and self._failure is None:
             self._wake_in = wake_in
             self._wake_out = wake_out
@@ -281,8 +280,10 @@ class Client(Engine):
             while not self._stopping:
                 self._round()
         except Exception as error:
-            log.exception("the IO thread of client %s failed", self.config.client_id)
-            ended = InternalError(f"the client's IO thread failed: {error!r}", hint="report it")
+            log.exception("the I/O thread of client %s failed", self.config.client_id)
+            ended = InternalError(
+                f"the client's I/O thread failed: {error!r}", hint="please report this bug"
+            )
         finally:
             self._end(ended)
 
@@ -318,7 +319,7 @@ class Client(Engine):
         self._poller.unregister(wire.monitor)
 
     def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
-        """Resolve and dial on a thread of its own: zmq does not say why it cannot connect."""
+        """Resolve and probe `address` on a separate thread."""
 
         def run(timeout_s: float) -> None:
             found = dial(address, timeout_s, in_vain, token)
@@ -329,18 +330,19 @@ class Client(Engine):
         try:
             threading.Thread(target=run, args=(timeout_s,), name=name, daemon=True).start()
         except RuntimeError:
-            # Not later: at the end of a program none comes any more, and records wait.
+            # Probe inline. At exit no thread can be started again, and records may still be
+            # waiting.
             run(min(timeout_s, DIAL_HERE_S))
 
     def _end(self, error: RinglogError) -> None:
-        """Give every resource back, too."""
+        """Stop the engine, and close the wake-up sockets and the ZeroMQ context."""
         super()._end(error)
         self._wake_in.close()
         self._wake_out.close()
         self._maker.close()
 
     def _refuse_inbox(self) -> None:
-        """By whichever thread comes late, one after the other."""
+        """Drain the inbox under a lock, since any thread that posts late may call this."""
         with self._ending:
             super()._refuse_inbox()
 
@@ -348,7 +350,11 @@ class Client(Engine):
 def _guarded(
     answered: queue.SimpleQueue[tuple[int, Answer]], timeout_ms: int
 ) -> tuple[int, Answer]:
-    """In short waits (WKF1), counted: while a process is stopped its IO thread has no turn."""
+    """Return the next response, or raise `queue.Empty` if the I/O thread appears stuck.
+
+    Short waits let the main thread handle signals. They are counted instead of timed, so that a
+    suspended process does not mistake the pause for a stuck I/O thread.
+    """
     for _ in range(int((timeout_ms + _GUARD_MS) / 1000 / signal_safe.LOOK_S)):
         with contextlib.suppress(queue.Empty):
             return answered.get(timeout=signal_safe.LOOK_S)

@@ -1,21 +1,14 @@
-"""Who leads what, as far as this client knows.
+"""The client's cache of brokers, topics and partition leaders.
 
-Owns the cache of brokers and topics. Must not know connections or requests: the
-session asks for metadata and applies the answers.
-
-Invariants:
-    D1  Lookups cost O(1), whatever the number of topics.
-    D2  An answer replaces a topic whole; a leader of an older epoch never replaces a newer one
-        of the same topic UUID. An answer of the same epoch does, also by saying that nobody
-        leads: the leader of that epoch may have gone. Nor do partitions go: an answer
-        with fewer is older.
-    D3  A topic that a broker says does not exist is forgotten, so nothing is routed by a ghost.
-    D4  What the cache says against a partition is believed when a broker said it after somebody
-        came to ask: an older word may be about damage that was repaired since.
-    D5  A redirect counts when its epoch is newer. Of the same epoch it counts where nobody is
-        known to lead, or when the leader known here is the very broker that refused: in one
-        epoch one broker leads, and who denies it for itself knows best.
-    D6  Whoever watches is told of every topic whose view is replaced or dropped.
+- Topic and partition lookups take constant time.
+- A response replaces a topic's entry, with two exceptions for the same topic UUID: a partition
+  never goes back to an older leader epoch, and the partition count never shrinks. A response with
+  the same epoch does apply, even if it reports no leader, since that leader may be gone.
+- A topic that a broker reports as unknown is removed.
+- A cached non-retriable partition error fails a caller only if it was received after that caller
+  first checked. An older error may describe damage that has since been repaired.
+- A redirect applies if its epoch is newer. With an equal epoch it applies only if no leader is
+  known, or if the cached leader is the broker that sent the redirect.
 """
 
 from itertools import islice
@@ -32,15 +25,15 @@ NO_CONTROLLER = -1
 NO_EPOCH = -1
 
 MAX_MISSING = 1024
-"""Topics that are remembered not to exist, unless one answer names more: names may be anybody's."""
+"""The most unknown topics to remember, unless a single response names more topics."""
 
 _NUMBER = attrgetter("partition")
 
 
 class PartitionView(msgspec.Struct, frozen=True, gc=False):
-    """One partition: `leader` is a broker id, or NO_LEADER with `error` saying why.
+    """A partition's cached state. If `leader` is NO_LEADER, `error` gives the reason.
 
-    Kept from the garbage collector: each client of a process has one for each partition.
+    Instances are not tracked by the garbage collector, because each client has one per partition.
     """
 
     leader: int
@@ -50,17 +43,17 @@ class PartitionView(msgspec.Struct, frozen=True, gc=False):
 
 
 class TopicView(NamedTuple):
-    """One topic; partition p is `partitions[p]`."""
+    """A topic's cached state. `partitions` is indexed by partition number."""
 
     name: str
     topic_uuid: bytes
     partitions: tuple[PartitionView, ...]
     max_batch_bytes: int = 0
-    """Its `max.message.bytes`, which may have been altered since; 0: not told."""
+    """The topic's `max.message.bytes` as last reported, or 0 if unknown."""
 
 
 class BrokerView(NamedTuple):
-    """One broker and the address it advertises."""
+    """A broker and its advertised address."""
 
     broker_id: int
     endpoint: str
@@ -68,7 +61,7 @@ class BrokerView(NamedTuple):
 
 
 class SecondLook:
-    """One user's way to D4: the first view it meets is not believed, the next one is."""
+    """Tracks whether a topic's metadata has been refreshed since one caller first saw it."""
 
     __slots__ = ("_first", "_has_looked")
 
@@ -77,18 +70,18 @@ class SecondLook:
         self._first: TopicView | None = None
 
     def believes(self, view: TopicView | None) -> bool:
-        """Whether `view` was learned after the first call."""
+        """Return True if `view` was received after the first call to this method."""
         if not self._has_looked:
             self._has_looked, self._first = True, view
         return view is not self._first
 
     def forget(self) -> None:
-        """Begin anew."""
+        """Reset, so that the next view counts as the first."""
         self._has_looked = False
 
 
 class MetadataCache:
-    """The newest metadata. One thread owns it; views it hands out are immutable."""
+    """The latest known metadata. One thread owns the cache, and its views are immutable."""
 
     __slots__ = ("_brokers", "_missing", "_topics", "_watchers", "cluster_id", "controller_id")
 
@@ -101,69 +94,69 @@ class MetadataCache:
         self._watchers: list[set[str]] = []
 
     def watch(self) -> set[str]:
-        """A set that gets the names of topics that change (D6); the caller empties it."""
+        """Return a set to which the names of changed topics are added. The caller clears it."""
         self._watchers.append(set())
         return self._watchers[-1]
 
     @property
     def brokers(self) -> tuple[BrokerView, ...]:
-        """Every broker known, by id."""
+        """All known brokers, sorted by id."""
         return tuple(self._brokers[broker_id] for broker_id in sorted(self._brokers))
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Every topic known."""
+        """The names of all cached topics."""
         return tuple(self._topics)
 
     def endpoint(self, broker_id: int) -> str | None:
-        """The address a broker advertises."""
+        """Return a broker's advertised address, or None if the broker is unknown."""
         broker = self._brokers.get(broker_id)
         return None if broker is None else broker.endpoint
 
     def advertiser(self, endpoint: str) -> int:
-        """Id of the broker that advertises an address, or -1."""
+        """Return the id of the broker that advertises `endpoint`, or -1."""
         for broker in self._brokers.values():
             if broker.endpoint == endpoint:
                 return broker.broker_id
         return -1
 
     def topic(self, name: str) -> TopicView | None:
-        """A topic, when known."""
+        """Return the cached topic, or None."""
         return self._topics.get(name)
 
     def missing(self, name: str) -> ErrorInfo | None:
-        """What the newest answer said about a topic that does not exist; None: it may exist."""
+        """Return the UNKNOWN_TOPIC error if the topic was last reported missing, or None."""
         return self._missing.get(name)
 
     def leader(self, topic: str, partition: int) -> int:
-        """Broker id of a partition's leader, or NO_LEADER when unknown."""
+        """Return the broker id of a partition's leader, or NO_LEADER if unknown."""
         view = self._topics.get(topic)
         if view is None or not 0 <= partition < len(view.partitions):
             return NO_LEADER
         return view.partitions[partition].leader
 
     def leader_epoch(self, topic: str, partition: int) -> int:
-        """Epoch of a partition's leader, or -1 when unknown."""
+        """Return a partition's leader epoch, or -1 if unknown."""
         view = self._topics.get(topic)
         if view is None or not 0 <= partition < len(view.partitions):
             return NO_EPOCH
         return view.partitions[partition].leader_epoch
 
     def trouble(self, topic: str, partition: int) -> BrokerError | None:
-        """Why a partition has no leader, as a broker said it; None when nobody has said."""
+        """Return the error that explains why a partition has no leader, if one is known."""
         view = self._topics.get(topic)
         if view is None:
             return None
         if not 0 <= partition < len(view.partitions):
             return UnknownPartition(
                 f"topic {topic!r} has no partition {partition}, it has {len(view.partitions)}",
-                hint="partitions count from 0; a topic that was made again may have fewer",
+                hint="partitions are numbered from 0; a recreated topic may have fewer",
             )
         row = view.partitions[partition]
         return error_from(row.error) if row.leader == NO_LEADER and row.error else None
 
     def refusal(self, topic: str, partition: int, look: SecondLook) -> BrokerError | None:
-        """The trouble of a partition when waiting does not mend it, and it is believed (D4)."""
+        """Return a partition's non-retriable error, once fresh metadata has confirmed it."""
         believed = look.believes(self._topics.get(topic))
         error = self.trouble(topic, partition)
         return error if believed and error is not None and not error.retriable else None
@@ -178,19 +171,19 @@ class MetadataCache:
         *,
         refused_by: int,
     ) -> bool:
-        """Take over what a broker that does not lead a partition says of who does (D5).
+        """Apply the redirect in a NOT_LEADER error, unless it is stale.
 
         Args:
-            topic: name.
-            partition: number.
-            broker_id: the leader, or -1 when the broker does not know.
-            endpoint: `host:port` of the leader, or empty.
-            leader_epoch: the epoch in which it leads, or -1.
-            refused_by: id of the broker that says so.
+            topic: The topic name.
+            partition: The partition number.
+            broker_id: The leader named in the error, or -1.
+            endpoint: The leader's `host:port`, or an empty string.
+            leader_epoch: The leader's epoch, or -1.
+            refused_by: The id of the broker that returned the error.
 
         Returns:
-            Whether the leader now known is another broker than `refused_by`, with an address:
-            whether there is somewhere to go at once.
+            True if the request can be resent at once, because the cached leader is now a different
+                broker with a known address.
         """
         view = self._topics.get(topic)
         if view is None or not 0 <= partition < len(view.partitions):
@@ -207,10 +200,10 @@ class MetadataCache:
         return row.leader not in {NO_LEADER, refused_by} and row.leader in self._brokers
 
     def redirect_controller(self, broker_id: int, endpoint: str, *, refused_by: int) -> bool:
-        """Take over who is the controller, from a broker that is not.
+        """Apply the redirect in a NOT_CONTROLLER error from broker `refused_by`.
 
         Returns:
-            Whether the controller now known is another broker than `refused_by`, with an address.
+            True if the cached controller is now a different broker with a known address.
         """
         if broker_id != NO_CONTROLLER:
             self._add_broker(broker_id, endpoint)
@@ -219,7 +212,7 @@ class MetadataCache:
         return controller not in {NO_CONTROLLER, refused_by} and controller in self._brokers
 
     def apply(self, response: MetadataResponse) -> bool:
-        """Take over an answer. Returns whether it said anything new."""
+        """Apply a metadata response, and return True if anything changed."""
         before = (self.controller_id, self._brokers)
         is_new = response.cluster_id != self.cluster_id
         self.cluster_id = response.cluster_id
@@ -239,12 +232,12 @@ class MetadataCache:
         return is_new or before != (self.controller_id, self._brokers)
 
     def begin_with(self, other: "MetadataCache") -> None:
-        """Know the cluster and the brokers of another, whose thread may be at work."""
+        """Copy the cluster id and brokers from a cache that another thread may be using."""
         self.cluster_id = other.cluster_id
         self._brokers = {broker.broker_id: broker for broker in other.brokers}
 
     def forget(self, topic: str) -> None:
-        """Drop what is known of a topic, also that it is missing; the next lookup asks again."""
+        """Remove everything cached about a topic, including that it is missing."""
         if topic in self._topics:
             self._tell(topic)
             del self._topics[topic]

@@ -1,20 +1,14 @@
-"""When metadata is asked for: several wishes, one request, a pace that thousands can keep.
+"""Coalescing and rate limiting of metadata requests.
 
-Owns which topics are wanted and when the next request may begin. Must not know how it is sent,
-nor the clock.
-
-Invariants:
-    RE1 One request at a time; a wish that comes meanwhile begins the next one.
-    RE2 Requests begin at least half of `retry_backoff_ms` after the end of the one before. While
-        they bring nothing new they keep the pace of the second pause for `ELECTION_QUESTIONS`, and
-        no longer than `ELECTION_MS`, about as long as an election takes, so that the new leader is
-        found soon after it announces itself. Then the pause doubles, with jitter, up to
-        `retry_backoff_max_ms`: a client that waits for a leader that does not come asks once or
-        twice a second, whatever hangs on it.
-    RE3 After the loss of a connection that stood, the next one is put off by a random part of
-        `LOSS_SPREAD` x `retry_backoff_ms`: all clients of a broker lose it at the same time, and
-        must not come to the others at the same time. The pace begins anew.
-    RE4 A request names at most `NAMES_AT_ONCE` topics, those that have waited longest.
+- Only one request is in flight. Topics wanted during that time go into the next request, up to
+  `MAX_TOPICS_PER_REQUEST`, oldest first.
+- A request starts at least half of `retry_backoff_ms` after the previous one ended.
+- While responses bring no change, the delay stays at the second backoff step for about the length
+  of an election, so that a new leader is found quickly. It then doubles, with jitter, up to
+  `retry_backoff_max_ms`. A client without a leader thus ends up polling once or twice a second.
+- After an established connection is lost, the backoff resets and the next request is delayed by a
+  random part of `LOSS_SPREAD * retry_backoff_ms`. All clients of a broker lose it at the same
+  moment, and should not hit the other brokers together.
 """
 
 import random
@@ -27,20 +21,20 @@ from ringlog.client.runtime.timers import TimedCall, Timers
 LOSS_SPREAD = 2
 
 NAMES_AT_ONCE = 4_000
-"""So many of the longest names fit into `wire.MAX_HEADER_BYTES`."""
+"""This many topic names of maximum length fit in `framing.MAX_HEADER_BYTES`."""
 
 ELECTION_QUESTIONS = 30
-"""At 50 to 100 ms each: somewhat more than two seconds, the longest election timeout."""
+"""The number of fast polls. At 50 to 100 ms each, they outlast the 2 s maximum election timeout."""
 
 ELECTION_MS = 3000
-"""For answers that take long themselves: brokers that are busy are not asked more often for it."""
+"""The time limit for fast polling, so that slow responses from busy brokers do not prolong it."""
 
 Ask = Callable[[list[str], int], None]
-"""(topics, now_ms): send one metadata request; `on_ended` is called when it has ended."""
+"""Sends a metadata request for (topics, now_ms). Its owner calls `on_ended` when it completes."""
 
 
 class Refresher:
-    """See the module. Driven by the session that owns it."""
+    """Decides when a `NetworkClient` sends metadata requests."""
 
     __slots__ = (
         "_ask",
@@ -72,17 +66,17 @@ class Refresher:
         self._timer: TimedCall | None = None
 
     def want(self, topics: Iterable[str], now_ms: int) -> None:
-        """Ask for `topics`, and for the brokers, as soon as may be."""
+        """Schedule a refresh of `topics` and the broker list as soon as the rate limit allows."""
         self._wanted.update(dict.fromkeys(topics))
         self._wishes = True
         self._start(now_ms)
 
     def on_learned(self, *, is_new: bool) -> None:
-        """An answer came, to whatever request, with something new in it or not."""
+        """Record whether a metadata response, to any request, changed the cache."""
         self._in_vain = 0 if is_new else self._in_vain + 1
 
     def on_ended(self, now_ms: int) -> None:
-        """The request ended, answered or not."""
+        """Record that the refresh completed or failed, and schedule the next one if needed."""
         self._asking = False
         attempts = self._in_vain + 1
         if self._in_vain > 0:
@@ -93,7 +87,7 @@ class Refresher:
             self._start(now_ms)
 
     def _count_paced(self, now_ms: int) -> int:
-        """How many of the questions in vain count as those of an election, this one too."""
+        """Count this unchanged response, and return how many are exempt from the backoff."""
         if self._in_vain == 1:
             self._paced, self._election_end_ms = 0, now_ms + ELECTION_MS
         if self._paced < ELECTION_QUESTIONS and now_ms < self._election_end_ms:
@@ -101,7 +95,7 @@ class Refresher:
         return self._paced
 
     def on_lost(self, now_ms: int) -> None:
-        """A connection that stood was lost."""
+        """Reset the backoff and add a random delay after losing an established connection."""
         self._in_vain = 0
         spread_ms = self._rng.randint(0, LOSS_SPREAD * self._backoff.first_ms)
         self._next_ms = max(self._next_ms, now_ms + spread_ms)

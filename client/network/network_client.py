@@ -1,38 +1,25 @@
-"""Requests to answers over connections that come and go: routing, deadlines, retries, metadata.
+"""Request routing, timeouts, retries and metadata refresh, without any I/O.
 
-Owns every decision of a client that is not about records; what is alike wherever a request goes is
-left to `client.network.network_client`. The synchronous and the asynchronous client drive the same
-object. Must
-not know sockets, threads or the clock.
+The threaded and asyncio clients drive the same `NetworkClient`. They pass it requests and events,
+and then execute the result of `take_effects()` in order:
 
-    submit, refresh, on_opened, on_closed, on_message, on_deadline      -> take_effects()
+- `Open`: resolve and connect, then call `on_opened` or `on_closed`.
+- `Send`: send a message.
+- `Close`: close the connection, without calling `on_closed`.
+- `Completed`: call `request.on_done`.
 
-The driver executes the effects in order: `Open` (resolve and connect, then `on_opened` or
-`on_closed`), `Send`, `Close` (no event follows), `Answered` (call `request.on_done`).
+The client guarantees the following:
 
-Invariants:
-    N1  Every request is answered exactly once, at the latest when its deadline has passed,
-        which only a slow link at work puts off (`late_answers`).
-    N2  An answer that says "not sent" is true of every attempt; a request that left and got no
-        answer says "lost".
-    N3  A request with `retry=False` leaves at most once.
-    N4  Failed attempts pause with jittered exponential backoff, per link and per request. A
-        pause ends early, or is left out, when metadata or a redirect names another place to go,
-        but at most `redirects.MAX_HOPS` times in a row.
-    N5  Metadata is asked for by one request at a time, at the pace of `refresher`. It is asked
-        for whenever the place a request was to go to failed, refused or is silent.
-    N6  What a silent broker owes an answer to, and may be repeated, goes to another place as soon
-        as one is known: a broker that hangs costs its clients an election, not their patience.
-
-The requests of a session that are not answered: their attempts, the pauses between, their end.
-
-Owns what each of them waits for. Must not know where a request goes, or what a reply means.
-
-Invariants:
-    ATT1 A request is answered once. From then on it waits for nothing, and is sent no more.
-    ATT2 An attempt that failed is followed by a pause, or, with `retry=False`, by the answer.
-    ATT3 No two attempts have the same correlation id.
-    ATT4 A heartbeat that got no answer is not held back again: its member's session runs out.
+- Every request completes exactly once, by its deadline. Only a transfer in progress on a slow
+  connection extends the deadline (see `client.network.request_timeouts`).
+- `Response.sent` is false only if no attempt was sent. `Response.lost` is true if any attempt was
+  sent without a definite outcome.
+- A request with `retry=False` is sent at most once.
+- Retries use jittered exponential backoff, per connection and per request. The backoff is skipped
+  when metadata or a redirect names a new destination, up to `MAX_HOPS` times in a row.
+- Metadata is refreshed whenever a request's destination fails, rejects it or stops responding.
+- Retriable requests in flight to an unresponsive broker are rerouted as soon as a new destination
+  is known. A hung broker therefore delays clients for one election, not for a whole timeout.
 """
 
 import random
@@ -78,11 +65,14 @@ from ringlog.client.runtime.timers import TimedCall, Timers
 from ringlog.storage.types import Buffer
 
 OnRequest = Callable[[Request, int], None]
-"""(request, now_ms)."""
+"""A callback that receives (request, now_ms)."""
 
 
 class Attempts:
-    """See the module. Driven by the session that owns it."""
+    """Tracks a `NetworkClient`'s pending requests: their attempts, backoff and completion.
+
+    Each attempt has a unique correlation id. A completed request is never sent again.
+    """
 
     def __init__(
         self,
@@ -96,7 +86,7 @@ class Attempts:
         on_due: OnRequest,
         on_late: OnRequest,
     ) -> None:
-        """`on_due`: a pause is over; `on_late`: an answer is late, and still waited for."""
+        """`on_due` is called when a backoff ends, and `on_late` while a response is overdue."""
         self._timers = timers
         self._pool = pool
         self._backoff = backoff
@@ -104,9 +94,9 @@ class Attempts:
         self._version = client_version
         self._on_due = on_due
         self._open: dict[Request, None] = {}
-        """Every request that is not answered, wherever it stands."""
+        """All requests that have not completed."""
         self.unrouted: dict[Request, None] = {}
-        """Those that wait for a place to go; the session puts them here."""
+        """The requests that are waiting for a destination. `NetworkClient` adds them."""
         self.pausing: dict[Request, TimedCall] = {}
         self._last_id = 0
         self._late = LateAnswers(
@@ -119,18 +109,19 @@ class Attempts:
         )
 
     def begin(self, request: Request, now_ms: int) -> None:
-        """Its time runs from now."""
+        """Register a new request and start its deadline timer."""
         self._open[request] = None
         self._late.begin(request, now_ms)
 
     def send(self, link: Link, request: Request, now_ms: int) -> None:
-        """Make one attempt, on a link that is ready."""
+        """Send one attempt of a request on a ready connection."""
         if request.done:
             return
         self._last_id += 1
         request.correlation_id, request.address = self._last_id, link.address
         if request.lost and isinstance(request.body, GroupHeartbeatRequest):
-            request.body = structs.replace(request.body, wait_ms=0)  # ATT4
+            # The member's session may be about to expire, so do not long-poll again.
+            request.body = structs.replace(request.body, wait_ms=0)
         try:
             frames = link.encode(request, self._version)
         except (UnsupportedVersion, InvalidArgument) as error:
@@ -148,7 +139,7 @@ class Attempts:
     def failed(
         self, request: Request, error: RinglogError, now_ms: int, *, after_ms: int = 0
     ) -> None:
-        """An attempt has failed; the next one is not due before `after_ms`."""
+        """Schedule a retry no earlier than the time `after_ms`, or fail the request."""
         request.last_error = error
         if request.done:
             return
@@ -160,28 +151,28 @@ class Attempts:
         self.pausing[request] = self._timers.at(again_ms, lambda now: self._resume(request, now))
 
     def end_wait(self, request: Request) -> None:
-        """It waits no longer, for a place or in a pause."""
+        """Stop a request from waiting for a destination or for its backoff."""
         self.unrouted.pop(request, None)
         if (pause := self.pausing.pop(request, None)) is not None:
             pause.cancel()
 
     def withdraw(self, request: Request, error: RinglogError) -> None:
-        """Take it off its link, and answer it with `error`."""
+        """Remove a request from its connection, and fail it with `error`."""
         self._late.leave_link(request)
         self.give_up(request, error)
 
     def give_up(self, request: Request, error: RinglogError) -> None:
-        """Answer it with `error`, and with what is known of its attempts."""
+        """Fail a request with `error`, reporting whether it was sent or lost."""
         answer = Answer(error=error, sent=request.sent, lost=request.lost, address=request.address)
         self.finish(request, answer)
 
     def give_up_all(self, error: RinglogError) -> None:
-        """The same with every one."""
+        """Fail all pending requests with `error`."""
         for request in list(self._open):
             self.give_up(request, error)
 
     def finish(self, request: Request, answer: Answer) -> None:
-        """Answer it, unless it has its answer."""
+        """Complete a request, unless it has already completed."""
         self._open.pop(request, None)
         self.end_wait(request)
         if not request.done:
@@ -199,11 +190,14 @@ class Attempts:
 
 
 _FOR_A_PERSON = (DiskFull, RegistryUnavailable, GroupTaken)
-"""Would pass, but is left to a person, who wants to know now; producers retry themselves."""
+"""Retriable errors that are reported at once because they usually need human action.
+
+Producers do their own retries.
+"""
 
 
 class Session:
-    """See the module. One thread at a time."""
+    """Routes requests to brokers and retries them. Not thread-safe."""
 
     def __init__(
         self,
@@ -217,7 +211,7 @@ class Session:
         self.config = config
         self.metadata = known or MetadataCache()
         self.metadata_answers = 0
-        """How many metadata answers were applied: a change means look again."""
+        """The number of metadata responses applied so far, which lets agents detect updates."""
         backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
         self._timers = Timers()
         self.call_at = self._timers.at
@@ -246,10 +240,10 @@ class Session:
         self._age_timer: TimedCall | None = None
         self._closed: RinglogError | None = None
 
-    # -- what users ask ---------------------------------------------------------------------
+    # -- Requests and queries ---------------------------------------------------------------
 
     def submit(self, request: Request, now_ms: int) -> None:
-        """Start a request. Its answer comes as an `Answered` effect, maybe at once."""
+        """Start a request. Its result arrives as a `Completed` effect, possibly at once."""
         if self._closed is not None:
             self._attempts.finish(request, Answer(error=self._closed, sent=False))
             return
@@ -257,17 +251,17 @@ class Session:
         self._route(request, now_ms)
 
     def refresh(self, topics: Iterable[str], now_ms: int) -> None:
-        """Ask for metadata of `topics` soon; several wishes become one request."""
+        """Schedule a metadata refresh for `topics`. Several calls share one request."""
         if self._closed is None:
             self._refresher.want(topics, now_ms)
 
     def withdraw(self, request: Request) -> None:
-        """Answer a request now as one whose broker can be reached no more."""
-        error = NoBrokerReachable("it leads no longer, and does not answer")
+        """Fail a request now, because its unresponsive broker is no longer the leader."""
+        error = NoBrokerReachable("the broker is no longer the leader and is not responding")
         self._attempts.withdraw(request, error)
 
     def close(self, error: RinglogError) -> None:
-        """Answer everything with `error`, drop every connection, refuse what comes."""
+        """Fail all pending and future requests with `error`, and close every connection."""
         self._closed = error
         for link in self._pool.links:
             for request in link.in_flight.values():
@@ -277,43 +271,43 @@ class Session:
         self._attempts.give_up_all(error)
 
     def take_effects(self) -> list[Effect]:
-        """What the driver has to do now, in order; empties the list."""
+        """Return and clear the pending effects, which the caller must execute in order."""
         effects, self._pool.effects = self._pool.effects, []
         return effects
 
     @property
     def has_answers(self) -> bool:
-        """Whether `take_effects` has an answer: agents get another turn as soon as that is told."""
+        """True if a `Completed` effect is pending, so the agents will run again at once."""
         return any(isinstance(effect, Answered) for effect in self._pool.effects)
 
     @property
     def max_message_bytes(self) -> int | None:
-        """Smallest payload limit of the brokers that are connected, in bytes; None without any."""
+        """The smallest payload limit of the connected brokers, or None if there are none."""
         return self._pool.max_message_bytes
 
     @property
     def out_of_reach(self) -> NoBrokerReachable | None:
-        """Why no broker is connected; None: one is, or no attempt has failed. For any thread."""
+        """The error if no broker is connected and an attempt has failed. Thread-safe."""
         return self._pool.out_of_reach
 
     def is_ready(self, address: str) -> bool:
-        """Whether a broker has greeted on the connection to `address`."""
+        """Return True if the connection to `address` has completed its handshake."""
         return self._pool.link(address).state is LinkState.READY
 
-    # -- events -----------------------------------------------------------------------------
+    # -- Events -----------------------------------------------------------------------------
 
     def on_opened(self, address: str) -> None:
-        """A connection stands (or is about to)."""
+        """Start the handshake on a newly opened connection."""
         self._pool.on_opened(address)
 
     def on_closed(self, address: str, reason: str, now_ms: int) -> None:
-        """A connection could not be made, or went away. `reason` is a clause."""
+        """Handle a failed or closed connection. `reason` is used in error messages."""
         link = self._pool.known(address)
         if link is not None and self._closed is None:
             self._pool.drop(link, reason, now_ms, close=False)
 
     def on_message(self, address: str, frames: list[Buffer], now_ms: int) -> None:
-        """A message came."""
+        """Handle a message received from `address`."""
         link = self._pool.known(address)
         if link is None or link.state is LinkState.IDLE or not frames:
             return
@@ -333,11 +327,11 @@ class Session:
             self._on_reply(request, reply.body, reply.error, frames[1:], now_ms)
 
     def next_deadline_ms(self) -> int | None:
-        """When `on_deadline` wants to be called."""
+        """Return the time at which to call `on_deadline`, or None."""
         return self._timers.next_ms()
 
     def on_deadline(self, now_ms: int) -> None:
-        """Do what is due."""
+        """Run the timers that are due."""
         self._timers.run(now_ms)
 
     def _on_ready(self, link: Link, now_ms: int) -> None:
@@ -361,7 +355,7 @@ class Session:
         for request in link.queue:
             self._look_again(request, now_ms)
 
-    # -- routing ----------------------------------------------------------------------------
+    # -- Routing ----------------------------------------------------------------------------
 
     def _route(self, request: Request, now_ms: int) -> None:
         if request.done:
@@ -383,7 +377,7 @@ class Session:
         ready = self._pool.any_ready(but=request.address)
         if ready is not None:
             if ready.is_silent or ready.address == request.address:
-                self._try_candidate(now_ms)  # for the next attempt: there is no better one yet
+                self._try_candidate(now_ms)  # open an alternative for the next attempt
             self._attempts.send(ready, request, now_ms)
             return
         self._unrouted[request] = None
@@ -414,10 +408,10 @@ class Session:
             return
         if self.metadata_answers:
             request.last_error = NotController(
-                "the cluster has no controller just now",
-                hint="one is chosen in a moment; if not, look at `ringlog cluster status`",
+                "the cluster currently has no controller",
+                hint="a new one should be elected shortly; if not, run `ringlog cluster status`",
             )
-            # Any broker says why there is none, or who it is by now.
+            # Any broker can either redirect to the new controller or explain why there is none.
             ready = self._pool.any_ready(but=request.address)
             if ready is not None:
                 self._attempts.send(ready, request, now_ms)
@@ -427,8 +421,8 @@ class Session:
     def _route_to_broker(
         self, broker_id: int, topics: tuple[str, ...], request: Request, now_ms: int
     ) -> None:
-        # A connection that greeted with this id will do, whatever address it was made by: the
-        # advertised one may be out of reach from here.
+        # Use any ready connection to this broker id, whatever its address. The advertised address
+        # may be unreachable from this host.
         request.tried = (broker_id, self.metadata.endpoint(broker_id))
         ready = self._pool.ready_broker(broker_id)
         if ready is not None:
@@ -440,12 +434,12 @@ class Session:
             return
         if self.metadata_answers:
             request.last_error = NoBrokerReachable(
-                f"broker {broker_id} is not among the brokers of the cluster",
-                hint="look at `ringlog cluster status`, and start it if it does not run",
+                f"broker {broker_id} is not in the cluster's metadata",
+                hint="run `ringlog cluster status`, and start the broker if it is down",
             )
             if not request.retry:
                 self._attempts.give_up(request, request.last_error)
-                self.refresh((), now_ms)  # whoever asks next knows if it has come
+                self.refresh((), now_ms)  # so that the next request finds it if it has returned
                 return
         self._await_metadata(request, topics, now_ms)
 
@@ -478,14 +472,14 @@ class Session:
         for request in list(self._unrouted):
             self._route(request, now_ms)
 
-    # -- metadata ---------------------------------------------------------------------------
+    # -- Metadata ---------------------------------------------------------------------------
 
     def _await_metadata(self, request: Request, topics: tuple[str, ...], now_ms: int) -> None:
         self._unrouted[request] = None
         self.refresh(topics, now_ms)
 
     def _look_again(self, request: Request, now_ms: int) -> None:
-        """The place a request was to go to failed or refused: maybe it is another one now."""
+        """Refresh the metadata that determines a request's destination, which may have moved."""
         if request.retry and not request.done:
             match request.route:
                 case AtLeader(topic, _):
@@ -526,7 +520,7 @@ class Session:
         self._retry_unrouted(now_ms)
         for one in self._attempts.pausing:
             if isinstance(one.last_error, NoBrokerReachable):
-                # It waits for another to take over, not for its own pause.
+                # Its broker is unreachable, so keep polling for a successor during the backoff.
                 self._look_again(one, now_ms)
         waiting = [one for one in self._attempts.pausing if self._has_moved(one)]
         for request in waiting + self._pool.take_waiting(self._has_moved):
@@ -534,7 +528,7 @@ class Session:
             self._route(request, now_ms)
 
     def _has_moved(self, request: Request) -> bool:
-        """Whether a request that waits would now go to another place than before."""
+        """Return True if a waiting request's destination has changed since its last attempt."""
         if request.hops >= MAX_HOPS:
             return False
         place = place_of(self.metadata, request.route)
@@ -544,7 +538,7 @@ class Session:
         self._age_timer = None
         self.refresh(self.metadata.names, now_ms)
 
-    # -- replies ----------------------------------------------------------------------------
+    # -- Responses --------------------------------------------------------------------------
 
     def _on_reply(
         self,
@@ -564,7 +558,7 @@ class Session:
         elif not request.retry or not error.retriable or isinstance(error, _FOR_A_PERSON):
             self._attempts.give_up(request, error)
             if isinstance(error, RegistryUnavailable) and isinstance(request.route, AtController):
-                self.refresh((), now_ms)  # the others may have another controller by now
+                self.refresh((), now_ms)  # the other brokers may have elected a new controller
         elif request.hops < MAX_HOPS and self._is_redirected(request, error):
             request.hops += 1
             request.last_error = error

@@ -1,24 +1,15 @@
-"""Calls that wait for a change, ask and tell, written once for threads and for event loops.
+"""Multi-step client calls, written once as generators for both threads and asyncio.
 
-Owns what such a generator may yield, and the runner that blocks. `aio.waits` has the one that
-awaits. Decides nothing.
+An operation yields each action that may block. `run` performs the action and sends back the result,
+and `client.aio.operations` has the asyncio equivalent.
 
-Invariants:
-    WT1 `Until` is yielded with the lock of `changed` held, and the lock is free while it waits; the
-        others are yielded without it.
-    WT2 What a wait, a question or a told function raises is raised where it was yielded, so that
-        whatever the generator holds is given back.
+- `SendRequests` returns one response per request, in order.
+- `WaitUntil` must be yielded with the consumer's lock held, which is released during the wait. The
+  other actions must be yielded without the lock.
+- `RunCallback` calls application code.
 
-Calls of several questions, written once: a generator asks, whoever runs it waits.
-
-Owns the shape of such a call. Must not know threads or loops: `run` here blocks by the client it
-is given, `aio.operations.run` awaits.
-
-Invariants:
-    STP1 A generator gets exactly one answer per question it yields, in their order, and decides
-        alone what comes of them.
-    STP2 What interrupts a wait is raised where the questions were yielded, so that a call may end
-        what it has begun.
+Any exception from an action, including an interrupt, is thrown into the generator at the `yield`,
+so that the operation can clean up.
 """
 
 import types
@@ -34,7 +25,7 @@ T = TypeVar("T")
 
 
 class Ask(NamedTuple):
-    """Questions to send side by side."""
+    """An action that sends requests concurrently and waits for all responses."""
 
     questions: Sequence[Question]
     timeout_ms: int
@@ -42,33 +33,33 @@ class Ask(NamedTuple):
 
 
 Steps: TypeAlias = Generator[Ask, list[Answer], T]
-"""Yields what is asked next, gets the answers, returns the result."""
+"""An operation that only sends requests. It receives their responses and returns a `T`."""
 
 
 class Caller(Protocol):
-    """A client whose calls block."""
+    """A client with a blocking `call_all`."""
 
     def call_all(
         self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
     ) -> list[Answer]:
-        """Send requests side by side; `answers[i]` is to question i."""
+        """Send requests concurrently and return their responses in order."""
 
 
 def ask(route: Route, body: Message, *, timeout_ms: int, retry: bool = True) -> Steps[Answer]:
-    """One question, as a step."""
+    """Send one request from within an operation, and return its response."""
     (answer,) = yield Ask([(route, body)], timeout_ms, retry)
     return answer
 
 
 class Changed(Protocol):
-    """The lock of a consumer, and the word that something it guards has changed."""
+    """The condition variable that guards a consumer's state."""
 
     @property
     def is_mine(self) -> bool:
-        """Whether this thread has it: a signal handler, or a `__del__`, came amid a call."""
+        """True if this thread holds the lock, as when a signal handler interrupts a call."""
 
     def __enter__(self) -> bool:
-        """Take the lock."""
+        """Acquire the lock."""
 
     def __exit__(
         self,
@@ -77,49 +68,49 @@ class Changed(Protocol):
         traceback: types.TracebackType | None,
         /,
     ) -> None:
-        """Give it back."""
+        """Release the lock."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait for the word, with the lock held, and free meanwhile. Called by `run` alone."""
+        """Release the lock until notified or timed out. Only `run` calls this."""
 
     def notify_all(self) -> None:
-        """Say it, with the lock held."""
+        """Wake all waiters. The caller must hold the lock."""
 
 
 class Until(NamedTuple):
-    """Wait for a change, but no longer than this (monotonic ms)."""
+    """An action that waits for a state change, at most until a monotonic time."""
 
     until_ms: int
 
 
 class Told(NamedTuple):
-    """Call a function of the application; what it gives is of no interest, if it has run."""
+    """An action that calls an application callback and discards its result."""
 
     call: Callable[[], object]
 
 
 Waits: TypeAlias = Generator[Ask | Until | Told, Any, T]
-"""Yields what is waited for next; gets the answers of an `Ask`, None for the others."""
+"""An operation that may yield any action. It receives responses for `SendRequests`, else None."""
 
 
 def tell(call: Callable[[], object]) -> Waits[None]:
-    """One call of the application's, as a step."""
+    """Call an application callback from within an operation."""
     yield Told(call)
 
 
 def is_cut(error: BaseException | None) -> bool:
-    """Whether it came over a function from outside, as a cancellation and Ctrl-C do."""
+    """Return True if `error` is an external interruption, such as Ctrl-C or a cancellation."""
     return not isinstance(error, Exception | SystemExit | GeneratorExit | None)
 
 
 def run(client: Caller, changed: Changed | None, waits: Waits[T]) -> T:
-    """Go through all of it; blocks. `changed` may be None if `waits` never yields `Until`."""
+    """Run an operation to completion. `changed` may be None if it never yields `WaitUntil`."""
     try:
         wanted = next(waits)
         while True:
             try:
                 got = _wait(client, changed, wanted)
-            except BaseException as error:  # noqa: BLE001 raised where it was yielded
+            except BaseException as error:  # noqa: BLE001 thrown into the generator
                 wanted = waits.throw(error)
             else:
                 wanted = waits.send(got)
@@ -133,7 +124,7 @@ def _wait(client: Caller, changed: Changed | None, wanted: Ask | Until | Told) -
         case Ask(questions, timeout_ms, retry):
             return client.call_all(questions, timeout_ms=timeout_ms, retry=retry)
         case Until(until_ms):
-            assert changed is not None, "only a consumer waits for changes"
+            assert changed is not None, "only consumer operations may wait for a state change"
             changed.wait(max(0, until_ms - monotonic_ms()) / 1000)
         case Told(call):
             refuse_unrun("a callback", call())

@@ -1,27 +1,13 @@
-"""The connections of one client: opening, greeting, dropping, and which address to try next.
+"""A client's connection pool: connecting, handshakes, backoff and choosing a broker.
 
-Owns links and their backoff. Must not know routing or retries of requests: `session` is told
-when a link is ready or gone. Must not know sockets.
+The pool does no I/O. It emits effects for the engine to execute.
 
-Invariants:
-    O1  An address is tried again only after its pause; the pause grows with failures in a row.
-    O2  With nothing ready and an address left to try, some address is being tried or a timer is
-        set to try one.
-    O3  Every link that is not IDLE has a timer or a living connection behind it.
-    O4  While a connection takes long, `on_slow(link, now_ms)` is called every `PATIENCE_MS`.
-    O5  Every ready link leads to one cluster, that which greeted first: addresses are given out
-        again. Another takes its place only when it has greeted at every address that is known.
-
-What the log is told of connections.
-
-Owns the words and their level. Must not know why a connection ended, nor what is done about it.
-
-Invariants:
-    LKN1 The end of a connection that nobody waits for is no news (DEBUG).
-    LKN2 An address that somebody needs and that cannot be reached for `UNREACHABLE_WARNING_MS` is a
-    WARNING,
-        then one a minute, and its return an INFO.
-    LKN3 That a client goes on with another cluster is a WARNING.
+- A failed address is retried only after a backoff, which grows with consecutive failures.
+- While a request needs any broker and none is ready, a connection attempt is running or scheduled.
+- Every connection that is not idle has either a pending timer or a live socket.
+- While a connection attempt is pending, `on_slow` is called every `LEADER_CHECK_MS`.
+- The pool stays with the cluster of its first handshake, because addresses can be reused. It
+  switches to another cluster only when that cluster has responded at every known address.
 """
 
 import logging
@@ -54,11 +40,16 @@ from ringlog.storage.types import Buffer
 log = logging.getLogger("ringlog.client")
 
 UNREACHABLE_WARNING_MS = 5_000
-"""A broker that is started again is back by then, or another one leads."""
+"""The delay before warning about an address. It allows for a broker restart or an election."""
 
 
 class LinkNews:
-    """See the module. One per client."""
+    """Logs a client's connection events at the appropriate level.
+
+    The loss of an idle connection is logged at DEBUG. An address that is needed and stays
+    unreachable for `UNREACHABLE_WARNING_MS` gets one WARNING a minute, and an INFO when it is
+    reachable again.
+    """
 
     __slots__ = ("_pace",)
 
@@ -66,7 +57,7 @@ class LinkNews:
         self._pace = Pace(after_ms=UNREACHABLE_WARNING_MS)
 
     def on_lost(self, address: str, reason: str, now_ms: int, *, needed: bool) -> None:
-        """A connection ended, or was not made."""
+        """Log a closed connection or a failed connection attempt."""
         if not needed:
             log.debug("connection to %s: %s", address, reason)
             return
@@ -79,41 +70,43 @@ class LinkNews:
             log.info("connection to %s: %s", address, reason)
 
     def on_ready(self, address: str) -> None:
-        """A broker has greeted."""
+        """Log a completed handshake if there was a warning about this address."""
         if self._pace.over(address):
             log.info("connected to %s again", address)
 
     def on_replaced(self, old: str, new: str) -> None:
-        """Another cluster answers at all addresses; both are cluster ids."""
-        text = "cluster %s answers at every address of cluster %s: this client goes on with it"
+        """Warn that the client is switching from cluster id `old` to `new`."""
+        text = (
+            "cluster %s now responds at every address of cluster %s; switching to the new cluster"
+        )
         log.warning(text, new, old)
 
 
 NEXT_CANDIDATE_MS = 250
-"""A further address is tried while an earlier one has not answered for this long."""
+"""How long to wait for a connection attempt before trying another address in parallel."""
 
 
 class Open(NamedTuple):
-    """Resolve and connect."""
+    """An effect that resolves an address and connects to it."""
 
     address: str
 
 
 class Close(NamedTuple):
-    """Drop the connection at once."""
+    """An effect that closes a connection immediately."""
 
     address: str
 
 
 class Send(NamedTuple):
-    """Put one message on an open connection."""
+    """An effect that sends one message on an open connection."""
 
     address: str
     frames: list[Buffer]
 
 
 class Answered(NamedTuple):
-    """Hand an answer to whoever asked."""
+    """An effect that passes a response to its request's `on_done` callback."""
 
     request: Request
     answer: Answer
@@ -122,11 +115,11 @@ class Answered(NamedTuple):
 Effect = Open | Close | Send | Answered
 
 OnDropped = Callable[[Link, list[Request], int], None]
-"""(link, requests that were queued or in flight, now_ms)."""
+"""A callback that receives (connection, its queued and in-flight requests, now_ms)."""
 
 
 class LinkPool:
-    """See the module. Driven by the session that owns it."""
+    """The connections of one `NetworkClient`, keyed by address."""
 
     def __init__(
         self,
@@ -140,7 +133,7 @@ class LinkPool:
         on_slow: Callable[[Link, int], None],
     ) -> None:
         self.greeted = False
-        """Whether any broker has ever greeted."""
+        """True if any handshake has ever succeeded."""
         self.effects: list[Effect] = []
         self._config = config
         self._rng = rng
@@ -155,26 +148,26 @@ class LinkPool:
         self._next_candidate_ms = 0
         self._candidate_timer: TimedCall | None = None
 
-    # -- looking up -------------------------------------------------------------------------
+    # -- Lookups ----------------------------------------------------------------------------
 
     def link(self, address: str) -> Link:
-        """The link of an address, made if absent."""
+        """Return the connection for an address, creating an idle one if needed."""
         link = self._links.get(address)
         if link is None:
             link = self._links[address] = Link(address)
         return link
 
     def known(self, address: str) -> Link | None:
-        """The link of an address, if there is one."""
+        """Return the connection for an address, or None if there is none."""
         return self._links.get(address)
 
     @property
     def links(self) -> tuple[Link, ...]:
-        """Every link."""
+        """All connections, in any state."""
         return tuple(self._links.values())
 
     def any_ready(self, *, but: str = "") -> Link | None:
-        """A ready link, chosen at random; where there is another not a silent one, nor `but`."""
+        """Return a random ready connection, avoiding silent ones and `but` if possible."""
         ready = [link for link in self._links.values() if link.state is LinkState.READY]
         ready = [link for link in ready if not link.is_silent and link.address != but] or ready
         if len(ready) > 1:
@@ -183,7 +176,7 @@ class LinkPool:
 
     @property
     def max_message_bytes(self) -> int | None:
-        """Smallest payload limit of the ready links; the others may greet with another."""
+        """The smallest payload limit of the ready connections, or None if there are none."""
         least = None
         for link in self._links.values():
             if link.state is LinkState.READY and (least is None or link.max_message_bytes < least):
@@ -192,23 +185,24 @@ class LinkPool:
 
     @property
     def out_of_reach(self) -> NoBrokerReachable | None:
-        """Why no link is ready; None: one is, or none has failed. Only reads."""
+        """The error if no connection is ready and at least one has failed. Read-only."""
         links = list(self._links.values())
         failed = [link for link in links if link.reason]
         is_any_ready = any(link.state is LinkState.READY for link in links)
         return unreachable(failed) if failed and not is_any_ready else None
 
     def ready_broker(self, broker_id: int) -> Link | None:
-        """A ready link to this broker, by whatever address it was made."""
+        """Return a ready connection to a broker at any address, or None."""
         for link in self._links.values():
             if link.broker_id == broker_id and link.state is LinkState.READY:
                 return link
         return None
 
     def take_waiting(self, has_moved: Callable[[Request], bool]) -> list[Request]:
-        """Take what is better sent elsewhere off the links.
+        """Remove and return the stalled requests whose destination has changed.
 
-        That is what waits for a connection, or for the answer of a silent broker.
+        A request is stalled if it is waiting for a connection, or is retriable and in flight to a
+        silent broker.
         """
         taken: list[Request] = []
         for link in self._links.values():
@@ -225,20 +219,20 @@ class LinkPool:
                     request.lost = True
         return taken
 
-    # -- one link ---------------------------------------------------------------------------
+    # -- Connection life cycle --------------------------------------------------------------
 
     def open(self, link: Link, now_ms: int) -> None:
-        """Begin to connect."""
+        """Start a connection attempt and its timeout."""
         link.state = LinkState.OPENING
         self._await_greeting(link, now_ms, now_ms + self._config.connect_timeout_ms)
         self.effects.append(Open(link.address))
 
     def on_dialling(self, address: str, is_looking_up: Callable[[], bool]) -> None:
-        """An `Open` is being carried out by a driver that looks names up."""
+        """Store a function that reports whether the attempt is still in its DNS lookup."""
         self.link(address).is_looking_up = is_looking_up
 
     def on_opened(self, address: str) -> None:
-        """The connection stands (or is about to): greet."""
+        """Send the handshake on a newly opened connection."""
         link = self._links.get(address)
         if link is not None and link.state is LinkState.OPENING:
             link.state = LinkState.GREETING
@@ -246,7 +240,7 @@ class LinkPool:
             self.effects.append(Send(address, [frame]))
 
     def on_greeting(self, link: Link, body: object, error: BrokerError | None, now_ms: int) -> bool:
-        """Judge the answer to the greeting; True when the link is now ready."""
+        """Check the handshake response, and return True if the connection is now ready."""
         if error is None and isinstance(body, VersionsResponse):
             try:
                 link.on_greeting(body, self._version)
@@ -260,7 +254,7 @@ class LinkPool:
         ours = self._metadata.cluster_id
         if ours not in {"", link.cluster_id}:
             if not self._is_everywhere(link.cluster_id):
-                reason = f"{STRANGER} ({link.cluster_id}, not {ours})"
+                reason = f"{STRANGER} ({link.cluster_id}, expected {ours})"
                 self.drop(link, reason, now_ms, close=True)
                 return False
             self._news.on_replaced(ours, link.cluster_id)
@@ -281,9 +275,10 @@ class LinkPool:
         return self.any_ready() is None and all(one.cluster_id == cluster_id for one in known)
 
     def on_malformed(self, link: Link, error: MalformedFrame, now_ms: int) -> None:
-        """A message came damaged, or is none of a broker: a new connection gets all of them again.
+        """Drop a connection after a corrupt or undecodable message.
 
-        Whoever says the same in the place of a greeting twice is no broker.
+        If two consecutive handshakes get the same undecodable response, the peer is not a ringlog
+        broker.
         """
         if link.state is not LinkState.GREETING or isinstance(error, DamagedMessage):
             reason = f"{DAMAGED} ({error})"
@@ -294,7 +289,7 @@ class LinkPool:
         self.drop(link, reason, now_ms, close=True)
 
     def drop(self, link: Link, reason: str, now_ms: int, *, close: bool) -> None:
-        """Back to IDLE. `close`: the connection still stands and has to go."""
+        """Reset a connection to idle and start its backoff. `close` also closes the socket."""
         if link.state is LinkState.IDLE:
             return
         if close:
@@ -317,19 +312,19 @@ class LinkPool:
         self._on_dropped(link, waiting, now_ms)
 
     def _await_greeting(self, link: Link, now_ms: int, end_ms: int) -> None:
-        def look(now_ms: int) -> None:
+        def check(now_ms: int) -> None:
             if now_ms >= end_ms:
                 self._open_late(link, now_ms)
             else:
                 self._await_greeting(link, now_ms, end_ms)
                 self._on_slow(link, now_ms)
 
-        link.timer = self._timers.at(min(now_ms + PATIENCE_MS, end_ms), look)
+        link.timer = self._timers.at(min(now_ms + PATIENCE_MS, end_ms), check)
 
     def _open_late(self, link: Link, now_ms: int) -> None:
         wait_ms = self._config.connect_timeout_ms
         if link.state is LinkState.GREETING:
-            reason = f"{ACCEPTS}, but no ringlog broker answered within {wait_ms} ms"
+            reason = f"{ACCEPTS}, but no ringlog broker responded within {wait_ms} ms"
         elif link.is_looking_up():
             reason = f"{NO_LOOK_UP} within {wait_ms} ms"
         else:
@@ -341,28 +336,28 @@ class LinkPool:
         if ours in error.cause:
             return error
         return UnsupportedVersion(
-            f"the broker at {link.address} refuses this client ({ours}): {error.cause}",
-            hint=error.hint or "install a client of the broker's version",
+            f"the broker at {link.address} rejected this client ({ours}): {error.cause}",
+            hint=error.hint or "install the client version that matches the broker",
         )
 
-    # -- which address next -----------------------------------------------------------------
+    # -- Choosing an address ----------------------------------------------------------------
 
     def candidates(self) -> list[Link]:
-        """Links of every address known: to start from, and advertised."""
+        """Return the connections for all bootstrap and advertised addresses."""
         advertised = [broker.endpoint for broker in self._metadata.brokers]
         addresses = dict.fromkeys([*self._config.bootstrap, *advertised])
         return [self.link(address) for address in addresses]
 
     def try_candidate(self, now_ms: int, wanted: Callable[[], bool]) -> RinglogError | None:
-        """Open one more link, unless one was begun just now; look again soon.
+        """Connect to another address unless an attempt just started, and schedule the next.
 
         Args:
-            now_ms: the monotonic clock.
-            wanted: asked later whether anybody still waits for any broker.
+            now_ms: The monotonic time.
+            wanted: Called before each later attempt to check that a broker is still needed.
 
         Returns:
-            The error to give up with when no address can ever answer (before the first greeting
-            only), else None.
+            An error if no handshake has ever succeeded and every address has failed fatally,
+                otherwise None.
         """
         candidates = self.candidates()
         if not self.greeted and all(link.fatal is not None for link in candidates):
@@ -404,40 +399,49 @@ class LinkPool:
         if len(mismatches) == len(candidates):
             error = mismatches[0]
         for link in candidates:
-            # The next call tries again: whoever answered may have been put right.
+            # Let the next call retry, since the problem may have been fixed by then.
             link.fatal = None
         return error
 
 
 def reasons(links: Iterable[Link]) -> tuple[tuple[str, str], ...]:
-    """(address, reason) of each link; who advertises it, where nobody else named it."""
+    """Return (address, failure reason) for each connection."""
     return tuple((link.address, _reason(link)) for link in links)
 
 
 def unreachable(links: Iterable[Link]) -> NoBrokerReachable:
-    """The error that names each address with its reason."""
+    """Return an error that lists each connection's address and failure reason."""
     links = list(links)
     return out_of_reach(reasons(links), advertised=any(one.advertised_by >= 0 for one in links))
 
 
 def out_of_reach(rows: Sequence[tuple[str, str]], *, advertised: bool = False) -> NoBrokerReachable:
-    """The same of (address, reason); `advertised`: only a broker names one of them."""
+    """Return an error for (address, reason) pairs, with a hint that fits the reasons.
+
+    `advertised` is true if any of the addresses is known only from broker metadata.
+    """
     text = "; ".join(f"{address}: {reason}" for address, reason in rows)
     if len(rows) != 1:
         text = f"no broker can be reached: {text}"
-    hint = "check the address, and that `ringlog broker` runs there"
+    hint = "check the address, and that `ringlog broker` is running there"
     if rows and all(reason.startswith(NO_LOOK_UP) for _, reason in rows):
-        hint = "check the name, and this machine's name service (DNS, /etc/resolv.conf)"
+        hint = "check the host name and this machine's DNS settings (/etc/resolv.conf)"
     if any(reason.startswith((NO_FILE, NO_THREAD)) for _, reason in rows):
-        hint = "this process is at a limit: let it hold less, or raise that (ulimit -n, ulimit -u)"
+        hint = (
+            "this process has too many open files or threads: use fewer, or raise the "
+            "limit (ulimit -n, ulimit -u)"
+        )
     if any(reason.startswith((NO_ANSWER, ACCEPTS)) for _, reason in rows):
-        hint += "; its port for other brokers (peer_listen) answers no client"
+        hint += "; the inter-broker port (peer_listen) does not accept clients"
     if any(reason.startswith(DAMAGED) for _, reason in rows):
-        hint += "; a proxy, a network card or memory alters what passes through it"
+        hint += "; a proxy, a network card or faulty memory may be corrupting data"
     if any(reason.startswith(STRANGER) for _, reason in rows):
-        hint += "; a client keeps to its cluster: if that was replaced, make a new client"
+        hint += (
+            "; a client stays with its original cluster, so create a new client if the "
+            "cluster was replaced"
+        )
     if advertised:
-        hint += "; what a broker advertises (--advertise) must be within reach of its clients"
+        hint += "; a broker's advertised address (--advertise) must be reachable by its clients"
     return NoBrokerReachable(text, reasons=tuple(rows), hint=hint)
 
 

@@ -1,11 +1,7 @@
-"""Following a broker that says who else to ask.
+"""Handling of NOT_LEADER and NOT_CONTROLLER redirects.
 
-Owns how often in a row that is done, and what of an error says where to go. Must not know who
-sends again, or when.
-
-Invariants:
-    RD1 At most `MAX_HOPS` redirects are followed without a pause: brokers that point at each
-        other do not make a hot loop.
+At most `MAX_HOPS` consecutive redirects are followed without a backoff, so that brokers that point
+at each other cannot cause a busy loop.
 """
 
 from ringlog.client.errors import NotController, NotLeader, RinglogError
@@ -16,10 +12,10 @@ MAX_HOPS = 3
 
 
 def learn(metadata: MetadataCache, route: Route, error: RinglogError, *, refused_by: int) -> bool:
-    """Learn from NOT_LEADER or NOT_CONTROLLER where a request should have gone.
+    """Update the metadata cache from the redirect in `error`, if it has one.
 
     Returns:
-        Whether another place is known now than broker `refused_by`, to go to at once.
+        True if the request can be resent at once to a broker other than `refused_by`.
     """
     match route, error:
         case AtLeader(topic, partition), NotLeader():
@@ -40,7 +36,7 @@ def learn(metadata: MetadataCache, route: Route, error: RinglogError, *, refused
 
 
 def place_of(metadata: MetadataCache, route: Route) -> tuple[int, str | None]:
-    """Broker id and address where a request would go now; None: to no place, or to any."""
+    """Return a route's current (broker id, address). The address is None if not determined."""
     match route:
         case AtLeader(topic, partition):
             broker_id = metadata.leader(topic, partition)

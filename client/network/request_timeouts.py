@@ -1,19 +1,15 @@
-"""Answers that do not come: when to look who leads instead, and when an attempt has ended.
+"""Request deadlines, attempt timeouts and detection of unresponsive brokers.
 
-Owns the times of a request and of its attempts, and which broker counts as silent. Must not know
-where a request may go instead: `session` does.
-
-Invariants:
-    LA1 A broker that is late with an answer counts as silent until anything comes from it. What one
-        request has found out holds for all that it owes answers to.
-    LA2 A broker that is only slow is not asked again for that: others are asked who leads, once in
-        `look_ms`, and the attempt has its whole time.
-    LA3 No time ends while a message is moving over the request's connection: asked again, it would
-        stand behind that. It does end once something is answered that was asked after it was up,
-        for then the link is not to blame; and at `Request.most_ms`. Heartbeats of a member are
-        sent again as ever: that they arrive keeps it in its group, answered or not.
-    LA4 A payload whose time ends before it has left takes its connection with it: nothing else
-        takes it out of zmq's queue, where it would hold memory and stand before what still counts.
+- A broker with an overdue response is marked *silent* until any message arrives from it. This
+  applies to all requests in flight on that connection.
+- An overdue request is not resent at once, because the broker may only be slow. The client
+  refreshes its metadata every `leader_check_ms`, and lets the attempt run until it times out.
+- Timeouts are extended while a message is being transferred on the connection, since a retry would
+  queue behind it. The extension ends at `Request.hard_timeout_ms`, or when a request sent after the
+  timeout gets a response, which shows that bandwidth is not the cause.
+- Group heartbeats get no extension. Their arrival keeps the member alive even without a response.
+- If a request expires before its payload has been transmitted, the connection is closed. There is
+  no other way to remove it from ZeroMQ's queue, where it would hold memory and delay others.
 """
 
 from collections.abc import Callable
@@ -27,49 +23,49 @@ from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime.timers import Timers
 
 AGAIN_MS = 500
-"""How often a request whose time is up looks whether its link is still at work."""
+"""How often an overdue request checks whether a transfer is still in progress."""
 
-STUCK = "the connection was given up: a request's time ended before it had left"
+STUCK = "the connection was closed because a request timed out before it was fully sent"
 
 Look = Callable[[str, int], Transit]
-"""(address, now_ms): how that connection stands."""
+"""Returns the transfer state of a connection, given (address, now_ms)."""
 
 
 def no_answer(address: str) -> DeadlineExceeded:
-    """What is said of an attempt that has ended, and of a call whose time is up before."""
+    """Return the error for an attempt that got no response in time."""
     return DeadlineExceeded(
-        f"no answer from {address}",
-        hint="that broker hangs, is too slow, or cannot be reached any more: look at its log",
+        f"no response from {address}",
+        hint="the broker is hung, overloaded or unreachable: check its log",
     )
 
 
 def outran(address: str) -> DeadlineExceeded:
-    """What is said of records for which a link was too slow."""
+    """Return the error for records that timed out because the connection is too slow."""
     return DeadlineExceeded(
-        f"more is sent to {address} than the link carries",
-        hint="send less, compress, or raise delivery_timeout_ms; with a smaller buffer_memory "
-        "send() waits instead",
+        f"records are being sent faster than the connection to {address} can carry them",
+        hint="send less, use compression or raise delivery_timeout_ms; a smaller "
+        "buffer_memory makes send() block instead",
     )
 
 
 def no_transit(_address: str, _now_ms: int) -> Transit:
-    """For connections on which a message is never amid its way."""
+    """Report no transfer in progress, for transports that deliver messages instantly."""
     return Transit()
 
 
 class _Respite:
-    """Of a request that is watched, or whose time is up."""
+    """The state for deciding whether to extend one timeout."""
 
     __slots__ = ("is_moving", "newest_id")
 
     def __init__(self) -> None:
         self.is_moving = False
         self.newest_id: int | None = None
-        """What had been asked on its link by then."""
+        """The highest correlation id sent on the connection at the time of the first check."""
 
 
 class LateAnswers:
-    """See the module. Driven by the session that owns it."""
+    """The deadline and attempt timers of a `NetworkClient`'s requests."""
 
     __slots__ = ("_on_ended", "_on_expired", "_on_late", "_pool", "_timers", "_transit")
 
@@ -83,9 +79,11 @@ class LateAnswers:
         on_ended: Callable[[Request, int], None],
         on_expired: Callable[[Request, RinglogError], None],
     ) -> None:
-        """Call `on_late(request, now_ms)` while its answer is late, and `on_ended` at its end.
+        """Store the callbacks.
 
-        The request is off its link then, as it is for `on_expired`, at the end of its whole time.
+        `on_late` is called repeatedly while a response is overdue. `on_ended` is called when an
+        attempt times out, and `on_expired` when the whole request does. Before those two, the
+        request is removed from its connection.
         """
         self._timers = timers
         self._pool = pool
@@ -95,58 +93,58 @@ class LateAnswers:
         self._on_expired = on_expired
 
     def begin(self, request: Request, now_ms: int) -> None:
-        """The whole time of a request begins."""
+        """Start the timer for a request's overall deadline."""
         last_ms = None if request.most_ms is None else now_ms + request.most_ms
 
-        def look(now_ms: int, respite: _Respite | None = None) -> None:
+        def check(now_ms: int, respite: _Respite | None = None) -> None:
             respite = respite or _Respite()
             if (last_ms is None or now_ms < last_ms) and self._waits(request, respite, now_ms):
                 again_ms = min(now_ms + AGAIN_MS, last_ms or now_ms + AGAIN_MS)
-                request.timer = self._timers.at(again_ms, lambda now: look(now, respite))
+                request.timer = self._timers.at(again_ms, lambda now: check(now, respite))
             else:
                 self._expire(request, now_ms)
 
-        request.timer = self._timers.at(now_ms + request.timeout_ms, look)
+        request.timer = self._timers.at(now_ms + request.timeout_ms, check)
 
     def expect(self, link: Link, request: Request, now_ms: int) -> None:
-        """An attempt has just left on `link`."""
+        """Start the timer for an attempt that has just been sent."""
         number = request.correlation_id
         late_ms, end_ms = now_ms + request.late_ms, now_ms + request.patience_ms
         respite = _Respite()
 
-        def look(now_ms: int) -> None:
+        def check(now_ms: int) -> None:
             if number not in link.in_flight:
                 return
             if now_ms >= late_ms:
                 link.is_silent = True
                 self._on_late(request, now_ms)
             if now_ms >= end_ms and self._waits(request, respite, now_ms):
-                request.attempt_timer = self._timers.at(now_ms + request.look_ms, look)
+                request.attempt_timer = self._timers.at(now_ms + request.look_ms, check)
             elif now_ms >= end_ms:
                 del link.in_flight[number]
                 request.lost = True
                 self._on_ended(request, now_ms)
             else:
                 again_ms = min(now_ms + request.look_ms, end_ms)
-                request.attempt_timer = self._timers.at(again_ms, look)
+                request.attempt_timer = self._timers.at(again_ms, check)
 
         if request.attempt_timer is not None:
             request.attempt_timer.cancel()
-        request.attempt_timer = self._timers.at(min(late_ms, end_ms), look)
+        request.attempt_timer = self._timers.at(min(late_ms, end_ms), check)
 
     def watch(self, request: Request, on_look: Callable[[bool], None], now_ms: int) -> None:
-        """Its only attempt has just left: tell again and again whether the link holds it up."""
+        """Periodically report whether a transfer is delaying a request that is sent only once."""
         respite = _Respite()
 
-        def look(now_ms: int) -> None:
+        def check(now_ms: int) -> None:
             on_look(self._waits(request, respite, now_ms))
-            request.attempt_timer = self._timers.at(now_ms + AGAIN_MS, look)
+            request.attempt_timer = self._timers.at(now_ms + AGAIN_MS, check)
 
         held_ms = getattr(request.body, "max_wait_ms", 0)
-        request.attempt_timer = self._timers.at(now_ms + held_ms + AGAIN_MS, look)
+        request.attempt_timer = self._timers.at(now_ms + held_ms + AGAIN_MS, check)
 
     def leave_link(self, request: Request) -> None:
-        """Take a request off the connection it waits on for its answer."""
+        """Remove an in-flight request from its connection, and mark it as lost."""
         if (link := self._link_of(request)) is not None:
             del link.in_flight[request.correlation_id]
             request.lost = True
@@ -156,7 +154,7 @@ class LateAnswers:
         return link if link is not None and request.correlation_id in link.in_flight else None
 
     def _waits(self, request: Request, respite: _Respite, now_ms: int) -> bool:
-        """Whether its link explains that a request has no answer: it waits on then (LA3)."""
+        """Return True if a transfer in progress explains the missing response."""
         link = self._link_of(request)
         if link is None or request.api is ApiKey.GROUP_HEARTBEAT:
             return False
@@ -164,7 +162,7 @@ class LateAnswers:
             respite.newest_id = max(link.answered_id, *link.in_flight)
         transit = self._transit(link.address, now_ms)
         was_moving, respite.is_moving = respite.is_moving, transit.is_arriving or transit.is_leaving
-        # One more look behind the end of a message: the answer may be the next.
+        # Allow one more check after a transfer ends, because the response may be the next message.
         return (respite.is_moving or was_moving) and link.answered_id <= respite.newest_id
 
     def _expire(self, request: Request, now_ms: int) -> None:
@@ -182,7 +180,7 @@ class LateAnswers:
             request.outran = is_stuck and transit.is_leaving
         if request.outran:
             why = outran(request.address)
-        text = f"{request.api.name} did not end within {request.timeout_ms} ms: {why.cause}"
+        text = f"{request.api.name} timed out after {request.timeout_ms} ms: {why.cause}"
         error = DeadlineExceeded(text, hint=why.hint)
         error.__cause__ = request.last_error
         self._on_expired(request, error)

@@ -1,11 +1,7 @@
-"""Requests and answers as values, and where a request may go.
+"""The request, response and route types that `NetworkClient` exchanges with its callers.
 
-Owns the shapes the session and its users exchange. Must not know connections.
-
-Invariants:
-    Q1  A request gets exactly one `Answer`.
-    Q2  `Answer.sent` False means that no byte of the request left this process in any attempt:
-        whatever it asked for was definitely not done.
+Each request gets exactly one `Response`. If `Response.sent` is false, no attempt left this process,
+so the request definitely had no effect.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,16 +30,16 @@ from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.types import Buffer
 
 ATTEMPTS_IN_TIME = 3
-"""A request that may be repeated is, when this part of its time has passed without an answer."""
+"""An attempt times out after the request's total timeout divided by this number."""
 
 MIN_ATTEMPT_MS = 1_000
-"""But not before this: a broker may be slow."""
+"""The lower bound of that attempt timeout, which allows for slow brokers."""
 
 PATIENCE_MS = 1_000
-"""An answer that takes longer makes a client look whether its leader still leads."""
+"""The default time to wait for a response before checking whether the leader has changed."""
 
 ANY_ATTEMPT_MS = 250
-"""A question that any broker can answer goes to another one after this, doubled each time."""
+"""The timeout of the first attempt of an `AnyBroker` request. It doubles with each attempt."""
 
 _ROWS = (ProduceResponse, FetchResponse, ListOffsetsResponse)
 
@@ -51,30 +47,30 @@ M = TypeVar("M", bound=Message)
 
 
 class AnyBroker(NamedTuple):
-    """Whichever broker can be reached."""
+    """A route to any reachable broker."""
 
 
 class AtAddress(NamedTuple):
-    """Exactly the broker that answers at `host:port`."""
+    """A route to the broker at a specific `host:port`."""
 
     address: str
 
 
 class AtBroker(NamedTuple):
-    """The broker with this id, wherever it is now."""
+    """A route to the broker with this id, at its current address."""
 
     broker_id: int
 
 
 class AtLeader(NamedTuple):
-    """The leader of a partition, wherever it is now; NOT_LEADER is followed."""
+    """A route to a partition's current leader. NOT_LEADER redirects are followed."""
 
     topic: str
     partition: int
 
 
 class AtController(NamedTuple):
-    """The broker that administers the cluster; NOT_CONTROLLER is followed."""
+    """A route to the current controller. NOT_CONTROLLER redirects are followed."""
 
 
 Route = AnyBroker | AtAddress | AtBroker | AtLeader | AtController
@@ -82,40 +78,41 @@ ANY_BROKER = AnyBroker()
 AT_CONTROLLER = AtController()
 
 UNKNOWN_OUTCOME = (RequestTimedOut, StorageFailed, InternalError)
-"""Answers of a broker after which a request may have been carried out all the same."""
+"""Broker errors after which the request may still have taken effect."""
 
 API_OF: dict[type[Message], ApiKey] = {api.request: key for key, api in APIS.items()}
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """How a request ended: with a body, or with an error."""
+    """The final result of a request: a response body or an error."""
 
     body: Message | None = None
     frames: Sequence[Buffer] = ()
-    """Payload frames of the response; valid as long as they are referenced."""
+    """The response's payload frames, which stay valid as long as they are referenced."""
     error: RinglogError | None = None
     sent: bool = True
-    """Whether any attempt left this process."""
+    """True if any attempt was sent."""
     lost: bool = False
-    """Whether an attempt got no answer, or an `UNKNOWN_OUTCOME`: it may have been carried out."""
+    """True if an attempt may have taken effect: it got no response or an `UNKNOWN_OUTCOME` error.
+    """
     address: str = ""
-    """The broker that answered, or where it was tried last."""
+    """The address of the broker that responded or was tried last."""
 
     def expect(self, kind: type[M]) -> M:
-        """Return the body. Raises the error there is instead."""
+        """Return the body, checked to be of type `kind`, or raise the error."""
         if self.error is not None:
             raise self.error
         if not isinstance(self.body, kind):
-            raise InternalError(f"{self.address} answered with {type(self.body).__name__}")
+            raise InternalError(f"{self.address} sent an unexpected {type(self.body).__name__}")
         return self.body
 
 
 OnDone = Callable[[Answer, int], None]
-"""(answer, now_ms): called on the client's IO thread; must not wait."""
+"""A callback that receives (response, now_ms) on the I/O thread. It must not block."""
 
 
 class Request:
-    """One request on its way. The session alone changes it after `submit`."""
+    """A request and its retry state. After `submit`, only the `NetworkClient` modifies it."""
 
     __slots__ = (
         "address",
@@ -159,19 +156,17 @@ class Request:
         look_ms: int = PATIENCE_MS,
         follows_rows: bool = False,
     ) -> None:
-        """Describe a request.
+        """Create a request.
 
         Args:
-            route: where to.
-            body: one of the request types of `client.protocol.messages`.
-            frames: payload frames behind the header.
-            timeout_ms: whole time from submit to answer, retries included.
-            on_done: gets the one answer.
-            retry: try again after a lost connection or a retriable error, until the deadline.
-                False: one attempt, and what became of it is the answer.
-            look_ms: while the answer is late by that, and that again, it is looked who leads.
-            follows_rows: it asks about one partition, and what is refused of that for the moment is
-                refused of the request: `retry` is for both.
+            route: The destination.
+            body: A request message from `client.protocol`.
+            frames: The payload frames that follow the header.
+            timeout_ms: The total time allowed from `submit`, including retries.
+            on_done: Called once with the result.
+            retry: Retry lost attempts and retriable errors until the deadline.
+            look_ms: How often to check for a new leader while the response is overdue.
+            follows_rows: Also retry errors in the result of a single-partition request.
         """
         self.route = route
         self.body = body
@@ -179,22 +174,23 @@ class Request:
         self.api = API_OF[type(body)]
         self.timeout_ms = timeout_ms
         self.most_ms: int | None = None
-        """Time from submit beyond which not even a slow link puts its end off."""
+        """The time from `submit` beyond which a slow transfer cannot extend the deadline."""
         self.outran = False
-        """Whether its time ended before its link, which was at work, had carried it."""
+        """True if the request expired while a slow connection was still transmitting it."""
         self.frame_limit_bytes = 0
-        """The limit of the broker, when it has ended unsent for a frame above that."""
+        """The broker's frame size limit, set if the request was not sent because it exceeds it."""
         self.on_done = on_done
         self.on_look: Callable[[bool], None] | None = None
-        """Without `retry`: told, while no answer comes, whether a slow link explains that."""
+        """For `retry=False`: called periodically with True if a transfer is delaying the response.
+        """
         self.retry = retry
         self.look_ms = look_ms
         self.follows_rows = follows_rows
         self.late_ms: int = look_ms + getattr(body, "wait_ms", 0)
-        """An answer that takes longer is late: for `wait_ms` the broker may hold it back."""
+        """The time after which a response is overdue, including the long-poll time `wait_ms`."""
         self.attempts = 0
         self.hops = 0
-        """Times it went elsewhere since its last whole pause."""
+        """The number of times the request was rerouted since its last full backoff."""
         self.correlation_id = 0
         self.address = ""
         self.sent = False
@@ -202,7 +198,7 @@ class Request:
         self.done = False
         self.last_error: RinglogError | None = None
         self.tried: tuple[int, str | None] = (-1, None)
-        """Broker id, and its address as known then, of the last attempt."""
+        """The broker id and address chosen for the last attempt."""
         self.look = SecondLook()
         self.first_ms: int | None = None
         self.timer: TimedCall | None = None
@@ -210,22 +206,22 @@ class Request:
 
     @property
     def patience_ms(self) -> int:
-        """How long its present attempt, the `attempts`th, waits for an answer."""
+        """The timeout of the current attempt."""
         wait_ms = max(MIN_ATTEMPT_MS, self.timeout_ms // ATTEMPTS_IN_TIME)
         if isinstance(self.route, AnyBroker):
-            # Somebody waits, and this broker may hang; or the answer itself is slow to make.
+            # Move on quickly from a broker that may be hung, but allow more time on each attempt.
             wait_ms = min(wait_ms, ANY_ATTEMPT_MS << min(self.attempts - 1, 20))
         return wait_ms
 
     def refusal_in(self, body: Message | None) -> BrokerError | None:
-        """What an answer refuses for the moment of the one partition asked about."""
+        """Return the retriable error in a single-partition response, if it should be retried."""
         if not (self.follows_rows and self.retry and isinstance(body, _ROWS)):
             return None
         errors = [error_from(row.error) for row in body.results if row.error is not None]
         return next((error for error in errors if error.retriable), None)
 
     def cancel_timers(self) -> None:
-        """It has ended: nothing is due any more."""
+        """Cancel the deadline timer and the attempt timer."""
         for timer in (self.timer, self.attempt_timer):
             if timer is not None:
                 timer.cancel()

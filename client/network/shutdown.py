@@ -1,23 +1,16 @@
-"""Clients that nobody closed: at the end of the program, and when the last reference goes.
+"""Closing of clients that are left open at exit or are garbage-collected.
 
-Owns who is asked to close, in which order, and how long all of them may take together; and how
-long a producer's `with` waits. Must not know what closing is.
-
-Invariants:
-    EX1 At the end members of groups say goodbye, which takes `GOODBYES_S` at most, all together;
-        then producers deliver what they hold, within `DRAIN_S`, or `INTERRUPTED_S` when the
-        program ends by Ctrl-C. A further Ctrl-C ends it at once. Each leaves time for those
-        behind it: one whose broker is away cannot use up theirs.
-    EX2 A client that nobody refers to any more is closed in the background: nobody else could, and
-        a member would hold its partitions for ever.
-    EX3 A child of `multiprocessing` ends as other programs do: once its threads have ended, but for
-        daemons, whatever it was started with, and from whichever thread.
-    EX4 A close in the background for which no thread can be started costs its client nothing: it is
-        tried again each `RETRY_MS`, and the end of the program makes up for it.
-    EX5 Whatever cuts a producer short, its records have `DRAIN_S`, or `INTERRUPTED_S` after Ctrl-C.
-        A cancellation does not tell what is behind it, so it gives nothing up: its `with` waits
-        `CANCELLED_S`, and the rest of the time passes in the background, or as the end of the loop
-        or the program says.
+- At exit, consumers leave their groups first, within a shared `LEAVE_GROUPS_S`. Producers then
+  deliver their records within a shared `DRAIN_S`, or `INTERRUPTED_S` after Ctrl-C. A second Ctrl-C
+  stops this at once. Some time is reserved for each client, so that one with an unreachable broker
+  cannot use it all.
+- An open client that is garbage-collected is closed in the background. A consumer would otherwise
+  keep its partitions forever.
+- A `multiprocessing` child closes its clients after its non-daemon threads have finished, like any
+  other program, regardless of the start method and of the thread that started it.
+- If no thread can be started for a background close, it is retried every `RETRY_MS` and at exit.
+- A producer whose `with` block is interrupted gets the same time as at exit. After a cancellation
+  the block waits for only `CANCELLED_S`, and delivery continues in the background.
 """
 
 import atexit
@@ -39,63 +32,71 @@ from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime import io_log
 
 log = io_log.log
-"""Of `io_log`, which ends behind this: at the end of a program the last one registered is first."""
+"""Importing `io_log` first makes its exit hook run after ours, as `atexit` runs hooks in reverse.
+"""
 
 GOODBYES_S = 5.0
 DRAIN_S = 30.0
 INTERRUPTED_S = 5.0
 CANCELLED_S = 1.0
-"""Not nothing: behind a cancelled task its loop may be closed by hand, or its process be ended."""
+"""Greater than zero, because the loop may be closed or the process may exit right after a
+cancellation.
+"""
 
 KEPT_S = 1.0
-"""Kept for each client that is still to be closed; half of the time at most, for all of them.
+"""The time reserved for each client that is still to be closed, up to half of the total.
 
-It goes on sending while it waits for its turn, so this is only for the last that it took.
+A client keeps sending while others close, so it needs this time only for its last records.
 """
 
 RETRY_MS = 100
 
 FINALIZERS_LAST = -50
-"""Behind the finalizers of the application and of queues, before temporary directories go."""
+"""The finalizer priority: after the application's and the queues', before temp directory removal.
+"""
 
 
 class Closing(Protocol):
-    """A client that may have something left to do."""
+    """A client that may have outstanding work when it is closed."""
 
     def close(self, timeout: float | None = None) -> None:
-        """End within `timeout` seconds. Idempotent."""
+        """Close within `timeout` seconds. Idempotent."""
 
 
 class Post(Protocol):
-    """`client.network.io_thread.Client.post`."""
+    """The signature of `client.network.io_thread.Client.post`."""
 
     def __call__(self, fn: Callable[[int], None], after_ms: int = 0) -> None:
-        """Have `fn` called by the client's IO thread."""
+        """Run `fn` on the client's I/O thread."""
 
 
 members: "weakref.WeakSet[Closing]" = weakref.WeakSet()
-"""Consumers: closed first, since what they call then may still send records."""
+"""The open consumers. They are closed first, because their callbacks may still produce records."""
 
 producers: "weakref.WeakSet[Closing]" = weakref.WeakSet()
 
 _ended_by: BaseException | None = None
-"""What nobody caught, once the program ends."""
+"""The uncaught exception that ended the program, if any."""
 
 called_amid = contextvars.ContextVar[BaseException | None]("called_amid", default=None)
-"""What was being handled where a coroutine was made that runs in another task (`aio.amid`)."""
+"""The exception that was being handled when a coroutine was created to run in another task."""
 
 _leaving: set[threading.Event] = set()
-"""Of clients that are closed in the background: each is set when that has ended."""
+"""One event for each background close in progress, set when that close finishes."""
 
 _threadless: "weakref.WeakSet[Closing]" = weakref.WeakSet()
-"""Those that wait for a thread (EX4): garbage has left the other sets before its `__del__`."""
+"""Clients whose background close is waiting for a thread.
+
+They need their own set, because the garbage collector removes a client from the other weak sets
+before it calls `__del__`.
+"""
 
 
 def abandoned(client: Closing, post: Post) -> None:
-    """The last reference to an open client goes (`__del__`): close it in the background."""
+    """Close an open client from its `__del__`, and issue a ResourceWarning."""
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
-        # In a function of `atexit`: nobody may wait behind it, so it has a time of its own.
+        # Inside an `atexit` function, nothing may wait for a background close, so close here.
         _close(client, drain_s())
     else:
         close_soon(client, post, DRAIN_S)
@@ -104,10 +105,10 @@ def abandoned(client: Closing, post: Post) -> None:
 
 
 def close_soon(client: Closing, post: Post, timeout: float) -> None:
-    """Close a client in the background: its thread may be amid a call of it.
+    """Close a client on a new thread, as the calling thread may be inside one of its methods.
 
-    `post` has a function called by the client's IO thread. Garbage is collected at any moment, also
-    while a thread is being started, with a lock of Python's held that the start of another needs.
+    The new thread is started from the I/O thread, through `post`. Garbage collection can run while
+    the calling thread is starting a thread and holds a lock that another start would need.
     """
     ended = threading.Event()
     _leaving.add(ended)
@@ -125,16 +126,16 @@ def close_soon(client: Closing, post: Post, timeout: float) -> None:
             threading.Thread(target=leave, name="ringlog-leave", daemon=True).start()
         except RuntimeError:
             if client not in _threadless:
-                log.warning("%r is closed later: no thread can be started", client)
+                log.warning("closing %r is postponed because no thread can be started", client)
                 _threadless.add(client)
             end()
-            with contextlib.suppress(RinglogError):  # it has ended meanwhile
+            with contextlib.suppress(RinglogError):  # the client has stopped since
                 post(lambda _now_ms: close_soon(client, post, timeout), RETRY_MS)
 
     try:
         post(begin)
     except RinglogError:
-        end()  # else the end of the program would wait for it, all of its time
+        end()  # otherwise exit would wait for this close until its timeout
         raise
 
 
@@ -144,13 +145,13 @@ def _close(client: Closing, timeout: float) -> None:
     except RinglogError as error:
         log.error("%r: %s", client, error)
     except Exception:
-        # Of a function of the application's.
+        # Raised by an application callback.
         log.exception("%r", client)
 
 
 @contextlib.contextmanager
 def yielding_to(error: BaseException | None, client: object) -> Iterator[None]:
-    """A failure to close is only logged where it would replace Ctrl-C or a cancellation."""
+    """Log a failure to close instead of raising it, if it would mask Ctrl-C or cancellation."""
     try:
         yield
     except RinglogError as failure:
@@ -160,41 +161,44 @@ def yielding_to(error: BaseException | None, client: object) -> Iterator[None]:
 
 
 def drain_s() -> float:
-    """See EX5. Ctrl-C has ended the program, or is on its way, as in `with`, children and loops."""
+    """Return the seconds that producers get for delivery, which are fewer after Ctrl-C."""
     errors = (getattr(sys, "last_value", None), sys.exception())
     return INTERRUPTED_S if any(isinstance(one, KeyboardInterrupt) for one in errors) else DRAIN_S
 
 
 def timeout_of_with(error: BaseException | None) -> float | None:
-    """How long a producer's `with` waits that `error` leaves; None: as long as deliveries take."""
+    """Return the close timeout for a producer's `with` block that exits with `error`.
+
+    None means waiting until all deliveries have completed.
+    """
     if is_cancellation(error):
         return CANCELLED_S
     return None if error is None or isinstance(error, Exception) else drain_s()
 
 
 def is_cancellation(error: BaseException | None) -> bool:
-    """Whether it is none of Python's own ways out of a block, as that of asyncio is none."""
+    """Return True for a non-builtin BaseException, such as `asyncio.CancelledError`."""
     return not isinstance(error, Exception | SystemExit | GeneratorExit | KeyboardInterrupt | None)
 
 
 def error_in_flight(*, of_main: bool = True) -> BaseException | None:
-    """What whoever calls is handling, as a `with` that is left by it.
+    """Return the exception that the caller is handling, or None.
 
-    If it is a matter `of_main`, the main thread, also what ended that and with it the program.
+    If `of_main` is true, fall back to the uncaught exception that ended the main thread.
     """
     return sys.exception() or called_amid.get() or (_ended_by if of_main else None)
 
 
 def close_all() -> None:
-    """The program ends."""
-    global _ended_by  # noqa: PLW0603 a program ends once
+    """Close all open consumers and then all open producers. Runs at exit."""
+    global _ended_by  # noqa: PLW0603 set once, at exit
     _ended_by = getattr(sys, "last_value", None)
     try:
         _within(GOODBYES_S, members)
         senders = dict.fromkeys([*producers, *_threadless])
         _within(drain_s(), senders)
     except KeyboardInterrupt:
-        log.error("interrupted: what was not delivered yet is given up")
+        log.error("interrupted: abandoning undelivered records")
 
 
 def _within(timeout: float, clients: Iterable[Closing]) -> None:
@@ -208,58 +212,61 @@ def _within(timeout: float, clients: Iterable[Closing]) -> None:
 
 
 def _close_all_of_child() -> None:
-    """A child of `multiprocessing` has done its work; its threads may still send."""
+    """Close all clients of a `multiprocessing` child once its other threads have finished."""
     if _is_spawned():
-        return  # It runs the functions of `atexit` behind this: others may send, and ours is there.
+        return  # `atexit` runs next and calls `close_all`, after hooks that may still send.
 
     def close() -> None:
         close_all()
         io_log.flush()
 
-    def close_behind_others() -> None:
+    def close_after_others() -> None:
         while others := _other_threads():
             others[0].join()
         close()
 
-    # The fork of an executor's thread may fail at joining itself, and then waits for nobody.
+    # A child forked from an executor thread may fail to join itself, and then joins no others.
     if _other_threads() and threading.current_thread() not in _executor_threads():
-        # Not here: those of an executor are told to end behind this. No daemon, as this may be.
+        # Wait on a new thread, because executor threads are stopped only after this returns. Set
+        # daemon=False explicitly, as it would otherwise be inherited.
         with contextlib.suppress(RuntimeError):
-            threading.Thread(target=close_behind_others, name="ringlog-leave", daemon=False).start()
+            threading.Thread(target=close_after_others, name="ringlog-leave", daemon=False).start()
             return
     close()
 
 
 def _is_spawned() -> bool:
-    """Whether the finalizers return to `spawn_main`, which ends by `sys.exit`. In doubt: no.
+    """Return True if this process will exit through `spawn_main`, which runs `atexit` hooks.
 
-    The start method does not tell: it is that of children to come, and anybody may set it.
+    This inspects the stack and returns False when in doubt. The configured start method is no
+    guide, since it applies to future children and any code can change it.
     """
-    frames = traceback.walk_stack(sys._getframe())  # noqa: SLF001 documented; `inspect` is slow to load
+    frames = traceback.walk_stack(sys._getframe())  # noqa: SLF001 documented; `inspect` imports slowly
     modules = (frame.f_globals.get("__name__") for frame, _line in frames)
     between = (__name__, "multiprocessing.util", "multiprocessing.process")
-    # The nearest two: a fork server calls `spawn._main` as well, and a fork keeps its parent's.
+    # Check the nearest two frames: a fork server also calls `spawn._main`, and a fork inherits its
+    # parent's stack.
     return [name for name in modules if name not in between][:2] == ["multiprocessing.spawn"] * 2
 
 
 def _other_threads() -> list[threading.Thread]:
-    """Those that the end of a program waits for."""
+    """Return the other threads that Python waits for at exit."""
     ours = {threading.main_thread(), threading.current_thread()}
     others = (thread for thread in threading.enumerate() if thread not in ours)
     return [thread for thread in others if not thread.daemon or thread in _executor_threads()]
 
 
 def _executor_threads() -> Container[threading.Thread]:
-    """Those of all `ThreadPoolExecutor`s: Python waits for them also where they are daemons."""
+    """Return all `ThreadPoolExecutor` threads, which Python joins even if they are daemons."""
     return getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
 
 
 def _begin_process() -> None:
-    """This module is loaded, or a fork has made a child."""
-    # What the parent closes is not waited for in a child.
+    """Initialize the per-process state, at import and in each forked child."""
+    # A child must not wait for the parent's background closes.
     _leaving.clear()
     _threadless.clear()
-    # To load it costs every program 5 ms; its children have it.
+    # Do not import it, which would cost every program 5 ms. Its children already have it loaded.
     util = sys.modules.get("multiprocessing.util")
     if util is not None:
         _follow(util)
@@ -267,13 +274,13 @@ def _begin_process() -> None:
 
 @functools.cache
 def _follow(util: types.ModuleType) -> None:
-    """Close with the finalizers of `multiprocessing`. Once: children inherit it."""
+    """Register a `multiprocessing` finalizer that closes all clients. Children inherit this."""
 
     def finalize(_util: object = None) -> None:
         util.Finalize(None, _close_all_of_child, exitpriority=FINALIZERS_LAST)
 
     finalize()
-    # A child that is yet to begin drops all finalizers when it does.
+    # A starting child clears all finalizers, so register it again after the fork.
     util.register_after_fork(util, finalize)
 
 

@@ -1,12 +1,10 @@
-"""What is amid its way over one connection, from what zmq was given and what the kernel counted.
+"""Detection of transfers in progress on a connection.
 
-Owns the sums, and what is too little to count. Must not know sockets, requests or the clock.
+The bytes passed to and from ZeroMQ are compared with the kernel's TCP counters. A difference means
+that a message is partly sent or received. Pings and complete messages do not count, and neither
+does a transfer that has stalled for `STALL_MS`.
 
-Invariants:
-    TF1 Pings are no traffic, however long they go on, and neither are messages that have arrived.
-    TF2 A message that has stood for `STALL_MS` is not moving.
-
-Source: linux/tcp.h, struct tcp_info; ZMTP 3.1 (RFC 37) for the size of a frame.
+See `struct tcp_info` in linux/tcp.h, and ZMTP 3.1 (RFC 37) for the frame overhead.
 """
 
 import struct
@@ -16,17 +14,18 @@ from typing import NamedTuple
 from ringlog.storage.types import Buffer
 
 TCP_INFO = struct.Struct("=44xI4xII60xQQ")
-"""The fields of `Counted` in struct tcp_info (Linux 4.1); brokers read them by this, too."""
+"""The positions of the `TcpCounters` fields in `struct tcp_info` (Linux 4.1). Brokers use it too.
+"""
 
 PING_BYTES_PER_S = 256
-"""Ten pings and ten pongs: a broker's shortest `heartbeat_interval_ms`."""
+"""The allowance for ten pings and ten pongs, at a broker's shortest `heartbeat_interval_ms`."""
 FEW_BYTES = 1_024
 STALL_MS = 3_000
-"""Longer than TCP pauses for a packet that was lost."""
+"""Longer than TCP's retransmission delay after a lost packet."""
 
 
 class Counted(NamedTuple):
-    """By the kernel: milliseconds since the last of each, and bytes in all."""
+    """The kernel's idle times and total byte counts for a TCP connection."""
 
     since_sent_ms: int
     since_received_ms: int
@@ -36,20 +35,20 @@ class Counted(NamedTuple):
 
 
 class Transit(NamedTuple):
-    """How a connection stands."""
+    """The state of the transfers on a connection."""
 
     is_arriving: bool = False
-    """Whether a message has begun to come, and goes on."""
+    """True if a message is partly received and still making progress."""
     is_leaving: bool = False
-    """The same of one that is sent."""
+    """True if a message is partly sent and still making progress."""
     unsent_bytes: int = 0
-    """What zmq and the kernel still hold."""
+    """The outgoing bytes still buffered in ZeroMQ and the kernel."""
     silence_ms: int = 0
-    """Time since a byte came, or a message was seen leaving: pongs wait behind that."""
+    """The time since data was received or a send made progress. Pongs wait behind a large send."""
 
 
 class Traffic:
-    """See the module."""
+    """Counts one connection's message bytes for comparison with the kernel's counters."""
 
     __slots__ = ("_given_bytes", "_leaving_ms", "_looked_ms", "_taken_bytes")
 
@@ -59,15 +58,19 @@ class Traffic:
         self._leaving_ms: int | None = None
 
     def on_sent(self, frames: Sequence[Buffer]) -> None:
-        """A message was given to zmq."""
+        """Count a message that was passed to ZeroMQ."""
         self._given_bytes += sum(map(wire_bytes, map(len, frames)))
 
     def on_received(self, frames: Sequence[Buffer]) -> None:
-        """A message was taken from zmq."""
+        """Count a message that was read from ZeroMQ."""
         self._taken_bytes += sum(map(wire_bytes, map(len, frames)))
 
     def look(self, counted: Counted, now_ms: int) -> Transit:
-        """Judge; to be called every few seconds at least, or what is forgiven hides a message."""
+        """Return the transfer state for the given counters.
+
+        Call this at least every few seconds, or the accumulated allowance for pings can hide a
+        message.
+        """
         passed_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
         self._looked_ms = now_ms
         forgiven_bytes = passed_ms * PING_BYTES_PER_S // 1_000
@@ -75,7 +78,8 @@ class Traffic:
         self._given_bytes = max(counted.acked_bytes, self._given_bytes)
         has_begun = counted.received_bytes - self._taken_bytes > FEW_BYTES
         unsent_bytes = self._given_bytes - counted.acked_bytes
-        # Who hangs acknowledges and takes nothing; into a black hole bytes are sent again.
+        # Progress needs both. A hung peer acks but accepts no data, and a dead route only causes
+        # resends.
         stood_ms = max(counted.since_sent_ms, counted.since_ack_ms)
         is_leaving = unsent_bytes > FEW_BYTES and stood_ms < STALL_MS
         if is_leaving:
@@ -88,5 +92,5 @@ class Traffic:
 
 
 def wire_bytes(size_bytes: int) -> int:
-    """What a frame of `size_bytes` takes on the wire."""
+    """Return the size of a frame on the wire, including its ZMTP header."""
     return size_bytes + (9 if size_bytes > 255 else 2)

@@ -1,19 +1,16 @@
-"""The zmq sockets of one client: what a connection is made with, and what its end is called.
+"""A client's ZeroMQ sockets and context.
 
-Owns the sockets and their context. Must not know who waits for them, the session or the clock.
-
-Invariants:
-    WI1 `send` never waits and never writes part of a message.
-    WI2 An end has a reason that a person can act on; it is told once, and the socket is never used
-        again.
-    WI3 No context exists before the first connection, so that what a fork copies holds none.
-    WI4 Frames are copied. pyzmq takes lent ones back by a thread of its own, which ends before the
-        last records of a program are sent, and whose lock a fork may copy while it is held.
-    WI5 Any byte is a sign of life. zmq counts whole frames only, and would cut a slow link in the
-        middle of each large batch: it sends pings, and the kernel is asked what has come.
-    WI6 What came before an end can be read, whole. So zmq is told to connect again in `NEVER_MS`,
-        long after the socket is closed. Told not to (-1), libzmq 4.3.5 drops it if the endpoint is
-        spelled as it would (so over IPv6), and aborts the process if a message is half read.
+- `send` never blocks and never writes a partial message.
+- A disconnect is reported once, with a readable reason, and the socket is not used again.
+- The context is created on the first connect, so that an unused client is safe to fork.
+- Frames are copied. pyzmq releases zero-copy frames on its own thread, which stops before the last
+  records are sent at exit, and whose lock a fork may copy while it is held.
+- Any received byte shows that the peer is alive, so liveness comes from the kernel's counters.
+  ZeroMQ sends the pings, but its heartbeat timeout is disabled. That timeout counts only whole
+  frames, and would drop a slow connection in the middle of a large batch.
+- Messages received before a disconnect must stay readable, so reconnects are postponed by
+  `NEVER_MS` instead of disabled. With a reconnect interval of -1, libzmq 4.3.5 discards them if the
+  endpoint matches its own spelling (as with IPv6), and aborts if a message is half read.
 """
 
 import contextlib
@@ -29,43 +26,44 @@ from ringlog.client.network.traffic import TCP_INFO, Counted, Traffic, Transit
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.storage.types import Buffer
 
-# Plain integers: an operation on pyzmq's flags runs 1 us of Python, more than a send takes.
+# Plain integers: an operation on pyzmq's enum flags takes 1 us, which is longer than a send.
 AT_ONCE = int(zmq.NOBLOCK)
 AT_ONCE_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 READABLE = int(zmq.POLLIN)
 
 SPARE_DESCRIPTORS = 10
-"""What a context and its first connection take."""
+"""The number of file descriptors needed by a context and its first connection."""
 SPARE_THREADS = 4
-"""A context takes two; the last of those that were tried may not be quite gone by then."""
+"""A context needs two threads. The margin covers test threads that have not fully exited yet."""
 NEVER_MS = (1 << 30) - 1
-"""Twelve days; zmq adds up to as much again, in an int."""
+"""About twelve days. ZeroMQ adds up to the same amount as jitter, and the sum must fit in an int.
+"""
 HEARTBEAT_MS = 5_000
 SILENT_MS = 15_000
-SILENT = f"the connection ended: nothing came on it for {SILENT_MS // 1_000} s"
-HUNG_UP = "the connection ended: the other side closed it"
-TURNED_AWAY = f"{ACCEPTS}, but is no ringlog broker, or has as many as it may (max_connections)"
+SILENT = f"the connection was closed after receiving nothing for {SILENT_MS // 1_000} s"
+HUNG_UP = "the connection was closed by the peer"
+TURNED_AWAY = f"{ACCEPTS}, but is not a ringlog broker or has reached max_connections"
 
 _RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER with which the kernel forgets what it has not sent."""
+"""The SO_LINGER value that makes the kernel discard unsent data on close."""
 _EVENT = struct.Struct("=HI")
-"""Of a monitor: its number and its value."""
+"""The layout of a socket monitor event: its number and its value."""
 
 _FAILED_EVENTS: dict[int, str] = {
     zmq.EVENT_DISCONNECTED: HUNG_UP,
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: TURNED_AWAY,
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: f"{ACCEPTS}, but is no ringlog broker",
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "refuses this client (authentication)",
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: f"{ACCEPTS}, but is not a ringlog broker",
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "rejected this client (authentication failed)",
     zmq.EVENT_CLOSED: "the connection was closed",
     zmq.EVENT_CONNECT_RETRIED: "the connection could not be made",
 }
 
 _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
-"""Kept from the garbage collector: there a context waits for ever for sockets that come behind."""
+"""Keeps contexts from being garbage-collected, which would block forever on their open sockets."""
 
 
 class Wire:
-    """One open connection: the socket that talks, and the one that tells what became of it."""
+    """One open connection: a DEALER socket and the monitor socket that reports its events."""
 
     __slots__ = ("_descriptor", "_traffic", "dealer", "monitor", "owed")
 
@@ -73,14 +71,18 @@ class Wire:
         self.dealer = dealer
         self.monitor = monitor
         self.owed = 0
-        """Messages sent and not answered, awaited or not: a broker answers each at most once."""
+        """The number of messages sent without a response yet.
+
+        A broker responds to each at most once.
+        """
         self._descriptor = -1
         self._traffic = Traffic()
 
     def files(self) -> tuple[int, int]:
-        """Descriptors that become readable when `has_message` or `end` may have news.
+        """Return the descriptors that signal a change in `has_message` or `disconnect_reasons`.
 
-        Only a change makes them readable: look again after each `send` and each batch of messages.
+        They are edge-triggered, so check again after each `send` and each batch of received
+        messages.
         """
         found = [socket.getsockopt(zmq.FD) for socket in (self.dealer, self.monitor)]
         assert isinstance(found[0], int)
@@ -88,36 +90,36 @@ class Wire:
         return found[0], found[1]
 
     def send(self, frames: Sequence[Buffer]) -> None:
-        """Send one message; it is lost if the connection has ended, of which `ends` tells."""
+        """Send one message, or silently drop it if the connection has closed."""
         last = len(frames) - 1
         try:
             for index, frame in enumerate(frames):
                 self.dealer.send(frame, AT_ONCE if index == last else AT_ONCE_AND_MORE)
         except zmq.Again:
-            return  # zmq has dropped its only pipe, as it does behind a bad frame
+            return  # ZeroMQ has dropped the socket's only pipe, as it does after a bad frame
         self.owed += 1
         self._traffic.on_sent(frames)
 
     def has_message(self) -> bool:
-        """Whether a message waits. Costs 1 us, the exception of a read in vain several times that.
+        """Return True if a message is waiting, and reset the descriptor's readiness.
 
-        Asking also takes note of what made the descriptor readable.
+        This takes 1 us, several times less than the exception from a failed read.
         """
         return is_readable(self.dealer)
 
     def receive(self) -> list[Buffer]:
-        """The next message; there is one."""
+        """Return the frames of the next message, which must already be waiting."""
         frames = [self.dealer.recv(AT_ONCE, copy=False)]
         while frames[-1].more:
             frames.append(self.dealer.recv(AT_ONCE, copy=False))
-        # Copied: pyzmq swallows a Ctrl-C that comes while the main thread frees a frame.
+        # Copy the data: pyzmq swallows a Ctrl-C that arrives while the main thread frees a frame.
         message: list[Buffer] = [memoryview(frame.bytes) for frame in frames]
         self.owed = max(0, self.owed - 1)
         self._traffic.on_received(message)
         return message
 
     def ends(self) -> Iterator[str]:
-        """Reasons for which the connection ended, each once, as far as they are known now."""
+        """Read the pending monitor events, and yield a reason for each failure."""
         while not self.monitor.closed and is_readable(self.monitor):
             fact, _address = self.monitor.recv_multipart(zmq.NOBLOCK)
             event, value = _EVENT.unpack(fact)
@@ -127,7 +129,7 @@ class Wire:
                 yield reason
 
     def transit(self, now_ms: int) -> Transit:
-        """What is on its way (WI5); nothing, and no silence, where that cannot be told."""
+        """Return the transfer state, or an idle state if the kernel's counters are unavailable."""
         try:
             with self._copy() as copy:
                 info = copy.getsockopt(sockets.SOL_TCP, sockets.TCP_INFO, TCP_INFO.size)
@@ -136,8 +138,8 @@ class Wire:
             return Transit()
 
     def discard_unsent(self) -> None:
-        """Before `close`: not even the kernel is to go on sending."""
-        # Once zmq has told of an end, the number may be somebody else's.
+        """Make the kernel discard unsent data when the socket closes. Call before `close`."""
+        # After a monitor event, the descriptor may have been closed and reused for another socket.
         with contextlib.suppress(OSError), self._copy() as copy:
             if not is_readable(self.monitor):
                 copy.setsockopt(sockets.SOL_SOCKET, sockets.SO_LINGER, _RESET)
@@ -146,26 +148,26 @@ class Wire:
         return sockets.fromfd(self._descriptor, sockets.AF_INET, sockets.SOCK_STREAM)
 
     def close(self, linger_ms: int) -> None:
-        """Give the sockets back; what was sent has `linger_ms` to leave."""
-        if not self.dealer.closed:  # by the garbage collector, with a loop that nobody closed
+        """Close both sockets, allowing `linger_ms` for queued messages to be sent."""
+        if not self.dealer.closed:  # the garbage collector closes it if its loop was abandoned
             self.dealer.disable_monitor()
         self.monitor.close(linger=0)
         self.dealer.close(linger=linger_ms)
 
 
 class WireMaker:
-    """Makes connections, all in one zmq context."""
+    """Creates a client's transports in one shared ZeroMQ context."""
 
     __slots__ = ("_context", "_handshake_ms")
 
     def __init__(self, handshake_ms: int) -> None:
-        """`handshake_ms`: how long the other side may take to answer zmq's greeting."""
+        """`handshake_ms` is the timeout for the ZMTP handshake."""
         self._handshake_ms = handshake_ms
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
     def connect(self, endpoint: str) -> Wire:
-        """Begin a connection to `tcp://IP:PORT`. Raises OSError: too few files or threads."""
-        # libzmq aborts the process when it runs out of them at the wrong moment.
+        """Start connecting to `tcp://IP:PORT`. Raises OSError if out of descriptors or threads."""
+        # Check first, because libzmq can abort the process when it runs out of either.
         if self._context is None:
             _try_threads()
         with contextlib.ExitStack() as spare:
@@ -187,15 +189,16 @@ class WireMaker:
         half_made.enter_context(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, 1)
-        dealer.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)  # WI6
-        # What may wait in the socket is bounded above it: by buffer_memory, with LA4, and by what
-        # was asked for. A limit here would make `send` fail amid a message.
+        dealer.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)  # -1 can drop messages in libzmq 4.3.5
+        # A high-water mark would make `send` fail in the middle of a message. The queues are
+        # already bounded by buffer_memory, by closing connections with expired payloads, and by
+        # request sizes.
         dealer.setsockopt(zmq.SNDHWM, 0)
         dealer.setsockopt(zmq.RCVHWM, 0)
         dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
         dealer.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
-        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0)  # none (WI5)
+        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0)  # disabled: it ignores partial frames
         mask = int(zmq.EVENT_CONNECTED)
         for event in _FAILED_EVENTS:
             mask |= event
@@ -205,11 +208,11 @@ class WireMaker:
 
     @property
     def is_open(self) -> bool:
-        """Whether `close` has anything to do."""
+        """True if the context exists and needs to be closed."""
         return self._context is not None
 
     def close(self) -> None:
-        """Wait until what lingers has left; every wire is closed. May take as long as that."""
+        """Terminate the context, waiting for lingering messages. Close all transports first."""
         if self._context is not None:
             self._context.term()
             _open_contexts.discard(self._context)
@@ -217,9 +220,9 @@ class WireMaker:
 
 
 def _try_threads() -> None:
-    """Raise OSError unless there is room for the threads of a context."""
+    """Raise OSError if the process cannot start enough threads for a ZeroMQ context."""
     if not threading.main_thread().is_alive():
-        return  # At the end of a program Python may refuse them, but libzmq gets its own.
+        return  # At exit Python may refuse new threads, but libzmq can still start its own.
     over, started = threading.Event(), list[threading.Thread]()
     try:
         for _ in range(SPARE_THREADS):
@@ -235,7 +238,7 @@ def _try_threads() -> None:
 
 
 def is_readable(socket: "zmq.Socket[bytes]") -> bool:
-    """Whether a message waits. Asking also takes in what made its descriptor readable."""
+    """Return True if a message is waiting, and reset the descriptor's readiness."""
     events = socket.getsockopt(zmq.EVENTS)
     assert isinstance(events, int)
     return bool(events & READABLE)

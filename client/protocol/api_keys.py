@@ -1,15 +1,10 @@
-"""The numbers of the APIs.
-
-Owns which number a request has on the wire. Must not know bodies: `client.protocol.messages` has
-the table
-that joins the two.
-"""
+"""API keys. `client.protocol.messages.APIS` maps each to its request and response types."""
 
 import enum
 
 
 class ApiKey(enum.IntEnum):
-    """What a request asks for. Numbers are never reused."""
+    """The number that identifies a request type on the wire. Numbers are never reused."""
 
     VERSIONS = 0
     METADATA = 1

@@ -1,11 +1,7 @@
-"""Many rows in as many requests as it takes.
+"""Splitting of a list of request entries into chunks that any broker accepts.
 
-Owns how much of what an application did, or holds, goes in one request. Must not know what rows
-say.
-
-Invariants:
-    PN1 Every broker takes a portion, whatever its settings; one row alone is within that.
-    PN2 Rows keep their order, and each is in one portion.
+The entries keep their order, and each is in exactly one chunk. The caller must keep a single entry
+below the chunk size.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,17 +9,20 @@ from collections.abc import Iterator, Sequence
 from ringlog.client.protocol.struct import Message, encode
 
 PORTION_BYTES = 60_000
-"""With what else a request says it stays below 64 KiB, the lowest `max_message_bytes` of brokers.
-So it takes a coordinator no longer than others can wait."""
+"""The maximum size of a chunk.
+
+It leaves space for the rest of the request within 64 KiB, the lowest `max_message_bytes` that a
+broker can have. It also limits how long one request occupies a coordinator.
+"""
 
 
 def size_of(row: Message) -> int:
-    """Bytes of a row in a request."""
+    """Return the encoded size of a request entry in bytes."""
     return len(encode(row))
 
 
 def portions(rows: Sequence[Message]) -> Iterator[slice]:
-    """Where `rows` are cut: a request for each part."""
+    """Yield one slice of `rows` for each request."""
     start = size_bytes = 0
     for place, row in enumerate(rows):
         row_bytes = size_of(row)

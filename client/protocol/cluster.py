@@ -1,21 +1,18 @@
-"""Bodies about the cluster as such: its state, plans, and a registry put right.
+"""Wire messages for cluster status, reassignment plans and registry recovery.
 
-Owns their field order on the wire, as `client.protocol.messages` does for the others. Must not know
-frames or sockets.
-
-Invariants:
-    CM1 Lists are bounded by who sends them; see `broker.handlers.cluster`.
+The field order is the wire format. The sender limits the length of each list (see
+`broker.handlers.cluster`).
 """
 
 from ringlog.client.protocol.struct import Int64, Message
 
 
 class DescribeClusterRequest(Message):
-    """How one broker sees the cluster."""
+    """Get the cluster's status as seen by one broker."""
 
 
 class BrokerStatus(Message):
-    """One broker of the cluster, as the broker that answers sees it."""
+    """A broker's status as seen by the responding broker."""
 
     broker_id: Int64
     endpoint: str
@@ -24,19 +21,19 @@ class BrokerStatus(Message):
     weight: Int64
     software_version: str
     registered: bool
-    """The registry lists it."""
+    """True if it is live in the registry."""
     connected: bool
-    """The broker that answers has a link to it (or is it)."""
+    """True if the responder is connected to it, or is this broker."""
     replicas: Int64
-    """Replicas assigned to it."""
+    """Number of replicas assigned to it."""
     preferred: Int64
-    """Partitions of which it is the preferred leader."""
+    """Number of partitions that prefer it as leader."""
     leading: Int64
-    """Partitions it leads now."""
+    """Number of partitions it leads."""
 
 
 class TopicTrouble(Message):
-    """A topic that is not whole. `partition` -1: the topic as such."""
+    """A problem with a partition, or with the whole topic if `partition` is -1."""
 
     topic: str
     partition: Int64
@@ -44,7 +41,7 @@ class TopicTrouble(Message):
 
 
 class PlanMove(Message):
-    """One partition's replicas before and after; the first is the preferred leader."""
+    """One partition's reassignment. The first replica is the preferred leader."""
 
     topic: str
     partition: Int64
@@ -52,23 +49,23 @@ class PlanMove(Message):
     after: list[Int64]
     generation: Int64
     state: str = "waiting"
-    """`waiting`, `moving`, `done`, or `dropped`: the partition is gone, or was moved otherwise."""
+    """`waiting`, `moving`, `done` or `dropped` (deleted, or reassigned by other means)."""
     percent: Int64 = 0
-    """How much of it the new replicas hold."""
+    """Progress of the copy to the new replicas."""
     obstacle: str = ""
-    """Why it does not get on, and what helps; empty: it does, or is not under way."""
+    """Why a started move is blocked, with a hint. Otherwise empty."""
 
 
 class DescribeClusterResponse(Message):
-    """The cluster as one broker sees it. Times are milliseconds since 1970."""
+    """The cluster's status. Times are Unix time in milliseconds."""
 
     cluster_id: str
     broker_id: Int64
-    """Who answers."""
+    """The responding broker."""
     controller_id: Int64
     controller_epoch: Int64
     registry: str
-    """`standalone` or the address of ZooKeeper."""
+    """The ZooKeeper address, or `standalone`."""
     registry_connected: bool
     registry_trouble: str
     registry_hint: str
@@ -81,27 +78,27 @@ class DescribeClusterResponse(Message):
     troubles: list[TopicTrouble]
     """At most 1,000."""
     pending_deletions: Int64
-    """Deleted topics whose directories some absent broker still holds."""
+    """Number of deleted topics that still have directories on a broker that is down."""
     warnings: list[str]
     moves: list[PlanMove]
-    """Partitions that move now. At most 1,000."""
+    """Reassignments in progress, at most 1,000."""
 
 
 class MakePlanRequest(Message):
-    """Compute a plan and keep it; nothing moves. Ask the controller."""
+    """Compute and store a reassignment plan without applying it. Sent to the controller."""
 
     kind: str
     """`join`, `decommission`, `replace` or `weight`."""
     broker_id: Int64
     by_broker_id: Int64
-    """`replace`: who takes over; else -1."""
+    """The replacement broker for `replace`, otherwise -1."""
     weight: Int64
-    """`weight`: the new one; else 0."""
+    """The new weight for `weight`, otherwise 0."""
     timeout_ms: Int64
 
 
 class PlanDescription(Message):
-    """A plan that was kept. `replicas`: of all partitions looked at."""
+    """A stored plan. `replicas` is the number of replicas that the planner considered."""
 
     plan_id: str
     kind: str
@@ -113,43 +110,44 @@ class PlanDescription(Message):
     replicas: Int64
     moves: list[PlanMove]
     state: str = "made"
-    """`made`, `stale` (made, and its replicas were moved since), `running`, `cancelling`, `done` or
-    `cancelled`."""
+    """`made`, `stale` (its replicas moved before it was applied), `running`, `cancelling`, `done`
+    or `cancelled`.
+    """
     max_bytes_per_second: Int64 = 0
-    """Most that one broker sends to new replicas; 0: it was never carried out."""
+    """Each broker's copy rate limit, or 0 if never applied."""
     waits_because: str = ""
-    """Why the next move does not begin though it could; empty: it does, or none is left."""
+    """Why the next move cannot start. Empty if nothing blocks it."""
 
 
 class ApplyPlanRequest(Message):
-    """Carry a plan out, or change the speed of one that runs. Ask the controller."""
+    """Start a plan, or change a running plan's rate limit. Sent to the controller."""
 
     plan_id: str
     max_bytes_per_second: Int64
-    """0: as the broker is set."""
+    """0 uses the broker's setting."""
     timeout_ms: Int64
 
 
 class CancelPlanRequest(Message):
-    """End a plan: what moves goes back, or to its end where that is nearer. Ask the controller."""
+    """Cancel a plan. Moves in progress roll back, or finish if closer. Sent to the controller."""
 
     plan_id: str
     timeout_ms: Int64
 
 
 class ListPlansRequest(Message):
-    """Plans that were kept, the newest first. Ask any broker of a cluster."""
+    """List the stored plans. Sent to any broker of a cluster."""
 
     timeout_ms: Int64
 
 
 class ListPlansResponse(Message):
-    """The plans."""
+    """The stored plans, newest first."""
 
     plans: list[PlanDescription]
 
 
 class RepublishRequest(Message):
-    """Write what this broker knows into a registry that was wiped or put back."""
+    """Write this broker's cached metadata to a wiped or restored registry."""
 
     timeout_ms: Int64

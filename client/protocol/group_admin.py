@@ -1,44 +1,40 @@
-"""Bodies with which consumer groups are looked at and changed from outside.
-
-Owns their field order on the wire, as `client.protocol.groups` does for those of members. Must not
-know frames, sockets, nor what a coordinator decides.
-"""
+"""Wire messages for consumer group administration. The field order is the wire format."""
 
 from ringlog.client.protocol.groups import GroupSettings, PartitionSet
 from ringlog.client.protocol.struct import Int64, Message
 
 
 class ListGroupsRequest(Message):
-    """Groups coordinated by the leader of one partition of `__groups`."""
+    """List the groups of one `__groups` partition. Sent to its leader."""
 
     partition: Int64
 
 
 class GroupRow(Message):
-    """One group."""
+    """The summary of a group."""
 
     group_id: str
     state: str
-    """`empty`, `stable`, `reconciling`."""
+    """`empty`, `stable` or `reconciling`."""
     group_mode: str
     members: Int64
     topics: list[str]
 
 
 class ListGroupsResponse(Message):
-    """Sorted by id."""
+    """The groups, sorted by id."""
 
     groups: list[GroupRow]
 
 
 class DescribeGroupRequest(Message):
-    """All that is known about a group."""
+    """Describe a group's settings, members and progress."""
 
     group_id: str
 
 
 class MemberDescription(Message):
-    """One member."""
+    """A member of a group."""
 
     member_id: str
     client_id: str
@@ -46,42 +42,42 @@ class MemberDescription(Message):
     topics: list[str]
     owned: list[PartitionSet]
     idle_ms: Int64
-    """Since its last heartbeat."""
+    """Time since the last heartbeat."""
 
 
 class GroupPartition(Message):
-    """A partition's ledger. Offsets -1: not known."""
+    """A group's progress in one partition. Unknown offsets are -1."""
 
     topic: str
     topic_uuid: bytes
     partition: Int64
     owner: str
-    """Member id; empty: nobody (mode `shared`: everybody)."""
+    """The owner's member id. Empty if unowned or in `shared` mode."""
     committed: Int64
     leader_epoch: Int64
     metadata: str
     log_start: Int64
     high_watermark: Int64
     unsettled: Int64
-    """Settled ranges and retries that wait behind the committed offset."""
+    """Number of ranges tracked above the committed offset."""
     retrying: Int64
-    """Records waiting for another attempt."""
+    """Records waiting for a retry."""
     parking: Int64
-    """Records on their way to the dead letters."""
+    """Records being dead-lettered."""
     parked: Int64
-    """Records that went there, ever."""
+    """Total records dead-lettered."""
     lost: Int64
-    """Records that retention took before they were settled, ever."""
+    """Total records deleted by retention before they were finished."""
     trouble: str
     hint: str
     rejected: Int64 = 0
-    """Records that were rejected without dead letters, ever: they were dropped."""
+    """Total rejected records dropped because dead letters are disabled."""
     rewound: Int64 = 0
-    """Settled records that their log has lost, ever: the group went back for their offsets."""
+    """Total finished records that the log lost, making the group rewind."""
 
 
 class DescribeGroupResponse(Message):
-    """As the coordinator sees it, committed."""
+    """The group's committed state."""
 
     group_id: str
     state: str
@@ -89,28 +85,28 @@ class DescribeGroupResponse(Message):
     members: list[MemberDescription]
     partitions: list[GroupPartition]
     coordinator: Int64
-    """Broker id."""
+    """The coordinator's broker id."""
     health: str
     why: str
     hint: str
 
 
 class AlterGroupRequest(Message):
-    """Change settings; the mode only while the group is empty."""
+    """Change a group's settings. Changing the mode requires an empty group."""
 
     group_id: str
     settings: GroupSettings
 
 
 class ResetPartition(Message):
-    """Where a partition goes on."""
+    """The new committed offset of a partition."""
 
     partition: Int64
     offset: Int64
 
 
 class ResetGroupRequest(Message):
-    """Move committed offsets of one topic, while the group is empty or with `force`."""
+    """Set a topic's committed offsets. Requires an empty group, or `force`."""
 
     group_id: str
     topic: str
@@ -120,6 +116,6 @@ class ResetGroupRequest(Message):
 
 
 class DeleteGroupRequest(Message):
-    """Forget a group without members, its offsets and ledgers. Topics stay."""
+    """Delete an empty group and its progress. No topics are deleted."""
 
     group_id: str

@@ -1,18 +1,14 @@
-"""Bodies about consumer groups: membership, settlement, offsets.
+"""Wire messages for group membership, acknowledgements, leases and offsets.
 
-Owns their field order on the wire, as `client.protocol.messages` does for the others. Must not know
-frames, sockets, nor what a coordinator decides.
+The field order is the wire format. The heartbeat follows KIP-848, and leases and acknowledgements
+follow KIP-932.
 
-A group's coordinator is the leader of partition `crc32(group id) % 16` of the topic `__groups`
-(`coordinator_partition`). Offset ranges travel flat: `[start, end, start, end, ...]`, ends
-exclusive, sorted, not touching.
-
-Invariants:
-    GM1 Every request of a member carries its id and epoch; whoever was put out is told so by an
-        error, never answered as if it were still in.
-    GM2 Times to come travel as milliseconds from now: clocks of client and broker may differ.
-
-Source: KIP-848 (one heartbeat for join, leave and reconciliation), KIP-932 (acquire, verdicts).
+- A group's coordinator is the leader of partition `crc32(group id) % 16` of `__groups`.
+- A record is *finished* ("settled" in field names) when the group will not deliver it again.
+- A *flat* list of offset ranges is `[start, end, start, end, ...]`. The ends are exclusive, and the
+  ranges are sorted and not adjacent.
+- Every request from a member carries its id and epoch. A removed member always gets an error.
+- Future times are sent as delays in milliseconds, because client and broker clocks may differ.
 """
 
 import zlib
@@ -23,22 +19,25 @@ from ringlog.client.protocol.struct import Int64, Message
 GROUPS_TOPIC = "__groups"
 GROUP_PARTITIONS = 16
 JOINING = 0
-"""Member epoch of a heartbeat that asks to be let in."""
+"""The member epoch of a heartbeat that joins the group."""
 LEAVING = -1
-"""Member epoch of a heartbeat that says goodbye: what is held goes back, no attempt counted."""
+"""The member epoch of a leave request. In-flight records are released without counting an attempt.
+"""
 FAILING = -2
-"""The same of a member that failed and cannot say with which record: judged like a lost one."""
+"""The member epoch of a leave request after a failure that the member cannot attribute to a record.
+The coordinator treats it like an expired session.
+"""
 NO_OFFSET = -1
 MAX_METADATA_BYTES = 4_096
 
 
 def coordinator_partition(group_id: str) -> int:
-    """Partition of `__groups` whose leader coordinates a group."""
+    """Return the `__groups` partition whose leader coordinates the group."""
     return zlib.crc32(group_id.encode()) % GROUP_PARTITIONS
 
 
 class GroupSettings(Message):
-    """Settings of a group. None: not named by who asks (or, in `AlterGroup`, left as it is)."""
+    """A group's settings. None means unspecified, or unchanged in `AlterGroupRequest`."""
 
     group_mode: str | None = None
     """`ordered` (alias `failover`), `exclusive` or `shared`."""
@@ -53,7 +52,7 @@ class GroupSettings(Message):
     max_processing_ms: Int64 | None = None
     session_timeout_ms: Int64 | None = None
     dead_letter_topic: str | None = None
-    """`auto`, a topic's name, or empty: off."""
+    """`auto`, a topic name, or empty to disable dead letters."""
 
 
 DAY_MS = 86_400_000
@@ -65,25 +64,27 @@ LIMITS = {
     "max_processing_ms": (100, 7 * DAY_MS),
     "session_timeout_ms": (1_000, 3_600_000),
 }
-"""Smallest and largest value of a setting, both inclusive."""
+"""The inclusive (minimum, maximum) of each numeric group setting."""
 
 
 def check_limits(name: str, value: int) -> int:
-    """Return `value` if that setting may have it. Raises InvalidGroup."""
+    """Return `value` if it is within the setting's limits. Raises InvalidGroup."""
     low, high = LIMITS[name]
     if not low <= value <= high:
-        raise InvalidGroup(f"{name} is {value}", hint=f"it may be {low} to {high}")
+        raise InvalidGroup(
+            f"{name} is {value}, which is out of range", hint=f"use a value from {low} to {high}"
+        )
     return value
 
 
-# -- Before a group's first member ---------------------------------------------------------
+# -- Internal topics -----------------------------------------------------------------------
 
 
 class PrepareGroupRequest(Message):
-    """Make `__groups` and the dead-letter topics of `topics`, unless they exist. To the controller.
+    """Create `__groups` and the dead-letter topics for `topics`. Sent to the controller.
 
-    A member asks for `__groups` alone, where its metadata lacks it: without a registry groups go
-    on. A coordinator asks for the dead letters of a topic when there is the first one.
+    Existing topics are kept. A member sends this only if its metadata lacks `__groups`, so groups
+    keep working while the registry is down. A coordinator sends it for a topic's first dead letter.
     """
 
     group_id: str
@@ -94,7 +95,7 @@ class PrepareGroupRequest(Message):
 
 
 class PrepareGroupResponse(Message):
-    """`dead_letter_topics[i]` belongs to `topics[i]`; empty: off."""
+    """The dead-letter topic for each requested topic. Empty if disabled."""
 
     dead_letter_topics: list[str]
 
@@ -103,7 +104,7 @@ class PrepareGroupResponse(Message):
 
 
 class PartitionSet(Message):
-    """Partitions of one topic."""
+    """A set of partitions of one topic."""
 
     topic: str
     topic_uuid: bytes
@@ -111,7 +112,7 @@ class PartitionSet(Message):
 
 
 class Extent(Message):
-    """How far a member may have handed out records of a partition: below `end`."""
+    """The exclusive upper bound of the offsets that a member may have delivered."""
 
     topic_uuid: bytes
     partition: Int64
@@ -119,85 +120,88 @@ class Extent(Message):
 
 
 class Retry(Message):
-    """Records [start, end) that failed and are to be delivered again."""
+    """Failed records [start, end) that are to be redelivered."""
 
     start: Int64
     end: Int64
     attempt: Int64
-    """Number of the next delivery: 2 after the first failure."""
+    """The next attempt number: 2 after the first failure."""
     wait_ms: Int64
-    """Time until they may be handed out; 0: now."""
+    """Time until the retry is due."""
 
 
 class LedgerView(Message):
-    """What a new owner needs to know of a partition."""
+    """A partition's progress, as needed by its new owner."""
 
     committed: Int64
-    """Everything below is settled; `NO_OFFSET`: nothing was ever committed, see `Begin`."""
+    """The first unfinished offset, or -1 if nothing was ever committed."""
     leader_epoch: Int64
     settled: list[Int64]
-    """Settled ranges above `committed`."""
+    """Finished ranges above `committed`, flat: `[start, end, start, end, ...]`."""
     retries: list[Retry]
     parking: list[Int64]
-    """Ranges on their way to the dead-letter topic: not to be handed out."""
+    """Flat ranges being dead-lettered, which must not be delivered."""
     careful_until: Int64
-    """Below this offset records are handed out alone: each is named as `SettlePartition.alone`
-    before, and while it is out the member hands out nothing else of any partition."""
+    """Records below this offset are poison suspects.
+
+    The member announces each isolation batch in `SettlePartition.alone`, and delivers nothing else
+    while it is in flight.
+    """
     log_epoch: Int64 = -1
-    """Leader epoch of the log that its offsets are of; -1: not known."""
+    """The leader epoch to which these offsets refer, or -1."""
 
 
 class Grant(Message):
-    """A partition that the member is to hold. `ledger` only where it may be new to it."""
+    """A partition assigned to the member. `ledger` is set only if it may be newly assigned."""
 
     topic: str
     topic_uuid: bytes
     partition: Int64
     epoch: Int64
-    """Member epoch of the grant: verdicts of older epochs are refused."""
+    """The member epoch of the assignment. Acks from older epochs are rejected."""
     ledger: LedgerView | None = None
     from_start: bool = False
-    """It came after the group began with a topic of this name: no record of it is too old."""
+    """Read from offset 0: the partition was added or recreated after the group started."""
 
 
 class Hanging(Message):
-    """Nothing that this member began ends: it can begin with nothing new."""
+    """A member's report that its handlers are hung and it cannot start new work."""
 
     why: str
     hint: str
     keeps: list[PartitionSet]
-    """What it is busy with: that stays with it, and others get the rest."""
+    """The partitions that it is working on. The others are reassigned."""
 
 
 class GroupHeartbeatRequest(Message):
-    """Join, stay, reconcile, leave. The answer waits up to `wait_ms` while nothing changes."""
+    """Join, stay in or leave a group. Waits up to `wait_ms` for a change."""
 
     group_id: str
     member_id: str
-    """32 hex digits, made by the member."""
+    """32 hex digits, chosen by the member."""
     member_epoch: Int64
     client_id: str
     wait_ms: Int64
     topics: list[str] | None = None
-    """Subscription; named when joining and when it changes."""
+    """The subscription. Sent on joining and when it changes."""
     settings: GroupSettings | None = None
-    """Named when joining."""
+    """Sent on joining."""
     owned: list[PartitionSet] | None = None
-    """All partitions it holds, after its latest revocation was settled; None: as said before."""
+    """The partitions still owned after the last completed revocation. None if unchanged."""
     extents: list[Extent] | None = None
     hanging: Hanging | None = None
-    """Named in each heartbeat as long as it lasts."""
+    """Sent in every heartbeat while the member is hung."""
 
 
 class GroupHeartbeatResponse(Message):
-    """What the member is to hold. What it owns and is not named it gives back."""
+    """The member's assignment. It must release any partition that is not listed."""
 
     member_epoch: Int64
     heartbeat_interval_ms: Int64
     settings: GroupSettings
-    """Those in force, every field named."""
+    """The effective value of every setting."""
     assignment: list[Grant] | None = None
-    """All partitions to hold; None: as said before."""
+    """The full assignment. None if unchanged."""
     health: str = "ok"
     """`ok`, `waiting` or `stuck`."""
     why: str = ""
@@ -207,36 +211,42 @@ class GroupHeartbeatResponse(Message):
 # -- Delivery ------------------------------------------------------------------------------
 
 NACK, ACK_TIMEOUT, REJECT, GIVEN_BACK = range(4)
-"""Kinds of a failed delivery: come again; took too long; straight to the dead letters; nobody got
-to it: come again at once, no attempt counted."""
+"""Values of `Failure.kind`: nacked, timed out, rejected (dead-letter at once), and released without
+being processed (redeliver at once, without counting an attempt).
+"""
 
 
 class Failure(Message):
-    """Records [start, end) that were not processed."""
+    """Records [start, end) that failed or were released unprocessed."""
 
     start: Int64
     end: Int64
     kind: Int64
     delay_ms: Int64
-    """Wait before the next delivery; -1: the group's backoff."""
+    """The retry delay, or -1 for the group's backoff."""
     reason: str
     attempt: Int64
-    """Number of the delivery that failed: a verdict that is sent twice counts once."""
+    """The attempt that failed, so that a resent failure counts once."""
 
 
 USUAL_ATTEMPTS = 4
-"""`max_attempts` by default. A record beyond it may go on failing for long: the others do not
-wait for it."""
+"""The default `max_attempts`.
+
+A record with more attempts may keep failing for a long time, so other records do not wait for it.
+"""
 
 NO_LOT = -2
-"""As `SettlePartition.alone`: what is left of the last lot is not handed out."""
+"""A value of `SettlePartition.alone`: the rest of the last isolation batch will not be delivered.
+"""
 
 NO_CARE = -3
-"""Likewise: the member waits for more before it settles, so nothing that it reads comes in lots."""
+"""A value of `SettlePartition.alone` that asks to end isolation in all of the member's partitions,
+because the application waits for more records before it acknowledges any.
+"""
 
 
 class SettlePartition(Message):
-    """Verdicts on records of one partition."""
+    """Acks and failures for one partition."""
 
     topic_uuid: bytes
     partition: Int64
@@ -246,58 +256,61 @@ class SettlePartition(Message):
     handed_end: Int64
     """As `Extent.end`."""
     alone: Int64 = NO_OFFSET
-    """Below `careful_until`: the first record of the next lot, handed out once this is answered.
-    -2 (`NO_LOT`): the last one is over. -3 (`NO_CARE`): so is care, in all the member reads."""
+    """The first offset of the next isolation batch, delivered after the response. -2 ends the last
+    batch, and -3 asks to end isolation in all of the member's partitions.
+    """
     read: tuple[tuple[Int64, Int64], ...] = ()
-    """(leader epoch, exclusive end) of what it has fetched since the grant, of the newest epochs.
-    Where the log has lost any of that, the member is fenced: it has other records in hand."""
+    """(leader epoch, end offset) fetched in the newest epochs since the assignment.
+
+    The member is fenced if the log has lost any of those records.
+    """
 
 
 class SettleRequest(Message):
-    """Verdicts of one member. Repeating one changes nothing: what is settled stays settled."""
+    """Ack, nack, reject or release records. Idempotent."""
 
     group_id: str
     member_id: str
     member_epoch: Int64
     partitions: list[SettlePartition]
     handlers: Int64 = 1
-    """How many records the member works on at once."""
+    """The number of records that the member processes concurrently."""
 
 
 class SettleResult(Message):
-    """What became of it. Committed when this is read."""
+    """The committed result for one partition."""
 
     committed: Int64
     retries: list[Retry]
-    """For each failure that comes again."""
+    """The retries scheduled for the reported failures."""
     parking: list[Int64]
-    """Flat ranges that go to the dead letters."""
+    """Flat ranges being dead-lettered."""
     is_full: bool
-    """`max_unsettled` is reached: hand out nothing more of it until the oldest is settled."""
+    """Too many ranges are tracked. Deliver no new records until the oldest finish."""
     error: ErrorInfo | None = None
     alone_end: Int64 = NO_OFFSET
-    """Exclusive end of the lot that begins at `SettlePartition.alone`; NO_OFFSET: one record."""
+    """The exclusive end of the announced isolation batch, or -1 for a single record."""
     keeps_care: bool = False
-    """`NO_CARE` is refused: it was granted too often with the committed offset where it is."""
+    """Isolation was not ended, as that happened too often at this committed offset."""
 
 
 class SettleResponse(Message):
-    """`results[i]` belongs to `partitions[i]` of the request."""
+    """One result per requested partition, in order."""
 
     results: list[SettleResult]
 
 
 class HeldRanges(Message):
-    """Records of a partition that a member has leases of, as it knows."""
+    """The leases that a member knows it holds in one partition."""
 
     topic_uuid: bytes
     partition: Int64
     ranges: list[Int64]
-    """Flat."""
+    """Flat ranges."""
 
 
 class AcquireRequest(Message):
-    """Mode `shared`: take records to process. Held back up to `wait_ms` while there are none."""
+    """Lease records in `shared` mode. Waits up to `wait_ms` if there are none."""
 
     group_id: str
     member_id: str
@@ -305,11 +318,11 @@ class AcquireRequest(Message):
     max_records: Int64
     wait_ms: Int64
     held: list[HeldRanges] | None = None
-    """All that it has in hand; leases beside it are told again. None: it does not say."""
+    """If set, the member's leases that are missing from this list are sent again."""
     paused: tuple[tuple[bytes, Int64], ...] = ()
-    """(topic UUID, partition) of which it wants nothing."""
+    """(topic UUID, partition) pairs to skip."""
     handlers: Int64 = 1
-    """As in `SettleRequest`: a lot may have so many records, whatever `max_records` says."""
+    """As in `SettleRequest`. An isolation batch may have this size despite `max_records`."""
 
 
 class Acquired(Message):
@@ -324,7 +337,7 @@ class Acquired(Message):
 
 
 class Gap(Message):
-    """Records [start, end) that were deleted while they were neither settled nor leased."""
+    """Unfinished, unleased records [start, end) that were deleted from the log."""
 
     topic: str
     partition: Int64
@@ -333,20 +346,20 @@ class Gap(Message):
 
 
 class AcquireResponse(Message):
-    """What was taken."""
+    """The newly leased records."""
 
     ranges: list[Acquired]
     gaps: tuple[Gap, ...] = ()
-    """Each is told to one member."""
+    """Each gap is reported to one member only."""
     is_isolating: bool = False
-    """Whether records may be kept back, behind a loss, until the member has settled all it has."""
+    """Poison isolation may withhold records until the member has acknowledged all it holds."""
 
 
 # -- Offsets -------------------------------------------------------------------------------
 
 
 class CommitPartition(Message):
-    """Everything below `offset` is settled; if that goes back, nothing from it on."""
+    """Mark all records below `offset` finished. A rewind marks the rest unfinished."""
 
     topic: str
     topic_uuid: bytes
@@ -355,18 +368,21 @@ class CommitPartition(Message):
     leader_epoch: Int64 = -1
     metadata: str = ""
     only_forward: bool = False
-    """It never goes back: sent again, it may meet the offset that it has led to."""
+    """Never rewind, which makes the commit safe to resend."""
     is_seek: bool = False
-    """The member reads from there: it counts as it is, also where retention has passed it."""
+    """The commit is a seek: use `offset` even if it is below the log start."""
     read: tuple[tuple[Int64, Int64], ...] = ()
     """As in `SettlePartition`."""
     read_before: tuple[tuple[Int64, Int64], ...] = ()
-    """The same of earlier grants, as far as `offset` may stem from it. Where the log has lost any
-    of that and the commit would pass its offsets, it is refused; the member keeps the partition."""
+    """`read` for earlier assignments.
+
+    If the commit would pass any of those records that were lost, it is rejected but the member
+    keeps the partition.
+    """
 
 
 class CommitOffsetsRequest(Message):
-    """Move committed offsets, either way. `only_first`: only where there is none (a beginning)."""
+    """Move committed offsets forward or back. `only_first` sets only missing offsets."""
 
     group_id: str
     member_id: str
@@ -376,20 +392,20 @@ class CommitOffsetsRequest(Message):
 
 
 class CommitResult(Message):
-    """The ledger in force."""
+    """The partition's progress after the commit."""
 
     ledger: LedgerView | None
     error: ErrorInfo | None = None
 
 
 class CommitOffsetsResponse(Message):
-    """`results[i]` belongs to `partitions[i]` of the request."""
+    """One result per requested partition, in order."""
 
     results: list[CommitResult]
 
 
 class CommittedPartition(Message):
-    """A committed offset; `NO_OFFSET`: none."""
+    """A partition's committed offset, or -1 if it has none."""
 
     topic: str
     topic_uuid: bytes
@@ -398,11 +414,11 @@ class CommittedPartition(Message):
     leader_epoch: Int64
     metadata: str
     settled: tuple[Int64, ...] = ()
-    """Settled ranges above `offset`, flat, where they are asked for."""
+    """Flat finished ranges above `offset`, if `with_settled` was set."""
 
 
 class FetchCommittedRequest(Message):
-    """Committed offsets of a group, of the topics named or of all (None)."""
+    """Get a group's committed offsets for `topics`, or for all topics if None."""
 
     group_id: str
     topics: list[str] | None = None
@@ -410,6 +426,6 @@ class FetchCommittedRequest(Message):
 
 
 class FetchCommittedResponse(Message):
-    """Partitions that have one."""
+    """The partitions that have a committed offset."""
 
     partitions: list[CommittedPartition]

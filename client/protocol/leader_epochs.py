@@ -1,15 +1,9 @@
-"""Leader epochs as the marks of a log: where each begins, and how far a reader got in each.
+"""Detection of log truncation by leader epoch, as in KIP-101 and KIP-320.
 
-Owns how the two are compared. Must not know who tells them, nor what follows from a difference.
-
-One leader writes one log, so epoch and offset name a record. What a leader has served stands before
-the next epoch in the logs of all its successors, unless it was lost.
-
-Invariants:
-    EP1 Who has read records of an epoch behind the place where a later one begins has read what
-        that log has lost; a change of leaders alone never looks like that.
-
-Source: KIP-101 (history of leader epochs), KIP-320 (readers that check it).
+Each epoch has one leader, so an epoch and an offset together identify a record. Every record that a
+leader has served precedes the next epoch in the logs of all later leaders, unless it was lost. If a
+consumer has read records of an epoch beyond the offset at which a later epoch starts, the log has
+therefore lost them. An ordinary leader change never has this effect.
 """
 
 from collections.abc import Sequence
@@ -19,36 +13,39 @@ from ringlog.client.protocol.struct import Int64
 NO_EPOCH = -1
 
 EpochOffsets = tuple[tuple[Int64, Int64], ...]
-"""(leader epoch, offset), ascending."""
+"""(leader epoch, offset) pairs in ascending order."""
 
 _KEPT = 3
-"""Epochs that a reader names: it tells of them long before it has met so many more."""
+"""The number of recent epochs that a consumer tracks. It reports each long before it is evicted."""
 
 
 def end_of(starts: Sequence[tuple[int, int]], epoch: int) -> int | None:
-    """Where the first epoch behind `epoch` begins, of a log with these `starts`; None: none has."""
+    """Return the start offset of the first epoch after `epoch`, or None if there is none."""
     return next((start for later, start in starts if later > epoch), None)
 
 
 def has_lost(starts: EpochOffsets, read: EpochOffsets) -> bool:
-    """Whether a log with these `starts` has lost any of what was `read` (`EpochsRead.ends`)."""
+    """Return True if a log with epoch `starts` lost records in `read` (`EpochsRead.ends`)."""
     ends = ((end_of(starts, epoch), end) for epoch, end in read)
     return any(kept is not None and kept < end for kept, end in ends)
 
 
 class EpochsRead:
-    """What was fetched of one partition since it was granted, whatever was sought meanwhile."""
+    """The furthest offset fetched in each leader epoch since a partition was assigned.
+
+    Seeks do not reset this history.
+    """
 
     __slots__ = ("ends", "is_doubted")
 
     def __init__(self) -> None:
         self.ends: EpochOffsets = ()
-        """Of the newest epochs: the exclusive end of what was fetched of each."""
+        """(leader epoch, exclusive end of the fetched records) for the newest epochs."""
         self.is_doubted = False
-        """Whether a leader has said that it has other records there, since `ends` was told."""
+        """True if a leader has reported a diverged log since `ends` was sent to the coordinator."""
 
     def note(self, epoch: int, end: int) -> None:
-        """A batch of `epoch` that ends at `end` was fetched."""
+        """Record that a batch of leader epoch `epoch`, ending at `end`, was fetched."""
         ends = dict(self.ends)
         ends[epoch] = max(end, ends.get(epoch, 0))
         self.ends = tuple(sorted(ends.items())[-_KEPT:])

@@ -1,14 +1,13 @@
-"""Request and response bodies, typed, and the table of APIs.
+"""Wire messages for metadata, topics, produce and fetch, and the table of all APIs.
 
-Owns the field order on the wire (arrays), and so `docs/protocol.md`. Must not know frames or
-sockets. A version adds trailing fields with defaults; an older reader ignores those it knows not.
+Bodies are encoded as arrays, so the field order is the wire format. A new version may only append
+fields with defaults, which older readers ignore. The docstrings become docs/protocol.md.
 
-Invariants:
-    M1  Structs decode strictly: wrong types and missing fields are refused by msgspec.
-    M2  Produce: `partitions[i]` goes with payload frame i, which holds exactly one batch.
-    M3  Fetch response: a result with data names its payload frame by index; frames hold whole
-        batches, the first of which contains the offset asked for.
-    M4  Topic UUIDs are 16 bytes, or empty for "whatever topic has this name now".
+- Decoding is strict: wrong types and missing fields are rejected.
+- In a produce request, payload frame i holds exactly one batch for `partitions[i]`.
+- In a fetch response, each result with data gives the index of its payload frame. The frame holds
+  whole batches, and the first one contains the requested offset.
+- A topic UUID has 16 bytes. An empty UUID matches whichever topic currently has the name.
 """
 
 from typing import NamedTuple
@@ -64,27 +63,30 @@ from ringlog.client.protocol.struct import Int64
 from ringlog.client.protocol.struct import Message as Message
 
 LATEST = -1
-"""ListOffsets timestamp: the high watermark."""
+"""The ListOffsets timestamp that selects the high watermark."""
 
 EARLIEST = -2
-"""ListOffsets timestamp: the log start offset."""
+"""The ListOffsets timestamp that selects the log start offset."""
 
 ACKS_ALL = -1
-"""Answer when flushed on a majority."""
+"""The `acks` value that waits until a majority of the replicas has flushed the batch."""
 
 
 # -- Versions: the first request on a connection -----------------------------------------
 
 
 class VersionsRequest(Message):
-    """Who asks. Names are for logs and for the spare places of coordinators; no identity."""
+    """The connection handshake.
+
+    The unauthenticated name is used for logs and to give coordinators reserved connections.
+    """
 
     client_name: str
     client_version: str
 
 
 class ApiVersions(Message):
-    """One API with the versions this broker speaks, both ends inclusive."""
+    """The inclusive range of versions that the broker supports for an API."""
 
     api_key: Int64
     min_version: Int64
@@ -92,41 +94,41 @@ class ApiVersions(Message):
 
 
 class VersionsResponse(Message):
-    """What the broker is and what it accepts."""
+    """The broker's identity, supported APIs and limits."""
 
     cluster_id: str
     broker_id: Int64
     broker_version: str
     apis: list[ApiVersions]
     max_message_bytes: Int64
-    """Largest payload frame, in bytes."""
+    """The maximum size of a payload frame."""
     max_payload_frames: Int64
     now_ms: Int64
-    """Wall clock of the broker, milliseconds since 1970."""
+    """The broker's clock, as Unix time in milliseconds."""
 
 
 # -- Metadata -----------------------------------------------------------------------------
 
 
 class MetadataRequest(Message):
-    """`topics` None means all (without internal ones)."""
+    """Get metadata for `topics`, or for all non-internal topics if None."""
 
     topics: list[str] | None = None
     for_use: bool = False
-    """A topic that is being made refuses the whole request, for the moment, and not its row."""
+    """Fail the whole request with a retriable error if a topic is still being created."""
 
 
 class BrokerEndpoint(Message):
-    """A broker and the address its clients should use."""
+    """A broker and its client address."""
 
     broker_id: Int64
     endpoint: str
-    """`host:port`, as advertised."""
+    """The advertised `host:port`."""
     rack: str = ""
 
 
 class PartitionMetadata(Message, gc=False):
-    """Who leads one partition. `leader` -1: nobody; then `error` says why."""
+    """A partition's leader and replicas. If `leader` is -1, `error` gives the reason."""
 
     partition: Int64
     leader: Int64
@@ -136,20 +138,20 @@ class PartitionMetadata(Message, gc=False):
 
 
 class TopicMetadata(Message):
-    """One topic; with an `error` no partitions. If it then has a UUID, it is there, not online."""
+    """A topic. With an `error` it has no partitions, and a UUID means it is not online."""
 
     name: str
     topic_uuid: bytes
     partitions: list[PartitionMetadata]
     error: ErrorInfo | None = None
     dead_letter_of: str = ""
-    """Whose dead letters it holds, as `<topic UUID in hex>:<group id>`; empty: nobody's."""
+    """For a dead-letter topic, its owner as `<topic UUID in hex>:<group id>`."""
     max_batch_bytes: Int64 = 0
-    """Its `max.message.bytes`; 0: not told."""
+    """The topic's `max.message.bytes`, or 0 if not reported."""
 
 
 class MetadataResponse(Message):
-    """Brokers and the topics asked for, in the order asked."""
+    """The brokers, and the requested topics in order."""
 
     cluster_id: str
     controller_id: Int64
@@ -161,13 +163,14 @@ class MetadataResponse(Message):
 
 
 class CreateTopicRequest(Message):
-    """`request_id` (16 random bytes) makes a retry after a lost answer succeed once."""
+    """Create a topic. `request_id` (16 random bytes) makes retries idempotent."""
 
     name: str
     partitions: Int64
     replication_factor: Int64
-    """-1: 3, or the number of brokers where fewer are known, refused while too few of these are
-    there; 1 with weak settings."""
+    """-1 means 3 (at most the number of known brokers, failing if too few are live), or 1 with weak
+    durability settings.
+    """
     config: dict[str, str]
     request_id: bytes
     timeout_ms: Int64
@@ -178,13 +181,13 @@ class CreateTopicResponse(Message):
 
     topic_uuid: bytes
     replication_factor: Int64 = 0
-    """0: an older broker does not tell."""
+    """0 if not reported."""
     warnings: tuple[str, ...] = ()
-    """What works and should be known."""
+    """Risks of the configuration."""
 
 
 class DeleteTopicRequest(Message):
-    """Delete by name; a `topic_uuid` that is not the present one is refused."""
+    """Delete a topic. Rejected if `topic_uuid` does not match."""
 
     name: str
     topic_uuid: bytes
@@ -192,17 +195,17 @@ class DeleteTopicRequest(Message):
 
 
 class Done(Message):
-    """Answer of requests that have nothing to say but success."""
+    """An empty success response."""
 
 
 class DescribeTopicRequest(Message):
-    """One topic, in full."""
+    """Describe a topic and its partitions."""
 
     name: str
 
 
 class PartitionDescription(Message):
-    """State of one partition on this broker. Offsets as in design words; sizes in bytes."""
+    """A partition's state on this broker. End offsets are exclusive."""
 
     partition: Int64
     leader: Int64
@@ -214,15 +217,16 @@ class PartitionDescription(Message):
     size_bytes: Int64
     error: ErrorInfo | None = None
     conditions: tuple[str, ...] = ()
-    """Of each of `replicas`, as the broker that answers sees it: `leading`, `following`,
-    `waiting` (nobody leads), `no link`, `not there`, `learner, does not vote`, `being fetched
-    anew`, or a few words on why it does none of it. Empty: an older broker does not tell."""
+    """The state of each replica: `leading`, `following`, `waiting` (no leader), `no link`
+    (unreachable), `not there` (down), `learner, does not vote`, `being fetched anew`
+    (re-replicating), or other text.
+    """
     adding_replicas: tuple[Int64, ...] = ()
-    """Brokers that a plan is filling; they are not among `replicas` yet."""
+    """Brokers being added by a reassignment, not yet in `replicas`."""
 
 
 class DescribeTopicResponse(Message):
-    """`config` holds every setting with its value in force; `overrides` those set by hand."""
+    """`config` has every effective setting, and `overrides` names those set on the topic."""
 
     name: str
     topic_uuid: bytes
@@ -232,11 +236,11 @@ class DescribeTopicResponse(Message):
     overrides: list[str]
     partitions: list[PartitionDescription]
     warnings: tuple[str, ...] = ()
-    """What works and should be known."""
+    """Risks of the configuration."""
 
 
 class AlterTopicRequest(Message):
-    """Settings to change; None takes a setting back to its default."""
+    """Change topic settings. None restores a setting's default."""
 
     name: str
     config: dict[str, str | None]
@@ -244,7 +248,7 @@ class AlterTopicRequest(Message):
 
 
 class AddPartitionsRequest(Message):
-    """`total` is the new number of partitions, larger than the present one."""
+    """Increase a topic's partition count to `total`."""
 
     name: str
     total: Int64
@@ -255,18 +259,18 @@ class AddPartitionsRequest(Message):
 
 
 class InitProducerIdRequest(Message):
-    """Ask for a fresh producer id."""
+    """Allocate a new producer id."""
 
 
 class InitProducerIdResponse(Message):
-    """43 random bits drawn by the broker and a 20-bit counter; epochs are the client's."""
+    """The id has 43 random bits and a 20-bit counter. The client manages the epoch."""
 
     producer_id: Int64
     producer_epoch: Int64
 
 
 class ProducePartition(Message):
-    """Where payload frame i goes. The same partition may be named more than once, in order."""
+    """The destination of the payload frame with the same index. Partitions may repeat."""
 
     topic: str
     topic_uuid: bytes
@@ -274,7 +278,7 @@ class ProducePartition(Message):
 
 
 class ProduceRequest(Message):
-    """`acks` 0: appended, not flushed; 1: flushed on the leader; -1: flushed on a majority."""
+    """Append batches. `acks` is 0 (appended), 1 (leader flushed) or -1 (majority flushed)."""
 
     acks: Int64
     timeout_ms: Int64
@@ -282,17 +286,17 @@ class ProduceRequest(Message):
 
 
 class ProduceResult(Message):
-    """Result of one batch. `base_offset` -1 with an error, and with `acks` 0."""
+    """The result for one batch. `base_offset` is -1 on error or if `acks` is 0."""
 
     base_offset: Int64
     log_start: Int64
     error: ErrorInfo | None = None
     limit: Int64 = -1
-    """Most that was allowed: a timestamp (INVALID_TIMESTAMP), or bytes (BATCH_TOO_LARGE)."""
+    """The maximum timestamp for INVALID_TIMESTAMP, or size for BATCH_TOO_LARGE."""
 
 
 class ProduceResponse(Message):
-    """`results[i]` belongs to `partitions[i]` of the request."""
+    """One result per requested partition, in order."""
 
     results: list[ProduceResult]
 
@@ -301,7 +305,7 @@ class ProduceResponse(Message):
 
 
 class FetchPartition(Message):
-    """Read from `offset` (inclusive). `max_bytes` is a target: one batch always fits."""
+    """Read from `offset`. The first batch may exceed `max_bytes`."""
 
     topic: str
     topic_uuid: bytes
@@ -309,11 +313,11 @@ class FetchPartition(Message):
     offset: Int64
     max_bytes: Int64
     leader_epoch: Int64 = -1
-    """Of the batch read before `offset`: LOG_DIVERGED when another one is there. -1: not known."""
+    """The epoch of the batch before `offset`, or -1. A mismatch gives LOG_DIVERGED."""
 
 
 class FetchRequest(Message):
-    """Wait up to `max_wait_ms` until `min_bytes` can be read over all partitions."""
+    """Fetch records, waiting up to `max_wait_ms` for a total of `min_bytes`."""
 
     max_wait_ms: Int64
     min_bytes: Int64
@@ -322,7 +326,7 @@ class FetchRequest(Message):
 
 
 class FetchResult(Message):
-    """`frame` is the index of the payload frame, -1 when nothing came."""
+    """`frame` is the index of the payload frame, or -1 if there is no data."""
 
     high_watermark: Int64
     log_start: Int64
@@ -331,13 +335,13 @@ class FetchResult(Message):
 
 
 class FetchResponse(Message):
-    """`results[i]` belongs to `partitions[i]` of the request."""
+    """One result per requested partition, in order."""
 
     results: list[FetchResult]
 
 
 class ListOffsetsPartition(Message):
-    """First record with timestamp >= `timestamp_ms`, or LATEST, or EARLIEST."""
+    """Find the first record at or after `timestamp_ms`. -1 is latest, and -2 is earliest."""
 
     topic: str
     topic_uuid: bytes
@@ -346,29 +350,29 @@ class ListOffsetsPartition(Message):
 
 
 class ListOffsetsRequest(Message):
-    """Offsets of many partitions at once."""
+    """Look up offsets by timestamp."""
 
     partitions: list[ListOffsetsPartition]
 
 
 class ListOffsetsResult(Message):
-    """`offset` -1: no such record. `timestamp_ms` -1 for LATEST and EARLIEST."""
+    """`offset` is -1 if no record matches. `timestamp_ms` is -1 for latest and earliest."""
 
     offset: Int64
     timestamp_ms: Int64
     error: ErrorInfo | None = None
     leader_epoch: Int64 = -1
-    """For LATEST: in which the broker leads."""
+    """The current leader epoch, for latest only."""
 
 
 class ListOffsetsResponse(Message):
-    """`results[i]` belongs to `partitions[i]` of the request."""
+    """One result per requested partition, in order."""
 
     results: list[ListOffsetsResult]
 
 
 class DeleteRecordsRequest(Message):
-    """Move the log start to `before_offset` (exclusive end of what goes); -1: high watermark."""
+    """Delete the records below `before_offset`, where -1 means the high watermark."""
 
     topic: str
     topic_uuid: bytes
@@ -378,7 +382,7 @@ class DeleteRecordsRequest(Message):
 
 
 class DeleteRecordsResponse(Message):
-    """The log start offset now in force, committed."""
+    """The new committed log start offset."""
 
     log_start: Int64
 
@@ -387,11 +391,11 @@ class DeleteRecordsResponse(Message):
 
 
 class DescribeBrokerRequest(Message):
-    """Ask one broker about itself, for `ringlog doctor`."""
+    """Get a broker's diagnostics for `ringlog doctor`."""
 
 
 class DescribeBrokerResponse(Message):
-    """Facts that `doctor` judges. Sizes in bytes, times in milliseconds."""
+    """A broker's diagnostics."""
 
     broker_id: Int64
     broker_version: str
@@ -411,16 +415,16 @@ class DescribeBrokerResponse(Message):
     damaged: list[str]
     warnings: list[str]
     checked_ms: Int64 = 0
-    """All segments closed by then were read and checked since; 0: not yet."""
+    """The start time of the last completed scrub of all closed segments, or 0."""
     damage_met: tuple[DamageMet, ...] = ()
-    """Of the last month, the newest last; other replicas may have made it good."""
+    """Corruption found in the last month, oldest first. It may have been repaired."""
     free_inodes: Int64 | None = None
-    """None: the file system has no limit on them."""
+    """None if the file system has no inode limit."""
     reserve_inodes: Int64 = 0
 
 
 class Api(NamedTuple):
-    """One row of the API table: versions are inclusive at both ends."""
+    """An API's request and response types, and its inclusive version range."""
 
     request: type[Message]
     response: type[Message]

@@ -1,11 +1,7 @@
-"""Bodies about single replicas of partitions: who leads, what one holds, and one given up.
+"""Wire messages for leader transfer, replica recovery and watching partition offsets.
 
-Owns their field order on the wire, as `client.protocol.messages` does for the others. Must not know
-frames
-or sockets.
-
-Invariants:
-    RB1 A digest is of whole batches as they are stored, so equal logs have equal ones.
+The field order is the wire format. A digest covers whole batches as stored, so identical logs have
+identical digests.
 """
 
 from ringlog.client.errors import ErrorInfo
@@ -13,9 +9,9 @@ from ringlog.client.protocol.struct import Int64, Message
 
 
 class TransferLeaderRequest(Message):
-    """Hand leadership of a partition to `broker_id`; goes to whoever leads.
+    """Transfer a partition's leadership to `broker_id`. Sent to the leader.
 
-    The one that is to lead answers once it does; whoever led until then sends the client there.
+    The old leader redirects the client to the new one, which responds once it leads.
     """
 
     topic: str
@@ -26,68 +22,66 @@ class TransferLeaderRequest(Message):
 
 
 class DigestReplicaRequest(Message):
-    """Digest what one broker holds of a partition, whoever leads; goes to that broker.
+    """Checksum a range of the receiving broker's replica.
 
-    Batches count whole, from the one that contains `offset` on; none that reaches over `end_offset`
-    (exclusive) does.
+    Covers whole batches, from the one containing `offset` to the last that ends by `end_offset`.
     """
 
     topic: str
     topic_uuid: bytes
     partition: Int64
     offset: Int64
-    """-1: read nothing, tell the bounds."""
+    """-1 returns only the replica's offsets."""
     end_offset: Int64
     max_bytes: Int64
-    """It stops once it has read so much."""
+    """Stop after reading this much."""
 
 
 class DigestReplicaResponse(Message):
-    """A digest, and the bounds of the replica that gave it. Ends are exclusive."""
+    """The checksum and the replica's offsets. End offsets are exclusive."""
 
     log_start: Int64
     high_watermark: Int64
-    """Of what this replica holds, as far as it knows: after a start, and while it is fetched anew,
-    that is less than there is."""
+    """As known to this replica. It lags after a restart and during re-replication."""
     next_offset: Int64
-    """Where it stopped; `offset` where it holds nothing from there on, or that was deleted."""
+    """Where the checksum ends. Equals `offset` if nothing could be read."""
     size_bytes: Int64
     crc: Int64
     """CRC-32C of the batches."""
     log_end: Int64
-    """Behind it there is nothing, committed or not."""
+    """The end of the log, including uncommitted entries."""
     last_epoch: Int64
-    """Leader epoch of the last entry; 0: there is none."""
+    """The leader epoch of the last entry, or 0 if there is none."""
 
 
 class ForceReplicaRequest(Message):
-    """Make one replica the only voter of its partition, for good; goes to its broker.
+    """Permanently make the receiving broker's replica its partition's only voter.
 
-    For a partition whose majority is lost. Refused while it has a leader.
+    Recovers a partition that lost its majority. Rejected if the partition has a leader.
     """
 
     topic: str
     topic_uuid: bytes
     partition: Int64
     last_epoch: Int64
-    """As the replica told before: another one since, and it is refused."""
+    """As previously reported by the replica. Rejected if it has changed."""
     log_end: Int64
     reason: str
     timeout_ms: Int64
 
 
 class ForceReplicaResponse(Message):
-    """What was done. Directories are UUIDs."""
+    """The result of a forced recovery. Voters are data directory UUIDs."""
 
     voters_before: list[str]
     leader_epoch: Int64
-    """The first one in which this replica may lead alone."""
+    """The first epoch in which the replica may lead alone."""
 
 
 class RefetchReplicaRequest(Message):
-    """Let `broker_id` give its replica up and fetch it anew; goes to whoever leads the partition.
+    """Make `broker_id` discard its replica and re-replicate it.
 
-    Only the leader knows whether the others hold everything without it.
+    Sent to the leader, which alone knows whether the other replicas have all records.
     """
 
     topic: str
@@ -98,7 +92,7 @@ class RefetchReplicaRequest(Message):
 
 
 class DamageMet(Message):
-    """Flushed bytes that could not be read back as they were."""
+    """A report of flushed data that was found to be corrupt."""
 
     time_ms: Int64
     partition: str
@@ -106,7 +100,7 @@ class DamageMet(Message):
 
 
 class WatchedPartition(Message):
-    """A partition whose ends a coordinator follows, and what it knows of them (-1: nothing)."""
+    """A partition that a coordinator watches, with its last known offsets or -1."""
 
     topic: str
     topic_uuid: bytes
@@ -114,27 +108,27 @@ class WatchedPartition(Message):
     log_start: Int64
     high_watermark: Int64
     leader_epoch: Int64 | None = None
-    """As told last. None: it does not ask for epochs."""
+    """The last known epoch. None if epochs are not wanted."""
 
 
 class WatchEndsRequest(Message):
-    """Ends of partitions led by who is asked; held back up to `wait_ms` while nothing changes."""
+    """Wait up to `wait_ms` for partition offsets to change. Sent to their leader."""
 
     partitions: list[WatchedPartition]
     wait_ms: Int64
 
 
 class LostRange(Message):
-    """Offsets [`start`, `end`) that a leader cannot read, and that do not come back unaided."""
+    """Offsets [start, end) that are unreadable until an operator intervenes."""
 
     start: Int64
     end: Int64
     error: ErrorInfo
-    """What a fetch of them is answered with."""
+    """The error that a fetch of them returns."""
 
 
 class PartitionEnds(Message):
-    """Ends of `partitions[index]` of the request: they differ from what it knew, or have `lost`."""
+    """The current offsets of the request's `partitions[index]`."""
 
     index: Int64
     log_start: Int64
@@ -142,12 +136,12 @@ class PartitionEnds(Message):
     error: ErrorInfo | None = None
     leader_epoch: Int64 = -1
     starts: tuple[tuple[Int64, Int64], ...] = ()
-    """Where `leader_epoch` is news: (epoch, first offset) of the newest epochs of the log."""
+    """If the epoch changed, (epoch, first offset) for the log's newest epochs."""
     lost: tuple[LostRange, ...] = ()
-    """Named in each answer as long as it lasts."""
+    """Repeated in every response while they are unreadable."""
 
 
 class WatchEndsResponse(Message):
-    """Only what changed, or has lost records."""
+    """The partitions that changed or have lost records."""
 
     changed: list[PartitionEnds]

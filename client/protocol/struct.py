@@ -1,11 +1,7 @@
-"""What all bodies of the protocol are.
+"""The base class, integer type and encoder of all message bodies.
 
-Owns the base class, their numbers and their encoder. Must not know any body.
-
-Invariants:
-    MB1 A body travels as an array of its fields, in their order.
-    MB2 Numbers are signed and have 64 bits. MessagePack has larger ones, which would pass every
-        check of ours and break where they are stored.
+A body is encoded as an array of its fields in declaration order. Integers are limited to signed 64
+bits, because MessagePack's larger values would pass validation and then fail when stored.
 """
 
 from typing import Annotated
@@ -13,19 +9,19 @@ from typing import Annotated
 import msgspec
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
-"""A number of a body; a larger one is refused with the body."""
+"""An integer field of a message. A body with a value outside this range fails to decode."""
 
 
 class Message(msgspec.Struct, array_like=True):
-    """Base of all bodies."""
+    """The base class of all message bodies."""
 
 
 def _plain(value: object) -> str:
-    """Names may be of a subclass of `str`, as numpy's are."""
+    """Convert a `str` subclass, such as `numpy.str_`, to a plain `str` for encoding."""
     if isinstance(value, str):
         return str.__str__(value)
-    raise TypeError(f"a {type(value).__name__} cannot travel")
+    raise TypeError(f"cannot encode a value of type {type(value).__name__}")
 
 
 encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode
-"""The bytes of a body, or of what holds one."""
+"""Encode a message body, or a header that contains one, as MessagePack."""

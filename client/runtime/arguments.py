@@ -1,10 +1,7 @@
-"""What callers may give as topics, partitions, records and timeouts, and what is said to a mistake.
+"""Validation of the topics, partitions, records and timeouts that applications pass in.
 
-Owns those checks and their texts. Must not know connections, or which topics exist.
-
-Invariants:
-    AR1 What passes is usable as it is; everything else raises InvalidArgument (UnknownTopic for a
-        name that no topic can have) before anything is sent or changed.
+Invalid values raise `InvalidArgument` before anything is sent or changed. The exception is an
+address passed as a topic name, which raises `UnknownTopic`.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,83 +13,85 @@ from ringlog.client.runtime.config import check_number, check_text, refuse_setti
 from ringlog.storage.types import TopicPartition
 
 MAX_TIMEOUT_S = 2**31 / 1000
-"""Longer timeouts, infinity too, count as this."""
+"""The longest timeout. Larger values, including infinity, are clamped to this."""
 
 TOPIC_RULE = "a topic name has 1 to 249 characters of A-Z a-z 0-9 . _ -"
 
 _PAIR_LENGTH = 2
 _EARLY_MS = 10**11
-"""In 1973. As seconds it is 3,000 years ahead, and few partitions come to such an offset."""
+"""A Unix time in 1973, in milliseconds. Plausible times in seconds and offsets are smaller."""
 
 
 def check_timeout(timeout: object) -> float:
-    """`timeout` in seconds, when it is a number that is not negative.
+    """Validate a timeout in seconds and return it, clamped to `MAX_TIMEOUT_S`.
 
     Raises:
-        InvalidArgument: it is not.
+        InvalidArgument: The timeout is not a number, or is negative or NaN.
     """
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-        raise InvalidArgument(f"timeout is {timeout!r}, not a number", hint="give seconds")
-    # Turned around, so that it refuses NaN too.
+        raise InvalidArgument(
+            f"timeout is {timeout!r}, not a number", hint="pass a number of seconds"
+        )
+    # The negated comparison also rejects NaN.
     if not timeout >= 0:
         raise InvalidArgument(
-            f"timeout is {timeout} s, which is negative or no number",
-            hint="give seconds, 0 for not waiting",
+            f"timeout is {timeout} s, which is negative or NaN",
+            hint="pass a number of seconds, or 0 to return immediately",
         )
     return min(timeout, MAX_TIMEOUT_S)
 
 
 def optional_timeout(timeout: object) -> float | None:
-    """The same, where None stands for a limit of its own."""
+    """Validate a timeout like `check_timeout`, but allow None."""
     return None if timeout is None else check_timeout(timeout)
 
 
 def is_too_early(time_ms: int) -> bool:
-    """Whether a timestamp looks like seconds or an offset; 0 is the beginning in any unit."""
+    """Return True if a timestamp looks like seconds or an offset. 0 is valid in any unit."""
     return 0 < time_ms < _EARLY_MS
 
 
 def topic_name(name: object) -> str:
-    """`name`, when it is a text. Whether a topic can have that name, the broker says.
+    """Return `name` if it is a non-empty string. The broker checks the naming rules.
 
     Raises:
-        InvalidArgument: it is no text, empty, or no Unicode, so that it cannot travel.
+        InvalidArgument: The name is not a string, is empty, or is not valid Unicode.
     """
     if not isinstance(name, str) or not name:
-        raise InvalidArgument(
-            f"topic name {name!r} is not a text of at least one character", hint=TOPIC_RULE
-        )
+        raise InvalidArgument(f"topic name {name!r} is not a non-empty string", hint=TOPIC_RULE)
     return check_text("topic name", name, hint=TOPIC_RULE)
 
 
 def existing_topic(name: object) -> str:
-    """`name`, when a topic that exists may have it.
+    """Validate and return the name of a topic that is expected to exist.
 
     Raises:
-        InvalidArgument: it is no text, or empty.
-        UnknownTopic: it looks like an address.
+        InvalidArgument: The name is not a non-empty string.
+        UnknownTopic: The name looks like a broker address.
     """
     name = topic_name(name)
     if ":" in name:
         raise UnknownTopic(
             f"no topic can be named {name!r}",
-            hint=f"this looks like an address: give it as bootstrap_servers={name!r}",
+            hint=f"this looks like an address: pass it as bootstrap_servers={name!r}",
         )
     return name
 
 
 def topic_names(topics: object) -> tuple[str, ...]:
-    """One name or several, without duplicates, in the order given. Raises like `existing_topic`."""
+    """Validate one or several topic names, and return them in order without duplicates."""
     if isinstance(topics, str):
         return (existing_topic(topics),)
     refuse_settings("topics", topics)
     if isinstance(topics, bytes) or not isinstance(topics, Iterable):
-        raise InvalidArgument(f"topics are {topics!r}", hint="give a name, or a list of names")
+        raise InvalidArgument(
+            f"invalid topics {topics!r}", hint="pass a topic name or a list of names"
+        )
     return tuple(dict.fromkeys([existing_topic(one) for one in topics]))
 
 
 def one_partition(partition: object) -> TopicPartition:
-    """A pair (topic, number) as a `TopicPartition`. Raises InvalidArgument."""
+    """Convert a (topic, number) pair to a `TopicPartition`. Raises InvalidArgument."""
     if isinstance(partition, tuple | list) and len(partition) == _PAIR_LENGTH:
         topic, number = partition
         is_number = isinstance(number, int) and not isinstance(number, bool)
@@ -100,43 +99,44 @@ def one_partition(partition: object) -> TopicPartition:
             return TopicPartition(existing_topic(topic), number)
     name = partition if isinstance(partition, str) else "orders"
     raise InvalidArgument(
-        f"{partition!r} is not a partition", hint=f'give TopicPartition("{name}", 0) and its like'
+        f"{partition!r} is not a partition",
+        hint=f'pass a TopicPartition, such as TopicPartition("{name}", 0)',
     )
 
 
 def named_partition(topic: object, partition: object) -> TopicPartition:
-    """A topic and a number, or a pair and None, as a `TopicPartition`. Raises InvalidArgument."""
+    """Return the `TopicPartition` for a topic and a number, or for a pair and None."""
     return one_partition(topic if partition is None else (existing_topic(topic), partition))
 
 
 def several_partitions(partitions: object) -> list[TopicPartition]:
-    """Pairs (topic, number) as a list. Raises InvalidArgument."""
+    """Convert (topic, number) pairs to a list of `TopicPartition`. Raises InvalidArgument."""
     if isinstance(partitions, str):
         raise InvalidArgument(
-            f"{partitions!r} is a text, not a list of partitions",
-            hint=f'give [TopicPartition("{partitions}", 0)], or subscribe to the topic',
+            f"{partitions!r} is a string, not a list of partitions",
+            hint=f'pass [TopicPartition("{partitions}", 0)], or subscribe to the topic',
         )
     if not isinstance(partitions, Iterable):
         raise InvalidArgument(
-            f"partitions are {partitions!r}", hint="give a list of TopicPartition"
+            f"invalid partitions {partitions!r}", hint="pass a list of TopicPartition"
         )
     return [one_partition(one) for one in partitions]
 
 
 def check_mapping(name: str, given: object, *, example: str) -> Mapping[Any, object]:
-    """`given`, when it is a mapping. Raises InvalidArgument."""
+    """Return `given` if it is a mapping. Raises InvalidArgument."""
     if not isinstance(given, Mapping):
         raise InvalidArgument(
-            f"{name} takes a mapping and got {_kind_of(given)}", hint=f"give {name}={example}"
+            f"{name} must be a mapping, got {_kind_of(given)}", hint=f"pass {name}={example}"
         )
     return given
 
 
 def partition_numbers(name: str, numbers: object, highest: int) -> dict[TopicPartition, int]:
-    """A mapping from partitions to numbers from 0 to `highest`, as a dict.
+    """Validate the argument `name` as a mapping of partitions to integers.
 
     Raises:
-        InvalidArgument: it is none; it is called `name`.
+        InvalidArgument: A key is not a partition, or a value is not in the range 0 to `highest`.
     """
     given = check_mapping(name, numbers, example='{TopicPartition("orders", 0): 42}')
     return {
@@ -146,16 +146,17 @@ def partition_numbers(name: str, numbers: object, highest: int) -> dict[TopicPar
 
 
 def check_record(call: str, record: object) -> None:
-    """Refuse what `call` cannot take: anything but one record. Raises InvalidArgument."""
+    """Raise InvalidArgument unless the argument of method `call` is a single record."""
     if not isinstance(record, Record):
         raise InvalidArgument(
-            f"{call}() takes one record and got {_kind_of(record)}",
-            hint=f"give each as poll() returned it: for record in records: consumer.{call}(record)",
+            f"{call}() takes one record, got {_kind_of(record)}",
+            hint="pass each record as poll() returned it: for record in records: "
+            f"consumer.{call}(record)",
         )
 
 
 def _kind_of(value: object) -> str:
-    """What a value is, without its contents: records may be large, or secret."""
+    """Describe a value's type without its contents, which may be large or confidential."""
     if isinstance(value, list | tuple):
         return f"a {type(value).__name__} of {len(value)}"
     return "None" if value is None else f"a value of type {type(value).__name__}"

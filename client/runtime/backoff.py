@@ -1,10 +1,7 @@
-"""How long to pause before the next attempt.
+"""Exponential backoff with jitter.
 
-Owns the one formula. Must not know what is tried, nor the clock.
-
-Invariants:
-    Y1  The pause of attempt n lies in [half, whole] of min(max, first x 2^(n-1)): clients that
-        failed together do not come back together, and none comes back at once.
+The delay after attempt n is between half and all of `min(max_ms, first_ms * 2**(n - 1))`. Clients
+that failed together therefore retry at different times, and none retries immediately.
 """
 
 import random
@@ -12,14 +9,13 @@ from typing import NamedTuple
 
 
 class Backoff(NamedTuple):
-    """Exponential pause with jitter, in milliseconds."""
+    """The initial and maximum delay of an exponential backoff, in milliseconds."""
 
     first_ms: int = 50
     max_ms: int = 1_000
 
     def pause_ms(self, attempts: int, rng: random.Random) -> int:
-        """Pause after `attempts` failed attempts in a row (at least 1)."""
-        # Beyond 2^20 any first pause has reached any sensible maximum; a larger power would
-        # only build large integers.
+        """Return the delay after `attempts` consecutive failures (at least 1)."""
+        # A factor of 2**20 reaches any sensible maximum. The cap avoids building huge integers.
         whole = min(self.max_ms, self.first_ms << min(attempts - 1, 20))
         return max(1, rng.randint(whole // 2, whole))

@@ -1,12 +1,8 @@
-"""Settings every client object shares, checked once, and the grammar of addresses.
+"""Connection settings shared by all clients, address parsing and basic argument checks.
 
-Owns defaults and limits of connections and retries; the producer's and the consumer's own
-settings live beside them. Must not know sockets, and reads no environment: it is passed in.
-
-Invariants:
-    G1  A `ClientConfig` that exists is valid: bad values raise `InvalidArgument` with the name
-        of the setting, the value and what is allowed.
-    G2  An address is `host:port` in one spelling, so that equal addresses compare equal.
+A `ClientConfig` is validated on construction. Invalid values raise `InvalidArgument` with the
+setting's name, the value and the allowed range. Addresses are normalized to a canonical
+`host:port`, so that they can be compared as strings.
 """
 
 import inspect
@@ -30,34 +26,42 @@ _MAX_MS = 2**31 - 1
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """What connections and retries need to know: settings that all three client classes share.
+    """Connection and retry settings.
 
-    Each is an argument of `Admin`, `BatchProducer` or `Consumer`, whose own defaults count.
+    Each is an argument of `Admin`, `BatchProducer` or `Consumer`, and its default depends on the
+    class.
     """
 
     bootstrap: tuple[str, ...]
-    """Addresses `host:port` to find the cluster by; at least one."""
+    """One or more `host:port` addresses used to discover the cluster."""
     client_id: str = "ringlog"
-    """Name shown in broker logs; never an identity."""
+    """A name for the client in broker logs. It is not used for authentication."""
     bootstrap_timeout_ms: int = 10_000
-    """The first call gives up after this when no address has answered."""
+    """The first call fails if no bootstrap address responds within this time."""
     request_timeout_ms: int = 30_000
-    """One attempt of one request; also the whole time of an `Admin` call. Records that are sent
-    get it once more for each MiB that is on its way to their broker. It does not end while a large
-    message is moving over the connection, but for a consumer's seeks and positions."""
+    """The timeout of one request attempt, and of a whole `Admin` call.
+
+    A produce request gets this much additional time for each MiB in flight to its broker. Except
+    for a consumer's seeks and position lookups, the timeout is extended while a large message is
+    being transferred on the connection.
+    """
     connect_timeout_ms: int = 5_000
-    """Name resolution, TCP connect and the first answer of one attempt to connect."""
+    """The timeout of one connection attempt, including DNS, TCP connect and the handshake."""
     retry_backoff_ms: int = 50
-    """First pause before a retry; doubles each time, with jitter."""
+    """The delay before the first retry. It doubles with each retry, with jitter."""
     retry_backoff_max_ms: int = 1_000
-    """Longest pause before a retry."""
+    """The maximum delay before a retry."""
     metadata_max_age_ms: int = 300_000
-    """Metadata of each topic that was used is asked for again after this, until it is deleted."""
+    """The interval for refreshing the metadata of every topic that the client has used and that
+    still exists.
+    """
 
     def __post_init__(self) -> None:
-        """Check every number and name. Raises InvalidArgument."""
+        """Validate all settings. Raises InvalidArgument."""
         if not self.bootstrap:
-            raise InvalidArgument("bootstrap_servers names no address", hint="write host:port")
+            raise InvalidArgument(
+                "bootstrap_servers contains no address", hint="use the form host:port"
+            )
         for field in fields(self):
             value = getattr(self, field.name)
             if field.name.endswith("_ms"):
@@ -66,98 +70,98 @@ class ClientConfig:
 
 
 def check_text(name: str, value: object, hint: str = "") -> str:
-    """Return `value` when it is a text that can travel (UTF-8). Raises InvalidArgument."""
+    """Return `value` if it is a string that can be encoded as UTF-8. Raises InvalidArgument."""
     if not isinstance(value, str):
-        raise InvalidArgument(f"{name} {value!r} is not a text", hint=hint)
+        raise InvalidArgument(f"{name} {value!r} is not a string", hint=hint)
     try:
         value.encode()
     except UnicodeEncodeError as error:
         raise InvalidArgument(
-            f"{name} {value!r} is no valid Unicode text: {error.reason}", hint=hint
+            f"{name} {value!r} is not valid Unicode: {error.reason}", hint=hint
         ) from None
     return value
 
 
 def as_int(value: object) -> object:
-    """An integer of another kind, such as numpy's, as an `int`; anything else as it is."""
+    """Convert an integer-like value, such as numpy's, to `int`. Return others unchanged."""
     if value is None or isinstance(value, int):
         return value
     try:
-        return operator.index(value)  # type: ignore[arg-type]  # what has no index raises
+        return operator.index(value)  # type: ignore[arg-type]  # TypeError is handled below
     except TypeError:
         return value
 
 
 def check_integer(name: str, value: object) -> int:
-    """Return `value` when it is an integer, and no bool. Raises InvalidArgument."""
+    """Return `value` if it is an integer and not a bool. Raises InvalidArgument."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f"{name} is {value!r}, not an integer")
     return value
 
 
 def check_number(name: str, value: object, low: int, high: int) -> int:
-    """Return `value` when it is an integer in [low, high]. Raises InvalidArgument."""
+    """Return `value` if it is an integer in [low, high]. Raises InvalidArgument."""
     value = check_integer(name, value)
     if not low <= value <= high:
-        raise InvalidArgument(f"{name} is {value}, allowed is {low} to {high}")
+        raise InvalidArgument(f"{name} is {value}, but must be from {low} to {high}")
     return value
 
 
 def check_function(name: str, value: object, *, awaited: bool = False) -> None:
-    """Refuse what cannot be called.
-
-    So is a coroutine function unless it is `awaited`: what it gives would be taken for its result.
+    """Check that the argument `name` is a usable callback.
 
     Raises:
-        InvalidArgument: saying what `name` is instead.
+        InvalidArgument: The value is not callable, or it is a coroutine function and `awaited` is
+            false. The coroutine object would be mistaken for the function's result.
     """
     if not callable(value):
-        hint = "give a function, without calling it: f or a lambda, not f()"
+        hint = "pass the function without calling it: f or a lambda, not f()"
         raise InvalidArgument(f"{name} is {value!r}, not a function", hint=hint)
     if not awaited and _is_coroutine_function(value):
         raise InvalidArgument(
-            f"{name} is a coroutine function, and nobody would await it", hint="give one with `def`"
+            f"{name} is a coroutine function, but it would never be awaited",
+            hint="pass a function defined with `def`",
         )
 
 
 def check_functions(*, awaited: bool = False, **given: object) -> None:
-    """The same for several by their names, each of which may be None."""
+    """Apply `check_function` to each keyword argument that is not None."""
     for name, value in given.items():
         if value is not None:
             check_function(name, value, awaited=awaited)
 
 
 def refuse_unrun(name: str, result: object) -> None:
-    """Refuse the `result` of a function of the application's if it is a body that has not run.
+    """Check that the callback `name` did not return a coroutine or generator.
 
-    `check_function` cannot see that of a lambda around `async def`.
+    This catches what `check_function` cannot, such as a lambda that calls an `async def` function.
 
     Raises:
-        InvalidArgument: it is; the function is called `name`.
+        InvalidArgument: `result` is a coroutine or generator, so the callback's work has not run.
     """
     if isinstance(result, CoroutineType):
         result.close()
         raise InvalidArgument(
-            f"{name} gave a coroutine, and nobody would await it",
-            hint="give a function that does its work itself, and calls none with `async def`",
+            f"{name} returned a coroutine, which would never be awaited",
+            hint="pass a synchronous function that does not call an `async def` function",
         )
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
         raise InvalidArgument(
-            f"{name} gave a generator, and nobody would run it",
-            hint="give a function that does its work itself, without `yield`",
+            f"{name} returned a generator, which would never be run",
+            hint="pass a function that does not use `yield`",
         )
 
 
 def refuse_settings(name: str, value: object) -> None:
-    """Refuse a mapping as the first argument, where other clients take their settings.
+    """Reject a settings dict as the first argument, which other client libraries accept.
 
     Raises:
-        InvalidArgument: without what is in it, which may be secret.
+        InvalidArgument: `value` is a mapping. The message omits its contents, which may be secret.
     """
     if isinstance(value, Mapping):
         raise InvalidArgument(
-            f"a mapping was given as {name}",
-            hint="settings are keyword arguments, with _ for a dot: "
+            f"a mapping was passed as {name}",
+            hint="pass settings as keyword arguments, with underscores instead of dots: "
             f'bootstrap_servers="{DEFAULT_BOOTSTRAP}"',
         )
 
@@ -165,14 +169,14 @@ def refuse_settings(name: str, value: object) -> None:
 def bootstrap_addresses(
     servers: str | Sequence[str] | None, environment: Mapping[str, str]
 ) -> tuple[str, ...]:
-    """Addresses to start from: the argument, else the environment, else the loopback default.
+    """Return the bootstrap addresses from the argument, the environment or the default.
 
     Args:
-        servers: a list of `host:port`, or one string with commas.
-        environment: where `RINGLOG_BOOTSTRAP_SERVERS` is looked up.
+        servers: A list of `host:port` strings, or one comma-separated string.
+        environment: The variables in which to look up `RINGLOG_BOOTSTRAP_SERVERS`.
 
     Raises:
-        InvalidArgument: an address that does not parse, or none at all.
+        InvalidArgument: An address is invalid, or there is no address.
     """
     origin = "bootstrap_servers"
     refuse_settings(origin, servers)
@@ -184,20 +188,20 @@ def bootstrap_addresses(
         servers = servers.split(",")
     elif not _are_texts(servers):
         raise InvalidArgument(
-            f"{origin} is {servers!r}, neither a text nor a list of texts",
-            hint=f'write "host:port", such as "{DEFAULT_BOOTSTRAP}"',
+            f"{origin} is {servers!r}, not a string or a list of strings",
+            hint=f'use the form "host:port", such as "{DEFAULT_BOOTSTRAP}"',
         )
     addresses = [parse_address(text.strip(), origin) for text in servers if text.strip()]
     if not addresses:
-        raise InvalidArgument(f"{origin} names no address", hint="write host:port")
+        raise InvalidArgument(f"{origin} contains no address", hint="use the form host:port")
     return tuple(dict.fromkeys(addresses))
 
 
 def parse_address(text: str, origin: str = "address") -> str:
-    """Check `host:port` (IPv6 in brackets) and return its one spelling.
+    """Validate `host:port`, with IPv6 hosts in brackets, and return its canonical form.
 
     Raises:
-        InvalidArgument: naming `origin`, the text and what is wrong with it.
+        InvalidArgument: The address is invalid. The message names `origin` as its source.
     """
     if "://" in text:
         raise _bad(origin, text, "it has a scheme", "write host:port only")
@@ -210,29 +214,33 @@ def parse_address(text: str, origin: str = "address") -> str:
         raise _bad(origin, text, f"port {port!r} is not a number from 1 to 65535", "")
     if host.startswith("[") and host.endswith("]"):
         if not _is_ipv6(host[1:-1]):
-            raise _bad(origin, text, "the brackets hold no IPv6 address", "")
+            raise _bad(origin, text, "the brackets do not contain an IPv6 address", "")
         ip = ipaddress.IPv6Address(host[1:-1])
         if lacks_interface(ip):
-            hint = f"name it, as in [{ip}%eth0]:{port}"
-            raise _bad(origin, text, "a link-local one needs an interface", hint)
-        return f"[{ip}]:{int(port)}"  # not in lower case: an interface may have capitals
+            hint = f"add the interface, as in [{ip}%eth0]:{port}"
+            raise _bad(origin, text, "a link-local address needs an interface", hint)
+        return f"[{ip}]:{int(port)}"  # not lowercased: interface names are case-sensitive
     if ":" in host:
-        # All of `::1` is the address; that of `::1:5555` ends before the port, as people mean it.
+        # Guess the intent: `::1` has no port, whereas `::1:5555` most likely ends in one.
         meant = f"[{host}]:{port}" if _is_ipv6(host) else f"[{text}]:{DEFAULT_PORT}"
-        raise _bad(origin, text, "an IPv6 address needs brackets, and a port", f"write {meant}")
+        raise _bad(origin, text, "an IPv6 address needs brackets and a port", f"write {meant}")
     if not _HOST.fullmatch(host):
-        raise _bad(origin, text, f"host {host!r} is no name and no IPv4 address", "")
+        raise _bad(origin, text, f"host {host!r} is not a host name or an IPv4 address", "")
     return f"{host.lower()}:{int(port)}"
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host (without brackets) and port of an address in the one spelling."""
+    """Split a canonical address into its host, without brackets, and its port."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def _is_coroutine_function(function: object) -> bool:
-    """As `inspect` has it, but also of objects, and several times as fast: deliveries ask, too."""
+    """Return True for a coroutine function, or an object whose `__call__` is one.
+
+    This is several times faster than `inspect`, which matters because it runs for every delivery
+    callback.
+    """
     while isinstance(function, partial):
         function = function.func
     code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
@@ -240,7 +248,7 @@ def _is_coroutine_function(function: object) -> bool:
 
 
 def lacks_interface(ip: ipaddress.IPv6Address) -> bool:
-    """Whether it is link-local and names no interface, without which it leads nowhere."""
+    """Return True if the address is link-local but has no interface, and so is unusable."""
     return ip.is_link_local and not ip.scope_id and not ip.ipv4_mapped
 
 
@@ -253,7 +261,7 @@ def _is_ipv6(text: str) -> bool:
 
 
 def _are_texts(servers: object) -> bool:
-    """Whether callers without a type checker gave what the annotation asks for."""
+    """Return True if `servers` is a sequence of strings."""
     return isinstance(servers, Sequence) and all(isinstance(one, str) for one in servers)
 
 

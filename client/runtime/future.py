@@ -1,14 +1,12 @@
-"""Waiting for an end: by blocking, or by callback.
+"""A lock-free, one-shot event that supports blocking waits and callbacks.
 
-Owns the hand-over between the one thread that completes and any number that wait. Must not know
-what it is that ends.
+One thread completes it, and any number of threads or tasks may wait for it.
 
-Invariants:
-    J1  It ends once. Whoever waits before or after is woken; nobody is missed in between.
-    J2  Callbacks run exactly once each, in the order added, and under no lock; what one raises
-        is logged and does not stop the next. One added behind the end runs at once, by itself.
-    J3  A wait can be interrupted: a signal handler's exception ends it at once.
-    J4  It is `told` once every callback that was added before the end has returned.
+- No waiter is missed, even if it starts waiting during completion.
+- Each callback runs exactly once, in the order added, with no lock held. An exception is logged and
+  does not affect later callbacks. A callback added after completion runs immediately.
+- An exception from a signal handler interrupts a wait.
+- `callbacks_done` is set when all callbacks added before completion have returned.
 """
 
 import logging
@@ -23,34 +21,34 @@ log = logging.getLogger("ringlog.client")
 
 
 class Waiter(Protocol):
-    """Somebody who waits: a lock that a thread holds, or a task's stand-in for one."""
+    """A waiter to wake: the lock on which a thread blocks, or a task's equivalent."""
 
     def release(self) -> None:
-        """Let them go on. Called once at most, but for a task's where that was cut short."""
+        """Wake the waiter. Called once, except that a task's is repeated if interrupted."""
 
 
 class Completion:
-    """See the module."""
+    """An event that completes once, then wakes its waiters and runs its callbacks."""
 
     __slots__ = ("callbacks", "done", "told", "waiters")
 
     def __init__(self) -> None:
         self.done = self.told = False
         self.waiters: dict[Waiter, None] = {}
-        """In the order of coming. No list: each of a crowd that gives up would search it."""
+        """An ordered set. With a list, many waiters timing out would take quadratic time."""
         self.callbacks: deque[Callable[[], object]] = deque()
 
     def on_wait(self) -> None:
-        """Called by a thread that is about to block."""
+        """Do nothing. Subclasses override this hook, which runs before a thread blocks."""
 
     def complete(self) -> None:
-        """End: wake whoever waits, run the callbacks."""
-        assert not self.done, "it ends once"
+        """Mark the event as done, wake the waiters and run the callbacks."""
+        assert not self.done, "already completed"
         self.done = True
         self.tell()
 
     def tell(self) -> None:
-        """What `complete` does behind the end; again where that was cut short."""
+        """Wake the waiters and run the callbacks. Safe to repeat after an interruption."""
         self.told = not self.callbacks
         self._wake()
         if self.told:
@@ -59,7 +57,7 @@ class Completion:
             while self.callbacks:
                 try:
                     callback = self.callbacks.popleft()
-                except IndexError:  # whoever added it has taken it back
+                except IndexError:  # `add_callback` removed it concurrently
                     break
                 _call(callback)
         finally:
@@ -69,22 +67,22 @@ class Completion:
     def _wake(self) -> None:
         for waiter in list(self.waiters):
             waiter.release()
-            self.waiters.pop(waiter, None)  # not before: see `tell`
+            self.waiters.pop(waiter, None)  # after the release, so `notify` can be repeated
 
     def wait(self, timeout: float | None, *, told: bool = False, again: bool = False) -> bool:
-        """Wait until it has ended; interruptible. Returns whether it has.
+        """Block until completion or timeout, and return True if completed.
 
         Args:
-            timeout: seconds; None waits as long as it takes.
-            told: until its callbacks have run, too; `timeout` begins anew at the end.
-            again: this thread has waited before, and `on_wait` has heard of it.
+            timeout: The timeout in seconds, or None to wait indefinitely.
+            told: Also wait for the callbacks to finish. The timeout restarts at completion.
+            again: This call continues an earlier wait, so do not call `on_wait`.
         """
         while not self.has_ended(told=told):
             waiter = threading.Lock()
             waiter.acquire()
             self.waiters[waiter] = None
             if self.has_ended(told=told):
-                # It ended before we were among them, or has just released us: either is fine.
+                # It completed while we were registering. We may or may not have been released.
                 break
             if not again:
                 self.on_wait()
@@ -94,21 +92,22 @@ class Completion:
         return True
 
     def has_ended(self, *, told: bool = False) -> bool:
-        """`done`, or `told`, read anew: another thread sets it."""
+        """Read `done` or `callbacks_done` afresh, as another thread may have set it."""
         return self.told if told else self.done
 
     def add_callback(self, callback: Callable[[], object]) -> None:
-        """Call back once it has ended; at once when it has."""
+        """Run `callback` on completion, or immediately if already completed."""
         if not self.done:
             self.callbacks.append(callback)
             if not self.has_ended():
                 return
             try:
-                # It ended in between. Taking one is atomic, so none runs twice.
+                # It completed concurrently. Removal is atomic, so only one thread runs the
+                # callback.
                 self.callbacks.remove(callback)
             except ValueError:
                 return
-        # Never those of others: nobody would know when they have returned (J4).
+        # Run only this callback. If we ran others here, `callbacks_done` could be set too early.
         _call(callback)
 
 
@@ -116,8 +115,8 @@ def _call(callback: Callable[[], object]) -> None:
     try:
         callback()
     except BaseException as error:
-        # `sys.exit` ends a program in its main thread; elsewhere it would end the client.
+        # Let exits propagate only on the main thread. Elsewhere they would kill the I/O thread.
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and isinstance(error, KeyboardInterrupt | SystemExit):
             raise
-        log.exception("a delivery callback raised")
+        log.exception("a delivery callback raised an exception")

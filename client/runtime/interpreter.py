@@ -1,13 +1,12 @@
-"""Whether this interpreter runs threads as ringlog needs them.
+"""Checks that the interpreter provides the threading model that clients and brokers need.
 
-Owns the one look at it, which every client and broker takes. Must not know who asks. Not
-taken at import: an extension may bring the GIL back later, and patches come at any time.
+- The GIL must be enabled. Lock-free code such as `client.producer.batch` would otherwise lose
+  records.
+- Threads must not be patched by gevent or eventlet, or the first call would hang forever.
+- The interpreter must not be shutting down, because no threads run then.
 
-Invariants:
-    RT1 Nothing runs without the GIL: what takes no lock (see `batch`) would lose records.
-    RT2 Nothing runs where the IO thread would be a greenlet, or wait as one: the first call would
-        hang for ever.
-    RT3 Nothing is begun while the interpreter shuts down: no thread runs then.
+The checks do not run at import time, because an extension module may enable the GIL later, and
+monkey-patching can happen at any time.
 """
 
 import queue
@@ -19,34 +18,37 @@ from ringlog.client.errors import UnsupportedRuntime
 
 
 def check_runtime() -> None:
-    """Raise UnsupportedRuntime where RT1, RT2 or RT3 would not hold."""
+    """Raise UnsupportedRuntime if the GIL is off, threads are patched or Python is exiting."""
     refuse_at_shutdown()
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise UnsupportedRuntime(
-            "this Python runs without the GIL, and ringlog would lose records between threads",
-            hint="start it with PYTHON_GIL=1 or -X gil=1, or take a build with the GIL",
+            "this Python runs without the GIL, which ringlog needs to avoid losing records",
+            hint="start Python with PYTHON_GIL=1 or -X gil=1, or use a build with the GIL",
         )
     if patched := _patched():
         raise UnsupportedRuntime(
-            f"{patched}, and ringlog needs real threads: its first call would hang",
-            hint="use it in a process that is not monkey-patched: with threads, as gunicorn's "
-            "-k gthread and Celery's -P threads, or with the asyncio clients",
+            f"{patched}, but ringlog needs real threads and would hang on its first call",
+            hint="run without monkey-patching: use the asyncio clients, or real threads as "
+            "with gunicorn -k gthread or Celery -P threads",
         )
 
 
 def refuse_at_shutdown() -> None:
-    """Raise UnsupportedRuntime where RT3 would not hold."""
+    """Raise UnsupportedRuntime if the interpreter is shutting down."""
     if sys.is_finalizing():
         raise UnsupportedRuntime(
-            "Python is shutting down, and runs no threads any more",
-            hint="a __del__ comes too late at the end of a program: use `with`, or atexit.register",
+            "Python is shutting down and can no longer run threads",
+            hint="__del__ runs too late at program exit: use `with` or atexit.register",
         )
 
 
 def _patched() -> str:
-    """Who has replaced what, or nothing. By name: what a debugger or tracer wraps still works."""
+    """Describe any gevent or eventlet patch, or return an empty string.
+
+    The check goes by module name, so that wrappers installed by debuggers and tracers are accepted.
+    """
     for what, part in (("threading", threading.get_ident), ("queue", queue.SimpleQueue)):
         library = str(getattr(part, "__module__", "")).partition(".")[0]
         if library in {"gevent", "eventlet"}:
             return f"{library} has patched {what}"
-    return "" if hasattr(select, "poll") else "select.poll was taken away, as eventlet does"
+    return "" if hasattr(select, "poll") else "select.poll has been removed, probably by eventlet"

@@ -1,14 +1,11 @@
-"""Log lines of IO threads, written by a thread of their own.
+"""A background thread that writes the log records of the clients' I/O threads.
 
-Owns the way from an IO thread to the handlers of the log. Must not know what is told.
+Log handlers belong to the application and may block on a disk or a lock. One may even send a record
+through the client that is logging. An I/O thread therefore never runs a handler, and queues its log
+records instead. Other threads log as usual.
 
-A handler belongs to the application, and may wait: for a disk, a lock, or for a record that it
-sends through the very client whose IO thread has something to tell.
-
-Invariants:
-    IL1 An IO thread never runs a handler. Every other thread logs as usual.
-    IL2 Lines keep their order, time and thread. Of more than `MAX_LINES` that wait the newest are
-        dropped: a log that hangs costs neither memory nor records.
+Queued records keep their order, timestamp and thread name. When `MAX_LINES` are waiting, new ones
+are dropped, so that a stuck handler neither exhausts memory nor delays the client.
 """
 
 import atexit
@@ -21,7 +18,7 @@ import threading
 
 MAX_LINES = 1_000
 EXIT_S = 1.0
-"""How long the end of the program waits for what is still to be written."""
+"""How long to wait at exit for the queued log records to be written."""
 
 log = logging.getLogger("ringlog.client")
 
@@ -29,9 +26,10 @@ _here = threading.local()
 
 
 class _Writer:
-    """The thread, from the first line on.
+    """The log queue and its writer thread, which starts with the first record.
 
-    A `__del__` that the garbage collector runs may have something to tell amid all of this.
+    The methods must be reentrant, because the garbage collector can run a `__del__` that logs at
+    any point.
     """
 
     def __init__(self) -> None:
@@ -41,13 +39,13 @@ class _Writer:
     def give(self, line: logging.LogRecord) -> None:
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="ringlog-log", daemon=True)
-            # In one piece: see `batch`.
+            # This check and assignment are atomic under the GIL (see `client.producer.batch`).
             if self._thread is None:
                 self._thread = thread
                 try:
                     thread.start()
                 except RuntimeError:
-                    self._thread = None  # the line waits for the next one, or for `wait`
+                    self._thread = None  # stays queued until the next record or `wait`
         if self._lines.qsize() < MAX_LINES:
             self._lines.put(line)
 
@@ -61,17 +59,17 @@ class _Writer:
             return
         try:
             log.callHandlers(line)
-        except Exception:  # noqa: BLE001 a handler that fails is told of, and tried again
+        except Exception:  # noqa: BLE001 report the failure and keep the writer running
             sys.excepthook(*sys.exc_info())
 
     def wait(self, timeout: float) -> None:
-        """Until all is written that was given, `timeout` seconds at most."""
+        """Wait up to `timeout` seconds for all queued records to be written."""
         if self._thread is not None:
             written = threading.Event()
             self._lines.put(written)
             written.wait(timeout)
             return
-        # No thread could be started for them.
+        # There is no writer thread, so write the records on this one.
         with contextlib.suppress(queue.Empty):
             for _ in range(self._lines.qsize()):
                 self._write(self._lines.get_nowait())
@@ -81,12 +79,12 @@ _writer = _Writer()
 
 
 def enter_io_thread() -> None:
-    """The calling thread is an IO thread from now on."""
+    """Mark the calling thread as an I/O thread, whose log records are queued."""
     _here.is_io = True
 
 
 def flush(timeout: float = EXIT_S) -> None:
-    """Wait until the lines of IO threads are written, `timeout` seconds at most."""
+    """Wait up to `timeout` seconds for the queued log records to be written."""
     _writer.wait(timeout)
 
 
@@ -98,7 +96,7 @@ def _passes(line: logging.LogRecord) -> bool:
 
 
 def _after_fork_in_child() -> None:
-    global _writer  # noqa: PLW0603  one for the process: the parent's thread is not here
+    global _writer  # noqa: PLW0603  the parent's writer thread does not survive the fork
     _writer = _Writer()
     _here.is_io = False
 

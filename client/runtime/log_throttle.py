@@ -1,10 +1,7 @@
-"""How often the same trouble is told: not at once, then seldom, with how often it came.
+"""Rate limiting for log messages about recurring faults.
 
-Owns counts by key. Must not know the clock, or what is told.
-
-Invariants:
-    PC1 What comes a thousand times a second is told `at_once` times in `every_ms`.
-    PC2 Memory is bounded: of more than `MAX_KEYS` keys the oldest are forgotten.
+Occurrences are counted per key. To bound memory, the oldest key is evicted when there are
+`MAX_KEYS`.
 """
 
 EVERY_MS = 60_000
@@ -21,26 +18,26 @@ class _Row:
 
 
 class Pace:
-    """See the module."""
+    """Decides which occurrences of a recurring fault to log."""
 
     __slots__ = ("_after_ms", "_at_once", "_every_ms", "_rows")
 
     def __init__(self, *, after_ms: int = 0, every_ms: int = EVERY_MS, at_once: int = 1) -> None:
-        """What lasts for less than `after_ms` is not told at all."""
+        """Log each key `at_once` times per `every_ms`, once it has persisted for `after_ms`."""
         self._after_ms = after_ms
         self._at_once = at_once
         self._every_ms = every_ms
         self._rows: dict[object, _Row] = {}
 
     def count(self, key: object, now_ms: int) -> int:
-        """It came once more.
+        """Count one occurrence of the fault `key`.
 
         Returns:
-            How often it came since it was told last, to be told now; 0: not to be told now.
+            The number of occurrences since it was last logged, or 0 if it should not be logged now.
         """
         row = self._rows.get(key)
         if row is None or (self._after_ms and now_ms - row.last_ms > self._every_ms):
-            # What did not come for so long was over, and has to last anew.
+            # After a quiet interval this counts as a new fault, which must persist for `after_ms`.
             self._rows.pop(key, None)
             if len(self._rows) >= MAX_KEYS:
                 self._rows.pop(next(iter(self._rows)))
@@ -57,11 +54,11 @@ class Pace:
         return count
 
     def lasts_ms(self, key: object, now_ms: int) -> int:
-        """For how long it has come."""
+        """Return the time since the first occurrence of the fault, or 0 if there was none."""
         row = self._rows.get(key)
         return 0 if row is None else now_ms - row.since_ms
 
     def over(self, key: object) -> bool:
-        """It has ended: begin anew. Returns whether it had been told."""
+        """Forget a fault that has ended, and return True if it was ever logged."""
         row = self._rows.pop(key, None)
         return row is not None and row.due_ms - row.since_ms > self._after_ms

@@ -1,31 +1,14 @@
-"""The lock of a consumer, and the word that something it guards has changed.
+"""Locking primitives that stay correct when a signal handler runs or raises an exception.
 
-Owns the lock and who waits for the word. Must not know what is guarded.
-
-`threading.Condition` does the same, but gives its lock back in Python, and Ctrl-C may come there in
-front of it: then the lock stays taken for good. A lock that is one by birth is taken and given back
-in one step of the interpreter.
-
-Invariants:
-    MN1 Wherever a signal handler raises, the lock is held inside `with`, and free behind it.
-
-A wait for a lock during which no signal is slept through.
-
-Owns how long a thread sleeps at a time. Must not know what it waits for.
-
-The kernel may give a signal to any thread. CPython then only notes it, and the main thread, which
-has to run the handler, sleeps on. Blocking signals in our threads instead would block them in every
-process that a callback starts.
-
-Invariants:
-    WKF1 The main thread looks for signals every `LOOK_S`; others sleep through.
-
-Telling a call that it has come amid the same call of its thread, as from a signal handler.
-
-Owns which threads are inside. Must not know what is called.
-
-Invariants:
-    NAG1 The inner call does nothing: it would wait for the outer one, which waits for its return.
+- `acquire` makes the main thread wake every `SIGNAL_CHECK_S`. The kernel may deliver a signal to
+  any thread. CPython then only sets a flag, and a main thread that is blocked on a lock would not
+  run the handler. Blocking signals in our own threads is not an option, because processes started
+  by callbacks would inherit the signal mask.
+- `ReentryGuard` skips a call made from within the same call, as by a signal handler. The inner call
+  would otherwise deadlock with the outer one.
+- `Monitor` replaces `threading.Condition`, whose `__exit__` is Python code: a Ctrl-C just before
+  the release leaves the lock held forever. A subclass of the C lock is acquired and released in one
+  interpreter step, so it is always held inside `with` and free afterwards.
 """
 
 import _thread
@@ -36,11 +19,11 @@ from collections.abc import Callable
 
 LOOK_S = 0.25
 
-_clock_s = time.monotonic  # noqa: TID251 that of the locks
+_clock_s = time.monotonic  # noqa: TID251 lock timeouts use this clock
 
 
 def acquire(lock: threading.Lock, timeout: float | None) -> bool:
-    """Take `lock` within `timeout` seconds (None: whenever); returns whether it was taken."""
+    """Acquire `lock` within `timeout` seconds (None for no limit). Return True on success."""
     if threading.get_ident() != threading.main_thread().ident:
         return lock.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
     left_s = math.inf if timeout is None else timeout
@@ -53,7 +36,7 @@ def acquire(lock: threading.Lock, timeout: float | None) -> bool:
 
 
 class NotAgain:
-    """One for each call of each object."""
+    """Prevents one method of one object from being re-entered by the same thread."""
 
     __slots__ = ("_inside",)
 
@@ -61,7 +44,7 @@ class NotAgain:
         self._inside: set[int] = set()
 
     def call(self, function: Callable[[], object]) -> None:
-        """Call it, unless this thread is amid such a call."""
+        """Call `function`, unless this thread is already inside a call through this guard."""
         me = threading.get_ident()
         if me not in self._inside:
             try:
@@ -71,20 +54,19 @@ class NotAgain:
                 self._inside.discard(me)
 
 
-class Monitor(_thread.RLock):  # type: ignore[misc]  # typeshed calls it final, CPython does not
-    """See the module; a `client.network.operations.Changed`."""
+class Monitor(_thread.RLock):  # type: ignore[misc]  # final in typeshed, but not in CPython
+    """A signal-safe condition variable that is its own reentrant lock."""
 
     def __init__(self) -> None:
-        """It is free, and nobody waits."""
         self._waiters: list[threading.Lock] = []
 
     @property
     def is_mine(self) -> bool:
-        """Whether this thread has it."""
-        return self._is_owned()  # type: ignore[attr-defined,no-any-return]  # as `Condition` asks
+        """True if the calling thread holds the lock."""
+        return self._is_owned()  # type: ignore[attr-defined,no-any-return]  # as in `Condition`
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait for the word, or for some seconds; the lock, held once, is free meanwhile."""
+        """Release the lock until notified or timed out. The lock must be held exactly once."""
         waiter = threading.Lock()
         waiter.acquire()
         self._waiters.append(waiter)
@@ -95,7 +77,7 @@ class Monitor(_thread.RLock):  # type: ignore[misc]  # typeshed calls it final, 
             finally:
                 self._take_back()
         finally:
-            self._take_back()  # Ctrl-C may have come amid the first
+            self._take_back()  # in case Ctrl-C interrupted the first call
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
 
@@ -104,6 +86,6 @@ class Monitor(_thread.RLock):  # type: ignore[misc]  # typeshed calls it final, 
             self.acquire()
 
     def notify_all(self) -> None:
-        """Say it, with the lock held."""
+        """Wake all waiters. The caller must hold the lock."""
         while self._waiters:
             self._waiters.pop().release()

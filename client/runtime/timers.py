@@ -1,10 +1,7 @@
-"""A heap of calls to make later, for sans-IO cores.
+"""A timer heap for code that does no I/O. The caller supplies the current time.
 
-Owns order and cancellation. Must not know the clock: whoever drives a core passes `now_ms`.
-
-Invariants:
-    H1  A call is made at most once, not before its time, and never after `cancel`.
-    H2  Cancelled calls do not pile up: they are at most half of the heap, or 64.
+A callback runs at most once, never early, and never after `cancel`. Cancelled timers are removed
+when they exceed both `MIN_SWEEP` and half of the heap.
 """
 
 import heapq
@@ -15,11 +12,11 @@ MIN_SWEEP = 64
 
 Args = TypeVarTuple("Args")
 Call = Callable[[int], None]
-"""Gets now_ms."""
+"""A timer callback, which receives the current time in milliseconds."""
 
 
 class TimedCall:
-    """One pending call."""
+    """A handle for a scheduled callback."""
 
     __slots__ = ("_timers", "call")
 
@@ -28,7 +25,7 @@ class TimedCall:
         self.call: Callable[..., None] | None = call
 
     def cancel(self) -> None:
-        """Never call. Idempotent, also after the call."""
+        """Cancel the callback. Does nothing if it has already run or been cancelled."""
         if self.call is not None:
             self.call = None
             self._timers.note_cancelled()
@@ -48,14 +45,14 @@ class CallHeap(Generic[*Args]):
         self._cancelled = 0
 
     def at(self, when_ms: int, call: Callable[[*Args], None]) -> TimedCall:
-        """Make `call` once the clock has reached `when_ms`."""
+        """Schedule `call` to run when the clock reaches `when_ms`."""
         timed = TimedCall(self, call)
         self._count += 1
         heapq.heappush(self._heap, (when_ms, self._count, timed))
         return timed
 
     def next_ms(self) -> int | None:
-        """Time of the earliest call that is still wanted."""
+        """Return the earliest deadline, or None if no callback is pending."""
         heap = self._heap
         while heap and heap[0][2].call is None:
             heapq.heappop(heap)
@@ -63,7 +60,7 @@ class CallHeap(Generic[*Args]):
         return heap[0][0] if heap else None
 
     def run_due(self, now_ms: int, *args: *Args) -> None:
-        """Make every call that is due. Calls added meanwhile wait for the next run."""
+        """Run all due callbacks. Those that they schedule wait for the next run."""
         last = self._count
         later: list[tuple[int, int, TimedCall]] = []
         while self._heap and self._heap[0][0] <= now_ms:
@@ -80,7 +77,7 @@ class CallHeap(Generic[*Args]):
             heapq.heappush(self._heap, entry)
 
     def note_cancelled(self) -> None:
-        """Count a cancelled call and sweep when there are too many."""
+        """Count a cancelled timer, and compact the heap if there are too many."""
         self._cancelled += 1
         if self._cancelled > MIN_SWEEP and self._cancelled * 2 > len(self._heap):
             self._heap = [entry for entry in self._heap if entry[2].call is not None]
@@ -94,5 +91,5 @@ class Timers(CallHeap[int]):
     __slots__ = ()
 
     def run(self, now_ms: int) -> None:
-        """Make every call that is due, passing it `now_ms`."""
+        """Run all due callbacks, passing them `now_ms`."""
         self.run_due(now_ms, now_ms)

@@ -1,4 +1,4 @@
-"""The greeting, versions and replies of one connection."""
+"""The handshake, version negotiation, and encoding and decoding on one connection."""
 
 import pytest
 
@@ -32,38 +32,38 @@ def request() -> Request:
     )
 
 
-def test_the_greeting_says_who_asks() -> None:
+def test_handshake_identifies_the_client() -> None:
     header = framing.decode_request(Link("a:1").greeting("me", "0.1.0"))
     assert (header.api_key, header.correlation_id) == (int(ApiKey.VERSIONS), GREETING_ID)
     assert b"me" in bytes(header.body)
     assert b"0.1.0" in bytes(header.body)
 
 
-def test_what_the_broker_says_of_itself_is_kept() -> None:
+def test_handshake_response_is_stored() -> None:
     link = greeted(ROWS)
     assert (link.broker_id, link.cluster_id, link.max_message_bytes) == (4, "c", 77)
     assert link.max_payload_frames == 5
 
 
 @pytest.mark.parametrize(("theirs", "chosen"), [((0, 9), 0), ((0, 0), 0)])
-def test_the_newest_common_version_is_used(theirs: tuple[int, int], chosen: int) -> None:
+def test_newest_common_version_is_used(theirs: tuple[int, int], chosen: int) -> None:
     link = greeted([*ROWS, ApiVersions(int(ApiKey.PRODUCE), *theirs)])
     assert link.version_of(ApiKey.PRODUCE, "0.1.0") == chosen
 
 
 @pytest.mark.parametrize("theirs", [(1, 2), (7, 9)])
-def test_without_a_common_version_both_sides_are_named(theirs: tuple[int, int]) -> None:
+def test_version_mismatch_names_both_sides(theirs: tuple[int, int]) -> None:
     link = greeted([*ROWS, ApiVersions(int(ApiKey.PRODUCE), *theirs)])
     with pytest.raises(UnsupportedVersion, match=f"{theirs[0]} to {theirs[1]}.*ringlog 0.1.0"):
         link.version_of(ApiKey.PRODUCE, "0.1.0")
 
 
-def test_a_broker_without_metadata_is_of_no_use() -> None:
-    with pytest.raises(UnsupportedVersion, match="METADATA not at all"):
+def test_broker_without_the_metadata_api_is_rejected() -> None:
+    with pytest.raises(UnsupportedVersion, match="no version of METADATA"):
         greeted([row for row in ROWS if row.api_key != ApiKey.METADATA])
 
 
-def test_a_request_is_a_header_and_its_frames() -> None:
+def test_request_is_encoded_as_header_and_payload_frames() -> None:
     one = request()
     one.correlation_id = 12
     header, *frames = greeted(ROWS).encode(one, "0.1.0")
@@ -71,16 +71,16 @@ def test_a_request_is_a_header_and_its_frames() -> None:
     assert frames == [b"p"]
 
 
-def test_no_request_leaves_with_a_frame_that_the_broker_would_hang_up_on() -> None:
+def test_frame_above_the_broker_limit_is_not_sent() -> None:
     one, link = request(), greeted(ROWS)
     one.frames = [b"p", bytes(77)]
     assert len(link.encode(one, "0.1.0")) == 3
     one.frames = [b"p", bytes(78)]
-    with pytest.raises(InvalidArgument, match="78 bytes, max_message_bytes of a:1 is 77"):
+    with pytest.raises(InvalidArgument, match="78 bytes, but max_message_bytes of a:1 is 77"):
         link.encode(one, "0.1.0")
 
 
-def test_replies_are_typed_by_what_was_asked() -> None:
+def test_response_is_decoded_by_the_request_type() -> None:
     waiting = {3: request()}
     good = read_reply([framing.encode_response(3, None, InitProducerIdResponse(5, 0))], waiting)
     assert good is not None

@@ -1,4 +1,4 @@
-"""The round of a client, on wires that are values."""
+"""The engine's event-loop iteration, tested with fake transports."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ from ringlog.storage.types import Buffer
 
 
 class StillWire:
-    """A connection on which nothing moves by itself."""
+    """A fake transport that the test controls."""
 
     def __init__(self) -> None:
         self.sent: list[list[Buffer]] = []
@@ -44,7 +44,7 @@ class StillWire:
 
 
 class StillEngine(Engine):
-    """See the module."""
+    """An engine whose probes and I/O the test performs by hand."""
 
     def __init__(self) -> None:
         super().__init__(ClientConfig(("a:1",), bootstrap_timeout_ms=1_000))
@@ -85,7 +85,7 @@ class StillEngine(Engine):
         self._settle(0)
 
 
-def test_what_is_asked_is_dialled_and_the_greeting_sent() -> None:
+def test_request_triggers_a_probe_and_a_handshake() -> None:
     engine = StillEngine()
     engine.ask()
     engine.open()
@@ -94,7 +94,7 @@ def test_what_is_asked_is_dialled_and_the_greeting_sent() -> None:
     assert ApiKey.VERSIONS in greeting[0][:8]
 
 
-def test_an_address_that_cannot_be_reached_is_told_with_its_reason() -> None:
+def test_unreachable_address_is_reported_with_its_reason() -> None:
     engine = StillEngine()
     answers = engine.ask()
     address, token = engine.dialled.pop()
@@ -106,7 +106,7 @@ def test_an_address_that_cannot_be_reached_is_told_with_its_reason() -> None:
     assert "no such host" in error.cause
 
 
-def test_a_dialling_that_was_given_up_makes_no_connection() -> None:
+def test_abandoned_probe_opens_no_connection() -> None:
     engine = StillEngine()
     engine.ask()
     address, token = engine.dialled.pop()
@@ -116,7 +116,7 @@ def test_a_dialling_that_was_given_up_makes_no_connection() -> None:
 
 
 @pytest.mark.parametrize("is_amid_the_next", [True, False])
-def test_a_look_up_that_outlasts_its_attempt_serves_the_next(*, is_amid_the_next: bool) -> None:
+def test_late_dns_result_is_used_by_the_next_attempt(*, is_amid_the_next: bool) -> None:
     engine, now_ms = StillEngine(), 0
     engine.ask()
     address, token = engine.dialled.pop()
@@ -131,10 +131,10 @@ def test_a_look_up_that_outlasts_its_attempt_serves_the_next(*, is_amid_the_next
     assert engine.watched == [cast("Wire", engine.wire)]
     engine._drop(address)
     engine._open(address, now_ms)
-    assert engine.watched == [], "it serves once"
+    assert engine.watched == [], "a late result is used only once"
 
 
-def test_a_round_takes_a_bounded_number_of_messages() -> None:
+def test_iteration_reads_a_bounded_number_of_messages() -> None:
     engine = StillEngine()
     engine.ask()
     engine.open()
@@ -143,7 +143,7 @@ def test_a_round_takes_a_bounded_number_of_messages() -> None:
     assert engine.wire.waiting == 5
 
 
-def test_all_that_a_connection_owes_is_read_before_its_end_and_no_flood() -> None:
+def test_outstanding_responses_are_read_before_a_disconnect_but_a_flood_is_not() -> None:
     engine = StillEngine()
     engine.ask()
     engine.open()
@@ -152,7 +152,7 @@ def test_all_that_a_connection_owes_is_read_before_its_end_and_no_flood() -> Non
     assert (engine.wire.waiting, engine.watched) == (9_800, [])
 
 
-def test_what_came_before_the_end_of_a_connection_counts() -> None:
+def test_response_received_before_a_disconnect_is_processed() -> None:
     engine = StillEngine()
     engine.ask()
     engine.open()
@@ -160,14 +160,14 @@ def test_what_came_before_the_end_of_a_connection_counts() -> None:
     engine._look_for_end("a:1", engine.watched[0], 0)
     assert (engine.wire.waiting, engine.wire.closed, engine.watched) == (0, [0], [])
     engine._settle(1)
-    assert engine.session.next_deadline_ms() is not None, "it is dialled again after a pause"
+    assert engine.session.next_deadline_ms() is not None, "a reconnect is scheduled"
 
 
 @pytest.mark.parametrize("greets", [False, True])
-def test_who_hangs_up_before_it_greets_may_be_full(
+def test_disconnect_before_the_handshake_suggests_max_connections(
     monkeypatch: pytest.MonkeyPatch, *, greets: bool
 ) -> None:
-    """Whether zmq's handshake ends before a full broker hangs up is chance."""
+    """A broker at its limit may disconnect before or after the ZMTP handshake completes."""
     engine = StillEngine()
     engine.ask()
     engine.open()
@@ -177,7 +177,7 @@ def test_who_hangs_up_before_it_greets_may_be_full(
     assert ("max_connections" in str(engine.session.out_of_reach)) != greets
 
 
-def test_the_end_answers_what_is_open_and_lets_what_was_sent_leave() -> None:
+def test_stop_fails_pending_requests_and_lingers() -> None:
     engine = StillEngine()
     answers = engine.ask()
     engine.open()
@@ -196,7 +196,7 @@ def test_the_end_answers_what_is_open_and_lets_what_was_sent_leave() -> None:
     assert isinstance(late[0].error, ClientClosed)
 
 
-def test_an_agent_that_fails_at_the_end_does_not_hide_it_from_the_next(
+def test_agent_failing_at_stop_does_not_affect_the_next(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     told: list[RinglogError] = []
@@ -219,7 +219,7 @@ def test_an_agent_that_fails_at_the_end_does_not_hide_it_from_the_next(
     assert "boom" in caplog.text
 
 
-def test_an_endpoint_is_tried_in_vain_until_a_broker_greets_there(
+def test_endpoint_is_unverified_until_a_handshake_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     engine = StillEngine()
@@ -250,6 +250,6 @@ for _ in range(2):
 """
 
 
-def test_children_of_a_fork_draw_numbers_of_their_own() -> None:
+def test_forked_children_reseed_their_random_generators() -> None:
     said = subprocess.check_output([sys.executable, "-c", DRAWS], text=True, timeout=60)
     assert len(set(said.split())) == 8

@@ -1,4 +1,4 @@
-"""The edge to zmq and threads, against a broker of one thread and against no broker."""
+"""The threaded client over real sockets, with a scripted broker or none."""
 
 import os
 import queue
@@ -36,7 +36,7 @@ ID = InitProducerIdRequest()
 
 def client_of(*addresses: str, **settings: int) -> Client:
     values = {"bootstrap_timeout_ms": 5_000, "connect_timeout_ms": 2_000, **settings}
-    return Client(ClientConfig(addresses, **values))  # type: ignore[arg-type]  # by name
+    return Client(ClientConfig(addresses, **values))  # type: ignore[arg-type]  # dynamic keywords
 
 
 def error_of(*addresses: str, **settings: int) -> RinglogError:
@@ -49,7 +49,7 @@ def error_of(*addresses: str, **settings: int) -> RinglogError:
     return error
 
 
-def test_a_call_is_answered_and_frames_come_along() -> None:
+def test_call_returns_the_response_and_its_frames() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         client = client_of(broker.address)
         found = client.call(ANY_BROKER, MetadataRequest(["t"])).expect(MetadataResponse)
@@ -58,7 +58,7 @@ def test_a_call_is_answered_and_frames_come_along() -> None:
         client.close(5)
 
 
-def test_many_threads_may_call() -> None:
+def test_concurrent_calls_from_many_threads() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         client = client_of(broker.address)
         ids: list[int] = []
@@ -85,7 +85,7 @@ def unused_port() -> int:
         return port
 
 
-def test_refused_and_unresolvable_addresses_are_each_named() -> None:
+def test_error_lists_refused_and_unresolvable_addresses() -> None:
     refused = f"127.0.0.1:{unused_port()}"
     error = error_of(refused, "no-such-host.invalid:5555")
     assert isinstance(error, NoBrokerReachable)
@@ -94,7 +94,7 @@ def test_refused_and_unresolvable_addresses_are_each_named() -> None:
     assert "does not resolve" in reasons["no-such-host.invalid:5555"]
 
 
-def test_a_server_that_speaks_something_else_is_named() -> None:
+def test_server_with_another_protocol_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         stop = threading.Event()
@@ -119,7 +119,7 @@ def test_a_server_that_speaks_something_else_is_named() -> None:
     assert address in error.cause
 
 
-def test_a_server_that_says_nothing_is_named() -> None:
+def test_silent_server_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         error = error_of(address, connect_timeout_ms=150)
@@ -127,7 +127,7 @@ def test_a_server_that_says_nothing_is_named() -> None:
     assert "no ringlog broker" in error.cause
 
 
-def test_another_version_is_named_at_once() -> None:
+def test_version_mismatch_is_reported_immediately() -> None:
     with ScriptedBroker({}) as broker:
         broker.apis[int(ApiKey.METADATA)] = (5, 6)
         broker.version = "7.0.0"
@@ -138,7 +138,7 @@ def test_another_version_is_named_at_once() -> None:
     assert "7.0.0" in error.cause
 
 
-def test_a_broker_that_comes_back_on_the_same_port_is_found_again() -> None:
+def test_client_reconnects_to_a_restarted_broker() -> None:
     broker = ScriptedBroker({"t": 1})
     client = client_of(broker.address, retry_backoff_max_ms=100)
     client.call(ANY_BROKER, ID).expect(InitProducerIdResponse)
@@ -148,7 +148,7 @@ def test_a_broker_that_comes_back_on_the_same_port_is_found_again() -> None:
     client.close(5)
 
 
-def test_the_end_of_a_connection_ends_a_single_attempt_at_once() -> None:
+def test_disconnect_fails_a_single_attempt_immediately() -> None:
     with ScriptedBroker({}) as broker:
         broker.script = lambda request, _: "drop" if request.api_key else None
         client = client_of(broker.address)
@@ -168,7 +168,7 @@ def test_the_end_of_a_connection_ends_a_single_attempt_at_once() -> None:
     client.close(5)
 
 
-def test_close_answers_what_is_open_and_refuses_what_comes() -> None:
+def test_close_fails_pending_and_later_calls() -> None:
     client = client_of(f"127.0.0.1:{unused_port()}", bootstrap_timeout_ms=60_000)
     answers: list[Answer] = []
     client.submit(
@@ -181,17 +181,17 @@ def test_close_answers_what_is_open_and_refuses_what_comes() -> None:
     client.close(5)
 
 
-def test_a_client_that_was_never_used_closes_without_a_thread() -> None:
+def test_unused_client_closes_without_starting_a_thread() -> None:
     client = client_of("127.0.0.1:1")
     client.close(5)
     with pytest.raises(ClientClosed):
         client.call(ANY_BROKER, ID)
 
 
-def test_a_signal_while_the_thread_starts_leaves_a_client_that_works_and_closes(
+def test_client_survives_a_signal_during_thread_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As when SIGTERM becomes an exception in the first call."""
+    """A SIGTERM handler may raise an exception during the first call."""
     start = threading.Thread.start
 
     def interrupted(thread: threading.Thread) -> None:
@@ -210,7 +210,7 @@ def test_a_signal_while_the_thread_starts_leaves_a_client_that_works_and_closes(
             client.close(5)
 
 
-def test_a_blocking_call_in_a_callback_is_refused() -> None:
+def test_blocking_call_in_a_callback_is_rejected() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         errors: list[Exception] = []
@@ -229,7 +229,7 @@ def test_a_blocking_call_in_a_callback_is_refused() -> None:
         client.close(5)
 
 
-def test_when_the_io_thread_dies_everybody_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_io_thread_failure_is_reported_to_all_callers(caplog: pytest.LogCaptureFixture) -> None:
     client = client_of(f"127.0.0.1:{unused_port()}", bootstrap_timeout_ms=60_000)
     answers: list[Answer] = []
     client.submit(
@@ -249,7 +249,7 @@ def test_when_the_io_thread_dies_everybody_is_told(caplog: pytest.LogCaptureFixt
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on() -> None:
+def test_client_fails_in_a_forked_child_and_works_in_the_parent() -> None:
     with ScriptedBroker({}) as broker:
         client, unused = client_of(broker.address), client_of(broker.address)
         client.call(ANY_BROKER, ID).expect(InitProducerIdResponse)
@@ -259,7 +259,7 @@ def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on() -> None:
             try:
                 client.call(ANY_BROKER, ID)
             except ClientForked:
-                # A client that had not been used belongs to whoever uses it first.
+                # A client that was unused before the fork works in the child.
                 code = 0 if unused.call(ANY_BROKER, ID).error is None else 2
             finally:
                 os._exit(code)
@@ -270,7 +270,7 @@ def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on() -> None:
         unused.close(5)
 
 
-def test_an_idle_client_sleeps() -> None:
+def test_idle_client_sleeps() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         client.call(ANY_BROKER, ID).expect(InitProducerIdResponse)
@@ -281,21 +281,21 @@ def test_an_idle_client_sleeps() -> None:
             rounds.append(now_ms)
             return settle(now_ms)
 
-        client._settle = counted  # type: ignore[method-assign]  # counted
+        client._settle = counted  # type: ignore[method-assign]  # counts iterations
         threading.Event().wait(0.2)
         assert len(rounds) < 5
         client.close(5)
 
 
-def test_the_clock_is_monotonic_milliseconds() -> None:
+def test_clock_is_monotonic_milliseconds() -> None:
     assert abs(monotonic_ms() - time.monotonic() * 1000) < 50
 
 
-def test_a_request_that_cannot_be_encoded_ends_alone() -> None:
+def test_unencodable_request_fails_without_affecting_others() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         client = client_of(broker.address)
         for name in ("\udcff", 2**70):
-            bad = client.call(ANY_BROKER, MetadataRequest([name]))  # type: ignore[list-item]  # on purpose
+            bad = client.call(ANY_BROKER, MetadataRequest([name]))  # type: ignore[list-item]  # deliberate
             assert isinstance(bad.error, InvalidArgument)
             assert not bad.sent
         assert client.call(ANY_BROKER, ID).error is None
@@ -303,7 +303,7 @@ def test_a_request_that_cannot_be_encoded_ends_alone() -> None:
 
 
 class Bomb:
-    """An agent that fails in its turn, once it is armed."""
+    """An agent that raises an exception once it is armed."""
 
     armed = False
     ended = 0
@@ -318,7 +318,7 @@ class Bomb:
 
 
 @pytest.mark.parametrize("place", ["turn", "inbox", "callback", "routing"])
-def test_an_io_thread_that_fails_wakes_everybody_at_once(place: str) -> None:
+def test_io_thread_failure_wakes_all_waiters_immediately(place: str) -> None:
     client = client_of("127.0.0.1:1", bootstrap_timeout_ms=60_000)
     bomb, other = Bomb(), Bomb()
     client.attach(bomb)
@@ -343,7 +343,7 @@ def test_an_io_thread_that_fails_wakes_everybody_at_once(place: str) -> None:
         case "callback":
             client.submit(Request(AtAddress("a:1"), ID, timeout_ms=1, on_done=fail))
         case _:
-            # Half routed: it stands in no queue.
+            # This request is only partly routed, so it is in no queue.
             client.post(lambda _: setattr(client.session, "_route", fail))
             client.submit(Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=on_done))
     count = 3 if place == "routing" else 2
@@ -355,10 +355,10 @@ def test_an_io_thread_that_fails_wakes_everybody_at_once(place: str) -> None:
         client.post(fail)
     client.close(5)
     assert bomb.ended
-    assert other.ended, "although the first one failed there too"
+    assert other.ended, "notified although the first agent raised again"
 
 
-def test_the_io_thread_has_a_turn_when_a_stop_has_used_up_a_wait() -> None:
+def test_guard_keeps_waiting_after_the_process_was_suspended() -> None:
     late = (0, Answer())
     answered = Mock(get=Mock(side_effect=[queue.Empty, late]))
     assert _guarded(answered, 1_000) is late

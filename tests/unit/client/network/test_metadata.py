@@ -1,4 +1,4 @@
-"""Who leads what, and which answer counts."""
+"""The metadata cache: lookups, stale responses and redirects."""
 
 import time
 
@@ -39,14 +39,14 @@ def test_leaders_and_endpoints() -> None:
     assert cache.names == ("t",)
 
 
-def test_partitions_may_come_in_any_order() -> None:
+def test_partitions_may_arrive_in_any_order() -> None:
     cache = MetadataCache()
     rows = [PartitionMetadata(1, 8, 1, []), PartitionMetadata(0, 7, 1, [])]
     cache.apply(answer(TopicMetadata("t", b"u", rows)))
     assert cache.leader("t", 0) == 7
 
 
-def test_an_older_epoch_never_replaces_a_newer_one_of_the_same_topic() -> None:
+def test_older_epoch_never_replaces_a_newer_one() -> None:
     cache = MetadataCache()
     cache.apply(answer(topic("t", 2, epoch=5)))
     cache.apply(answer(topic("t", 1, epoch=4)))
@@ -55,7 +55,7 @@ def test_an_older_epoch_never_replaces_a_newer_one_of_the_same_topic() -> None:
     assert cache.leader("t", 0) == 1
 
 
-def test_a_topic_made_anew_starts_over() -> None:
+def test_recreated_topic_starts_over() -> None:
     cache = MetadataCache()
     cache.apply(answer(topic("t", 2, epoch=5, uuid=b"old")))
     cache.apply(answer(topic("t", 1, epoch=0, uuid=b"new")))
@@ -64,7 +64,7 @@ def test_a_topic_made_anew_starts_over() -> None:
     assert (view.topic_uuid, view.partitions[0].leader) == (b"new", 1)
 
 
-def test_a_topic_that_is_gone_is_forgotten_and_said_to_be_missing() -> None:
+def test_unknown_topic_is_removed_and_marked_missing() -> None:
     cache = MetadataCache()
     cache.apply(answer(topic("t", 1)))
     cache.apply(answer(topic("t", error=MISSING)))
@@ -74,21 +74,21 @@ def test_a_topic_that_is_gone_is_forgotten_and_said_to_be_missing() -> None:
     assert cache.missing("t") is None
 
 
-def test_another_error_of_a_topic_keeps_what_is_known() -> None:
+def test_other_topic_errors_keep_the_cached_entry() -> None:
     cache = MetadataCache()
     cache.apply(answer(topic("t", 1)))
     cache.apply(answer(topic("t", error=ErrorInfo(int(ErrorCode.BUSY), "later"))))
     assert cache.leader("t", 0) == 1
 
 
-def test_an_answer_without_brokers_keeps_the_old_ones() -> None:
+def test_response_without_brokers_keeps_the_cached_ones() -> None:
     cache = MetadataCache()
     cache.apply(answer())
     cache.apply(answer(brokers=0))
     assert cache.endpoint(1) == "host1:1"
 
 
-def test_lookups_do_not_slow_down_with_the_number_of_topics() -> None:
+def test_lookup_time_is_independent_of_the_topic_count() -> None:
     def seconds(count: int) -> float:
         cache = MetadataCache()
         cache.apply(answer(*(topic(f"t{number}", 1) for number in range(count))))
@@ -116,7 +116,7 @@ def known(*leaders: int, epoch: int = 5) -> MetadataCache:
     return cache
 
 
-def test_nobody_leading_replaces_the_leader_of_the_same_epoch_but_not_of_a_newer_one() -> None:
+def test_no_leader_replaces_a_leader_of_the_same_epoch_but_not_a_newer_one() -> None:
     cache = known(2)
     gone = PartitionMetadata(0, NO_LEADER, 5, [1, 2], MISSING)
     cache.apply(answer(TopicMetadata("t", b"u", [gone])))
@@ -127,7 +127,7 @@ def test_nobody_leading_replaces_the_leader_of_the_same_epoch_but_not_of_a_newer
     assert at(cache) == (1, 6)
 
 
-def test_partitions_do_not_go_but_with_their_topic() -> None:
+def test_partition_count_never_shrinks_for_the_same_topic() -> None:
     cache = known(1, 2)
     cache.apply(answer(topic("t", 2, epoch=6)))
     assert [at(cache, 0), at(cache, 1)] == [(2, 6), (2, 5)]
@@ -140,19 +140,19 @@ def test_partitions_do_not_go_but_with_their_topic() -> None:
 @pytest.mark.parametrize(
     ("leader", "refused_by", "says", "leads", "somewhere"),
     [
-        (1, 1, (2, 6), (2, 6), True),  # newer
-        (1, 2, (2, 6), (2, 6), False),  # newer, and names itself
-        (1, 1, (2, 5), (2, 5), True),  # the leader known here denies it
-        (1, 3, (2, 5), (1, 5), True),  # another one contradicts: it stays, and is asked
-        (-1, 3, (2, 5), (2, 5), True),  # nobody was known
-        (1, 1, (2, 4), (1, 5), False),  # older
-        (1, 3, (2, 4), (1, 5), True),  # older, but who is known is not who refused
-        (1, 1, (-1, 9), (1, 5), False),  # does not know who
-        (1, 1, (2, -1), (1, 5), False),  # does not know since when
+        (1, 1, (2, 6), (2, 6), True),  # newer epoch
+        (1, 2, (2, 6), (2, 6), False),  # newer epoch, but the sender names itself
+        (1, 1, (2, 5), (2, 5), True),  # same epoch, sent by the cached leader
+        (1, 3, (2, 5), (1, 5), True),  # same epoch, sent by another broker: ignored
+        (-1, 3, (2, 5), (2, 5), True),  # same epoch, no cached leader
+        (1, 1, (2, 4), (1, 5), False),  # older epoch
+        (1, 3, (2, 4), (1, 5), True),  # older epoch, and the cached leader is not the sender
+        (1, 1, (-1, 9), (1, 5), False),  # no leader given
+        (1, 1, (2, -1), (1, 5), False),  # no epoch given
         (-1, 3, (-1, 5), (-1, 5), False),
     ],
 )
-def test_which_redirects_count(
+def test_which_redirects_are_applied(
     leader: int,
     refused_by: int,
     says: tuple[int, int],
@@ -167,7 +167,7 @@ def test_which_redirects_count(
     assert at(cache, 1) == (2, 5)
 
 
-def test_a_redirect_brings_the_address_of_a_broker_that_is_new_or_moved() -> None:
+def test_redirect_updates_the_address_of_a_new_or_moved_broker() -> None:
     cache = known(1)
     assert cache.redirect("t", 0, 9, "host9:1", 6, refused_by=1)
     assert cache.endpoint(9) == "host9:1"
@@ -176,7 +176,7 @@ def test_a_redirect_brings_the_address_of_a_broker_that_is_new_or_moved() -> Non
     assert not cache.redirect("t", 0, 8, "", 8, refused_by=2), "it has no address"
 
 
-def test_a_redirect_ends_the_trouble_and_says_nothing_of_what_is_not_known() -> None:
+def test_redirect_clears_the_partition_error_and_ignores_unknown_partitions() -> None:
     cache = MetadataCache()
     gone = PartitionMetadata(0, NO_LEADER, 5, [1], MISSING)
     cache.apply(answer(TopicMetadata("t", b"u", [gone])))
@@ -187,7 +187,7 @@ def test_a_redirect_ends_the_trouble_and_says_nothing_of_what_is_not_known() -> 
     assert cache.topic("x") is None
 
 
-def test_the_controller_is_who_was_named_last() -> None:
+def test_latest_controller_redirect_wins() -> None:
     cache = known(1)
     assert cache.controller_id == 1
     assert cache.redirect_controller(2, "host2:1", refused_by=1)
@@ -198,7 +198,7 @@ def test_the_controller_is_who_was_named_last() -> None:
     assert cache.endpoint(7) == "host7:1"
 
 
-def test_an_answer_says_whether_it_brought_anything_new() -> None:
+def test_apply_reports_whether_anything_changed() -> None:
     cache = MetadataCache()
     one = answer(topic("t", 1))
     assert [cache.apply(one), cache.apply(one)] == [True, False]
@@ -211,13 +211,13 @@ def test_an_answer_says_whether_it_brought_anything_new() -> None:
     assert [cache.apply(moved), cache.apply(moved)] == [True, False]
 
 
-def test_all_that_one_answer_says_is_missing_is_known_to_be() -> None:
+def test_all_missing_topics_of_one_response_are_remembered() -> None:
     cache, names = MetadataCache(), [f"t{number}" for number in range(MAX_MISSING + 1)]
     cache.apply(answer(*(topic(name, error=MISSING) for name in names)))
     assert all(cache.missing(name) for name in names)
 
 
-def test_whoever_watches_is_told_of_what_is_replaced_or_dropped() -> None:
+def test_watchers_are_notified_of_replaced_and_removed_topics() -> None:
     cache = MetadataCache()
     cache.apply(answer(*(topic(name, 1) for name in ("still", "told", "moved", "gone"))))
     names = cache.watch()

@@ -1,4 +1,4 @@
-"""When metadata is asked for: one at a time, paced, spread after a loss."""
+"""Coalescing, backoff and jitter of metadata requests."""
 
 import itertools
 import random
@@ -15,7 +15,7 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 
 class World:
-    """A refresher whose questions are kept until they are answered."""
+    """A refresher whose requests stay pending until the test completes them."""
 
     def __init__(self, seed: int = 1) -> None:
         self.timers = Timers()
@@ -41,7 +41,7 @@ class World:
         self.now_ms = until_ms
 
 
-def test_wishes_that_come_meanwhile_become_the_next_question() -> None:
+def test_topics_wanted_during_a_request_go_into_the_next() -> None:
     world = World()
     world.want("a")
     world.want("c")
@@ -59,7 +59,7 @@ def test_wishes_that_come_meanwhile_become_the_next_question() -> None:
 
 @pytest.mark.parametrize(("count", "length"), [(5_000, MAX_TOPIC_NAME_LENGTH), (MAX_NAMES + 1, 5)])
 @pytest.mark.parametrize("wished_again", [False, True])
-def test_more_names_than_a_broker_takes_are_asked_for_in_turns(
+def test_too_many_topics_are_split_over_several_requests(
     count: int, length: int, *, wished_again: bool
 ) -> None:
     world, names = World(), [str(number).zfill(length) for number in range(count)]
@@ -77,7 +77,7 @@ def test_more_names_than_a_broker_takes_are_asked_for_in_turns(
     assert len({name for _, topics in world.asked for name in topics}) == count
 
 
-def test_a_wish_for_brokers_only_is_a_wish() -> None:
+def test_refresh_without_topics_still_sends_a_request() -> None:
     world = World()
     world.want("a")
     world.want()
@@ -87,7 +87,7 @@ def test_a_wish_for_brokers_only_is_a_wish() -> None:
 
 
 def rate(world: World, *, is_new: bool, questions: int = 12) -> list[int]:
-    """Somebody wants the same again at once: the gaps between so many questions."""
+    """Refresh the same topic repeatedly, and return the intervals between the requests."""
     for _ in range(questions):
         world.want("t")
         while not world.asked:
@@ -101,7 +101,7 @@ def rate(world: World, *, is_new: bool, questions: int = 12) -> list[int]:
     return [after - before for before, after in itertools.pairwise(times)]
 
 
-def test_questions_in_vain_keep_the_pace_of_an_election_and_then_become_rare() -> None:
+def test_unchanged_responses_back_off_only_after_an_election_period() -> None:
     gaps = rate(World(), is_new=False, questions=ELECTION_QUESTIONS + 12)
     election = gaps[:ELECTION_QUESTIONS]
     assert max(election) <= 101
@@ -109,7 +109,7 @@ def test_questions_in_vain_keep_the_pace_of_an_election_and_then_become_rare() -
     assert all(500 <= gap <= 1_001 for gap in gaps[-4:])
 
 
-def test_a_loss_begins_the_pace_anew() -> None:
+def test_connection_loss_resets_the_backoff() -> None:
     world = World()
     rate(world, is_new=False, questions=ELECTION_QUESTIONS + 12)
     world.refresher.on_lost(world.now_ms)
@@ -121,11 +121,11 @@ def test_a_loss_begins_the_pace_anew() -> None:
     assert world.asked[-1][0] - began_ms <= 50 * LOSS_SPREAD
 
 
-def test_questions_that_bring_news_keep_their_pace() -> None:
+def test_changed_responses_do_not_back_off() -> None:
     assert all(25 <= gap <= 51 for gap in rate(World(), is_new=True))
 
 
-def test_after_a_loss_clients_spread() -> None:
+def test_refreshes_are_spread_after_a_connection_loss() -> None:
     starts = []
     for seed in range(60):
         world = World(seed)

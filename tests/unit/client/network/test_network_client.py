@@ -1,4 +1,4 @@
-"""Routing, deadlines, retries and metadata over brokers that are values."""
+"""Routing, deadlines, retries and metadata, tested against fake brokers."""
 
 import pytest
 
@@ -31,7 +31,7 @@ ID = InitProducerIdRequest()
 GIVEN = InitProducerIdResponse(1, 0)
 
 
-def test_a_request_to_any_broker_connects_greets_sends_and_is_answered() -> None:
+def test_request_to_any_broker_connects_handshakes_and_completes() -> None:
     world = SessionWorld()
     request = world.ask(ANY_BROKER, ID)
     assert world.opening == ["a:1"]
@@ -44,7 +44,7 @@ def test_a_request_to_any_broker_connects_greets_sends_and_is_answered() -> None
     assert [bytes(frame) for frame in answer.frames] == [b"frame"]
 
 
-def test_a_request_for_a_leader_asks_for_metadata_and_goes_there() -> None:
+def test_leader_request_fetches_metadata_and_goes_to_the_leader() -> None:
     world = SessionWorld()
     request = world.ask(AtLeader("t", 1), ID)
     world.open("a:1")
@@ -56,7 +56,7 @@ def test_a_request_for_a_leader_asks_for_metadata_and_goes_there() -> None:
     assert world.answer_of(request) is not None
 
 
-def test_many_requests_for_leaders_ask_for_metadata_once() -> None:
+def test_many_leader_requests_share_one_metadata_request() -> None:
     world = SessionWorld()
     for _ in range(5):
         world.ask(AtLeader("t", 0), ID)
@@ -65,7 +65,7 @@ def test_many_requests_for_leaders_ask_for_metadata_once() -> None:
     assert [sent.api for sent in world.inbox] == [ApiKey.INIT_PRODUCER_ID] * 5
 
 
-def test_not_leader_is_followed() -> None:
+def test_not_leader_redirect_is_followed() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 0), ID)
     world.leaders["t"] = [2, 2]
@@ -79,7 +79,7 @@ def test_not_leader_is_followed() -> None:
     assert answer.error is None
 
 
-def test_a_connection_that_greeted_with_the_brokers_id_is_used_whatever_its_address() -> None:
+def test_connection_is_matched_by_broker_id_regardless_of_address() -> None:
     world = SessionWorld("loopback:9")
     world.brokers = {"unreachable:1": 1}
     world.leaders = {"t": [1]}
@@ -93,7 +93,7 @@ def test_a_connection_that_greeted_with_the_brokers_id_is_used_whatever_its_addr
     assert world.opening == []
 
 
-def test_a_retriable_error_is_retried_until_the_deadline() -> None:
+def test_retriable_error_is_retried_until_the_deadline() -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID, timeout_ms=2_000)
     attempts = 0
@@ -105,13 +105,13 @@ def test_a_retriable_error_is_retried_until_the_deadline() -> None:
     answer = world.answer_of(request)
     assert answer is not None
     assert isinstance(answer.error, DeadlineExceeded)
-    assert isinstance(answer.error.__cause__, Busy), "who asks can tell a refusal from silence"
+    assert isinstance(answer.error.__cause__, Busy), "the last error is the cause"
     assert "full" in answer.error.cause
-    assert 3 <= attempts <= 12, "the pause grows"
+    assert 3 <= attempts <= 12, "the backoff grows"
     assert world.now_ms >= 2_000
 
 
-def test_an_error_that_is_not_retriable_ends_it_at_once() -> None:
+def test_non_retriable_error_fails_immediately() -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InvalidConfig("no"))
@@ -120,7 +120,7 @@ def test_an_error_that_is_not_retriable_ends_it_at_once() -> None:
     assert isinstance(answer.error, InvalidConfig)
 
 
-def test_a_full_disk_is_told_at_once() -> None:
+def test_disk_full_fails_immediately() -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), DiskFull("no space"))
@@ -129,7 +129,7 @@ def test_a_full_disk_is_told_at_once() -> None:
     assert isinstance(answer.error, DiskFull)
 
 
-def test_a_lost_connection_is_retried_and_the_answer_says_that_one_was_lost() -> None:
+def test_request_is_retried_after_a_disconnect_and_marked_lost() -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
     world.lose("a:1")
@@ -143,7 +143,7 @@ def test_a_lost_connection_is_retried_and_the_answer_says_that_one_was_lost() ->
 
 
 @pytest.mark.parametrize("error", [RequestTimedOut("not in time"), StorageFailed("no flush")])
-def test_an_answer_that_says_the_outcome_is_unknown_is_as_good_as_lost(error: BrokerError) -> None:
+def test_unknown_outcome_error_marks_the_request_lost(error: BrokerError) -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), error)
@@ -153,7 +153,7 @@ def test_an_answer_that_says_the_outcome_is_unknown_is_as_good_as_lost(error: Br
     assert (answer.error, answer.lost) == (None, True)
 
 
-def test_an_answer_that_got_lost_is_asked_for_again() -> None:
+def test_request_is_resent_if_the_response_is_lost() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=6_000)
     world.take(ApiKey.INIT_PRODUCER_ID)
@@ -166,7 +166,7 @@ def test_an_answer_that_got_lost_is_asked_for_again() -> None:
     assert (answer.error, answer.lost) == (None, True)
 
 
-def test_a_single_attempt_ends_with_the_connection() -> None:
+def test_single_attempt_fails_on_disconnect() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, retry=False)
     world.lose("a:1", "closed by the other side")
@@ -177,7 +177,7 @@ def test_a_single_attempt_ends_with_the_connection() -> None:
     assert "closed by the other side" in answer.error.cause
 
 
-def test_a_single_attempt_that_never_left_says_so() -> None:
+def test_unsent_single_attempt_is_reported_as_not_sent() -> None:
     world = ready()
     request = world.ask(AtBroker(2), ID, retry=False)
     world.fail("b:2")
@@ -187,22 +187,20 @@ def test_a_single_attempt_that_never_left_says_so() -> None:
     assert answer.error is not None
     assert answer.error.cause == "b:2: connection refused (broker 2 advertises this address)"
     again = world.answer_of(world.ask(AtBroker(2), ID, retry=False))
-    assert again is not None, "within the pause it fails at once"
+    assert again is not None, "it fails at once during the backoff"
 
 
-def test_a_single_attempt_at_a_broker_that_was_away_has_the_next_one_find_it() -> None:
+def test_single_attempt_to_an_unknown_broker_refreshes_metadata() -> None:
     world = ready()
     answer = world.answer_of(world.ask(AtBroker(9), ID, retry=False))
     assert answer is not None
     assert answer.error is not None
-    assert "broker 9 is not among the brokers" in answer.error.cause
+    assert "broker 9 is not in the cluster's metadata" in answer.error.cause
     world.wait(1_000)
     world.take(ApiKey.METADATA)
 
 
-def test_a_single_attempt_without_an_answer_ends_at_its_deadline_and_the_late_one_is_ignored() -> (
-    None
-):
+def test_single_attempt_times_out_and_its_late_response_is_ignored() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, timeout_ms=300, retry=False)
     sent = world.take(ApiKey.INIT_PRODUCER_ID)
@@ -218,7 +216,7 @@ def test_a_single_attempt_without_an_answer_ends_at_its_deadline_and_the_late_on
     assert world.answer_of(request) is answer
 
 
-def test_what_waits_for_a_connection_past_its_deadline_is_never_sent() -> None:
+def test_request_that_expires_while_connecting_is_never_sent() -> None:
     world = ready()
     request = world.ask(AtBroker(2), ID, timeout_ms=100, retry=False)
     world.wait(100)
@@ -229,7 +227,7 @@ def test_what_waits_for_a_connection_past_its_deadline_is_never_sent() -> None:
     assert world.inbox == []
 
 
-def test_the_first_call_names_each_address_with_its_reason() -> None:
+def test_bootstrap_error_lists_each_address_with_its_reason() -> None:
     world = SessionWorld("a:1", "b:2", "c:3", bootstrap_timeout_ms=1_000, connect_timeout_ms=400)
     request = world.ask(ANY_BROKER, ID, timeout_ms=30_000)
     while world.answer_of(request) is None:
@@ -239,7 +237,7 @@ def test_the_first_call_names_each_address_with_its_reason() -> None:
             elif address == "b:2":
                 world.fail(address, "the name 'b' does not resolve")
             else:
-                # It accepts the connection and never answers.
+                # This address accepts the connection but never responds.
                 world.opening.remove(address)
                 world.session.on_opened(address)
                 world.act()
@@ -257,7 +255,7 @@ def test_the_first_call_names_each_address_with_its_reason() -> None:
     assert not answer.sent
 
 
-def test_the_next_call_tries_again() -> None:
+def test_next_call_retries_the_bootstrap() -> None:
     world = SessionWorld(bootstrap_timeout_ms=500)
     world.ask(ANY_BROKER, ID)
     world.fail("a:1")
@@ -271,7 +269,7 @@ def test_the_next_call_tries_again() -> None:
     assert world.answer_of(request) is not None
 
 
-def test_another_address_is_tried_while_one_does_not_answer() -> None:
+def test_another_address_is_tried_while_one_is_unresponsive() -> None:
     world = SessionWorld("a:1", "b:2")
     world.ask(ANY_BROKER, ID)
     assert len(world.opening) == 1
@@ -279,7 +277,7 @@ def test_another_address_is_tried_while_one_does_not_answer() -> None:
     assert sorted(world.opening) == ["a:1", "b:2"]
 
 
-def test_with_every_known_broker_gone_the_bootstrap_addresses_are_tried_again() -> None:
+def test_bootstrap_addresses_are_retried_when_all_brokers_are_gone() -> None:
     world = SessionWorld("lb:9")
     world.brokers["lb:9"] = 1
     world.ask(ANY_BROKER, MetadataRequest(["t"]))
@@ -298,7 +296,7 @@ def test_with_every_known_broker_gone_the_bootstrap_addresses_are_tried_again() 
     assert world.answer_of(request) is None
 
 
-def test_a_broker_of_another_version_is_named_with_both_versions() -> None:
+def test_version_mismatch_error_gives_both_versions() -> None:
     world = SessionWorld()
     world.versions[int(ApiKey.METADATA)] = (3, 5)
     request = world.ask(ANY_BROKER, ID)
@@ -312,7 +310,7 @@ def test_a_broker_of_another_version_is_named_with_both_versions() -> None:
     assert world.closed == ["a:1"]
 
 
-def test_a_broker_that_refuses_the_greeting_is_named_with_both_versions() -> None:
+def test_rejected_handshake_error_gives_both_versions() -> None:
     world = SessionWorld()
     request = world.ask(ANY_BROKER, ID)
     world.opening.clear()
@@ -326,7 +324,7 @@ def test_a_broker_that_refuses_the_greeting_is_named_with_both_versions() -> Non
     assert "ringlog 0.1.0" in answer.error.cause
 
 
-def test_an_api_a_broker_does_not_have_fails_only_its_own_requests() -> None:
+def test_unsupported_api_fails_only_its_own_requests() -> None:
     world = SessionWorld()
     del world.versions[int(ApiKey.INIT_PRODUCER_ID)]
     request = world.ask(ANY_BROKER, ID)
@@ -334,17 +332,17 @@ def test_an_api_a_broker_does_not_have_fails_only_its_own_requests() -> None:
     answer = world.answer_of(request)
     assert answer is not None
     assert isinstance(answer.error, UnsupportedVersion)
-    assert "INIT_PRODUCER_ID not at all" in answer.error.cause
+    assert "no version of INIT_PRODUCER_ID" in answer.error.cause
     assert not answer.sent
     assert world.closed == []
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xc1", b"HTTP/1.1 400", b"\x93\x00\xc0\xc0"])
-def test_bytes_that_are_no_answer_end_the_connection(junk: bytes) -> None:
+def test_undecodable_message_closes_the_connection(junk: bytes) -> None:
     world = SessionWorld(bootstrap_timeout_ms=5_000)
     request = world.ask(ANY_BROKER, ID)
     for answers in range(2):
-        # Once it may have been damaged on the way; the same again is what it says.
+        # The first could be corruption in transit. A repeat shows that the peer is not a broker.
         assert len(world.closed) == answers
         assert world.answer_of(request) is None
         world.wait(500)
@@ -360,7 +358,7 @@ def test_bytes_that_are_no_answer_end_the_connection(junk: bytes) -> None:
 
 
 @pytest.mark.parametrize("way", ["request", "answer"])
-def test_what_is_damaged_on_the_way_is_sent_again_on_a_new_connection(way: str) -> None:
+def test_request_is_resent_on_a_new_connection_after_corruption(way: str) -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID)
     sent = world.take(ApiKey.INIT_PRODUCER_ID)
@@ -380,7 +378,7 @@ def test_what_is_damaged_on_the_way_is_sent_again_on_a_new_connection(way: str) 
     assert answer.body == GIVEN
 
 
-def test_bytes_that_are_always_damaged_are_named_at_the_deadline() -> None:
+def test_persistent_corruption_is_reported_at_the_deadline() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, timeout_ms=3_000)
     while (answer := world.answer_of(request)) is None:
@@ -393,24 +391,24 @@ def test_bytes_that_are_always_damaged_are_named_at_the_deadline() -> None:
             world.act()
         world.wait(50)
     assert isinstance(answer.error, DeadlineExceeded)
-    assert "damaged on the way" in answer.error.cause
+    assert "corrupted in transit" in answer.error.cause
     assert "a network card" in answer.error.hint
 
 
 @pytest.mark.parametrize("timeout_ms", [900, 5_000])
-def test_who_waited_for_a_silent_broker_in_vain_knows_where_to_look(timeout_ms: int) -> None:
-    """Whether its time is up in the first attempt or a later one."""
+def test_timeout_on_a_silent_broker_gives_a_hint(timeout_ms: int) -> None:
+    """The hint is the same whether the first attempt or a later one times out."""
     world = ready()
     request = world.ask(AtBroker(1), ID, timeout_ms=timeout_ms)
     world.wait(timeout_ms)
     answer = world.answer_of(request)
     assert answer is not None
     assert isinstance(answer.error, DeadlineExceeded)
-    assert answer.error.cause.endswith("no answer from a:1")
-    assert "look at its log" in answer.error.hint
+    assert answer.error.cause.endswith("no response from a:1")
+    assert "check its log" in answer.error.hint
 
 
-def test_an_answer_to_nothing_is_ignored() -> None:
+def test_unsolicited_response_is_ignored() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID)
     sent = world.take(ApiKey.INIT_PRODUCER_ID)
@@ -422,7 +420,7 @@ def test_an_answer_to_nothing_is_ignored() -> None:
     assert seen == [False, True]
 
 
-def test_metadata_in_use_is_asked_for_again_when_it_is_old() -> None:
+def test_metadata_is_refreshed_at_its_maximum_age() -> None:
     world = ready(metadata_max_age_ms=10_000)
     world.wait(10_100)
     sent = world.take(ApiKey.METADATA)
@@ -432,7 +430,7 @@ def test_metadata_in_use_is_asked_for_again_when_it_is_old() -> None:
     assert world.session.metadata_answers == answers + 1
 
 
-def test_close_answers_everything_and_refuses_what_comes() -> None:
+def test_close_fails_pending_and_later_requests() -> None:
     world = ready()
     sent = world.ask(AtBroker(1), ID)
     queued = world.ask(AtBroker(2), ID)
@@ -454,7 +452,7 @@ def test_close_answers_everything_and_refuses_what_comes() -> None:
     assert "a:1" in world.closed
 
 
-def test_the_smallest_payload_limit_of_the_brokers_is_known() -> None:
+def test_max_message_bytes_is_the_smallest_broker_limit() -> None:
     world = SessionWorld()
     limits = [world.session.max_message_bytes]
     for address in ("b:2", "a:1"):
@@ -464,7 +462,7 @@ def test_the_smallest_payload_limit_of_the_brokers_is_known() -> None:
     assert limits == [None, 2000, 1000]
 
 
-def test_finished_requests_leave_no_timers_behind() -> None:
+def test_completed_requests_leave_no_timers() -> None:
     world = ready()
     for _ in range(1000):
         world.ask(AtBroker(1), ID)
@@ -472,7 +470,7 @@ def test_finished_requests_leave_no_timers_behind() -> None:
     assert len(world.session._timers._heap) < 200
 
 
-def test_it_has_answers_from_when_one_came_until_the_effects_are_taken(
+def test_pending_completion_is_reported_until_effects_are_taken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = ready()

@@ -1,4 +1,4 @@
-"""Attempts of requests that go nowhere by themselves; a whole session is in `test_session.py`."""
+"""Request attempts in isolation. `test_network_client.py` covers routing."""
 
 import random
 
@@ -17,7 +17,7 @@ CUT = NoBrokerReachable("cut")
 
 
 class Bench:
-    """Attempts on the links of a session that has greeted, with timers of their own."""
+    """A request tracker with a ready connection and its own timers."""
 
     def __init__(self) -> None:
         self.pool = ready().session._pool
@@ -45,7 +45,7 @@ class Bench:
         return [type(effect) for effect in self.pool.effects]
 
 
-def test_what_is_answered_waits_for_nothing_and_is_neither_sent_nor_answered_again() -> None:
+def test_completed_request_is_not_sent_or_completed_again() -> None:
     bench = Bench()
     attempts, pausing, unrouted = bench.attempts, bench.begin(), bench.begin()
     attempts.failed(pausing, CUT, 0)
@@ -58,7 +58,7 @@ def test_what_is_answered_waits_for_nothing_and_is_neither_sent_nor_answered_aga
     assert (attempts.unrouted, attempts.pausing, bench.timers.next_ms()) == ({}, {}, None)
 
 
-def test_a_failed_attempt_is_followed_by_a_pause_or_by_the_answer() -> None:
+def test_failed_attempt_backs_off_or_fails_the_request() -> None:
     bench = Bench()
     again, once = bench.begin(), bench.begin(retry=False)
     for request in (again, once):
@@ -70,7 +70,7 @@ def test_a_failed_attempt_is_followed_by_a_pause_or_by_the_answer() -> None:
     assert bench.due == [again]
 
 
-def test_each_attempt_has_an_id_of_its_own() -> None:
+def test_each_attempt_has_a_unique_correlation_id() -> None:
     bench = Bench()
     first, second = bench.begin(), bench.begin()
     for request in (first, second, first):
@@ -79,8 +79,8 @@ def test_each_attempt_has_an_id_of_its_own() -> None:
     assert list(bench.link.in_flight.values()) == [first, second, first]
 
 
-def test_a_heartbeat_that_got_no_answer_is_not_held_back_again() -> None:
-    """One that was only sent elsewhere is: else a member that is always sent on would not rest."""
+def test_lost_heartbeat_is_resent_without_long_polling() -> None:
+    """A redirected heartbeat still long-polls, or repeated redirects would cause a busy loop."""
     bench = Bench()
     body = GroupHeartbeatRequest("g", "m", 1, "c", 3_000)
     request = Request(ANY_BROKER, body, timeout_ms=15_000, on_done=lambda *_: None)

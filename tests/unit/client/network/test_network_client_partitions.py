@@ -1,4 +1,4 @@
-"""What becomes of requests for a partition that is not there, has no leader or is damaged."""
+"""Requests for partitions that are unknown, leaderless or damaged."""
 
 import itertools
 
@@ -18,7 +18,7 @@ ID = InitProducerIdRequest()
 GIVEN = InitProducerIdResponse(1, 0)
 
 
-def test_an_unknown_topic_ends_the_request_with_the_brokers_words() -> None:
+def test_unknown_topic_fails_with_the_broker_error() -> None:
     world = SessionWorld()
     world.topic_errors["x"] = UnknownTopic("topic 'x' does not exist", hint="create it")
     request = world.ask(AtLeader("x", 0), ID)
@@ -30,7 +30,7 @@ def test_an_unknown_topic_ends_the_request_with_the_brokers_words() -> None:
     assert not answer.sent
 
 
-def test_an_unknown_partition_is_named_once_a_broker_was_asked_again() -> None:
+def test_unknown_partition_fails_only_after_a_metadata_refresh() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 7), ID)
     assert world.answer_of(request) is None
@@ -40,7 +40,7 @@ def test_an_unknown_partition_is_named_once_a_broker_was_asked_again() -> None:
     assert isinstance(answer.error, UnknownPartition)
 
 
-def test_a_partition_that_came_since_is_found() -> None:
+def test_newly_added_partition_is_found() -> None:
     world = ready()
     world.ask(AtLeader("t", 2), ID)
     world.leaders["t"] = [1, 1, 1]
@@ -48,7 +48,7 @@ def test_a_partition_that_came_since_is_found() -> None:
     world.take(ApiKey.INIT_PRODUCER_ID)
 
 
-def test_a_partition_without_a_leader_is_asked_for_again_but_paced() -> None:
+def test_leaderless_partition_is_polled_with_backoff() -> None:
     world = SessionWorld(retry_backoff_ms=50)
     world.leaders["t"] = [-1]
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=10_000)
@@ -70,7 +70,7 @@ def test_a_partition_without_a_leader_is_asked_for_again_but_paced() -> None:
     assert world.answer_of(request) is not None
 
 
-def test_a_damaged_partition_is_told_as_damage_once_a_broker_has_said_so_again() -> None:
+def test_damaged_partition_fails_only_after_a_metadata_refresh() -> None:
     world = ready()
     world.leaders["t"] = [-1, 2]
     world.partition_error = PartitionDamaged("flipped")
@@ -79,7 +79,7 @@ def test_a_damaged_partition_is_told_as_damage_once_a_broker_has_said_so_again()
     world.reply_metadata()
     world.wait(100)
     request = world.ask(AtLeader("t", 0), ID)
-    assert world.answer_of(request) is None, "what is known may be old"
+    assert world.answer_of(request) is None, "the cached error may be stale"
     world.reply_metadata()
     answer = world.answer_of(request)
     assert answer is not None
@@ -87,7 +87,7 @@ def test_a_damaged_partition_is_told_as_damage_once_a_broker_has_said_so_again()
     assert not answer.sent
 
 
-def test_a_partition_that_moves_is_waited_for_and_its_trouble_named() -> None:
+def test_request_waits_for_a_moving_partition_and_reports_its_error() -> None:
     world = ready()
     world.leaders["t"] = [-1, 2]
     world.partition_error = BrokerStopping("moving")

@@ -1,4 +1,4 @@
-"""Going through a call that waits, asks and tells, by blocking."""
+"""The blocking runner for operations that wait, send requests and run callbacks."""
 
 import threading
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ def go(call: Waits[T], changed: Monitor | None = None) -> T:
     return run(Answering(), changed or Monitor(), call)
 
 
-def test_answers_come_back_and_functions_are_called() -> None:
+def test_responses_are_returned_and_callbacks_are_called() -> None:
     told: list[int] = []
 
     def call() -> Waits[str]:
@@ -37,7 +37,7 @@ def test_answers_come_back_and_functions_are_called() -> None:
     assert told == [1, 2]
 
 
-def test_a_wait_ends_with_its_time_and_with_a_change() -> None:
+def test_wait_ends_on_timeout_or_notification() -> None:
     changed = Monitor()
     is_so: list[bool] = []
 
@@ -65,7 +65,7 @@ def test_a_wait_ends_with_its_time_and_with_a_change() -> None:
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ValueError])
-def test_what_is_raised_on_the_way_is_raised_where_it_was_yielded(
+def test_exception_is_thrown_into_the_operation(
     error: type[BaseException],
 ) -> None:
     changed = Monitor()
@@ -88,7 +88,7 @@ def test_what_is_raised_on_the_way_is_raised_where_it_was_yielded(
     assert seen == [error, "end"]
 
 
-def test_an_interrupted_wait_gives_the_lock_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_wait_releases_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     changed = Monitor()
 
     def interrupted(_timeout: float) -> bool:
@@ -106,12 +106,12 @@ def test_an_interrupted_wait_gives_the_lock_back(monkeypatch: pytest.MonkeyPatch
     other = threading.Thread(target=lambda: free.append(changed.acquire(blocking=False)))
     other.start()
     other.join()
-    # While the traceback is alive, too.
+    # The lock must be free even while the traceback is still referenced.
     assert free == [True]
     assert caught.tb is not None
 
 
-def test_an_error_may_be_caught_and_the_call_goes_on() -> None:
+def test_operation_can_catch_an_error_and_continue() -> None:
     def fail() -> None:
         raise ValueError
 

@@ -1,4 +1,4 @@
-"""A call of several questions, run against answers that are values."""
+"""Operations with several requests, run against a fake client."""
 
 from collections.abc import Sequence
 
@@ -14,7 +14,7 @@ BODY = MetadataRequest([])
 
 
 class Told:
-    """Notes what it is asked; the address of an answer is its number."""
+    """A fake client that records its requests and numbers each response in its address."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[list[Question], int, bool]] = []
@@ -32,7 +32,7 @@ def three_steps() -> Steps[list[str]]:
     return [first.address, *(one.address for one in both)]
 
 
-def test_answers_come_to_the_questions_in_order() -> None:
+def test_responses_match_the_request_order() -> None:
     told = Told()
     assert run(told, None, three_steps()) == ["0", "0", "1"]
     assert told.asked == [
@@ -41,7 +41,7 @@ def test_answers_come_to_the_questions_in_order() -> None:
     ]
 
 
-def test_a_call_without_questions_asks_nothing() -> None:
+def test_operation_without_requests_sends_nothing() -> None:
     def nothing() -> Steps[int]:
         yield from ()
         return 3
@@ -51,7 +51,7 @@ def test_a_call_without_questions_asks_nothing() -> None:
     assert told.asked == []
 
 
-def test_an_error_comes_out_of_the_call() -> None:
+def test_error_propagates_from_the_operation() -> None:
     def fails() -> Steps[None]:
         yield from ask(ANY_BROKER, BODY, timeout_ms=5)
         raise UnknownTopic("no t")

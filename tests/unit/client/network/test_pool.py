@@ -1,4 +1,4 @@
-"""What `test_session` does not show: the pool on its own."""
+"""The connection pool in isolation. `test_network_client.py` covers it with routing."""
 
 import random
 
@@ -37,7 +37,7 @@ def greet(made: LinkPool, link: Link) -> bool:
     return made.on_greeting(link, body, None, 0)
 
 
-def test_a_link_goes_from_idle_over_opening_and_greeting_to_ready() -> None:
+def test_connection_goes_from_idle_to_ready() -> None:
     made, timers, _ = pool()
     link = made.link("a:1")
     states = [link.state]
@@ -49,13 +49,13 @@ def test_a_link_goes_from_idle_over_opening_and_greeting_to_ready() -> None:
     states.append(link.state)
     assert states == list(LinkState)
     assert [type(effect) for effect in made.effects] == [Open, Send]
-    assert timers.next_ms() is None, "no timer is left on a ready link"
+    assert timers.next_ms() is None, "no timer is left on a ready connection"
     assert made.any_ready() is link
     assert made.ready_broker(1) is link
     assert made.ready_broker(2) is None
 
 
-def test_a_drop_hands_back_what_waited_and_marks_what_was_sent_as_lost() -> None:
+def test_drop_returns_pending_requests_and_marks_sent_ones_lost() -> None:
     made, _, dropped = pool()
     link = made.link("a:1")
     made.open(link, 0)
@@ -72,10 +72,10 @@ def test_a_drop_hands_back_what_waited_and_marks_what_was_sent_as_lost() -> None
     assert link.retry_at_ms > 50
     assert made.effects[-1] == Close("a:1")
     made.drop(link, "again", 60, close=True)
-    assert len(dropped) == 1, "an idle link has nothing to drop"
+    assert len(dropped) == 1, "an idle connection has nothing to drop"
 
 
-def test_the_pause_grows_with_failures_and_a_greeting_ends_it() -> None:
+def test_backoff_grows_with_failures_and_resets_on_handshake() -> None:
     made, _, _ = pool()
     link = made.link("a:1")
     pauses = []
@@ -90,7 +90,7 @@ def test_the_pause_grows_with_failures_and_a_greeting_ends_it() -> None:
     assert link.attempts == 0
 
 
-def test_an_address_that_does_not_answer_is_dropped_with_the_reason() -> None:
+def test_unresponsive_address_is_dropped_with_a_reason() -> None:
     made, timers, dropped = pool()
     link = made.link("a:1")
     made.open(link, 0)
@@ -103,7 +103,7 @@ def test_an_address_that_does_not_answer_is_dropped_with_the_reason() -> None:
     assert len(dropped) == 2
 
 
-def test_a_greeting_answered_with_an_error_drops_the_link() -> None:
+def test_handshake_error_drops_the_connection() -> None:
     made, _, _ = pool()
     link = made.link("a:1")
     for error in (InternalError("broken"), UnsupportedVersion("ringlog 9")):
@@ -114,7 +114,7 @@ def test_a_greeting_answered_with_an_error_drops_the_link() -> None:
     assert isinstance(link.fatal, UnsupportedVersion)
 
 
-def test_hopeless_only_when_every_address_is() -> None:
+def test_bootstrap_fails_early_only_if_every_address_is_fatal() -> None:
     made, _, _ = pool("a:1", "b:2")
     mismatch = UnsupportedVersion("ringlog 9")
     made.link("a:1").fatal = mismatch
@@ -124,13 +124,13 @@ def test_hopeless_only_when_every_address_is() -> None:
     assert made.try_candidate(5, lambda: True) is None, "the next call tries again"
 
 
-def test_reasons_of_links_that_were_never_tried() -> None:
-    assert reasons([Link("a:1")]) == (("a:1", "no answer yet"),)
+def test_failure_reasons_of_untried_connections() -> None:
+    assert reasons([Link("a:1")]) == (("a:1", "no response yet"),)
     error = unreachable([Link("a:1"), Link("b:2")])
-    assert error.cause == "no broker can be reached: a:1: no answer yet; b:2: no answer yet"
+    assert error.cause == "no broker can be reached: a:1: no response yet; b:2: no response yet"
 
 
-def test_who_is_there_and_says_nothing_may_be_a_port_for_other_brokers() -> None:
+def test_silent_address_hints_at_the_peer_port() -> None:
     link = Link("a:1")
     for reason, is_told in (
         ("", True),
@@ -143,8 +143,8 @@ def test_who_is_there_and_says_nothing_may_be_a_port_for_other_brokers() -> None
         assert ("peer_listen" in unreachable([link]).hint) == is_told
 
 
-def test_who_advertises_an_address_that_nobody_reaches_is_named() -> None:
-    """Unless the application named it itself."""
+def test_unreachable_address_names_the_broker_that_advertises_it() -> None:
+    """Bootstrap addresses are exempt, since the application chose them."""
     made, _, _ = pool("a:1")
     brokers = [BrokerEndpoint(1, "a:1"), BrokerEndpoint(2, "inside:5555")]
     made._metadata.apply(MetadataResponse("c", 1, brokers, []))
@@ -157,7 +157,7 @@ def test_who_advertises_an_address_that_nobody_reaches_is_named() -> None:
         assert ("--advertise" in error.hint) == is_told
 
 
-def test_a_request_that_goes_elsewhere_waits_here_no_more() -> None:
+def test_rerouted_request_is_removed_from_the_queue() -> None:
     made, _, dropped = pool()
     link = made.link("a:1")
     made.open(link, 0)
@@ -171,7 +171,7 @@ def test_a_request_that_goes_elsewhere_waits_here_no_more() -> None:
     assert dropped == [("a:1", [stays], 50)]
 
 
-def test_a_link_that_was_told_as_slow_is_still_given_up_in_time() -> None:
+def test_connection_reported_as_slow_still_times_out() -> None:
     timers, slow_ms, dropped_ms = Timers(), list[int](), list[int]()
     made = LinkPool(
         ClientConfig(("a:1",), connect_timeout_ms=10_000),
@@ -197,28 +197,30 @@ def greets_as(made: LinkPool, address: str, cluster_id: str) -> bool:
     return made.on_greeting(link, body, None, 0)
 
 
-def test_a_broker_of_another_cluster_is_turned_away_and_named() -> None:
+def test_broker_of_another_cluster_is_rejected() -> None:
     made, _, _ = pool("a:1", "b:1")
     assert greets_as(made, "a:1", "ours")
     assert not greets_as(made, "a:1", "theirs")
     assert made.effects[-1] == Close("a:1")
-    assert "another cluster answers (theirs, not ours)" in str(made.out_of_reach)
-    assert "make a new client" in str(made.out_of_reach)
+    assert "belongs to another cluster (theirs, expected ours)" in str(made.out_of_reach)
+    assert "create a new client" in str(made.out_of_reach)
     assert greets_as(made, "a:1", "ours")
 
 
-def test_a_cluster_that_has_every_address_is_followed(caplog: pytest.LogCaptureFixture) -> None:
+def test_pool_switches_to_a_cluster_that_has_every_address(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     made, _, _ = pool("a:1", "b:1")
     assert greets_as(made, "named by a call:1", "old")
     assert not greets_as(made, "a:1", "new")
     assert not greets_as(made, "b:1", "new"), "the old one is still connected"
     made.drop(made.link("named by a call:1"), "gone", 0, close=False)
     assert greets_as(made, "b:1", "new")
-    assert "cluster new answers at every address of cluster old" in caplog.text
+    assert "cluster new now responds at every address of cluster old" in caplog.text
     assert not greets_as(made, "a:1", "old")
 
 
-def test_who_begins_with_what_another_knows_keeps_to_its_cluster() -> None:
+def test_copied_metadata_pins_the_cluster_id() -> None:
     (first, _, _), (second, _, _) = pool("a:1", "b:1"), pool("a:1", "b:1")
     assert greets_as(first, "a:1", "ours")
     second._metadata.begin_with(first._metadata)

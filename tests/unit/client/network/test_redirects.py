@@ -1,4 +1,4 @@
-"""Finding the way from any broker: redirects, controllers, brokers that move, leaders that go."""
+"""Routing after redirects, controller changes, address changes and leader failures."""
 
 import itertools
 
@@ -42,7 +42,7 @@ GIVEN = InitProducerIdResponse(1, 0)
 
 
 def ready(**settings: int) -> SessionWorld:
-    """All three brokers have greeted, metadata is known: 1 leads t-0 and is the controller."""
+    """Return a client of three brokers, where broker 1 leads t-0 and is the controller."""
     world = SessionWorld("a:1", **settings)
     world.ask(ANY_BROKER, MetadataRequest(["t"]))
     world.open("a:1")
@@ -71,7 +71,7 @@ def error_of(world: SessionWorld, request: Request) -> RinglogError:
     return answer.error
 
 
-def test_a_redirect_is_followed_at_once_without_asking_for_metadata() -> None:
+def test_redirect_is_followed_without_a_metadata_request() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 0), ID)
     world.reply(take(world, "a:1"), moved(2, "b:2"))
@@ -84,7 +84,7 @@ def test_a_redirect_is_followed_at_once_without_asking_for_metadata() -> None:
     take(world, "b:2")
 
 
-def test_a_redirect_to_a_broker_that_is_not_known_yet_names_its_address() -> None:
+def test_redirect_supplies_the_address_of_an_unknown_broker() -> None:
     world = ready()
     world.ask(AtLeader("t", 0), ID)
     world.reply(take(world, "a:1"), moved(9, "new:9"))
@@ -93,7 +93,7 @@ def test_a_redirect_to_a_broker_that_is_not_known_yet_names_its_address() -> Non
     take(world, "new:9")
 
 
-def test_brokers_that_point_at_each_other_are_asked_in_bounded_turns_until_the_deadline() -> None:
+def test_redirect_loop_backs_off_until_the_deadline() -> None:
     world = ready(retry_backoff_ms=50, retry_backoff_max_ms=50)
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=1_000)
     other = {"a:1": (2, "b:2"), "b:2": (1, "a:1")}
@@ -114,7 +114,7 @@ def test_brokers_that_point_at_each_other_are_asked_in_bounded_turns_until_the_d
     assert "ask another" in error.cause
 
 
-def test_a_redirect_of_an_older_epoch_is_not_followed() -> None:
+def test_redirect_with_an_older_epoch_is_not_followed() -> None:
     world = ready()
     world.epoch = 5
     world.refresh("t")
@@ -122,11 +122,11 @@ def test_a_redirect_of_an_older_epoch_is_not_followed() -> None:
     world.reply(take(world, "a:1"), moved(2, "b:2", epoch=4))
     assert all(sent.api is not ApiKey.INIT_PRODUCER_ID for sent in world.inbox)
     world.wait(1_000)
-    world.take(ApiKey.METADATA)  # who knows better is looked for
+    world.take(ApiKey.METADATA)  # the client refreshes its metadata instead
     take(world, "a:1")
 
 
-def test_an_answer_that_is_older_than_the_redirect_leads_nobody_back() -> None:
+def test_stale_metadata_does_not_undo_a_redirect() -> None:
     world = ready()
     world.ask(AtLeader("t", 0), ID)
     world.reply(take(world, "a:1"), moved(2, "b:2"))
@@ -136,7 +136,7 @@ def test_an_answer_that_is_older_than_the_redirect_leads_nobody_back() -> None:
     take(world, "b:2")
 
 
-def test_a_leader_that_is_gone_is_waited_for_and_the_end_names_why() -> None:
+def test_request_waits_for_a_lost_leader_and_times_out_with_the_reason() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=2_000)
     world.leaders["t"] = [-1, 2]
@@ -155,7 +155,7 @@ def test_a_leader_that_is_gone_is_waited_for_and_the_end_names_why() -> None:
     assert error.hint == "start it"
 
 
-def test_a_leader_that_comes_back_after_all_gets_what_waited() -> None:
+def test_returning_leader_receives_the_waiting_request() -> None:
     world = ready()
     world.leaders["t"] = [-1, 2]
     world.partition_error = LeaderNotAvailable("away")
@@ -168,7 +168,7 @@ def test_a_leader_that_comes_back_after_all_gets_what_waited() -> None:
     assert world.answer_of(request) is not None
 
 
-def test_a_broker_that_comes_back_at_another_port_is_followed() -> None:
+def test_broker_restarted_on_another_port_is_found() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=5_000)
     world.lose("a:1")
@@ -183,7 +183,7 @@ def test_a_broker_that_comes_back_at_another_port_is_followed() -> None:
     assert (answer.error, answer.lost) == (None, True)
 
 
-def test_a_pause_ends_when_metadata_names_another_leader() -> None:
+def test_backoff_ends_when_metadata_names_another_leader() -> None:
     world = ready(retry_backoff_ms=20_000, retry_backoff_max_ms=20_000)
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=60_000)
     world.leaders["t"] = [2, 2]
@@ -198,11 +198,11 @@ def test_a_pause_ends_when_metadata_names_another_leader() -> None:
     assert all(sent.api is not ApiKey.INIT_PRODUCER_ID for sent in world.inbox), "sent twice"
 
 
-def test_other_partitions_are_not_held_up_by_a_dead_or_a_silent_leader() -> None:
+def test_dead_or_silent_leader_does_not_delay_other_partitions() -> None:
     world = ready()
     for _ in range(3):
         world.ask(AtLeader("t", 0), ID, timeout_ms=60_000)
-    world.inbox.clear()  # broker 1 answers nothing any more
+    world.inbox.clear()  # broker 1 stops responding
     for _ in range(20):
         request = world.ask(AtLeader("t", 1), ID)
         world.reply(take(world, "b:2"), GIVEN)
@@ -215,7 +215,7 @@ def test_other_partitions_are_not_held_up_by_a_dead_or_a_silent_leader() -> None
     assert world.now_ms == 0
 
 
-def test_metadata_is_asked_of_another_broker_when_one_hangs() -> None:
+def test_metadata_request_moves_to_another_broker_when_one_hangs() -> None:
     for seed in range(8):
         world = ready()
         world.session._attempts._rng.seed(seed)
@@ -229,7 +229,7 @@ def test_metadata_is_asked_of_another_broker_when_one_hangs() -> None:
         assert world.now_ms < 2_000
 
 
-def test_an_answer_about_metadata_that_takes_long_is_waited_for_longer_each_time() -> None:
+def test_metadata_attempt_timeout_grows_with_each_attempt() -> None:
     world = ready()
     world.session.refresh(["t"], world.now_ms)
     world.act()
@@ -245,7 +245,7 @@ def test_an_answer_about_metadata_that_takes_long_is_waited_for_longer_each_time
     assert gaps[2] >= 1_000
 
 
-def test_clients_that_lost_the_same_broker_spread_their_questions() -> None:
+def test_clients_that_lost_the_same_broker_spread_their_refreshes() -> None:
     waits = []
     for seed in range(40):
         world = ready(retry_backoff_ms=50)
@@ -262,10 +262,10 @@ def test_clients_that_lost_the_same_broker_spread_their_questions() -> None:
     assert max(waits.count(wait) for wait in waits) <= 4
 
 
-# -- the controller ----------------------------------------------------------------------------
+# -- The controller ----------------------------------------------------------------------------
 
 
-def test_the_controller_is_asked_once_it_is_known() -> None:
+def test_controller_request_is_sent_once_the_controller_is_known() -> None:
     world = SessionWorld()
     world.controller = 2
     request = world.ask(AT_CONTROLLER, ID)
@@ -278,7 +278,7 @@ def test_the_controller_is_asked_once_it_is_known() -> None:
     take(world, "b:2")
 
 
-def test_not_controller_is_followed_at_once() -> None:
+def test_not_controller_redirect_is_followed_immediately() -> None:
     world = ready()
     request = world.ask(AT_CONTROLLER, ID)
     world.reply(take(world, "a:1"), NotController("ask 3", broker_id=3, endpoint="c:3"))
@@ -288,7 +288,7 @@ def test_not_controller_is_followed_at_once() -> None:
     assert (answer.error, world.now_ms) == (None, 0)
 
 
-def test_controllers_that_point_at_each_other_end_with_the_deadline() -> None:
+def test_controller_redirect_loop_ends_at_the_deadline() -> None:
     world = ready(retry_backoff_ms=50, retry_backoff_max_ms=50)
     request = world.ask(AT_CONTROLLER, ID, timeout_ms=500)
     other = {"a:1": (3, "c:3"), "c:3": (1, "a:1")}
@@ -306,7 +306,7 @@ def test_controllers_that_point_at_each_other_end_with_the_deadline() -> None:
     assert "not me" in error_of(world, request).cause
 
 
-def test_without_a_controller_any_broker_is_asked_until_the_deadline() -> None:
+def test_without_a_controller_any_broker_is_tried_until_the_deadline() -> None:
     world = ready()
     world.controller = -1
     world.refresh()
@@ -334,7 +334,7 @@ def test_without_a_controller_any_broker_is_asked_until_the_deadline() -> None:
         world.reply(sent, GIVEN if at_controller else NotController("no", broker_id=3))
 
 
-def test_without_a_controller_the_reason_is_told_at_once() -> None:
+def test_reason_for_a_missing_controller_is_reported_immediately() -> None:
     world = ready()
     world.controller = -1
     world.refresh()
@@ -345,7 +345,7 @@ def test_without_a_controller_the_reason_is_told_at_once() -> None:
     assert world.now_ms == asked_ms
 
 
-def test_a_controller_without_a_registry_is_not_asked_again_and_again() -> None:
+def test_controller_without_a_registry_is_not_retried() -> None:
     world = ready()
     first = world.ask(AT_CONTROLLER, ID)
     world.reply(take(world, "a:1"), RegistryUnavailable("zk is away from here"))
@@ -357,7 +357,7 @@ def test_a_controller_without_a_registry_is_not_asked_again_and_again() -> None:
     take(world, "b:2")
 
 
-def test_a_controller_that_dies_is_looked_for_and_its_successor_asked() -> None:
+def test_request_goes_to_the_successor_of_a_dead_controller() -> None:
     world = ready()
     request = world.ask(AT_CONTROLLER, ID)
     world.controller = 2
@@ -370,7 +370,7 @@ def test_a_controller_that_dies_is_looked_for_and_its_successor_asked() -> None:
     assert (answer.error, answer.lost) == (None, True)
 
 
-def test_trouble_of_the_registry_is_told_at_once() -> None:
+def test_registry_errors_fail_immediately() -> None:
     for trouble in (RegistryUnavailable("zk is away"), RegistryLost("zk was wiped")):
         world = ready()
         request = world.ask(AT_CONTROLLER, ID)
@@ -382,21 +382,21 @@ def test_trouble_of_the_registry_is_told_at_once() -> None:
     assert not RegistryLost.retriable
 
 
-def test_a_single_attempt_at_a_broker_that_is_not_there_ends_at_once() -> None:
+def test_single_attempt_to_an_unknown_broker_fails_immediately() -> None:
     world = ready()
     request = world.ask(AtBroker(8), ID, timeout_ms=30_000, retry=False)
     error = error_of(world, request)
     assert isinstance(error, NoBrokerReachable)
-    assert "broker 8 is not among the brokers" in error.cause
+    assert "broker 8 is not in the cluster's metadata" in error.cause
     answer = world.answer_of(request)
     assert answer is not None
     assert not answer.sent
 
 
-# -- leaders that die or hang ------------------------------------------------------------------
+# -- Leaders that die or hang ------------------------------------------------------------------
 
 
-def test_a_request_for_a_dead_leader_asks_for_metadata_until_another_leads() -> None:
+def test_request_for_a_dead_leader_polls_metadata_until_there_is_a_new_one() -> None:
     world = ready()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=10_000)
     world.session.refresh((), world.now_ms)
@@ -415,7 +415,7 @@ def test_a_request_for_a_dead_leader_asks_for_metadata_until_another_leads() -> 
         world.wait(5)
     gaps = [after - before for before, after in itertools.pairwise(asked_ms)]
     assert len(gaps) >= 15
-    assert max(gaps) <= 110, "an election is over at any moment"
+    assert max(gaps) <= 110, "polling stays fast during an election"
     world.leaders["t"], world.epoch = [2, 2], 2
     elected_ms = world.now_ms
     while not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox):
@@ -434,7 +434,7 @@ def test_a_request_for_a_dead_leader_asks_for_metadata_until_another_leads() -> 
     assert answer.error is None
 
 
-def test_a_question_that_any_broker_can_answer_leaves_one_that_hangs_soon() -> None:
+def test_any_broker_request_quickly_leaves_a_hung_broker() -> None:
     world = ready()
     world.ask(ANY_BROKER, MetadataRequest(["t"]))
     first = world.take(ApiKey.METADATA)
@@ -443,7 +443,7 @@ def test_a_question_that_any_broker_can_answer_leaves_one_that_hangs_soon() -> N
     assert first.address != second.address
 
 
-def test_a_request_that_is_withdrawn_is_answered_at_once_as_lost() -> None:
+def test_withdrawn_in_flight_request_fails_as_lost() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, retry=False)
     world.session.withdraw(request)
@@ -458,7 +458,7 @@ def test_a_request_that_is_withdrawn_is_answered_at_once_as_lost() -> None:
     assert world.answer_of(request) is answer
 
 
-def test_a_request_that_waits_for_a_connection_is_withdrawn_as_not_sent() -> None:
+def test_withdrawn_queued_request_fails_as_not_sent() -> None:
     world = ready()
     world.lose("b:2")
     world.wait(1_000)
@@ -472,7 +472,7 @@ def test_a_request_that_waits_for_a_connection_is_withdrawn_as_not_sent() -> Non
     assert not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox)
 
 
-def test_what_one_partition_refuses_for_the_moment_is_followed_and_tried_again() -> None:
+def test_retriable_partition_error_is_redirected_and_retried() -> None:
     def refused(error: BrokerError) -> ListOffsetsResponse:
         return ListOffsetsResponse([ListOffsetsResult(-1, -1, error.info())])
 

@@ -1,4 +1,4 @@
-"""Brokers that hang, and brokers that are only slow."""
+"""Timeouts with hung brokers, slow brokers and slow connections."""
 
 import pytest
 
@@ -21,7 +21,7 @@ HEARTBEAT = GroupHeartbeatRequest("g", "m", 1, "c", WAIT_MS)
 
 
 def world_of_two() -> SessionWorld:
-    """Brokers a and b have greeted; a leads t-0, and has answered nothing since."""
+    """Return a client connected to brokers a and b, where a leads t-0."""
     world = ready()
     world.ask(AtLeader("t", 1), ID)
     world.open("b:2")
@@ -30,12 +30,12 @@ def world_of_two() -> SessionWorld:
 
 
 def next_leads(world: SessionWorld) -> None:
-    """Another one leads from now on, and whoever asks is told."""
+    """Move the leadership of t-0, and report that in the metadata responses."""
     world.leaders["t"], world.epoch = [2, 2], 2
     world.reply_metadata()
 
 
-def test_what_one_request_finds_out_moves_all_that_a_hung_leader_owes() -> None:
+def test_one_overdue_request_reroutes_all_requests_of_a_hung_leader() -> None:
     world = world_of_two()
     beat = world.ask(LEADER, HEARTBEAT, timeout_ms=15_000)
     request = world.ask(LEADER, ID, timeout_ms=30_000)
@@ -44,7 +44,7 @@ def test_what_one_request_finds_out_moves_all_that_a_hung_leader_owes() -> None:
     world.wait(PATIENCE_MS - 1)
     assert world.inbox == []
     world.wait(1)
-    assert [sent.address for sent in world.inbox] == ["b:2"], "a silent one is not asked"
+    assert [sent.address for sent in world.inbox] == ["b:2"], "a silent broker is avoided"
     next_leads(world)
     for sent in list(world.inbox):
         assert sent.address == "b:2"
@@ -55,7 +55,7 @@ def test_what_one_request_finds_out_moves_all_that_a_hung_leader_owes() -> None:
         assert (answer.error, answer.lost, answer.address) == (None, True, "b:2")
 
 
-def test_it_is_looked_again_and_again_and_a_slow_leader_is_asked_once() -> None:
+def test_slow_leader_causes_metadata_refreshes_but_no_resend() -> None:
     world = world_of_two()
     request = world.ask(LEADER, ID, timeout_ms=30_000)
     sent = world.take(ApiKey.INIT_PRODUCER_ID)
@@ -70,7 +70,7 @@ def test_it_is_looked_again_and_again_and_a_slow_leader_is_asked_once() -> None:
     assert world.inbox == []
 
 
-def test_who_is_heard_of_again_keeps_what_is_not_late() -> None:
+def test_broker_that_responds_again_keeps_its_other_requests() -> None:
     world = world_of_two()
     first = world.ask(LEADER, ID, timeout_ms=30_000)
     world.wait(PATIENCE_MS)
@@ -82,7 +82,7 @@ def test_who_is_heard_of_again_keeps_what_is_not_late() -> None:
 
 
 @pytest.mark.parametrize("look_ms", [333, PATIENCE_MS])
-def test_an_answer_that_may_be_held_back_is_late_after_that(look_ms: int) -> None:
+def test_long_poll_is_overdue_only_after_its_wait_time(look_ms: int) -> None:
     world = world_of_two()
     world.ask(LEADER, HEARTBEAT, timeout_ms=15_000, look_ms=look_ms)
     world.take(ApiKey.GROUP_HEARTBEAT)
@@ -95,7 +95,7 @@ def test_an_answer_that_may_be_held_back_is_late_after_that(look_ms: int) -> Non
     assert world.take(ApiKey.GROUP_HEARTBEAT).address == "b:2"
 
 
-def test_what_waits_for_a_connection_to_a_hung_leader_goes_to_the_next_one() -> None:
+def test_request_queued_for_a_hung_leader_goes_to_the_new_leader() -> None:
     world = world_of_two()
     world.lose("a:1")
     world.wait(PATIENCE_MS)
@@ -107,7 +107,7 @@ def test_what_waits_for_a_connection_to_a_hung_leader_goes_to_the_next_one() -> 
     assert world.take(ApiKey.INIT_PRODUCER_ID).address == "b:2"
 
 
-def test_who_knows_only_the_hung_one_by_a_connection_makes_another() -> None:
+def test_second_connection_is_opened_when_the_only_one_hangs() -> None:
     world = ready()
     world.ask(LEADER, ID, timeout_ms=30_000)
     world.inbox.clear()
@@ -121,7 +121,7 @@ MOVING = [Transit(is_arriving=True), Transit(is_leaving=True)]
 
 
 @pytest.mark.parametrize("moving", MOVING)
-def test_no_time_ends_while_a_message_moves_and_soon_after_it_does(moving: Transit) -> None:
+def test_timeout_is_extended_until_a_transfer_ends(moving: Transit) -> None:
     world = ready()
     request = world.ask(LEADER, ID)
     world.transit = moving
@@ -129,12 +129,12 @@ def test_no_time_ends_while_a_message_moves_and_soon_after_it_does(moving: Trans
     assert (request.attempts, request.done) == (1, False)
     world.transit = Transit()
     world.wait(AGAIN_MS)
-    assert not request.done, "its answer may be right behind that message"
+    assert not request.done, "the response may be the next message"
     world.wait(AGAIN_MS)
     assert request.done
 
 
-def test_a_busy_link_does_not_excuse_a_broker_that_answers_later_questions() -> None:
+def test_timeout_is_not_extended_once_a_later_request_gets_a_response() -> None:
     world = ready()
     request = world.ask(LEADER, ID, retry=False)
     world.inbox.clear()
@@ -148,7 +148,7 @@ def test_a_busy_link_does_not_excuse_a_broker_that_answers_later_questions() -> 
         assert request.done == is_up
 
 
-def test_who_asks_is_told_whether_the_link_holds_the_answer_up() -> None:
+def test_caller_is_notified_whether_a_transfer_delays_the_response() -> None:
     world, told = ready(), list[bool]()
     request = Request(LEADER, ID, timeout_ms=30_000, on_done=lambda *_: None, retry=False)
     request.on_look = told.append
@@ -162,7 +162,7 @@ def test_who_asks_is_told_whether_the_link_holds_the_answer_up() -> None:
     assert told == [False, True, True, False]
 
 
-def test_heartbeats_go_on_leaving_behind_a_download() -> None:
+def test_heartbeats_are_resent_during_a_download() -> None:
     world = ready()
     beat = world.ask(LEADER, HEARTBEAT, timeout_ms=15_000)
     world.transit = Transit(is_arriving=True)
@@ -171,9 +171,7 @@ def test_heartbeats_go_on_leaving_behind_a_download() -> None:
 
 
 @pytest.mark.parametrize(("unsent_bytes", "closed"), [(50_000, []), (60_000, ["a:1"])])
-def test_a_payload_that_has_not_left_in_its_time_takes_the_connection_with_it(
-    unsent_bytes: int, closed: list[str]
-) -> None:
+def test_expired_unsent_payload_closes_the_connection(unsent_bytes: int, closed: list[str]) -> None:
     world = ready()
     first, second = (
         Request(

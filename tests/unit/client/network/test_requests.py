@@ -1,4 +1,4 @@
-"""Requests and answers as values."""
+"""The request and response types."""
 
 import pytest
 
@@ -7,11 +7,11 @@ from ringlog.client.network.requests import ANY_BROKER, API_OF, Answer, Request
 from ringlog.client.protocol.messages import APIS, Done, InitProducerIdResponse, MetadataRequest
 
 
-def test_every_request_type_has_its_api() -> None:
+def test_every_request_type_has_an_api_key() -> None:
     assert {API_OF[api.request] for api in APIS.values()} == set(APIS)
 
 
-def test_expect_gives_the_body_or_raises_what_there_is_instead() -> None:
+def test_expect_returns_the_body_or_raises_the_error() -> None:
     assert Answer(Done()).expect(Done) == Done()
     with pytest.raises(Busy):
         Answer(error=Busy("later")).expect(Done)
@@ -19,7 +19,7 @@ def test_expect_gives_the_body_or_raises_what_there_is_instead() -> None:
         Answer(InitProducerIdResponse(1, 0), address="a:1").expect(Done)
 
 
-def test_a_request_knows_its_api() -> None:
+def test_request_derives_its_api_key_from_the_body() -> None:
     request = Request(ANY_BROKER, MetadataRequest(), timeout_ms=5, on_done=lambda _a, _n: None)
     assert request.api.name == "METADATA"
     assert (request.sent, request.lost, request.done) == (False, False, False)

@@ -1,4 +1,4 @@
-"""Clients that nobody closed: told in order, and within one deadline for all."""
+"""The order and the shared deadline with which open clients are closed at exit."""
 
 import subprocess
 import sys
@@ -25,7 +25,7 @@ PATIENCE_S = 30
 
 
 class Client:
-    """Notes how long it was given."""
+    """A fake client that records its close timeout."""
 
     def __init__(self, log: list[tuple[str, float]], name: str, *, fails: bool = False) -> None:
         self.log = log
@@ -43,14 +43,16 @@ class Client:
 
 @pytest.fixture(autouse=True)
 def alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the clients of other tests."""
+    """Hide the clients of other tests from the shutdown hook."""
     monkeypatch.setattr(shutdown, "members", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "producers", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "_threadless", weakref.WeakSet(), raising=False)
     monkeypatch.setattr(shutdown, "_leaving", set())
 
 
-def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_consumers_close_first_and_a_failure_does_not_stop_the_rest(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     log: list[tuple[str, float]] = []
     producer, member = Client(log, "producer"), Client(log, "member", fails=True)
     shutdown.producers.add(producer)
@@ -62,7 +64,7 @@ def test_members_leave_first_and_a_failure_stops_nobody(caplog: pytest.LogCaptur
     assert "of the application's on_revoke" in caplog.text
 
 
-def test_after_ctrl_c_the_end_comes_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drain_timeout_is_shorter_after_ctrl_c(monkeypatch: pytest.MonkeyPatch) -> None:
     log: list[tuple[str, float]] = []
     producer = Client(log, "producer")
     shutdown.producers.add(producer)
@@ -71,8 +73,8 @@ def test_after_ctrl_c_the_end_comes_sooner(monkeypatch: pytest.MonkeyPatch) -> N
     assert log[0][1] <= shutdown.INTERRUPTED_S
 
 
-def test_a_child_that_ctrl_c_ends_is_as_quick() -> None:
-    """A child of `multiprocessing` runs its finalizers while the interrupt is on its way."""
+def test_drain_timeout_is_shorter_in_an_interrupted_child() -> None:
+    """A `multiprocessing` child runs its finalizers while KeyboardInterrupt is propagating."""
     log: list[tuple[str, float]] = []
     producer = Client(log, "producer")
     shutdown.producers.add(producer)
@@ -83,7 +85,7 @@ def test_a_child_that_ctrl_c_ends_is_as_quick() -> None:
     assert log[0][1] <= shutdown.INTERRUPTED_S
 
 
-def test_all_together_have_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_share_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     now_ms = 0
 
     class Slow(Client):
@@ -102,7 +104,7 @@ def test_all_together_have_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize(("count", "first_s", "other_s"), [(3, 28, 1), (30, 15.5, 0.5)])
-def test_those_who_use_up_their_time_leave_some_for_each_other_one(
+def test_slow_clients_leave_time_for_the_others(
     monkeypatch: pytest.MonkeyPatch, count: int, first_s: float, other_s: float
 ) -> None:
     log: list[tuple[str, float]] = []
@@ -113,33 +115,34 @@ def test_those_who_use_up_their_time_leave_some_for_each_other_one(
     assert [timeout for _, timeout in log] == [first_s] + [other_s] * (count - 1)
 
 
-def test_what_is_abandoned_is_closed_in_the_background_with_a_warning() -> None:
+def test_collected_client_is_closed_in_the_background_with_a_warning() -> None:
     client, post = Client([], "left"), mock.Mock()
     with pytest.warns(ResourceWarning, match="was not closed"):
         shutdown.abandoned(client, post)
-    assert not client.closed.is_set(), "no thread is started amid a collection of garbage"
+    assert not client.closed.is_set(), "no thread may start during garbage collection"
     post.call_args.args[0](0)
     assert client.closed.wait(PATIENCE_S)
 
 
-def test_what_has_found_no_thread_is_closed_by_the_end_of_the_program(
+def test_client_without_a_close_thread_is_closed_at_exit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     client, post = Client([], "left"), mock.Mock()
     monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
     shutdown.close_soon(client, post, 1)
-    for _ in range(3):  # a failure, the pause, a failure
+    for _ in range(3):  # a failure, the retry delay, another failure
         post.call_args.args[0](0)
     assert caplog.text.count("no thread") == 1
-    assert not shutdown._leaving, "nobody waits for a thread that does not run"
+    assert not shutdown._leaving, "exit must not wait for an unstarted thread"
     shutdown.close_all()
     assert client.closed.is_set()
 
 
 @pytest.mark.parametrize(
-    ("error", "told"), [(KeyboardInterrupt(), "given up"), (DeadlineExceeded("late"), "late")]
+    ("error", "told"),
+    [(KeyboardInterrupt(), "abandoning undelivered"), (DeadlineExceeded("late"), "late")],
 )
-def test_what_cuts_a_close_short_is_told_without_a_trace(
+def test_interrupted_close_is_logged_without_a_traceback(
     caplog: pytest.LogCaptureFixture, error: BaseException, told: str
 ) -> None:
     producer = mock.Mock(close=mock.Mock(side_effect=error))
@@ -183,7 +186,7 @@ for work in (begin, begin_with_a_thread):
 """
 
 
-def test_a_child_closes_behind_its_threads_whoever_imported_the_client() -> None:
+def test_child_closes_clients_after_its_threads_wherever_they_were_imported() -> None:
     said = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=PATIENCE_S)
     assert said.split() == ["closed", "sent", "closed"]
 
@@ -224,7 +227,7 @@ if __name__ == "__main__":
     ("method", "expected"),
     [("fork", "closed"), ("forkserver", "closed"), ("spawn", "closed sent closed")],
 )
-def test_a_child_ends_as_it_was_started_whatever_start_method_it_sets(
+def test_child_exit_handling_ignores_the_configured_start_method(
     tmp_path: Path, method: str, expected: str
 ) -> None:
     program = tmp_path / "program.py"
@@ -237,8 +240,8 @@ def test_a_child_ends_as_it_was_started_whatever_start_method_it_sets(
     "kind",
     [Consumer, BatchProducer, Admin, AsyncConsumer, AsyncBatchProducer, AsyncAdmin],
 )
-def test_who_is_collected_at_the_very_end_looks_at_nothing(kind: type[Consumer]) -> None:
-    """Modules may be emptied by then, also of `sys`: the question is bound beforehand."""
+def test_del_does_nothing_during_interpreter_shutdown(kind: type[Consumer]) -> None:
+    """Module globals may already be cleared, so `sys.is_finalizing` is a default argument."""
     looked: list[str] = []
 
     class Watched:
@@ -250,7 +253,7 @@ def test_who_is_collected_at_the_very_end_looks_at_nothing(kind: type[Consumer])
     assert looked == []
 
 
-def test_a_close_that_cannot_begin_is_not_waited_for() -> None:
+def test_close_that_cannot_start_is_not_waited_for() -> None:
     before = set(shutdown._leaving)
     with pytest.raises(ClientClosed):
         shutdown.close_soon(Client([], "ended"), mock.Mock(side_effect=ClientClosed("ended")), 1)

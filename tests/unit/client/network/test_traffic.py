@@ -1,11 +1,11 @@
-"""What counts as a message on its way."""
+"""Detection of transfers in progress from TCP counters."""
 
 from ringlog.client.network.traffic import STALL_MS, Counted, Traffic, Transit
 
 NOTHING = Counted(0, 0, 0, 0, 0)
 
 
-def test_pings_and_messages_that_have_arrived_are_no_traffic() -> None:
+def test_pings_and_complete_messages_are_not_transfers() -> None:
     traffic = Traffic()
     for second in range(0, 600, 5):
         traffic.on_received([bytes(10), bytes(5_000)])
@@ -15,13 +15,13 @@ def test_pings_and_messages_that_have_arrived_are_no_traffic() -> None:
         assert traffic.look(counted, second * 1_000) == Transit()
 
 
-def test_a_message_is_arriving_until_it_stands() -> None:
+def test_message_is_arriving_until_it_stalls() -> None:
     traffic, begun = Traffic(), NOTHING._replace(received_bytes=9_000)
     assert traffic.look(begun, 0).is_arriving
     assert not traffic.look(begun._replace(since_received_ms=STALL_MS), STALL_MS).is_arriving
 
 
-def test_who_takes_a_message_is_not_silent_but_who_hangs_or_is_gone_is() -> None:
+def test_reading_peer_is_not_silent_but_a_hung_or_dead_one_is() -> None:
     traffic, unheard = Traffic(), NOTHING._replace(since_received_ms=60_000, acked_bytes=9)
     traffic.on_sent([bytes(9_000)])
     assert traffic.look(unheard, 0) == Transit(is_leaving=True, unsent_bytes=9_000)

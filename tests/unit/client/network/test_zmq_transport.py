@@ -1,4 +1,4 @@
-"""One connection over loopback: messages, and what its end is called."""
+"""One transport over loopback: messages and disconnect reasons."""
 
 import socket
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from tests.unit.broker.setting_limits import most_of
 
 
 class Peer:
-    """A ROUTER that the wire talks to."""
+    """A ROUTER socket for the transport to connect to."""
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -41,7 +41,7 @@ def peer() -> Iterator[Peer]:
     made.close()
 
 
-def test_messages_go_and_come_whole(maker: WireMaker, peer: Peer) -> None:
+def test_multipart_messages_are_sent_and_received_whole(maker: WireMaker, peer: Peer) -> None:
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
     large = b"y" * 100_000
     wire.send([b"head", large, b""])
@@ -56,7 +56,7 @@ def test_messages_go_and_come_whole(maker: WireMaker, peer: Peer) -> None:
     wire.close(0)
 
 
-def test_each_message_is_owed_one_answer(
+def test_outstanding_responses_are_counted(
     maker: WireMaker, peer: Peer, request: pytest.FixtureRequest
 ) -> None:
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
@@ -72,19 +72,19 @@ def test_each_message_is_owed_one_answer(
     assert owed == [2, 1, 0, 0]
 
 
-def test_the_largest_frame_that_settings_allow_is_taken(maker: WireMaker, peer: Peer) -> None:
+def test_largest_allowed_frame_is_accepted(maker: WireMaker, peer: Peer) -> None:
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
     taken_bytes = wire.dealer.getsockopt(zmq.MAXMSGSIZE)
     wire.close(0)
     assert isinstance(taken_bytes, int)
     for name in ("max.message.bytes", "max_message_bytes", "fetch_max_bytes"):
         assert most_of(name) <= taken_bytes, name
-    # A row of a partition has about 100 bytes, a name up to 249.
+    # A partition entry takes about 100 bytes, and a topic name up to 249.
     assert 100 * most_of("max_partitions") + 300 * most_of("max_topics") <= MAX_ANSWER_BYTES
     assert taken_bytes >= MAX_ANSWER_BYTES
 
 
-def test_the_files_become_readable_with_a_message_and_with_the_end(
+def test_descriptors_become_readable_on_a_message_and_on_disconnect(
     maker: WireMaker, peer: Peer
 ) -> None:
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
@@ -108,7 +108,7 @@ def test_the_files_become_readable_with_a_message_and_with_the_end(
     wire.close(0)
 
 
-def test_an_end_has_a_reason(maker: WireMaker) -> None:
+def test_disconnect_has_a_reason(maker: WireMaker) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         wire = maker.connect(f"tcp://127.0.0.1:{probe.getsockname()[1]}")
@@ -118,17 +118,17 @@ def test_an_end_has_a_reason(maker: WireMaker) -> None:
             reasons += wire.ends()
         assert reasons[0] in {"the connection could not be made", "the connection was closed"}
         wire.close(0)
-        assert list(wire.ends()) == [], "a closed wire has nothing more to say"
+        assert list(wire.ends()) == [], "a closed transport reports no events"
 
 
-def test_a_maker_that_made_nothing_holds_nothing() -> None:
+def test_unused_factory_has_no_context() -> None:
     maker = WireMaker(1_000)
     assert not maker.is_open
     maker.close()
 
 
-def test_what_was_received_holds_no_frame_of_pyzmq(maker: WireMaker, peer: Peer) -> None:
-    """Whichever thread lets go of it would free the frame, which swallows a Ctrl-C."""
+def test_received_message_does_not_reference_pyzmq_frames(maker: WireMaker, peer: Peer) -> None:
+    """Freeing a pyzmq frame can swallow a Ctrl-C, and any thread might drop the last reference."""
     wire = maker.connect(f"tcp://127.0.0.1:{peer.port}")
     wire.send([b"x"])
     who, _ = peer.router.recv_multipart()
@@ -139,8 +139,8 @@ def test_what_was_received_holds_no_frame_of_pyzmq(maker: WireMaker, peer: Peer)
     assert owners == [bytes, bytes]
 
 
-def test_what_is_sent_behind_an_end_is_lost_and_the_end_is_told(maker: WireMaker) -> None:
-    """Behind a bad frame zmq refuses to send."""
+def test_send_after_disconnect_is_dropped_and_the_disconnect_is_reported(maker: WireMaker) -> None:
+    """ZeroMQ refuses to send after it has received a bad frame."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         wire = maker.connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
         with listener.accept()[0] as other:
@@ -160,8 +160,8 @@ def test_what_is_sent_behind_an_end_is_lost_and_the_end_is_told(maker: WireMaker
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", pytest.param("[::1]", marks=needs_ipv6)])
-def test_what_came_before_an_end_is_read_whole(maker: WireMaker, host: str) -> None:
-    """Of 300 frames: zmq takes in news of the end behind each hundred that are read."""
+def test_message_received_before_a_disconnect_is_read_whole(maker: WireMaker, host: str) -> None:
+    """The message has 300 frames, as ZeroMQ processes a disconnect after every 100 frames read."""
     peer = Peer(host)
     wire = maker.connect(f"tcp://{host}:{peer.port}")
     try:
@@ -172,7 +172,8 @@ def test_what_came_before_an_end_is_read_whole(maker: WireMaker, host: str) -> N
         peer.close()
         while not any(wire.ends()):
             assert wire.monitor.poll(10_000, zmq.POLLIN)
-        # The end is told before zmq acts on it; its one thread has, once it tells of another.
+        # ZeroMQ reports a disconnect before acting on it. It has only one I/O thread, so the first
+        # has been handled once a second is reported.
         other = maker.connect(f"tcp://{host}:{peer.port}")
         other.monitor.poll(10_000, zmq.POLLIN)
         other.close(0)

@@ -1,4 +1,4 @@
-"""Rows in requests that every broker takes."""
+"""Splitting of request entries into chunks."""
 
 import dataclasses
 
@@ -15,16 +15,18 @@ def rows_of(*sizes: int) -> list[CommitPartition]:
     return [CommitPartition("t", b"u" * 16, 0, 0, metadata="m" * size) for size in sizes]
 
 
-def test_all_rows_go_in_order_and_as_many_together_as_fit() -> None:
+def test_chunks_keep_order_and_are_as_full_as_possible() -> None:
     few = rows_of(*[10] * 5)
     assert [few[part] for part in portions(few)] == [few]
     assert list(portions([])) == []
-    half = PORTION_BYTES // 2 - size_of(rows_of(0)[0]) - 2  # of the length of a longer text
+    half = (
+        PORTION_BYTES // 2 - size_of(rows_of(0)[0]) - 2
+    )  # a longer string has a longer length prefix
     halves = rows_of(half, half, half, 2 * half, 1)
     assert [(one.start, one.stop) for one in portions(halves)] == [(0, 2), (2, 3), (3, 5)]
 
 
-def test_the_smallest_broker_takes_a_whole_portion() -> None:
+def test_full_chunk_fits_the_lowest_broker_limit() -> None:
     (lowest,) = [
         one.metadata["limits"][0]
         for one in dataclasses.fields(BrokerConfig)

@@ -1,4 +1,4 @@
-"""Headers, and bytes that are none."""
+"""Header encoding, size limits and checksums."""
 
 import msgspec
 import pytest
@@ -13,14 +13,14 @@ from ringlog.client.protocol.messages import (
 )
 
 
-def test_a_request_header_comes_back() -> None:
+def test_request_header_round_trips() -> None:
     header = framing.decode_request(framing.encode_request(7, 2, 99, InitProducerIdResponse(5, 6)))
     assert (header.api_key, header.api_version, header.correlation_id) == (7, 2, 99)
     decoder = msgspec.msgpack.Decoder(InitProducerIdResponse)
     assert framing.decode_body(header.body, decoder) == InitProducerIdResponse(5, 6)
 
 
-def test_a_response_header_comes_back_with_its_error() -> None:
+def test_response_header_round_trips_with_its_error() -> None:
     error = ErrorInfo(19, "cause", "hint")
     header = framing.decode_response(framing.encode_response(3, error, None))
     assert (header.correlation_id, header.error) == (3, error)
@@ -38,19 +38,19 @@ def test_a_response_header_comes_back_with_its_error() -> None:
         b"\x94\x01\x00\x01\xc0trailing",
     ],
 )
-def test_junk_is_malformed_and_nothing_else(junk: bytes) -> None:
+def test_junk_raises_only_malformed_frame(junk: bytes) -> None:
     for decode in (framing.decode_request, framing.decode_response):
         with pytest.raises(MalformedFrame):
             decode(junk)
 
 
-def test_a_header_beyond_its_bound_is_not_decoded() -> None:
+def test_oversized_header_is_rejected() -> None:
     header = framing.encode_request(1, 0, 1, b"x" * framing.MAX_HEADER_BYTES)
     with pytest.raises(MalformedFrame, match="limit"):
         framing.decode_request(header)
 
 
-def test_an_answer_may_be_about_very_many_partitions() -> None:
+def test_response_may_describe_very_many_partitions() -> None:
     states = ("leading", "following", "following")
     row = PartitionDescription(99_999, 1, 9, [1, 2, 3], 0, 10**9, 10**9, 10**12, None, states)
     body = DescribeTopicResponse("t" * 249, bytes(16), "online", 3, {}, [], [row] * 100_000)
@@ -63,7 +63,7 @@ def test_an_answer_may_be_about_very_many_partitions() -> None:
 
 
 @pytest.mark.parametrize("kind", ["request", "response"])
-def test_no_flipped_bit_of_a_sealed_message_goes_unnoticed(kind: str) -> None:
+def test_checksum_detects_every_flipped_bit(kind: str) -> None:
     body, frames = InitProducerIdResponse(5, 6), [b"batch", b"", b"another"]
     is_request = kind == "request"
     request, response = (
@@ -86,7 +86,7 @@ def test_no_flipped_bit_of_a_sealed_message_goes_unnoticed(kind: str) -> None:
                 take_in(*message[:place], bytes(flipped), *message[place + 1 :])
 
 
-def test_a_body_of_another_type_is_malformed() -> None:
+def test_body_of_wrong_type_is_malformed() -> None:
     raw = msgspec.Raw(msgspec.msgpack.encode(["x"]))
     with pytest.raises(MalformedFrame):
         framing.decode_body(raw, msgspec.msgpack.Decoder(InitProducerIdResponse))

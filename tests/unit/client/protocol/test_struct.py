@@ -1,4 +1,4 @@
-"""Numbers of all bodies."""
+"""Integer bounds in message bodies."""
 
 import msgspec
 import pytest
@@ -8,7 +8,7 @@ from ringlog.client.protocol.messages import APIS, ApiKey, DeleteRecordsRequest
 
 
 @pytest.mark.parametrize("number", [2**63, 2**64 - 1])
-def test_a_number_of_more_than_63_bits_is_refused_with_its_place(number: int) -> None:
+def test_integer_above_int64_is_rejected_with_its_position(number: int) -> None:
     decoder = msgspec.msgpack.Decoder(APIS[ApiKey.DELETE_RECORDS].request)
     largest = DeleteRecordsRequest("t", b"", 0, 2**63 - 1, -(2**63))
     assert decode_body(msgspec.Raw(msgspec.msgpack.encode(largest)), decoder) == largest
@@ -17,19 +17,19 @@ def test_a_number_of_more_than_63_bits_is_refused_with_its_place(number: int) ->
         decode_body(raw, decoder)
 
 
-def test_no_body_has_a_number_without_bounds() -> None:
+def test_every_message_integer_is_bounded() -> None:
     for api in APIS.values():
         for kind in (api.request, api.response):
             assert not unbounded(msgspec.inspect.type_info(kind)), kind
 
 
 def unbounded(info: msgspec.inspect.Type) -> bool:
-    """Whether an integer without an upper bound is somewhere in a type."""
+    """Return True if the type contains an integer without an upper bound."""
     match info:
         case msgspec.inspect.IntType():
             return info.le is None
         case msgspec.inspect.StructType():
-            # Errors travel from brokers to clients only, and name codes.
+            # Errors are exempt, since only brokers send them.
             is_error = info.cls.__name__ == "ErrorInfo"
             return not is_error and any(unbounded(field.type) for field in info.fields)
         case msgspec.inspect.ListType() | msgspec.inspect.VarTupleType():

@@ -1,4 +1,4 @@
-"""Addresses and settings: what is taken, and what is said about the rest."""
+"""Address parsing and validation of client settings."""
 
 import pytest
 
@@ -23,7 +23,7 @@ from ringlog.client.runtime.config import (
         ("my_host:65535", "my_host:65535"),
     ],
 )
-def test_addresses_have_one_spelling(text: str, address: str) -> None:
+def test_addresses_are_normalized(text: str, address: str) -> None:
     assert parse_address(text) == address
 
 
@@ -41,12 +41,12 @@ def test_addresses_have_one_spelling(text: str, address: str) -> None:
         ("localhost:٣", "1 to 65535"),
         ("::1:5555", "brackets"),
         ("[fe80::1]:1", "needs an interface"),
-        ("[nope]:5555", "no IPv6 address"),
-        ("a b:1", "no name"),
-        ("-x:1", "no name"),
+        ("[nope]:5555", "not contain an IPv6 address"),
+        ("a b:1", "not a host name"),
+        ("-x:1", "not a host name"),
     ],
 )
-def test_bad_addresses_say_what_is_wrong(text: str, why: str) -> None:
+def test_invalid_address_error_gives_the_reason(text: str, why: str) -> None:
     with pytest.raises(InvalidArgument, match=why) as caught:
         parse_address(text, "bootstrap_servers")
     assert "bootstrap_servers" in caught.value.cause
@@ -63,13 +63,13 @@ def test_bad_addresses_say_what_is_wrong(text: str, why: str) -> None:
         ("::1:7", "write [::1]:7"),
     ],
 )
-def test_what_to_write_is_an_address(text: str, hint: str) -> None:
+def test_hint_suggests_a_valid_address(text: str, hint: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         parse_address(text)
     assert caught.value.hint == hint
 
 
-def test_split_takes_the_brackets_off() -> None:
+def test_split_address_strips_brackets() -> None:
     assert split_address("[::1]:5555") == ("::1", 5555)
     assert split_address("host:1") == ("host", 1)
 
@@ -83,12 +83,12 @@ def test_bootstrap_comes_from_the_argument_then_the_environment_then_loopback() 
 
 
 @pytest.mark.parametrize("servers", ["", " , ", []])
-def test_no_address_at_all_is_refused(servers: str | list[str]) -> None:
-    with pytest.raises(InvalidArgument, match="names no address"):
+def test_empty_address_list_is_rejected(servers: str | list[str]) -> None:
+    with pytest.raises(InvalidArgument, match="contains no address"):
         bootstrap_addresses(servers, {})
 
 
-def test_an_error_names_the_variable_it_came_from() -> None:
+def test_error_names_the_environment_variable() -> None:
     with pytest.raises(InvalidArgument, match="RINGLOG_BOOTSTRAP_SERVERS"):
         bootstrap_addresses(None, {"RINGLOG_BOOTSTRAP_SERVERS": "nonsense"})
 
@@ -98,12 +98,12 @@ def test_an_error_names_the_variable_it_came_from() -> None:
     ["bootstrap_timeout_ms", "request_timeout_ms", "connect_timeout_ms", "retry_backoff_ms",
      "retry_backoff_max_ms", "metadata_max_age_ms"],
 )  # fmt: skip
-def test_numbers_are_checked_by_name(field: str) -> None:
+def test_invalid_number_error_names_the_setting(field: str) -> None:
     with pytest.raises(InvalidArgument, match=field):
-        ClientConfig(("a:1",), **{field: 0})  # type: ignore[arg-type]  # by name
+        ClientConfig(("a:1",), **{field: 0})  # type: ignore[arg-type]  # dynamic keyword
 
 
-def test_a_config_needs_an_address() -> None:
+def test_config_requires_an_address() -> None:
     with pytest.raises(InvalidArgument):
         ClientConfig(())
 
@@ -116,6 +116,6 @@ def test_check_number(value: object) -> None:
 
 
 @pytest.mark.parametrize("name", ["\udcff", b"x", 7])
-def test_a_client_id_that_cannot_travel_is_refused(name: object) -> None:
+def test_unencodable_client_id_is_rejected(name: object) -> None:
     with pytest.raises(InvalidArgument, match="client_id"):
-        ClientConfig(("a:1",), client_id=name)  # type: ignore[arg-type]  # no text on purpose
+        ClientConfig(("a:1",), client_id=name)  # type: ignore[arg-type]  # deliberately invalid

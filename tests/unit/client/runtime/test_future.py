@@ -1,4 +1,4 @@
-"""Waiting and callbacks, by threads and by signals."""
+"""Waiting for a `Completion`, its callbacks, and interruption by signals."""
 
 import logging
 import signal
@@ -10,7 +10,7 @@ import pytest
 from ringlog.client.runtime.future import Completion
 
 
-def test_a_wait_ends_with_the_end() -> None:
+def test_wait_returns_on_completion() -> None:
     completion = Completion()
     woken: list[bool] = []
     waiters = [threading.Thread(target=lambda: woken.append(completion.wait(60))) for _ in range(4)]
@@ -25,14 +25,14 @@ def test_a_wait_ends_with_the_end() -> None:
     assert completion.wait(0)
 
 
-def test_a_wait_gives_up_at_its_timeout_and_leaves_nothing_behind() -> None:
+def test_wait_times_out_and_removes_its_waiter() -> None:
     completion = Completion()
     assert not completion.wait(0)
     assert not completion.wait(-1)
     assert completion.waiters == {}
 
 
-def test_whoever_is_about_to_block_is_announced() -> None:
+def test_on_wait_is_called_before_blocking() -> None:
     class Announced(Completion):
         __slots__ = ("asked",)
 
@@ -45,7 +45,7 @@ def test_whoever_is_about_to_block_is_announced() -> None:
     assert completion.asked
 
 
-def test_callbacks_run_once_each_in_order_also_when_added_after_the_end() -> None:
+def test_callbacks_run_once_in_order_even_if_added_after_completion() -> None:
     completion, ran = Completion(), []
     completion.add_callback(lambda: ran.append(1))
     completion.add_callback(lambda: ran.append(2))
@@ -55,7 +55,7 @@ def test_callbacks_run_once_each_in_order_also_when_added_after_the_end() -> Non
     assert ran == [1, 2, 3]
 
 
-def test_a_callback_that_raises_is_logged_and_the_next_runs(
+def test_failing_callback_is_logged_and_the_next_runs(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     completion, ran = Completion(), []
@@ -71,14 +71,14 @@ def test_a_callback_that_raises_is_logged_and_the_next_runs(
     assert "planted" in caplog.text
 
 
-def test_it_ends_once() -> None:
+def test_completing_twice_fails() -> None:
     completion = Completion()
     completion.complete()
     with pytest.raises(AssertionError):
         completion.complete()
 
 
-def test_a_signal_interrupts_a_wait_within_100_ms() -> None:
+def test_signal_interrupts_a_wait_within_100_ms() -> None:
     class Interrupted(Exception):
         pass
 
@@ -88,7 +88,7 @@ def test_a_signal_interrupts_a_wait_within_100_ms() -> None:
     before = signal.signal(signal.SIGALRM, handler)
     waits = []
     try:
-        # The best of a few: a busy machine may stop us at any time.
+        # Take the best of several runs, since a busy machine can delay any one of them.
         for _ in range(5):
             signal.setitimer(signal.ITIMER_REAL, 0.02)
             began = time.monotonic()

@@ -1,6 +1,6 @@
-"""Clients and brokers refuse an interpreter without the GIL, and patched threads.
+"""Clients and brokers reject an interpreter without the GIL or with patched threads.
 
-The stand-ins leave the marks that the real ones leave: Python 3.14t, gevent 26.9 and eventlet.
+The tests imitate the detectable effects of Python 3.14t, gevent 26.9 and eventlet.
 """
 
 import queue
@@ -53,13 +53,18 @@ def queues_of_gevent(patch: pytest.MonkeyPatch) -> None:
     ("patch", "told"),
     [
         (without_gil, "without the GIL.*PYTHON_GIL=1"),
-        (partial(threads_of, "gevent.thread"), "gevent has patched threading.*not monkey-patched"),
+        (
+            partial(threads_of, "gevent.thread"),
+            "gevent has patched threading.*without monkey-patching",
+        ),
         (partial(threads_of, "eventlet.green.thread"), "eventlet has patched threading"),
         (queues_of_gevent, "gevent has patched queue"),
         (lambda patch: patch.delattr(select, "poll"), "select.poll"),
     ],
 )
-def test_no_client_and_no_broker_is_made(patch: Patch, told: str, tmp_path: Path) -> None:
+def test_clients_and_brokers_reject_an_unsupported_runtime(
+    patch: Patch, told: str, tmp_path: Path
+) -> None:
     makers: list[Callable[[], object]] = [
         lambda: Admin(NOWHERE),
         lambda: AsyncAdmin(NOWHERE),
@@ -77,7 +82,7 @@ def test_no_client_and_no_broker_is_made(patch: Patch, told: str, tmp_path: Path
                 make()
 
 
-def test_a_patch_between_making_and_the_first_call_is_refused_too() -> None:
+def test_patch_applied_before_the_first_call_is_rejected() -> None:
     with (
         Admin(NOWHERE, bootstrap_timeout_ms=100) as admin,
         BatchProducer(NOWHERE, bootstrap_timeout_ms=100) as producer,
@@ -90,7 +95,7 @@ def test_a_patch_between_making_and_the_first_call_is_refused_too() -> None:
             producer.send("t", b"x")
 
 
-def test_a_gil_that_is_switched_on_and_a_debuggers_wrapper_pass() -> None:
+def test_enabled_gil_and_debugger_wrappers_are_accepted() -> None:
     with pytest.MonkeyPatch.context() as patching:
         patching.setattr(sys, "_is_gil_enabled", lambda: True, raising=False)
         threads_of("a_debugger", patching)

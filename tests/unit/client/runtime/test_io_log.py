@@ -1,4 +1,4 @@
-"""What an IO thread tells is written by another thread, in order, and at the cost of nothing."""
+"""Log records of I/O threads are written in order by a background thread."""
 
 import logging
 import threading
@@ -14,7 +14,7 @@ PATIENCE_S = 30
 
 
 class Slow(logging.Handler):
-    """Waits until it may go on, and notes which thread ran it."""
+    """A handler that blocks until released, and records which thread ran it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,10 +40,10 @@ def on_io_thread(work: Callable[[], object]) -> None:
     thread = threading.Thread(target=run, name="io")
     thread.start()
     thread.join(PATIENCE_S)
-    assert not thread.is_alive(), "it waits for a handler"
+    assert not thread.is_alive(), "the I/O thread is blocked in a handler"
 
 
-def test_a_handler_that_waits_holds_up_no_io_thread(
+def test_blocking_handler_does_not_block_the_io_thread(
     monkeypatch: pytest.MonkeyPatch, handler: Slow
 ) -> None:
     monkeypatch.setattr(io_log.log, "handlers", [handler])
@@ -59,15 +59,15 @@ def test_a_handler_that_waits_holds_up_no_io_thread(
     handler.may_go.set()
     io_log.flush(PATIENCE_S)
     expected = [(f"line {number}", "io", "ringlog-log") for number in range(io_log.MAX_LINES)]
-    # One more when the first was taken out before the queue was full.
+    # One more is kept if the writer took the first before the queue filled up.
     assert handler.lines[: io_log.MAX_LINES] == expected
     assert len(handler.lines) <= io_log.MAX_LINES + 1
     io_log.log.warning("from here")
     assert handler.lines[-1][2] == threading.current_thread().name
 
 
-def test_a_line_may_come_amid_another(monkeypatch: pytest.MonkeyPatch, handler: Slow) -> None:
-    """Of a `__del__` that the garbage collector runs."""
+def test_logging_is_reentrant(monkeypatch: pytest.MonkeyPatch, handler: Slow) -> None:
+    """The garbage collector can run a `__del__` that logs during another log call."""
     monkeypatch.setattr(io_log.log, "handlers", [handler])
     monkeypatch.setattr(io_log.log, "propagate", False)
     handler.may_go.set()
@@ -82,7 +82,7 @@ def test_a_line_may_come_amid_another(monkeypatch: pytest.MonkeyPatch, handler: 
     assert (texts.count("call"), texts.count("amid")) == (places + 1, places)
 
 
-def test_a_line_for_which_no_thread_can_be_started_costs_nothing_and_is_written_later(
+def test_record_is_written_later_if_no_thread_can_start(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))

@@ -1,4 +1,4 @@
-"""Clients are neither copied nor pickled."""
+"""Clients cannot be copied or pickled."""
 
 import copy
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from ringlog import client
 @pytest.mark.parametrize("name", ["Admin", "BatchProducer", "Consumer"])
 @pytest.mark.parametrize("prefix", ["", "Async"])
 @pytest.mark.parametrize("double", [copy.copy, copy.deepcopy])
-def test_the_refusal_names_the_client(
+def test_error_names_the_client_class(
     prefix: str, name: str, double: Callable[[object], object]
 ) -> None:
     with pytest.raises(TypeError, match=f"^{prefix}{name} cannot be copied"):

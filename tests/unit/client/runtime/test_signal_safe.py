@@ -1,4 +1,4 @@
-"""The lock of a consumer, its word, and signal handlers that raise amid them."""
+"""`Monitor`: waiting, notification, and exceptions from signal handlers."""
 
 import threading
 
@@ -6,7 +6,7 @@ from ringlog.client.runtime.signal_safe import Monitor
 from tests.unit.client.interruptions import interrupt_everywhere
 
 
-def test_who_waits_is_woken_and_has_the_lock_again() -> None:
+def test_notified_waiter_wakes_with_the_lock_held() -> None:
     monitor = Monitor()
     waits, woken = threading.Event(), threading.Event()
 
@@ -20,14 +20,14 @@ def test_who_waits_is_woken_and_has_the_lock_again() -> None:
     thread = threading.Thread(target=wait)
     thread.start()
     assert waits.wait(30)
-    with monitor:  # free only once it waits
+    with monitor:  # acquired only once the other thread waits
         monitor.notify_all()
         assert not woken.is_set()
     thread.join(30)
     assert woken.is_set()
 
 
-def test_a_wait_ends_by_itself() -> None:
+def test_wait_times_out() -> None:
     monitor = Monitor()
     with monitor:
         assert not monitor.wait(0)
@@ -36,7 +36,7 @@ def test_a_wait_ends_by_itself() -> None:
         monitor.notify_all()
 
 
-def test_an_interrupt_anywhere_leaves_the_lock_free() -> None:
+def test_interrupt_at_any_point_leaves_the_lock_free() -> None:
     monitor = Monitor()
 
     def is_free() -> None:

@@ -1,4 +1,4 @@
-"""A call amid itself."""
+"""The guard against re-entrant calls."""
 
 import threading
 
@@ -7,17 +7,17 @@ import pytest
 from ringlog.client.runtime.signal_safe import NotAgain
 
 
-def test_only_the_own_thread_is_kept_out_and_only_meanwhile() -> None:
+def test_only_nested_calls_on_the_same_thread_are_skipped() -> None:
     guard, calls = NotAgain(), list[str]()
 
     def outer() -> None:
-        guard.call(lambda: calls.append("amid"))
-        other = threading.Thread(target=guard.call, args=[lambda: calls.append("beside")])
+        guard.call(lambda: calls.append("nested"))
+        other = threading.Thread(target=guard.call, args=[lambda: calls.append("concurrent")])
         other.start()
         other.join()
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         guard.call(outer)
-    guard.call(lambda: calls.append("behind"))
-    assert calls == ["beside", "behind"]
+    guard.call(lambda: calls.append("later"))
+    assert calls == ["concurrent", "later"]

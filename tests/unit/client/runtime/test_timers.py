@@ -1,9 +1,9 @@
-"""Calls to make later."""
+"""The timer heap."""
 
 from ringlog.client.runtime.timers import Timers
 
 
-def test_calls_run_in_order_of_time_and_not_before() -> None:
+def test_timers_run_in_deadline_order_and_never_early() -> None:
     timers, ran = Timers(), []
     timers.at(30, lambda now: ran.append(("c", now)))
     timers.at(10, lambda now: ran.append(("a", now)))
@@ -20,7 +20,7 @@ def test_calls_run_in_order_of_time_and_not_before() -> None:
     assert timers.next_ms() is None
 
 
-def test_a_cancelled_call_never_runs_also_when_cancelled_by_one_of_the_same_run() -> None:
+def test_cancelled_timer_never_runs_even_if_cancelled_in_the_same_run() -> None:
     timers, ran = Timers(), []
     timers.at(5, lambda _: second.cancel())
     second = timers.at(5, lambda _: ran.append("second"))
@@ -34,7 +34,7 @@ def test_a_cancelled_call_never_runs_also_when_cancelled_by_one_of_the_same_run(
     assert timers.next_ms() is None
 
 
-def test_a_call_added_while_running_waits_for_the_next_run() -> None:
+def test_timer_added_during_a_run_waits_for_the_next() -> None:
     timers, ran = Timers(), []
 
     def outer(now_ms: int) -> None:
@@ -47,7 +47,7 @@ def test_a_call_added_while_running_waits_for_the_next_run() -> None:
     assert ran == ["inner"]
 
 
-def test_cancelled_calls_do_not_pile_up() -> None:
+def test_cancelled_timers_do_not_accumulate() -> None:
     timers = Timers()
     timers.at(10**9, lambda _: None)
     for _ in range(10_000):

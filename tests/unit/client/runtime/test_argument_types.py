@@ -1,4 +1,4 @@
-"""Whatever takes a function or a mapping refuses all else where it is given, and by its name."""
+"""Every callback or mapping parameter rejects other types at once, naming the parameter."""
 
 import asyncio
 import inspect
@@ -22,11 +22,11 @@ OTHERS = {
     "value": b"",
     "to": "earliest",
 }
-"""What else the methods cannot do without."""
+"""Values for the methods' other required arguments."""
 
 
 class Place(NamedTuple):
-    """Where an application gives a function or a mapping."""
+    """A public parameter that takes a callback or a mapping."""
 
     cls: str
     method: str
@@ -51,7 +51,7 @@ PLACES = list(places())
 
 
 async def give(place: Place, wrong: object) -> None:
-    """No broker runs: what is not refused at once fails in another way."""
+    """Pass `wrong` to the parameter. No broker runs, so only validation can reject it."""
     cls = getattr(client, place.cls)
     if place.method == "__init__":
         cls(**{place.parameter: wrong})
@@ -72,7 +72,7 @@ async def give(place: Place, wrong: object) -> None:
 
 
 @pytest.mark.parametrize("place", PLACES, ids=lambda place: ".".join(place[:3]))
-def test_it_is_refused_where_it_is_given(place: Place) -> None:
+def test_wrong_type_is_rejected_immediately(place: Place) -> None:
     for wrong in (1.5, ["ab"]):
         with pytest.raises(InvalidArgument, match=place.parameter) as caught:
             asyncio.run(give(place, wrong))
@@ -80,23 +80,23 @@ def test_it_is_refused_where_it_is_given(place: Place) -> None:
 
 
 @pytest.mark.parametrize("cls", ["BatchProducer", "AsyncBatchProducer"])
-def test_a_list_is_no_topic_to_send_to(cls: str) -> None:
+def test_send_rejects_a_list_as_the_topic(cls: str) -> None:
     with pytest.raises(InvalidArgument, match="topic name"):
         asyncio.run(give(Place(cls, "send", "topic", "str"), ["t"]))
 
 
-def test_every_kind_of_place_is_among_them() -> None:
+def test_discovered_parameters_cover_both_apis() -> None:
     found = {place[1:3] for place in PLACES if place.cls.startswith("Async")}
     assert found == {place[1:3] for place in PLACES if not place.cls.startswith("Async")}
     assert {("run", "handler"), ("__init__", "on_lost"), ("create_topic", "config")} <= found
 
 
 async def handle(_record: object) -> None:
-    """One that would have to be awaited."""
+    """A coroutine function to pass as a callback."""
 
 
 AWAITED = {"on_lost", "on_assign", "on_revoke", "handler"}
-"""By `AsyncConsumer`."""
+"""The callbacks that `AsyncConsumer` awaits."""
 
 
 @pytest.mark.parametrize(
@@ -108,23 +108,23 @@ AWAITED = {"on_lost", "on_assign", "on_revoke", "handler"}
     ],
     ids=lambda place: ".".join(place[:3]),
 )
-def test_nobody_gives_a_coroutine_function_where_none_is_awaited(place: Place) -> None:
-    """Records would be acked, and not one of them handled."""
+def test_coroutine_function_is_rejected_where_it_is_not_awaited(place: Place) -> None:
+    """Otherwise records would be acked without being handled."""
     with pytest.raises(InvalidArgument, match=f"{place.parameter} is a coroutine function"):
         asyncio.run(give(place, handle))
 
 
 def give_nothing() -> None:
-    """A mock of a function has its attributes, and they are mocks."""
+    """A spec for `Mock`, whose function attributes such as `__code__` are then mocks too."""
 
 
 class Handler:
     async def __call__(self, _record: object) -> None:
-        """The same."""
+        """Make instances behave like a coroutine function."""
 
 
 @pytest.mark.parametrize("function", [handle, partial(handle), Handler(), Handler().__call__])
-def test_every_shape_of_a_coroutine_function_is_known(function: object) -> None:
+def test_every_form_of_coroutine_function_is_detected(function: object) -> None:
     with pytest.raises(InvalidArgument, match="handler is a coroutine function"):
         check_function("handler", function)
     check_function("handler", function, awaited=True)
@@ -134,5 +134,5 @@ def test_every_shape_of_a_coroutine_function_is_known(function: object) -> None:
     "function",
     [print, int, Handler, partial(int, base=2), lambda: None, Mock(spec=give_nothing)],
 )
-def test_whatever_can_be_called_is_a_function(function: object) -> None:
+def test_any_synchronous_callable_is_accepted(function: object) -> None:
     check_function("handler", function)

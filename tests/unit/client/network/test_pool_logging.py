@@ -1,4 +1,4 @@
-"""What the log is told of connections, and how loudly."""
+"""The log levels of connection events."""
 
 import logging
 
@@ -13,20 +13,20 @@ def everything(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def levels(caplog: pytest.LogCaptureFixture) -> list[int]:
-    """Of the lines since the last call."""
+    """Return the levels of the records logged since the last call."""
     found = [record.levelno for record in caplog.records]
     caplog.clear()
     return found
 
 
-def test_the_end_of_an_idle_connection_is_no_news(caplog: pytest.LogCaptureFixture) -> None:
+def test_idle_disconnect_is_logged_at_debug(caplog: pytest.LogCaptureFixture) -> None:
     news = LinkNews()
     for now_ms in range(0, 600_000, 1_000):
         news.on_lost("a:1", "closed by the other side", now_ms, needed=False)
     assert set(levels(caplog)) == {logging.DEBUG}
 
 
-def test_an_address_that_stays_away_is_a_warning_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreachable_address_warns_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     news = LinkNews()
     for now_ms in range(0, 125_001, 1_000):
         news.on_lost("a:1", "connection refused", now_ms, needed=True)
@@ -37,7 +37,7 @@ def test_an_address_that_stays_away_is_a_warning_a_minute(caplog: pytest.LogCapt
     assert levels(caplog) == []
 
 
-def test_who_is_back_soon_is_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_brief_outage_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
     news = LinkNews()
     news.on_lost("a:1", "connection refused", 0, needed=True)
     news.on_lost("a:1", "connection refused", 4_000, needed=True)

@@ -1,4 +1,4 @@
-"""Waits end by a signal that another thread has taken, and by their time."""
+"""Waits on the main thread react to signals that were delivered to other threads."""
 
 import subprocess
 import sys
@@ -34,7 +34,7 @@ os._exit(0)
 """
 
 
-def test_a_signal_that_another_thread_takes_ends_each_kind_of_wait() -> None:
+def test_signal_delivered_to_another_thread_interrupts_every_kind_of_wait() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         answered = {ApiKey.VERSIONS, ApiKey.METADATA}
         broker.script = lambda request, _: None if request.api_key in answered else "drop"
@@ -42,7 +42,7 @@ def test_a_signal_that_another_thread_takes_ends_each_kind_of_wait() -> None:
         assert subprocess.check_output(typed, text=True, timeout=15).split() == ["ended"] * 4
 
 
-def test_a_wait_of_several_looks_lasts_all_its_time() -> None:
+def test_wait_spanning_several_signal_checks_lasts_its_full_timeout() -> None:
     lock, began_ms = threading.Lock(), monotonic_ms()
     assert signal_safe.acquire(lock, None)
     assert not signal_safe.acquire(lock, 1.5 * signal_safe.LOOK_S)
