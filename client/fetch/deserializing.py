@@ -1,10 +1,6 @@
-"""The deserializer that is at work, for other threads to see.
+"""Track the running deserializer call, so that other threads can detect a slow or hung one.
 
-Owns which call that is, and what a consumer says of one that takes long. Must not know groups, or
-how records are handed out.
-
-Invariants:
-    DZ1 A call is told in one step, so that it is written and read without a lock.
+The call is published with a single assignment, so reading and writing it needs no lock.
 """
 
 from collections.abc import Callable
@@ -15,54 +11,62 @@ from ringlog.client.network.requests import PATIENCE_MS
 from ringlog.client.record import Record
 
 TAKE_MS = 250
-"""So long deserializers go on before what they have made is handed out: meanwhile nobody settles,
-and an event loop stands still."""
+"""Maximum time spent deserializing before the finished records are delivered.
 
-HINT = "see what it waits for, and start that process again; do what may take long in the handler"
+No records are acknowledged during that time, and an asyncio event loop is blocked.
+"""
+
+HINT = (
+    "find out what the deserializer is waiting for and restart the process; move slow work "
+    "to the handler"
+)
 
 HandUpTo = Callable[[Record], list[Record]]
-"""Has a group hold a record and those before it, which nobody gets; see `HandOut`."""
+"""Marks the records up to a given one as in flight, without passing them to the application."""
 
 
 class Call(NamedTuple):
-    """A deserializer at work."""
+    """A deserializer call in progress."""
 
     name: str
-    """Of its setting."""
+    """The name of the setting: "key_deserializer" or "value_deserializer"."""
     record: Record
     since_ms: int
     hand_up_to: HandUpTo
 
     def why(self, time_ms: int) -> str:
-        """What is said of it after so much time."""
+        """Describe this call as having run for longer than `time_ms`."""
         record = self.record
         return (
-            f"{self.name} has been busy for more than {time_ms} ms with "
+            f"{self.name} has been running for more than {time_ms} ms on "
             f"{record.topic}-{record.partition} at offset {record.offset}"
         )
 
 
 class Deserializing:
-    """See the module. One per consumer."""
+    """The deserializer activity of one consumer."""
 
     def __init__(self) -> None:
         self.passed_over = 0
-        """Records that a deserializer raised for and that nobody got, ever."""
+        """Total number of records that were not delivered because a deserializer raised."""
         self.now: tuple[str, Record, int, HandUpTo] | None = None
-        """The fields of a `Call`: this is written for each record, and a tuple costs least."""
+        """The running call's fields. A plain tuple is cheapest to create for every record."""
 
     @property
     def call(self) -> Call | None:
-        """None: no deserializer is at work."""
+        """The running deserializer call, or None."""
         now = self.now
         return None if now is None else Call(*now)
 
     def judge(self, others: Health, now_ms: int, late_ms: int) -> Health:
-        """The worse of `others` and this; a call that takes `late_ms` hangs."""
+        """Return the worse of `others` and the deserializer's health.
+
+        A call that has run for `late_ms` is reported as stuck.
+        """
         call = self.call
         if call is not None and now_ms - call.since_ms >= late_ms:
             return Health("stuck", call.since_ms, call.why(late_ms), HINT, others.halted)
         if call is not None and now_ms - call.since_ms >= PATIENCE_MS and others.state == "ok":
-            hint = "nothing else is handed out until it returns"
+            hint = "no other records are delivered until the deserializer returns"
             return Health("waiting", call.since_ms, call.why(PATIENCE_MS), hint)
         return others

@@ -1,62 +1,25 @@
-"""Which partitions to ask whom, and what to do with the answers: the consumer's core.
+"""The fetcher: tracks each partition's position, builds requests and buffers the responses.
 
-Owns positions and buffers; whose turn it is, `client.fetch.fetcher` says, who is asked,
-`client.fetch.fetcher`, and who gets how much room, `client.fetch.requests`; what was passed is
-`client.fetch.partition_state`'s. Sans-IO: `turn` gives the requests that are due, `on_answer` takes
-what
-became of one. Must not know sockets, threads or how records are decoded. Its owner guards it with
-one lock.
+`Fetcher` does no I/O. `build_requests` returns the requests that are due, and `on_response` takes
+their results. The caller guards it with one lock. As in Kafka, one request covers many partitions.
+Several requests for disjoint partitions can be in flight at once, so a long poll on an idle
+partition never delays a busy one.
 
-Invariants:
-    FE1 Every offset from a slot's position on is fetched once, in order: a slot has at most one
-        request on its way, and `fetch_from` moves only by an answer to that request.
-    FE2 What is buffered and what is asked for stay within `buffer_bytes`; over it goes only what
-        makes the first batch of an answer fit. What is buffered of a paused partition makes
-        room for the others, as do a third chunk, and a second that is larger than its share by now.
-    FE3 A position never jumps in silence: each jump is an event or an error. A start at
-        the earliest that lost a race is no jump: nothing was read yet.
-    FE4 An error halts its own partition and is raised once; the others go on.
-    FE5 A topic that was deleted and made again is never read on by the old one's positions:
-        it halts, until a seek or a new assignment asks for the new one. One that was granted is
-        tried again whatever a broker says of it: only its coordinator takes it back.
-    FE6 A partition whose leader moved is asked for at the new one at once, at most `MAX_HOPS`
-        times without a pause; one whose leader is silent or gone holds up no other. An answer
-        that is `PATIENCE_MS` late is waited for no more once a newer leader is known.
-    FE7 A fetch says of which epoch the batch before its offset was, so that a log in which
-        another one stands there refuses it (LogDiverged) instead of going on with other records.
-    FE8 While a fetch that was given up is on its way, new ones wait `SHORT_WAIT_MS` at
-        most: each keeps its room until it is answered, and two long ones would leave none.
-
-Source: Kafka's fetcher for the idea of one request over many partitions; several may be on
-their way here, over disjoint partitions, so that one that waits for an idle partition never
-holds up a busy one.
-
-Which broker a fetcher asks for a partition, and what it does while it knows none.
-
-Owns what a fetcher has heard against the metadata, and which topics it wants looked up again. Must
-not know positions, buffers, or how long a pause is.
-
-Invariants:
-    FLE1 What a refusal says, and that a topic is doubted, reaches the metadata by `correct`: an
-         answer is taken in without it.
-    FLE2 The topic of a partition that finds no leader is looked up again, after each answer anew,
-         until one is found or the partition halts.
-    FLE3 A pause is cut short, and a late answer given up, only for another broker than the one that
-         was asked.
-
-Which partition hands out next: the one that has had the fewest records.
-
-Owns the order of turns between partitions, and what each has had. Must not know requests, batches
-or how many records a turn has. Guarded by the lock of the fetcher's owner.
-
-Invariants:
-    TU1 Partitions that have records get equal shares, counted in records, give or take one turn:
-        however they were written, and however long a turn is.
-    TU2 One that has nothing, or holds back, saves up nothing for later.
-    TU3 Among equals it goes round.
-    TU4 What is taken back does not count: else the last of each take would never get anywhere.
-
-Source: start-time fair queueing (Goyal, Vin and Cheng, 1996).
+- Every offset from a partition's position on is fetched once, in order. A partition has at most one
+  current request, and only the response to that request advances `fetch_from`.
+- Buffered and requested bytes stay within `buffer_bytes`, except that a response always includes
+  its first batch.
+- Any skipped offsets are reported as an event or an error. If the start offset is deleted before
+  the first fetch, it is simply looked up again, because nothing has been read yet.
+- A fatal error halts only its own partition and is raised once.
+- A position is never carried over to a recreated topic. The partition halts until a seek or a new
+  assignment. A partition assigned by a group coordinator is retried after any broker error, because
+  only the coordinator can revoke it.
+- A partition follows a leader change immediately, up to `MAX_HOPS` times between backoffs. An
+  overdue request is abandoned once a newer leader is known. An unresponsive leader does not delay
+  the partitions of other brokers.
+- A fetch includes the leader epoch of the previous batch. A broker whose log has diverged responds
+  with `LogDiverged` instead of returning different records.
 """
 
 import random
@@ -107,31 +70,36 @@ from ringlog.storage.types import TopicPartition
 
 
 class Leaders:
-    """See the module. One for each fetcher, under its lock."""
+    """Finds the leader for each partition and collects the topics that need fresh metadata.
+
+    Responses are handled without access to the metadata cache, so corrections are queued until
+    `update_metadata`. A leaderless partition requests another refresh after every metadata
+    response, until it has a leader or halts.
+    """
 
     def __init__(self) -> None:
         self.stale_topics: set[str] = set()
-        """Topics whose metadata should be asked for again."""
+        """Topics whose metadata should be refreshed."""
         self._doubted: set[str] = set()
-        """Topics of which nothing known is believed any more."""
+        """Topics to remove from the metadata cache."""
         self._refused: list[tuple[Slot, NotLeader]] = []
-        """Partitions that a broker does not lead: what it says is learned in the next turn."""
+        """`NotLeader` errors whose leader hints have not been applied to the metadata yet."""
 
     def doubt(self, topic: str) -> None:
-        """Believe nothing that is known of a topic."""
+        """Schedule a topic's cached metadata to be discarded."""
         self._doubted.add(topic)
 
     def on_error(self, slot: Slot, error: RinglogError) -> None:
-        """The broker that was asked has refused a partition, or was not reached."""
+        """Record a broker or connection error, which may mean that the leader has changed."""
         slot.seeks_leader = not isinstance(error, BrokerError) or error.refresh_metadata
         if isinstance(error, NotLeader):
             self._refused.append((slot, error))
         elif slot.seeks_leader:
-            # The broker may be gone, and lead nothing any more.
+            # The broker may be down and no longer be the leader.
             self.stale_topics.add(slot.partition.topic)
 
     def correct(self, metadata: MetadataCache) -> None:
-        """Bring into `metadata` what was heard since the last time."""
+        """Apply the queued invalidations and leader hints to the metadata cache."""
         while self._doubted:
             metadata.forget(self._doubted.pop())
         for slot, error in self._refused:
@@ -140,13 +108,16 @@ class Leaders:
         self._refused.clear()
 
     def ask_again(self, slots: Iterable[Slot]) -> None:
-        """Metadata came: what still seeks its leader wants the next answer."""
+        """Request another metadata refresh for the partitions that still need a leader."""
         for slot in slots:
             if slot.seeks_leader and slot.state is not SlotState.HALTED:
                 self.stale_topics.add(slot.partition.topic)
 
     def gives_up(self, slot: Slot, metadata: MetadataCache) -> bool:
-        """Whether the late answer of a slot is waited for no longer: another leads since."""
+        """Abandon an overdue request and return True if another broker is now the leader.
+
+        Otherwise request a metadata refresh.
+        """
         leader = metadata.leader(*slot.partition)
         is_newer = metadata.leader_epoch(*slot.partition) > slot.asked_epoch
         if not is_newer or leader in {NO_LEADER, slot.asked_of}:
@@ -157,7 +128,10 @@ class Leaders:
         return True
 
     def find(self, slot: Slot, metadata: MetadataCache) -> int | RinglogError:
-        """The broker to ask, or why there is none just now; NO_LEADER: the slot was halted."""
+        """Return the partition's leader, or an error that explains why there is none yet.
+
+        On a fatal error, halt the partition and return `NO_LEADER`.
+        """
         topic, number = slot.partition
         view = metadata.topic(topic)
         missing = metadata.missing(topic)
@@ -178,10 +152,10 @@ class Leaders:
             slot.seeks_leader = True
             why: RinglogError | None = metadata.trouble(topic, number)
             if why is None or (refusal is None and not why.retriable):
-                why = _no_leader(slot.partition)  # what is known may be old
+                why = _no_leader(slot.partition)  # the cached error may be stale
             return error_from(missing) if missing else why
         if slot.asked_of == NO_LEADER:
-            slot.seeks_leader = False  # there was none; now there is, and it is asked
+            slot.seeks_leader = False  # a leader has been found
         if not slot.topic_uuid:
             slot.topic_uuid = view.topic_uuid
         slot.note_leader(view.partitions[number].leader_epoch)
@@ -189,7 +163,7 @@ class Leaders:
 
 
 def ends_pause(slot: Slot, now_ms: int, metadata: MetadataCache) -> bool:
-    """Whether a slot need not wait: its time has come, or another broker leads by now."""
+    """Return True if the partition's backoff has expired or a new leader cuts it short."""
     if now_ms >= slot.not_before_ms:
         slot.hops = 0
         return True
@@ -201,27 +175,36 @@ def ends_pause(slot: Slot, now_ms: int, metadata: MetadataCache) -> bool:
 
 
 def _no_leader(partition: TopicPartition) -> RinglogError:
-    return NotLeader(f"no leader of {partition} is known", hint="it is looked up again")
+    return NotLeader(
+        f"no leader is known for {partition}", hint="the consumer is refreshing its metadata"
+    )
 
 
 class Turns:
-    """See the module. One per fetcher; whoever hands records out adds them to `Slot.had`."""
+    """Chooses the partition to deliver from next: the one that has delivered the fewest records.
+
+    This is start-time fair queueing (Goyal, Vin and Cheng, 1996). Partitions with buffered records
+    get equal shares, counted in records, whatever their batch sizes. Ties are broken round-robin.
+    An empty or paused partition accumulates no credit.
+
+    The caller adds the records that it delivers to `FetchState.delivered`.
+    """
 
     def __init__(self, slots: Collection[Slot]) -> None:
-        """Among `slots`, a view that follows the assignment."""
+        """Create a scheduler over a live view of the assigned partitions."""
         self._slots = slots
         self._place = 0
         self._level = 0
-        """What the last one had had when its turn began."""
+        """The virtual time: the last chosen partition's delivered count when it was chosen."""
 
     def in_turn(self) -> list[Slot]:
-        """All slots, starting after the one that had the last turn."""
+        """Return all partitions in round-robin order, starting after the last one chosen."""
         slots = list(self._slots)
         start = self._place % len(slots) if slots else 0
         return slots[start:] + slots[:start]
 
     def next(self) -> Slot | None:
-        """Whose turn begins now; None: nobody has anything to hand out."""
+        """Choose the next partition to deliver from, or return None if none has records."""
         found, steps = None, 0
         for step, slot in enumerate(self.in_turn(), 1):
             if slot.chunks and not slot.holds_back and (found is None or slot.had < found.had):
@@ -234,27 +217,36 @@ class Turns:
         return found
 
     def put_last(self, slot: Slot) -> None:
-        """One that does not get on has had nothing, and would have every turn: others go first."""
+        """Move a partition to the back, so that one that keeps failing cannot starve the rest."""
         slot.had = max((one.had for one in self._slots), default=0) + 1
 
     def take_back(self, slot: Slot, count: int) -> None:
-        """Nobody has seen so many of its records: it has not had them, nor lost its place (TU4)."""
+        """Credit a partition for `count` records that were returned without being delivered.
+
+        Otherwise a partition whose records are always returned would never make progress.
+        """
         if count:
             slot.had -= count
             self._level = min(self._level, slot.had)
 
 
 RESETS = {"earliest": EARLIEST, "latest": LATEST, "none": None}
-"""`auto_offset_reset` -> what to look for."""
+"""The offset to look up for each value of `auto_offset_reset`."""
 
 OWNER = "owner"
-"""In the place of a reset: a gap halts its partition, whose owner sees to it; nobody is told."""
+"""Reset policy that halts a partition on an out-of-range offset without raising an error.
+
+The component that owns the fetcher handles the gap itself.
+"""
 
 SHORT_WAIT_MS = 100
 
 
 class Lost(NamedTuple):
-    """Records that could not be read: [`from_offset`, `to_offset`) is gone."""
+    """The offsets from `from_offset` up to `to_offset` (exclusive) that could not be read.
+
+    Records in this range were deleted, or skipped by the offset reset that followed.
+    """
 
     partition: TopicPartition
     from_offset: int
@@ -262,7 +254,7 @@ class Lost(NamedTuple):
 
 
 class BehindEnd(NamedTuple):
-    """`offset` lay behind the end of the log: nothing was lost, reading goes on at `end`."""
+    """Event for an `offset` beyond the log end. Nothing was lost, and reading resumes at `end`."""
 
     partition: TopicPartition
     offset: int
@@ -270,7 +262,7 @@ class BehindEnd(NamedTuple):
 
 
 class Fetcher:
-    """See the module."""
+    """Fetches and buffers record batches for a set of partitions, without doing any I/O."""
 
     def __init__(
         self, limits: FetchLimits, *, reset: str, backoff: Backoff, rng: random.Random
@@ -281,36 +273,37 @@ class Fetcher:
         self._rng = rng
         self.slots: dict[TopicPartition, Slot] = {}
         self.pauses_all = False
-        """Whether what `assign` adds is paused."""
+        """True if newly assigned partitions start paused."""
         self.lost: list[Lost | BehindEnd] = []
-        """Events not yet reported, oldest first."""
+        """Offset resets that have not been reported to the application yet, oldest first."""
         self._leaders = Leaders()
         self.stale_topics = self._leaders.stale_topics
-        """Topics whose metadata should be asked for again."""
+        """Topics whose metadata should be refreshed."""
         self.buffered_bytes = 0
         self.kept = Kept()
         self.finished = 0
-        """How many chunks were handed out to their end."""
+        """Total number of chunks that have been fully consumed."""
         self._batch_bytes = 0
-        """Size of a batch that came lately."""
+        """Size of a recent batch, used as an estimate for partitions that have had none."""
         self._transit_ms = 0
-        """What the last answer with records took beyond its wait."""
+        """Time that the last non-empty response took beyond the fetch's maximum wait."""
         self._fetches: dict[int, Outgoing] = {}
-        """Those on their way, by `id`."""
+        """In-flight fetch requests, by `id()`."""
         self.turns = Turns(self.slots.values())
 
     @property
     def asked_bytes(self) -> int:
-        """What the answers on their way may bring."""
+        """Total bytes requested by the in-flight fetches."""
         return sum(request.max_bytes for request in self._fetches.values())
 
-    # -- Commands ------------------------------------------------------------------------
+    # -- Assignment and seeking --
 
     def assign(self, partitions: Iterable[TopicPartition], target_ms: int) -> None:
-        """Make `partitions` the assignment.
+        """Replace the assignment with `partitions`.
 
-        New ones start at `target_ms`, others go on; those that were halted go on where they
-        stood, in a topic that was made again at `target_ms`.
+        New partitions start at `target_ms` and existing ones keep their positions. A halted
+        partition resumes at its position, or at `target_ms` if it has none or its topic was deleted
+        or recreated.
         """
         wanted = list(dict.fromkeys(partitions))
         for gone in self.slots.keys() - set(wanted):
@@ -329,19 +322,22 @@ class Fetcher:
                     self.seek(slot, slot.position)
 
     def add(self, partition: TopicPartition, topic_uuid: bytes) -> Slot:
-        """Take one more; whoever does gives it a start, and in a group a gate."""
+        """Add a partition. The caller must set its start position and, in a group, its gate."""
         slot = self.slots[partition] = Slot(partition)
         slot.topic_uuid = topic_uuid
         return slot
 
     def remove(self, partition: TopicPartition) -> None:
-        """Assign one partition less."""
+        """Remove a partition from the assignment and discard its buffered data."""
         slot = self.slots.pop(partition, None)
         if slot is not None:
             self._drop(slot)
 
     def finder(self, targets: Mapping[TopicPartition, int]) -> "Fetcher":
-        """Make one that only looks for EARLIEST, LATEST or a timestamp in each partition."""
+        """Create a fetcher that only looks up each partition's target offset and never fetches.
+
+        A target is `EARLIEST`, `LATEST` or a timestamp.
+        """
         other = Fetcher(self._limits, reset=self._reset, backoff=self._backoff, rng=self._rng)
         for partition, target_ms in targets.items():
             slot = other.slots[partition] = Slot(partition)
@@ -350,17 +346,17 @@ class Fetcher:
         return other
 
     def look_for(self, slot: Slot, target_ms: int) -> None:
-        """Seek to EARLIEST, LATEST or a timestamp."""
+        """Seek to `EARLIEST`, `LATEST` or a timestamp."""
         self._start_anew(slot)
         slot.look_for(target_ms)
 
     def seek(self, slot: Slot, offset: int) -> None:
-        """Seek to an offset; it is checked by the next fetch."""
+        """Seek to an offset, which the next fetch validates."""
         self._start_anew(slot)
         slot.start_at(offset)
 
     def rewind(self, slot: Slot, offset: int) -> None:
-        """Go to an offset of the same topic; what is still here of it is not fetched again."""
+        """Move to an offset in the same topic, reusing buffered and cached data if possible."""
         if slot.state is not SlotState.READY:
             self._drop(slot)
         slot.has_gone_back |= offset < slot.position
@@ -373,59 +369,59 @@ class Fetcher:
             slot.start_at(offset)
         self.buffered_bytes += more_bytes
 
-    # -- Handing out ---------------------------------------------------------------------
+    # -- Delivery --
 
     def next_chunk(self) -> Chunk | None:
-        """The next buffered batches, partitions taking turns."""
+        """Return the next chunk to deliver from, alternating fairly between partitions."""
         slot = self.turns.next()
         return None if slot is None else slot.chunks[0]
 
     @property
     def has_records(self) -> bool:
-        """Whether `next_chunk` has one."""
+        """True if `next_chunk` would return a chunk."""
         return any(slot.chunks and not slot.holds_back for slot in self.slots.values())
 
     def finish(self, chunk: Chunk) -> None:
-        """`chunk`, which is live, was handed out to its end: free its room."""
+        """Release a partition's current chunk after it is consumed, and advance the position."""
         slot = chunk.slot
         self.kept.add(slot, chunk.fetched)
         self.buffered_bytes -= len(chunk.data)
-        del slot.chunks[0]  # no call from here on, and so no Ctrl-C
+        del slot.chunks[0]  # no calls after this line, so Ctrl-C cannot interrupt the update
         self.finished += 1
-        # The next chunk may begin behind a gap.
+        # There may be a gap in the offsets before the next chunk.
         slot.position = slot.chunks[0].offset if slot.chunks else slot.fetch_from
 
     def fail(self, slot: Slot, error: RinglogError) -> None:
-        """What is buffered of a partition cannot be read: halt it where it stands."""
+        """Halt a partition at its position and discard its buffered data, which is unreadable."""
         self._drop(slot)
         slot.fetch_from = slot.position
         slot.halt(error)
 
     @property
     def has_error(self) -> bool:
-        """Whether `take_error` has one, now or behind what is buffered."""
+        """True if a partition has an error to raise, now or after its buffered records."""
         return any(slot.error is not None for slot in self.slots.values())
 
     def take_error(self) -> RinglogError | None:
-        """The next error to raise, once."""
+        """Remove and return the next error to raise, or None."""
         for slot in self.slots.values():
-            # What was fetched before the error is handed out first.
+            # Records fetched before the error are delivered first.
             if slot.error is not None and not slot.chunks:
                 error, slot.error = slot.error, None
                 return error
         return None
 
-    # -- Asking --------------------------------------------------------------------------
+    # -- Requests --
 
     def turn(self, now_ms: int, metadata: MetadataCache) -> list[Outgoing]:
-        """Requests that are due; each of their slots counts as being asked for."""
+        """Return the requests that are due, and mark their partitions as in flight."""
         self._leaders.correct(metadata)
         looks: dict[int, list[Slot]] = {}
         fetches: dict[Slot, int] = {}
         late_ms = now_ms - PATIENCE_MS
         for slot in self.turns.in_turn():
             if slot.fetching and slot.asked_ms > late_ms:
-                continue  # nearly all, of thousands perhaps
+                continue  # the common case, so keep it cheap for thousands of partitions
             if not self._due(slot, now_ms, metadata):
                 continue
             leader = self._leaders.find(slot, metadata)
@@ -446,7 +442,11 @@ class Fetcher:
         return due
 
     def _fetch(self, leaders: Mapping[Slot, int]) -> list[Outgoing]:
-        """Requests for all of them that get room."""
+        """Build fetch requests for the partitions that get buffer space.
+
+        An abandoned fetch keeps its space reserved until it completes. While one is in flight, new
+        fetches use a short wait, since two long polls could reserve the whole buffer.
+        """
         limits = self._limits
         if any(request.is_given_up for request in self._fetches.values()):
             limits = limits._replace(max_wait_ms=min(limits.max_wait_ms, SHORT_WAIT_MS))
@@ -459,11 +459,11 @@ class Fetcher:
         return due
 
     def on_metadata(self) -> None:
-        """An answer came: what still seeks its leader wants the next one."""
+        """Request another metadata refresh if a partition still needs a leader."""
         self._leaders.ask_again(self.slots.values())
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
-        """When a partition that backs off is due again, or an answer is late."""
+        """Return the next time at which a backoff ends or a response becomes overdue, or None."""
         halted = SlotState.HALTED
         going = (slot for slot in self.slots.values() if slot.state is not halted)
         waits = {slot.late_ms if slot.fetching else slot.not_before_ms for slot in going}
@@ -479,13 +479,17 @@ class Fetcher:
         return ends_pause(slot, now_ms, metadata)
 
     def _room_for(self, due: Mapping[Slot, int]) -> Room:
-        """The room there is, once that was given up which others need more (FE2)."""
+        """Return the fetch budget, evicting buffered data first if space is short.
+
+        This evicts all data of paused partitions, chunks beyond the second, and a second chunk that
+        exceeds the partition's current share.
+        """
         room = self._room(due)
         if not room.is_short:
             return room
         before = self.buffered_bytes
         for slot in self.slots.values():
-            # One that halted has an error to raise behind what is buffered.
+            # A halted partition keeps its data, which must be delivered before its error.
             if not slot.chunks or slot.state is not SlotState.READY:
                 continue
             if slot.paused:
@@ -502,10 +506,10 @@ class Fetcher:
         slots = self.slots.values()
         return Room(self._limits, slots, due, used_bytes=used_bytes, batch_bytes=self._batch_bytes)
 
-    # -- Answers -------------------------------------------------------------------------
+    # -- Responses --
 
     def on_answer(self, request: Outgoing, answer: Answer, now_ms: int) -> None:
-        """Take in what became of a request, which then is no longer under way."""
+        """Handle the response to a request, or its failure."""
         self._fetches.pop(id(request), None)
         body, error = answer.body, answer.error
         rows: list[FetchResult] | list[ListOffsetsResult] = []
@@ -513,7 +517,10 @@ class Fetcher:
             rows = body.results
         wanted = len(request.body.partitions)
         if error is None and len(rows) != wanted:
-            error = CorruptRecord(f"{answer.address} answered {len(rows)} of {wanted} partitions")
+            error = CorruptRecord(
+                f"the response from {answer.address} has results for {len(rows)} of "
+                f"{wanted} partitions"
+            )
         for place, slot in enumerate(request.slots):
             if slot.version != request.versions[place]:
                 continue
@@ -543,7 +550,9 @@ class Fetcher:
         if row.frame < 0:
             return
         if row.frame >= len(answer.frames):
-            slot.halt(CorruptRecord(f"{answer.address} names a frame it did not send"))
+            slot.halt(
+                CorruptRecord(f"the response from {answer.address} refers to a missing frame")
+            )
             return
         data = memoryview(answer.frames[row.frame])
         try:
@@ -574,13 +583,13 @@ class Fetcher:
                 slot.error = None
             return
         if slot.fetch_from > slot.high_watermark:
-            # Not the start, whatever the reset: that would hand out everything once more.
+            # Ignore the reset policy here: going to the log start would redeliver everything.
             target = slot.high_watermark
             self.lost.append(BehindEnd(slot.partition, slot.fetch_from, target))
         else:
             target = slot.log_start if reset == EARLIEST else slot.high_watermark
             self.lost.append(Lost(slot.partition, slot.fetch_from, target))
-        # Records fetched before stay: they lie below the gap, and the position follows them.
+        # Keep the buffered records, which precede the gap. The position jumps after them.
         slot.fetch_from = target
         if not slot.chunks:
             slot.position = target
@@ -592,7 +601,7 @@ class Fetcher:
             slot.tell_once(error)
             self._pause(slot, error, now_ms)
         elif isinstance(error, StaleTopic) and slot.state is SlotState.LOOKING:
-            # No position of the old topic was given out: it is looked for in the new one.
+            # The partition has no position in the old topic, so look it up in the new one.
             self._leaders.doubt(slot.partition.topic)
             slot.topic_uuid = b""
             self._pause(slot, error, now_ms)
@@ -610,7 +619,7 @@ class Fetcher:
         if not slot.is_granted:
             slot.topic_uuid = b""
         if isinstance(slot.trouble, GONE):
-            # Whoever tries it again wants what is known of the topic asked for again.
+            # The topic may exist again, so do not trust the cached metadata.
             self._leaders.doubt(slot.partition.topic)
 
     def _drop(self, slot: Slot) -> None:

@@ -7,21 +7,21 @@ from ringlog.client.fetch.partition_state import Slot, SlotState
 from ringlog.client.health import Health
 
 SLOW_LINK_HINT = (
-    "all answers wait behind a download: lower max_partition_fetch_bytes, and batch_bytes of the "
-    "producers, for a batch comes whole"
+    "all responses are queued behind a large fetch; lower max_partition_fetch_bytes, "
+    "and also the producers' batch_bytes, because batches are fetched whole"
 )
 
 
 def health_of(
     slots: Iterable[Slot], failure: RinglogError | None, since_ms: int, late_ms: int = 0
 ) -> Health:
-    """Judge all partitions; the worst decides. Times are of the monotonic clock.
+    """Return the health of the partition that is in the worst state. Times are monotonic.
 
     Args:
-        slots: the partitions that are read.
-        failure: why the client ended, if it did.
-        since_ms: when the last record was handed out.
-        late_ms: who was asked before that, and has not answered, is late.
+        slots: The fetch states of the assigned partitions.
+        failure: The error with which the client stopped, if any.
+        since_ms: When the last record was delivered.
+        late_ms: An in-flight request that was sent before this time is overdue.
     """
     if failure is not None:
         return Health("stuck", since_ms, failure.cause, failure.hint)
@@ -37,7 +37,7 @@ def health_of(
         begun_ms = slot.well_ms or since_ms
         is_lasting = slot.trouble is not None and not slot.trouble.retriable
         if slot.state is SlotState.HALTED or is_lasting:
-            hint = trouble.hint or "seek to try it again"
+            hint = trouble.hint or "seek to retry the partition"
             return Health("stuck", begun_ms, why, hint, halted)
         waiting = waiting or Health("waiting", begun_ms, why, trouble.hint)
     return waiting or Health("ok", since_ms, "", "")
@@ -52,9 +52,9 @@ def _late(slot: Slot, late_ms: int) -> RinglogError | None:
     if not slot.fetching or slot.asked_ms >= late_ms:
         return None
     if slot.is_arriving:
-        why = f"the link to broker {slot.asked_of} is slow: data is still arriving"
+        why = f"the connection to broker {slot.asked_of} is slow: data is still arriving"
         return DeadlineExceeded(why, hint=SLOW_LINK_HINT)
     return DeadlineExceeded(
-        f"no answer from broker {slot.asked_of}",
-        hint="it is asked again once its connection ends, or another broker leads",
+        f"no response from broker {slot.asked_of}",
+        hint="the request will be retried when the connection closes or the leader changes",
     )

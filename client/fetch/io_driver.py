@@ -1,12 +1,10 @@
-"""The fetcher on the client's IO thread.
+"""Run the fetcher on the client's I/O thread and wake the threads that wait for it.
 
-Owns the lock around the fetcher and the finders beside it, the growth of subscribed topics, and
-waking whoever waits. Must not know what is handed out.
+The fetcher may be accessed only while holding the condition `changed`, and no application code runs
+while it is held.
 
-Invariants:
-    FA1 The fetcher is touched with `changed` held only; no code of the application runs then.
-    FA2 A partition that a subscribed topic gained later starts at its earliest offset, so that
-        nothing that was written before it was noticed is passed over.
+Partitions that are added to a subscribed topic start at their earliest offset, so that records
+written before the consumer noticed them are not skipped.
 """
 
 from collections import defaultdict
@@ -32,7 +30,7 @@ from ringlog.storage.types import TopicPartition
 
 
 class FetchAgent:
-    """See the module; an `Agent` of `client.network.io_thread`."""
+    """Sends the fetcher's requests through the network client and feeds the responses back."""
 
     def __init__(
         self,
@@ -42,30 +40,30 @@ class FetchAgent:
         max_wait_ms: int,
         changed: Changed | None = None,
     ) -> None:
-        """Drive `fetcher`; `changed`: what guards it, a condition of its own unless given."""
+        """Create an agent for `fetcher`, guarded by `changed` or by default a new condition."""
         self.changed: Changed = changed or Monitor()
         self.fetcher = fetcher
         self.finders: list[Fetcher] = []
-        """Look-ups under way (`client.fetch.offsets`)."""
+        """Temporary fetchers for the offset lookups in progress (see the `offsets` module)."""
         self.failure: RinglogError | None = None
-        """Why the IO thread ended."""
+        """The error with which the I/O thread stopped."""
         self.subscribed: tuple[str, ...] = ()
         self.gained: list[TopicPartition] = []
-        """Partitions assigned by growth, not yet reported."""
+        """New partitions of subscribed topics that have not been reported to the application."""
         self._client = client
-        # A look is soon tried again: somebody waits for it.
+        # Offset lookups get a short timeout and are retried sooner, because a caller is waiting.
         self._look_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_IN_TIME
         self._fetch_timeout_ms = max_wait_ms + client.config.request_timeout_ms
         self._metadata_seen = -1
         self._flows: dict[int, Gauge] = defaultdict(Gauge)
         self._brought: dict[int, int] = defaultdict(int)
-        """Bytes of records so far, by broker id."""
+        """Total record bytes received, by broker ID."""
 
     def turn(self, now_ms: int) -> int | None:
-        """Send what is due (`Agent.turn`)."""
+        """Send the requests that are due and return the next deadline."""
         session = self._client.session
         if session.has_answers:
-            return None  # a turn walks all partitions, and the next follows at once
+            return None  # handle queued responses first, to avoid scanning all partitions twice
         with self.changed:
             if session.metadata_answers != self._metadata_seen:
                 self._metadata_seen = session.metadata_answers
@@ -93,15 +91,15 @@ class FetchAgent:
         return min((when for when in deadlines if when is not None), default=None)
 
     def wake(self) -> None:
-        """Make the IO thread take a turn. Raises ClientClosed, ClientForked."""
+        """Wake the I/O thread. Raises `ClientClosed` or `ClientForked` if it is not available."""
         self._client.post(_nothing)
 
     def on_forked(self) -> None:
-        """In the child of a fork: the lock may be held by nobody that lives."""
+        """Replace the lock in a forked child, since a thread of the parent may have held it."""
         self.changed = Monitor()
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """Wake everybody who waits (`Agent.on_client_ended`)."""
+        """Record the error that stopped the client and wake all waiters."""
         with self.changed:
             self.failure = error
             self.changed.notify_all()
@@ -121,7 +119,7 @@ class FetchAgent:
                 fetcher.on_answer(outgoing, answer, now_ms)
                 self.changed.notify_all()
 
-        def on_look(is_arriving: bool) -> None:  # noqa: FBT001 all that a callback is told
+        def on_look(is_arriving: bool) -> None:  # noqa: FBT001 the callback's signature is fixed
             with self.changed:
                 outgoing.note_arriving(is_arriving=is_arriving)
 
@@ -143,11 +141,11 @@ class FetchAgent:
                 self._client.session.submit(self._trip(broker_id, now_ms), now_ms)
 
     def _trip(self, broker_id: int, asked_ms: int) -> Request:
-        """A question that goes ahead of the fetches, and tells how far a broker is (FW5)."""
+        """Build an empty request that is sent before the fetches to measure round-trip time."""
         brought_bytes = self._brought[broker_id]
 
         def on_done(answer: Answer, now_ms: int) -> None:
-            # Else it has stood behind records.
+            # Discard the measurement if the response was queued behind record data.
             if answer.error is None and self._brought[broker_id] == brought_bytes:
                 self._flows[broker_id].on_trip(asked_ms, now_ms)
 
@@ -169,14 +167,14 @@ class FetchAgent:
             wanted = [TopicPartition(topic, number) for number in range(len(view.partitions))]
             new = [partition for partition in wanted if partition not in have]
             if new and any(partition in have for partition in wanted):
-                for partition in new:  # not by `assign`: what is halted stays so
+                for partition in new:  # not `assign`, which would restart halted partitions
                     self.fetcher.add(partition, b"").look_for(EARLIEST)
                 self.gained += new
 
 
 def _nothing(_now_ms: int) -> None:
-    """Makes the IO thread take a turn."""
+    """Do nothing. Posting this function wakes the I/O thread."""
 
 
 Callback = Callable[[list[TopicPartition]], object]
-"""Gets the partitions that came or went."""
+"""A callback that receives the partitions that were assigned or revoked."""

@@ -1,11 +1,7 @@
-"""Waiting for offsets that only leaders know.
+"""Look up offsets from the partition leaders and wait for the results.
 
-Owns one blocking look-up over many partitions, a request per leader, and the wait for the
-positions of an assignment. Must not know what is read from there.
-
-Invariants:
-    OF1 A wait ends by its deadline, by an error of one of its partitions (raised once, unless it
-        is left to `poll`), or because the consumer was closed or belongs to the parent of a fork.
+A wait fails when it times out, when one of its partitions has an error, or when the consumer is
+closed or belongs to the parent process.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -22,14 +18,14 @@ from ringlog.storage.types import TopicPartition
 MAX_PARTITION = 2**31 - 1
 
 CheckOpen = Callable[[], None]
-"""Raises when there is nothing to wait for any more."""
+"""A function that raises an error if the consumer can no longer be used."""
 
 
 def unknown_topics(partitions: Collection[TopicPartition], counts: Mapping[str, int]) -> list[str]:
-    """Topics to ask for: not among `counts`, or with fewer partitions there than named.
+    """Return the topics that `counts` lacks or lists with too few partitions.
 
     Raises:
-        InvalidArgument: a partition that no topic can have, or a name.
+        InvalidArgument: A partition number is invalid.
     """
     for topic, number in partitions:
         check_number(f"partition of topic {topic!r}", number, 0, MAX_PARTITION)
@@ -37,13 +33,13 @@ def unknown_topics(partitions: Collection[TopicPartition], counts: Mapping[str, 
 
 
 def refuse_unknown(partitions: Collection[TopicPartition], counts: Mapping[str, int]) -> None:
-    """Raise UnknownPartition for one that is not below its topic's count."""
+    """Raise `UnknownPartition` if a partition is beyond its topic's partition count."""
     for partition in partitions:
         count = counts.get(partition.topic, 0)
         if partition.partition >= count:
             raise UnknownPartition(
                 f"{partition} does not exist: the topic has {count} partitions",
-                hint="partitions count from 0",
+                hint="partitions are numbered from 0",
             )
 
 
@@ -53,10 +49,12 @@ def find_offsets(
     timeout_ms: int,
     check_open: CheckOpen,
 ) -> Waits[dict[TopicPartition, int]]:
-    """First offset at EARLIEST, LATEST or a timestamp (ms) of each partition; -1: none.
+    """Look up the offset for `EARLIEST`, `LATEST` or a timestamp in each partition.
+
+    The result is -1 for a partition that has no record at or after the timestamp.
 
     Raises:
-        RinglogError: what a broker says of a partition, or that none answers in time.
+        RinglogError: A broker returned an error, or the lookup timed out.
     """
     named = {TopicPartition(*partition): target for partition, target in targets.items()}
     finder = agent.fetcher.finder(named)
@@ -80,13 +78,13 @@ def await_positions(
     *,
     leave_errors: bool = False,
 ) -> Waits[None]:
-    """Wait until no partition of these is looked for any more; what was dropped is left out.
+    """Wait until each of these partitions has a position, has halted or is no longer assigned.
 
-    `leave_errors`: what hinders one of many is no reason to fail for all; `poll` raises it.
+    With `leave_errors`, a partition's error does not fail the wait and is left for `poll` to raise.
 
     Raises:
-        DeadlineExceeded: that took longer.
-        RinglogError: what `check_open` raises, or what hinders one of the partitions.
+        DeadlineExceeded: The wait timed out.
+        RinglogError: `check_open` raised an error, or a partition has failed.
     """
     until_ms = monotonic_ms() + timeout_ms
     with agent.changed:
@@ -106,14 +104,14 @@ def await_positions(
 
 
 def _no_position(slot: Slot, waited_ms: int, *, is_own: bool) -> DeadlineExceeded:
-    """`is_own`: it is where the consumer reads, and not an offset that was only asked for."""
-    why = slot.trouble.cause if slot.trouble is not None else "no answer came"
+    """Build the timeout error for the consumer's own position (`is_own`) or an offset query."""
+    why = slot.trouble.cause if slot.trouble is not None else "no response from the broker"
     if not is_own:
         return DeadlineExceeded(
             f"the offsets of {slot.partition} are not known after {waited_ms} ms: {why}",
-            hint=(slot.trouble and slot.trouble.hint) or "ask again, or raise request_timeout_ms",
+            hint=(slot.trouble and slot.trouble.hint) or "retry, or raise request_timeout_ms",
         )
     return DeadlineExceeded(
         f"the position in {slot.partition} is not known after {waited_ms} ms: {why}",
-        hint="the search goes on; poll again, or raise request_timeout_ms",
+        hint="the lookup continues in the background; poll again, or raise request_timeout_ms",
     )

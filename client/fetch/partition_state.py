@@ -1,28 +1,10 @@
-"""One assigned partition as the fetcher sees it.
+"""The fetch state and buffered data of one partition, and the cache used for rewinding.
 
-Owns the state of a partition between two calls; `client.fetch.fetcher` owns the rules.
+`position` is the next offset to deliver and `fetch_from` is the next offset to fetch. The records
+in between are buffered in *chunks*, one per fetch response.
 
-    state       left when
-    LOOKING     the offset asked for (earliest, latest, a timestamp) is known
-    READY       position known: fetched from, unless paused, full or backing off
-    HALTED      an error that no waiting mends; left by a seek, or by assigning it again
-
-Invariants:
-    SL1 `position` <= `fetch_from`: what lies between is buffered or being handed out.
-    SL2 `version` grows whenever a command changes what is fetched next; an answer to an older
-        version changes nothing.
-
-Stored batches that a partition has passed, kept so that going back costs no download.
-
-Owns which are kept, and which of them follow each other. Must not know requests, or why anybody
-goes back. Guarded by the lock of the fetcher's owner.
-
-Invariants:
-    FK1 Nothing is kept of a partition before it has gone back once.
-    FK2 What is kept takes only room that nobody needs, and `MAX_BYTES` in `MAX_ANSWERS` at most;
-        what was passed first goes first.
-    FK3 Two answers are joined only if one was fetched as what follows the other: no gap is passed
-        in silence, and no two logs are mixed.
+`version` increases whenever a seek or another command changes what should be fetched next.
+Responses to requests with an older version are ignored.
 """
 
 import enum
@@ -50,27 +32,37 @@ from ringlog.storage.types import TopicPartition
 NO_OFFSET = -1
 
 GONE = (StaleTopic, UnknownTopic, UnknownPartition)
-"""What a broker says of a partition that is not there, or not any more."""
+"""Errors which mean that a partition does not exist, or no longer does."""
 
 DIVERGED_ATTEMPTS = 30
-"""Fetches that a log refuses before a member gives up hope in its coordinator: some 20 seconds."""
+"""Number of attempts, about 20 seconds' worth, before a group member raises `LogDiverged`.
+
+Until then it waits for the coordinator to correct the position.
+"""
 
 REST_MS = 5_000
-"""For how long damage keeps a partition from lots and leases."""
+"""How long a non-retriable error excludes a partition from isolation batches and leases."""
 
 ARRIVING_MS = 10_000
-"""For how much longer an answer that is seen arriving may keep other partitions waiting."""
+"""Extra time that a response gets, while its data is arriving, before it counts as stalled."""
 
-READ_ANEW = "if there is one of that name by now, subscribe again, or seek, to read it"
+READ_ANEW = "if the topic has been recreated, subscribe again or seek to read it"
 
-CORRUPT_HINT = (
-    "nothing of it was handed out: seek there to read it again, or past it to leave it out"
-)
-"""Of batches that fail a check, and came as the broker sent them (`wire.check_seal`)."""
+CORRUPT_HINT = "no records of this batch were delivered; seek to it to retry, or past it to skip it"
+"""Hint for a batch that arrived intact but fails validation.
+
+This hint and the previous one must contain "seek", which `Consumer.replay` checks for.
+"""
 
 
 class SlotState(enum.Enum):
-    """See the module's table."""
+    """The status of an assigned partition.
+
+    - `RESOLVING`: the offset for earliest, latest or a timestamp is being looked up.
+    - `READY`: the position is known. The partition is fetched unless it is paused, backing off or
+      has enough data buffered.
+    - `HALTED`: a fatal error occurred. A seek or a new assignment restarts the partition.
+    """
 
     LOOKING = enum.auto()
     READY = enum.auto()
@@ -78,71 +70,75 @@ class SlotState(enum.Enum):
 
 
 class Gate(Protocol):
-    """Decides which records of a partition are handed out: a group's side of it.
+    """The interface through which a consumer group filters the records of a partition.
 
-    Called with the consumer's lock held. While `Slot.is_shut`, nothing is asked of it.
+    Its methods are called with the consumer's lock held, and never while
+    `FetchState.is_gate_closed` is True.
     """
 
     stamp: int
-    """Grows whenever an earlier choice holds no more."""
+    """A counter that increases whenever an earlier result of `choose` becomes invalid."""
 
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
-        """Of the next records, in order: how many are dealt with, and those to hand out of them.
+        """Return how many leading records to consume, and which of those to deliver.
 
-        None dealt with: the slot is shut when this returns.
+        If the count is 0, the gate must be closed before this method returns.
         """
 
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
-        """Records that were chosen are handed out; `spoiled` ones cannot be, each with why."""
+        """Record that chosen records are being delivered.
+
+        The second argument lists the records that could not be deserialized, each with the reason.
+        """
 
     def checkpoint(self) -> Callable[[], None]:
-        """What undoes the next `hand` or `tell`, however far that came."""
+        """Return a function that undoes the next `mark_delivered` or `mark_failed`, even midway."""
 
     def tell(self, record: Record) -> None:
-        """The next one that was chosen cannot be, and the application is told by an error."""
+        """Record that the next chosen record is reported to the application as an error."""
 
 
 class Fetched(NamedTuple):
-    """The batches of one answer."""
+    """The record batches that one fetch response returned for one partition."""
 
     data: memoryview
     base_offset: int = NO_OFFSET
-    """Of the first: it may lie below the offset that was asked for."""
+    """Base offset of the first batch, which may be below the requested offset."""
     read_from: tuple[int, int] = (NO_OFFSET, NO_EPOCH)
-    """That offset, and what the fetch has said of the epoch of the batch before it."""
+    """The requested offset, and the previous batch's leader epoch as sent in the request."""
     read_to: tuple[int, int] = (NO_OFFSET, NO_EPOCH)
-    """Where they end, and the epoch of the last."""
+    """The offset after the last batch, and that batch's leader epoch."""
 
 
 class Chunk:
-    """Batches of one answer, and how far they were handed out."""
+    """The batches of one fetch response, with a cursor that tracks their delivery."""
 
     __slots__ = ("batch", "data", "fetched", "index", "offset", "position_bytes", "slot")
 
     def __init__(self, slot: "Slot", offset: int, fetched: Fetched) -> None:
         self.slot = slot
         self.offset = offset
-        """Where reading begins: records below it in the first batch are left out."""
+        """The first offset to deliver. Earlier records in the first batch are skipped."""
         self.fetched = fetched
         self.data = fetched.data
         self.position_bytes = 0
         """Byte position of the next batch to decode."""
         self.batch: list[Record] = []
-        """Records of the batch decoded last; those before `index` were handed out."""
+        """Records of the last decoded batch. Those before `index` have been consumed."""
         self.index = 0
 
     @property
     def is_live(self) -> bool:
-        """Whether it is what its partition hands out next: no seek has dropped it."""
+        """True if this is the partition's first chunk, so no seek has discarded it."""
         return bool(self.slot.chunks) and self.slot.chunks[0] is self
 
     @property
     def is_done(self) -> bool:
-        """Whether every record was handed out."""
+        """True if all records have been consumed."""
         return self.index >= len(self.batch) and self.position_bytes >= len(self.data)
 
     def put_away(self) -> None:
-        """Keep no decoded records: what is left of a batch is decoded again in its time."""
+        """Free the decoded records. The rest of the batch is decoded again when it is needed."""
         offset, at_bytes = self.offset, self.position_bytes
         if self.index < len(self.batch):
             offset = self.batch[self.index].offset
@@ -151,7 +147,7 @@ class Chunk:
 
 
 class Slot:
-    """See the module. Guarded by the lock of the fetcher's owner."""
+    """The fetch state of one assigned partition. Guarded by the fetcher's lock."""
 
     __slots__ = (
         "ahead_until",
@@ -200,63 +196,68 @@ class Slot:
         self.state = SlotState.HALTED
         self.position = self.fetch_from = NO_OFFSET
         self.target_ms = 0
-        """What LOOKING looks for: EARLIEST, LATEST or a timestamp in ms."""
+        """The target of the offset lookup: `EARLIEST`, `LATEST` or a timestamp in milliseconds."""
         self.found = NO_OFFSET
-        """What the last look found: NO_OFFSET when no record is as young as its timestamp."""
+        """Result of the last offset lookup. `NO_OFFSET` if no record is at or after the timestamp.
+        """
         self.is_fresh = False
-        """Whether nothing came yet since a look for a place that may move: if it is gone by
-        the time it is fetched, it is looked for again."""
+        """True from a lookup of `EARLIEST` or a timestamp until the first data arrives.
+
+        If the offset is deleted in between, it is looked up again instead of being reported as
+        lost.
+        """
         self.topic_uuid = b""
         self.look = SecondLook()
         self.version = 0
         self.paused = self.has_gone_back = False
         self.gate: Gate | None = None
         self.generation_of: Callable[[int, int], int] | None = None
-        """In a group: `Record.generation` of a batch, by its epoch and its base offset."""
+        """In a group, maps a batch's leader epoch and base offset to `Record.generation`."""
         self.is_shut = False
-        """Whether its gate lets nothing through just now; it is fetched from all the same."""
-        # Whether it is asked for; whether that answer is amid or behind bytes that are coming.
+        """True if the gate currently blocks delivery. Fetching continues regardless."""
+        # Whether a request is in flight, and whether its connection is still receiving data.
         self.fetching = self.is_arriving = False
-        self.ahead_until = sys.maxsize  # from there on nothing is fetched while it has a chunk
-        # Its part of the request, while it is `fetching`; the largest batch of its last chunk.
+        self.ahead_until = sys.maxsize  # no second chunk is prefetched from this offset on
+        # The bytes reserved for the in-flight fetch, and the largest batch in the last chunk.
         self.asked_bytes = self.batch_bytes = 0
         self.chunks: deque[Chunk] = deque()
-        self.had = 0  # records that it has handed out, as `client.fetch.fetcher` counts them
+        self.had = 0  # records delivered, as counted by `FairScheduler`
         self.error: RinglogError | None = None
-        """To be raised once."""
+        """The error to raise to the application. Cleared when it is raised."""
         self.trouble: RinglogError | None = None
-        """Why it does not get on just now; None when it does."""
+        """The error that currently prevents progress, or None."""
         self.attempts = self.not_before_ms = 0
         self.asked_of = NO_LEADER
-        """Broker that was asked last; NO_LEADER: nobody could be."""
-        # When it was asked for last, and last with a good answer; 0: never. When the answer is
-        # late, and when a slow link does not explain that any more.
+        """The broker that received the last request, or `NO_LEADER` if no leader was known."""
+        # In order: when the last request and the last successful request were sent (0 if never),
+        # when the response becomes overdue, and when a slow network no longer explains the delay.
         self.asked_ms = self.well_ms = self.late_ms = self.silent_ms = 0
-        # The epoch in which that broker led, and the newest of a leader that was heard of.
+        # The leader epoch at the time of the last request, and the newest leader epoch seen.
         self.asked_epoch = self.leader_epoch = NO_EPOCH
         self.seeks_leader = False
-        """Whether it waits for a leader to be found."""
+        """True while the partition is waiting for metadata to name a working leader."""
         self.read_to = (NO_OFFSET, NO_EPOCH)
-        """Where what was fetched last ends, and the epoch of the batch that ends there."""
+        """The offset after the last fetched batch, and that batch's leader epoch."""
         self.epochs: EpochsRead | None = None
-        """In a group: takes note of what is fetched, for the coordinator."""
-        self.hops = 0  # pauses in a row that were cut short because another broker leads now
+        """In a group, records the leader epochs of fetched batches for the coordinator."""
+        self.hops = 0  # consecutive backoffs that a leader change cut short
         self.high_watermark = self.log_start = NO_OFFSET
 
     @property
     def holds_back(self) -> bool:
-        """Whether nothing of it may be handed out."""
+        """True if delivery is blocked because the partition is paused or its gate is closed."""
         return self.paused or self.is_shut
 
     @property
     def has_lasting_trouble(self) -> bool:
-        """Whether its trouble does not pass by itself: it may be of the very place it reads."""
+        """True if the current error is not retriable. It may affect only the current offset."""
         return self.trouble is not None and not self.trouble.retriable
 
     def is_unreadable(self, now_ms: int) -> bool:
-        """Whether it has nothing, and a fetch is late or has failed; not for deleted records.
+        """Return True if nothing is buffered and the last fetch has failed or stalled.
 
-        Lasting trouble counts for `REST_MS`: another place may be wanted by then.
+        An out-of-range offset does not count. Unless the partition has halted, a non-retriable
+        error counts only for `ERROR_COOLDOWN_MS`, since a different offset may be needed by then.
         """
         if self.chunks or isinstance(self.trouble, OffsetOutOfRange):
             return False
@@ -268,22 +269,22 @@ class Slot:
 
     @property
     def is_behind(self) -> bool:
-        """Whether there may be more to fetch: its leader did not say that this is the end."""
+        """True unless the fetch offset has reached the last known high watermark."""
         return self.fetch_from != self.high_watermark
 
     @property
     def has_enough(self) -> bool:
-        """Two chunks: one being handed out, one ready behind it, unless that is not wanted soon."""
+        """True if enough chunks are buffered: two, or one once `prefetch_until` is reached."""
         return len(self.chunks) >= (2 if self.fetch_from < self.ahead_until else 1)
 
     @property
     def wants_one(self) -> bool:
-        """Whether the next record is all that is wanted: one batch will do."""
+        """True if only the next record is needed, so a single batch is enough."""
         return self.ahead_until == self.fetch_from + 1
 
     @property
     def held_bytes(self) -> int:
-        """What is buffered of it, and asked for."""
+        """Bytes that are buffered or requested for this partition."""
         held = self.asked_bytes if self.fetching else 0
         for chunk in self.chunks:
             held += len(chunk.data)
@@ -291,42 +292,47 @@ class Slot:
 
     @property
     def is_granted(self) -> bool:
-        """Whether a group's coordinator says that it exists, in this life of its topic.
+        """True if a group coordinator assigned this partition, for this topic UUID.
 
-        A broker that does not know of it is behind, or the coordinator takes it back soon.
+        If a broker does not know the partition, either its metadata is stale or the coordinator
+        will soon revoke the assignment.
         """
         return self.gate is not None
 
     @property
     def epoch_before(self) -> int:
-        """Epoch of the batch that was read before `fetch_from`; NO_EPOCH: not known."""
+        """Leader epoch of the batch before `fetch_from`, or `NO_EPOCH` if it is unknown."""
         end, epoch = self.read_to
         return epoch if end == self.fetch_from else NO_EPOCH
 
     def comes_to(self, offset: int) -> bool:
-        """Whether reading on is the way there: it lies ahead, and not behind many chunks."""
+        """Return True if `offset` should be reached by reading forward rather than by seeking.
+
+        The offset must not be before the position, or in a buffered chunk beyond the second.
+        """
         is_far = len(self.chunks) > 2 and offset >= self.chunks[2].offset
         return self.position <= offset and not (is_far and self.state is SlotState.READY)
 
     def take_in(self, data: memoryview) -> None:
-        """Buffer the batches of an answer; they hold `fetch_from` or what comes after a gap.
+        """Validate the batches of a fetch response and buffer them as a new chunk.
 
         Raises:
-            CorruptBatch: they are not whole batches, or not in ascending order from there on.
+            CorruptBatch: The data is not a series of complete batches in ascending offset order, or
+                it ends before `fetch_from`.
         """
         end_bytes, largest_bytes, next_offset, epoch = 0, 0, self.fetch_from, NO_EPOCH
         for position_bytes, header in iter_batches(data):
             overlaps = end_bytes > 0 and header.base_offset < next_offset
             if overlaps or header.next_offset <= next_offset:
                 raise CorruptBatch(
-                    f"a batch of offsets {header.base_offset} to {header.next_offset} (exclusive) "
-                    f"where {next_offset} should follow"
+                    f"expected offset {next_offset}, but got a batch with offsets "
+                    f"{header.base_offset} to {header.next_offset} (exclusive)"
                 )
             next_offset, epoch = header.next_offset, header.leader_epoch
             largest_bytes = max(largest_bytes, header.size_bytes)
             end_bytes = position_bytes + header.size_bytes
         if end_bytes != len(data) or not end_bytes:
-            raise CorruptBatch(f"{len(data)} bytes are no whole batches")
+            raise CorruptBatch(f"the {len(data)} bytes received are not complete batches")
         read_from, read_to = (self.fetch_from, self.epoch_before), (next_offset, epoch)
         fetched = Fetched(data, read_header(data, 0).base_offset, read_from, read_to)
         self.chunks.append(Chunk(self, self.fetch_from, fetched))
@@ -338,19 +344,19 @@ class Slot:
         self.is_fresh = False
 
     def go_to(self, offset: int, run: list[Fetched]) -> None:
-        """Hand out from `offset` on; `run`: answers in a row, of which the first holds it."""
-        # New chunks: whoever is amid one of the old ones finds that it is live no more.
+        """Move to `offset` using `run`, consecutive responses of which the first contains it."""
+        # Create new chunks, so that a thread that is decoding an old one sees that it is stale.
         chunks = deque(Chunk(self, one.read_from[0], one) for one in run)
         chunks[0].offset = offset
         chunks[0].position_bytes = _place_of(run[0].data, offset)
         read_to = run[-1].read_to
         if read_to != (self.fetch_from, self.epoch_before):
-            self.start_at(offset)  # else an answer on its way is still what follows
+            self.start_at(offset)  # otherwise an in-flight fetch remains valid
         self.chunks, self.position = chunks, offset
         self.fetch_from, self.read_to = read_to[0], read_to
 
     def drop_last(self) -> int:
-        """Have the last chunk, which is not the first, fetched again; returns its size."""
+        """Discard the last of several chunks so that it is fetched again. Return its size."""
         chunk = self.chunks.pop()
         self.fetch_from = chunk.offset
         self.read_to = chunk.fetched.read_from
@@ -359,42 +365,43 @@ class Slot:
         return len(chunk.data)
 
     def note_leader(self, epoch: int) -> None:
-        """A leader of that epoch is known: what an older one did does not count against it."""
+        """Record a leader epoch, and reset the backoff if the epoch is newer."""
         if epoch > self.leader_epoch:
             self.leader_epoch = epoch
             self.attempts = 0
 
     def look_for(self, target_ms: int) -> None:
-        """Start over at the first record with that timestamp, or EARLIEST, or LATEST."""
+        """Reset the partition to look up `EARLIEST`, `LATEST` or a timestamp."""
         self._restart(SlotState.LOOKING)
         self.target_ms = target_ms
         self.position = self.fetch_from = NO_OFFSET
 
     def start_at(self, offset: int) -> None:
-        """Start over at `offset`."""
+        """Reset the partition to read from `offset`."""
         self._restart(SlotState.READY)
         self.position = self.fetch_from = offset
 
     def found_at(self, offset: int, end: int) -> None:
-        """The look ended: at `offset`, or with NO_OFFSET at `end`, which was asked for first."""
+        """Start at the result of an offset lookup, or at `end` if the result is `NO_OFFSET`."""
         self.start_at(end if offset == NO_OFFSET else offset)
         self.found = offset
-        # What LATEST stands for does not move: records behind it that go are lost.
+        # `LATEST` is never looked up again: records deleted after that offset count as lost.
         self.is_fresh = offset != NO_OFFSET and self.target_ms != LATEST
 
     def halt(self, error: RinglogError) -> None:
-        """Stop for good; the error is raised once."""
+        """Stop fetching this partition until it is restarted, and have `error` raised once."""
         if isinstance(error, GONE) and self.position != NO_OFFSET:
-            # What helps with the topic that was read may harm one that has its name by now.
+            # The broker's hint is about the old topic, and could harm a new one of the same name.
             error = type(error)(error.cause, hint=READ_ANEW)
         self.state = SlotState.HALTED
         self.error = self.trouble = error
 
     def tell_once(self, error: RinglogError) -> None:
-        """Have an error raised that only somebody can mend, once, though it is tried again.
+        """Have a non-retriable error raised once, for a group partition that keeps retrying.
 
-        That it is not there is none: who granted it takes it back, or the broker is behind.
-        Nor is a log that has lost what was read: who granted it hears of that, and grants it anew.
+        A missing topic or partition is not reported, because the broker is stale or the coordinator
+        will revoke it. `LogDiverged` goes to the coordinator first, which reassigns the partition,
+        and is raised only if it persists.
         """
         if isinstance(error, LogDiverged) and self.epochs is not None:
             self.epochs.is_doubted = True
@@ -406,12 +413,12 @@ class Slot:
             self.error = error
 
     def back_off(self, error: RinglogError, not_before_ms: int) -> None:
-        """Try again later."""
+        """Record an error and delay the next request until `not_before_ms`."""
         self.trouble = error
         self.not_before_ms = not_before_ms
 
     def get_on(self) -> None:
-        """An answer came: forget the trouble."""
+        """Clear the current error and the backoff."""
         self.trouble = None
         self.well_ms = self.asked_ms
         self.seeks_leader = False
@@ -431,35 +438,43 @@ class Slot:
 
 
 def _place_of(data: memoryview, offset: int) -> int:
-    """Byte position of the batch that holds `offset`, or follows it."""
+    """Return the byte position of the first batch that contains or follows `offset`."""
     return next(at for at, header in iter_batches(data) if offset < header.next_offset)
 
 
 MAX_BYTES = 16 << 20
 MAX_ANSWERS = 256
-"""They may have a few bytes each."""
+"""Limit on the number of cached responses, since tiny ones would never reach `MAX_BYTES`."""
 
 
 class Kept:
-    """See the module. One per fetcher."""
+    """Caches consumed fetch responses, so that rewinding does not download them again.
+
+    A partition is cached only after its first rewind. The cache uses only spare buffer space and
+    evicts the oldest response first. Two responses are chained only if the second was fetched as
+    the continuation of the first, so no gap is skipped and diverged logs are never mixed.
+
+    Guarded by the fetcher's lock.
+    """
 
     def __init__(self) -> None:
         self._answers: deque[tuple[Slot, Fetched]] = deque(maxlen=MAX_ANSWERS)
 
     @property
     def size_bytes(self) -> int:
-        """Of all partitions."""
+        """Total size of the cached responses."""
         return sum(len(one.data) for _, one in self._answers)
 
     def add(self, slot: Slot, fetched: Fetched) -> None:
-        """A partition has passed these batches."""
+        """Cache a consumed response if its partition has rewound before."""
         if slot.has_gone_back:
             self._answers.append((slot, fetched))
 
     def take(self, slot: Slot, offset: int) -> list[Fetched]:
-        """What a partition has buffered or passed, from the answer that holds `offset` on.
+        """Return the consecutive cached or buffered responses, from the one containing `offset`.
 
-        The rest of what it has buffered is passed.
+        They are removed from the cache, and the partition's other buffered responses are added to
+        it.
         """
         buffered = [chunk.fetched for chunk in slot.chunks]
         every = [one for owner, one in self._answers if owner is slot] + buffered
@@ -476,12 +491,12 @@ class Kept:
         return run
 
     def forget(self, slot: Slot) -> None:
-        """Keep nothing that a partition has passed so far."""
+        """Remove all cached responses of a partition."""
         if slot.has_gone_back:
             self._answers = deque((row for row in self._answers if row[0] is not slot), MAX_ANSWERS)
 
     def fit(self, free_bytes: int) -> None:
-        """So much of the buffer is neither used nor asked for."""
+        """Evict the oldest responses until the cache fits into `free_bytes` and `MAX_BYTES`."""
         over_bytes = self.size_bytes - min(free_bytes, MAX_BYTES)
         while over_bytes > 0 and self._answers:
             over_bytes -= len(self._answers.popleft()[1].data)

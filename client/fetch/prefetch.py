@@ -1,25 +1,24 @@
-"""Records that were taken out of the fetcher and that the application has not begun with.
+"""The queue of decoded records that the application has not started to process.
 
-Owns the one list of them, and whose turn it is where several handlers take from it: a record
-waits for another of the same order key, and for nothing else. Must not know positions, threads or
-where records come from.
+Concurrent handlers take records with `next`. Records with the same *order key* run one at a time,
+in order. A record whose order key is busy is *deferred*, and later records overtake it. The order
+key is:
 
-    order key                     of
-    topic and partition           each record, where a partition is handled in sequence
-    the record's key, as stored   the others that have one
-    topic, partition and offset   a record without a key: it waits for itself alone
+- the topic and partition, if partitions are processed sequentially;
+- otherwise the record's key as stored, before deserialization;
+- for a record without a key, its topic, partition and offset.
 
-Invariants:
-    AH1 A record leaves once: by `pop`, which needs no lock because a deque's `popleft` is one
-        step, or by one of the others, which are called with the consumer's lock held.
-    AH2 `extend` is called only when nothing is left but what was set aside, so that order holds
-        per partition.
-    AH3 Of the records that `next` gives, those of one order key run one at a time, in order; one
-        that comes again waits only for those with earlier offsets in its partition.
-    AH4 At most `MAX_ASIDE` records are set aside, and no more once they may have
-        `max_aside_bytes`; beyond that nothing passes them.
-    AH5 A record whose handler still runs is not begun again, unless nobody waits for that handler
-        any more (`let_by`). The time of its next delivery runs meanwhile.
+Rules:
+
+- `pop` needs no lock, because `deque.popleft` is atomic. The other methods that remove records
+  require the consumer's lock.
+- `extend` may be called only when the queue is empty apart from deferred records. This preserves
+  the order within each partition.
+- A deferred retry waits only for records with lower offsets in its own partition.
+- No more records start once `MAX_DEFERRED` records, or an estimated `max_deferred_bytes`, are
+  deferred.
+- A record is not started again while its previous handler is still running, unless that handler was
+  abandoned. The redelivery's ack timeout runs during this wait.
 """
 
 import sys
@@ -37,7 +36,7 @@ MAX_ASIDE = 2_000
 
 
 class Turn(NamedTuple):
-    """A record that a handler begins with, and what others wait for because of it."""
+    """A record that a handler is processing, with the order key that it blocks."""
 
     order: object
     record: Record
@@ -45,7 +44,7 @@ class Turn(NamedTuple):
 
 
 class Ahead:
-    """See the module."""
+    """Holds prefetched records and assigns them to handlers in key order."""
 
     __slots__ = (
         "_aside",
@@ -66,48 +65,48 @@ class Ahead:
     def __init__(self) -> None:
         self._records: deque[Record] = deque()
         self.extend = self._records.extend
-        """Puts records behind the others."""
+        """Appends records to the queue."""
         self.pop = self._records.popleft
-        """Takes the next record out. Raises IndexError: there is none."""
+        """Removes and returns the next record. Raises `IndexError` if the queue is empty."""
         self.is_taking = False
-        """Whether records are being taken out of the fetcher: a deserializer may be at work."""
+        """True while records are being taken from the fetcher and deserialized."""
         self.key_of: Callable[[Record], bytes | None] = attrgetter("key")
-        """The key as it is stored: what a deserializer makes of equal ones need not be equal."""
+        """Returns a record's stored key. Deserialized forms of equal keys may compare unequal."""
         self.size_of: Callable[[Record], int] = lambda _: 0
-        """Likewise its size."""
+        """Returns a record's stored size in bytes."""
         self.max_aside_bytes = sys.maxsize
         self._running: dict[object, Turn] = {}
-        """By order key."""
+        """The running record of each order key."""
         self._passed: list[Turn] = []
-        """Those whose handlers still run, and hold up nobody."""
+        """Records whose handlers were abandoned. They are still running but block nothing."""
         self._aside: dict[object, deque[Record]] = {}
-        """Those that wait for a running one, by order key."""
+        """Deferred records, by order key."""
         self._aside_count = 0
         self._largest_bytes = 0
-        """Of those, since there were none."""
+        """Size of the largest record deferred since the last time that none was deferred."""
         self._is_mixed = False
-        """Whether any record was ever set aside."""
+        """True if any record has ever been deferred."""
 
     def __len__(self) -> int:
-        """Without those that are set aside."""
+        """Return the number of queued records, excluding deferred ones."""
         return len(self._records)
 
     @property
     def waiting(self) -> list[Record]:
-        """All that nobody has begun with, also those that are set aside."""
+        """All records that have not been started, including deferred ones."""
         return [*self._records.copy(), *chain(*self._aside.values())]
 
     def put_back(self, records: list[Record]) -> None:
-        """Put records before the others; one step, as `pop`."""
+        """Atomically put records back at the front of the queue."""
         self._records.extendleft(reversed(records))
 
     def take(self, most: int) -> list[Record]:
-        """Take up to `most` records out."""
+        """Remove and return up to `most` records, including deferred ones."""
         self._line_up()
         return self.take_next(most)
 
     def take_next(self, most: int) -> list[Record]:
-        """The same, but what is set aside stays: that is older than the others of its key."""
+        """Remove and return up to `most` records, leaving the deferred ones in place."""
         taken: list[Record] = []
         while len(taken) < most:
             try:
@@ -117,7 +116,7 @@ class Ahead:
         return taken
 
     def first_of(self, partition: TopicPartition) -> int | None:
-        """Lowest offset of a partition; None: there is none."""
+        """Return the lowest queued offset of a partition, or None if it has no queued record."""
         self._line_up()
         found = (
             one.offset for one in self._records.copy() if (one.topic, one.partition) == partition
@@ -125,7 +124,7 @@ class Ahead:
         return min(found, default=None)
 
     def drop(self, partitions: Collection[TopicPartition]) -> list[Record]:
-        """Forget the records of `partitions`, and return them in their order."""
+        """Remove the records of `partitions` and return them in order."""
         gone: list[Record] = []
         kept: list[Record] = []
         for record in self.take(len(self._records) + self._aside_count):
@@ -137,7 +136,7 @@ class Ahead:
         self._records.extend(kept)
         return gone
 
-    # -- In turn -------------------------------------------------------------------------------
+    # -- Ordered dispatch to handlers --
 
     def next(
         self,
@@ -147,13 +146,14 @@ class Ahead:
         *,
         in_sequence: bool,
     ) -> Turn | None:
-        """What a handler begins with that is free, or has ended `before`; None: nothing now.
+        """Return the next record for a free handler, or None if no record can start now.
 
         Args:
-            before: what it was given last.
-            start: lets the time of a record run; False: its delivery has ended.
-            now_ms: the time.
-            in_sequence: whether the records of a partition are handled one after the other.
+            before: The record that this handler has just finished, if any.
+            start: Starts a record's ack timeout. Returns False if the record is no longer in flight
+                and should be skipped.
+            now_ms: Monotonic time.
+            in_sequence: True to process the records of each partition one at a time.
         """
         order: object
         while before is not None and not (self._passed and self._is_passed(before)):
@@ -180,7 +180,8 @@ class Ahead:
                     return self._begin(order, record, now_ms)
                 continue
             if _place_of(running.record) == _place_of(record):
-                # Its handler took too long, and still runs: that goes on counting (AH5).
+                # The previous attempt timed out but is still running. Start this attempt's timeout
+                # anyway, so that a hung handler uses up the record's attempts.
                 start(record)
             self._set_aside(order, record)
         return None
@@ -191,7 +192,7 @@ class Ahead:
         line = self._aside.setdefault(order, deque())
         if record.attempt == 1:
             line.append(record)
-        else:  # it has had its wait
+        else:  # a retry has already waited, so it goes before later records
             earlier = (at for at, one in enumerate(line, 1) if _goes_before(one, record))
             line.insert(max(earlier, default=0), record)
         self._aside_count += 1
@@ -203,7 +204,7 @@ class Ahead:
         return count >= MAX_ASIDE or count * self._largest_bytes >= self.max_aside_bytes
 
     def done(self, turn: Turn) -> None:
-        """A handler has ended, and begins with nothing now: who waited for it waits no more."""
+        """Release a finished record's order key and requeue the records deferred behind it."""
         if self._is_passed(turn):
             return
         self._running.pop(turn.order, None)
@@ -213,23 +214,23 @@ class Ahead:
             self._records.extendleft(reversed(waiting))
 
     def let_by(self, turn: Turn) -> None:
-        """A handler has not ended, and who waited for it waits no more."""
+        """Stop waiting for a handler that is still running, and release its order key."""
         self.done(turn)
         self._passed.append(turn)
 
     @property
     def in_hand(self) -> list[Turn]:
-        """What handlers have begun with and not ended."""
+        """The records whose handlers are running, including abandoned handlers."""
         return [*self._running.values(), *self._passed]
 
     @property
     def out_of_turn(self) -> list[Record]:
-        """What nobody has begun with, though later records may have left."""
+        """Unstarted records that later ones may have overtaken."""
         return self.waiting if self._is_mixed else []
 
     @property
     def running(self) -> int:
-        """How many that are."""
+        """Number of running handlers, including abandoned ones."""
         return len(self._running) + len(self._passed)
 
     def _begin(self, order: object, record: Record, now_ms: int) -> Turn:
@@ -237,14 +238,14 @@ class Ahead:
         return turn
 
     def _is_passed(self, turn: Turn) -> bool:
-        """Whether others were let by a handler that has ended now."""
+        """Stop tracking a finished handler if it had been abandoned, and return True if so."""
         if not any(one is turn for one in self._passed):
             return False
         self._passed = [one for one in self._passed if one is not turn]
         return True
 
     def _line_up(self) -> None:
-        """Who was set aside stands among the others again."""
+        """Merge the deferred records back into the queue in offset order."""
         if not self._aside:
             return
         records = list(chain.from_iterable(self._aside.values()))
@@ -257,7 +258,7 @@ class Ahead:
 
 
 def stored_bytes(record: Record) -> int:
-    """What key, value and headers have of a record that no deserializer has seen."""
+    """Return the size of the key, value and headers of a record before deserialization."""
     size = len(record.key or b"") + len(record.value or b"")
     for name, value in record.headers:
         size += len(name) + len(value or b"")
@@ -274,7 +275,7 @@ def _goes_before(record: Record, retry: Record) -> bool:
 
 
 def _order_of(record: Record, key: bytes | None, *, in_sequence: bool) -> object:
-    """See the module's table."""
+    """Return the order key of a record, as defined in the module docstring."""
     if in_sequence:
         return record.topic, record.partition
     return _place_of(record) if key is None else key

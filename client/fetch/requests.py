@@ -1,27 +1,14 @@
-"""How much of the buffer each partition that is due may ask for.
+"""Build fetch and list-offsets requests, and divide the fetch buffer between partitions.
 
-Owns the division of `buffer_bytes`. One half is the partitions' own, in equal parts; the other is
-for those that have a backlog. Must not know why a partition is due, or what a request looks like.
+Half of `buffer_bytes` is reserved for the partitions in equal shares. The other half is shared by
+the partitions that have a backlog.
 
-Invariants:
-    FRM1 What is granted fits beside what is buffered and asked for; without room nothing is.
-    FRM2 Nobody takes of another's own part, unless one batch needs it: a partition that has nothing
-         buffered is asked for at once, however slowly the others are handed out.
-    FRM3 Where room is short, those with nothing buffered go first, and of them who has had the
-         fewest records. A second chunk is granted whole or not at all.
-    FRM4 Beyond their own parts, the partitions of one broker ask for its part of the other half at
-         most: one that is silent leaves room for the others.
-
-Partitions that are due, as requests to their leader.
-
-Owns how many partitions share a request and what its answer may bring. Must not know why they are
-due, or how the room is divided.
-
-Invariants:
-    FR1 Each partition of a request counts as being asked for; at most
-        `MAX_PARTITIONS_PER_REQUEST` of them share one (`in_requests`).
-    FR2 An answer never waits for `min_bytes` that only a share of the room keeps from coming.
-    FR3 For one record one batch is asked for.
+- Requested bytes always fit next to what is already buffered or requested.
+- A partition uses another one's reserved share only if a single batch requires it. A partition with
+  nothing buffered can therefore fetch at once, however slowly the others are consumed.
+- When space is short, partitions with nothing buffered go first, starting with those that have
+  delivered the fewest records. A second chunk is granted in full or not at all.
+- Each broker gets an equal part of the shared half, so an unresponsive broker cannot tie it all up.
 """
 
 from collections import Counter, defaultdict
@@ -39,14 +26,15 @@ from ringlog.client.protocol.messages import (
 )
 
 MAX_PARTITIONS_PER_REQUEST = 1000
-"""Below the limit on payload frames of one answer."""
+"""Keeps a response below the limit on the number of payload frames."""
 
 
 class Outgoing(NamedTuple):
-    """A request that is due, with the slots it is for and their versions.
+    """A request to a leader, with the fetch states that it covers and their versions.
 
-    A fetch has a row per slot; a look has two, first LATEST, then what is looked for: where no
-    record is that young, the end was asked for before the answer, and nothing is passed over.
+    A fetch request has one entry per partition. A list-offsets request has two: `LATEST`, then the
+    target. If no record matches the target timestamp, reading starts at the log end. Because that
+    is read first, a record appended between the two lookups is not skipped.
     """
 
     broker_id: int
@@ -56,23 +44,23 @@ class Outgoing(NamedTuple):
 
     @property
     def max_bytes(self) -> int:
-        """What its answer may bring."""
+        """Buffer space reserved for the response."""
         return self.body.max_bytes if isinstance(self.body, FetchRequest) else 0
 
     @property
     def is_given_up(self) -> bool:
-        """Whether what it brings for one of its slots will be dropped, as behind a seek."""
+        """True if the result for some partition will be ignored, for example after a seek."""
         return [slot.version for slot in self.slots] != self.versions
 
     def note_arriving(self, *, is_arriving: bool) -> None:
-        """Tell the slots that still wait for it whether a slow link is why its answer is late."""
+        """Tell the partitions waiting for this request whether data is still arriving."""
         for slot, version in zip(self.slots, self.versions, strict=True):
             if slot.version == version:
                 slot.is_arriving = is_arriving
 
 
 class FetchLimits(NamedTuple):
-    """The settings a fetcher needs. Sizes in bytes."""
+    """The fetcher's size and wait settings."""
 
     min_bytes: int
     max_wait_ms: int
@@ -82,14 +70,14 @@ class FetchLimits(NamedTuple):
 
 
 def in_requests(slots: Iterable[Slot]) -> Iterator[list[Slot]]:
-    """Those of one leader, in their order: as many at a time as share a request."""
+    """Split one leader's partitions, in order, into groups that each fit into a request."""
     left = iter(slots)
     while part := list(islice(left, MAX_PARTITIONS_PER_REQUEST)):
         yield part
 
 
 def look_request(leader: int, slots: list[Slot]) -> Outgoing:
-    """Ask where each of `slots`, which are LOOKING, begins."""
+    """Build a list-offsets request for the start positions of these partitions."""
     rows = [
         ListOffsetsPartition(topic, slot.topic_uuid, number, target_ms)
         for slot in slots
@@ -100,7 +88,11 @@ def look_request(leader: int, slots: list[Slot]) -> Outgoing:
 
 
 def fetch_request(leader: int, sizes: Mapping[Slot, int], limits: FetchLimits) -> Outgoing:
-    """Ask for what follows in each slot, so many bytes of each, in that order."""
+    """Build a fetch request for the given number of bytes from each partition.
+
+    The request does not wait for `min_bytes` if a partition with a backlog was granted less than
+    the per-partition limit, or if only one record is needed.
+    """
     slots = list(sizes)
     min_bytes = limits.min_bytes
     for slot in slots:
@@ -133,7 +125,7 @@ def _outgoing(leader: int, body: FetchRequest | ListOffsetsRequest, slots: list[
 
 
 class Room:
-    """The buffer at one moment. Made anew whenever something is due."""
+    """Divides the free buffer space among the partitions that are due for a fetch. Single use."""
 
     def __init__(
         self,
@@ -144,25 +136,25 @@ class Room:
         used_bytes: int,
         batch_bytes: int,
     ) -> None:
-        """Among `slots`, of which `due` are to be fetched, each from its leader.
+        """Compute the shares from the current state of the buffer.
 
         Args:
-            limits: of the fetcher.
-            slots: all that are assigned.
-            due: among equals in the order of their turns.
-            used_bytes: buffered and asked for, also for partitions that are gone.
-            batch_bytes: what to expect of a partition whose batches nobody has seen.
+            limits: The fetcher's settings.
+            slots: All assigned partitions.
+            due: The leader of each partition to fetch, in round-robin order to break ties.
+            used_bytes: Bytes buffered or requested, including for partitions since removed.
+            batch_bytes: Estimated batch size for a partition that has returned no batch yet.
         """
         self._due = due
         self._batch_bytes = batch_bytes
         half = limits.buffer_bytes // 2
         own = self._own_bytes = half // len(slots)
         self._beyond: Counter[int] = Counter()
-        """FRM4: by broker."""
+        """Bytes requested beyond the partitions' reserved shares, by broker ID."""
         brokers = set(due.values())
         busy = held_bytes = 0
         self._kept_bytes = own * len(slots)
-        """What is not used of the own parts."""
+        """Unused bytes of the reserved shares."""
         for slot in slots:
             brokers.add(slot.asked_of)
             if slot.chunks or slot.is_behind:
@@ -176,12 +168,12 @@ class Room:
         self._free_bytes = limits.buffer_bytes - max(used_bytes, held_bytes)
         self._broker_bytes = max(1, half // len(brokers))
         self._quiet_bytes = min(limits.partition_bytes, own)
-        # Two chunks: one being handed out, one ready behind it.
+        # Halve the share to allow for two chunks: one being delivered and one prefetched.
         self._busy_bytes = min(limits.partition_bytes, (own + half // max(1, busy)) // 2)
 
     @property
     def is_short(self) -> bool:
-        """Whether somebody that has nothing buffered would get less than it wants."""
+        """True if a partition with nothing buffered would get less space than it wants."""
         wants = [self._wanted_bytes(slot) for slot in self._due if not slot.chunks]
         if not wants:
             return False
@@ -189,11 +181,11 @@ class Room:
         return self._free_bytes < max(1, self._kept_bytes + beyond if beyond else sum(wants))
 
     def is_too_large(self, slot: Slot, size_bytes: int) -> bool:
-        """Whether a chunk of that size stems from a time when shares were larger."""
+        """Return True if a chunk of this size exceeds the partition's current share."""
         return size_bytes > max(self._busy_bytes, slot.batch_bytes)
 
     def grant(self) -> dict[int, dict[Slot, int]]:
-        """By broker, the most needy first: how many bytes to ask for. To be called once."""
+        """Return the bytes to request, by broker and partition in priority order. Call once."""
         grants: dict[int, dict[Slot, int]] = defaultdict(dict)
         for slot in sorted(self._due, key=lambda one: (bool(one.chunks), one.had)):
             if self._free_bytes <= 0:
@@ -206,7 +198,7 @@ class Room:
                     continue
                 self._kept_bytes -= min(own_left, size_bytes)
                 self._beyond[leader] += max(0, size_bytes - self._own_bytes)
-            else:  # within its own part; there may be a thousand of these
+            else:  # a caught-up partition stays within its share; there may be thousands
                 size_bytes = min(self._quiet_bytes, self._free_bytes)
                 self._kept_bytes -= size_bytes
             self._free_bytes -= size_bytes
@@ -214,7 +206,7 @@ class Room:
         return grants
 
     def _size_of(self, slot: Slot, leader: int, own_left: int) -> int | None:
-        """None: not now."""
+        """Return the bytes to request for a partition, or None if it has to wait."""
         wanted, least = self._wanted_bytes(slot), self._least_bytes(slot)
         of_broker = self._own_bytes + max(0, self._broker_bytes - self._beyond[leader])
         most = min(self._free_bytes, of_broker)
@@ -222,15 +214,15 @@ class Room:
         if slot.chunks:
             return wanted if wanted <= min(fair, most) else None
         if least > of_broker and self._beyond[leader]:
-            return None  # an answer of that broker is still to come
+            return None  # wait for this broker's in-flight fetch to complete
         return min(max(least, min(wanted, fair)), most)
 
     def _wanted_bytes(self, slot: Slot) -> int:
-        """How large a chunk of it should be."""
+        """Return the preferred chunk size for a partition."""
         if not slot.is_behind:
             return self._quiet_bytes
         return max(self._busy_bytes, self._least_bytes(slot))
 
     def _least_bytes(self, slot: Slot) -> int:
-        """What comes however little is asked for: one batch."""
+        """Return the expected minimum response size: one batch, or 0 if caught up."""
         return (slot.batch_bytes or self._batch_bytes) if slot.is_behind else 0

@@ -1,30 +1,35 @@
-"""Records to open batches: one per partition, filled by any thread.
+"""Collect records from any thread into one open batch per partition.
 
-Owns which batch a record joins, room by bytes, and the partition of records without a key. Must
-not know what becomes of a batch once it is open: the producer core closes and sends it.
+The accumulator chooses the batch for each record, enforces `buffer_memory`, and picks the sticky
+partition for records without a key. The sender later closes and sends the batches.
 
-A record that fits into a slot takes a fast path, which needs only `sticky` or `Topic.open`: bare
-bytes in `producer.send`, others in `intake.take`. Everything else comes through `add`.
+A record that fits into a preallocated slot of an open batch takes a lock-free fast path, which only
+reads `sticky` or `Topic.open` (see `BatchProducer.send` and `SendPath.try_append`). Every other
+record goes through `Accumulator.add`. The `batch` module explains slots and "atomic sections".
 
-Room. A batch counts for what its records take, and for the slots that wait for the fast path: each
-for the largest record that may come that way, twice as large as the batch's first. How many such
-slots it gets depends on what it may still hold, on what is free and on how many batches are being
-filled. Whoever finds none left asks for more; with little room each record is counted by itself.
-While anybody is in the line for room (`client.producer.buffer_pool`), whoever asks gets in behind.
+Memory accounting:
 
-Invariants:
-    U1  At most one batch per partition takes records at a time; records that one thread gives
-        to a partition are in its batches in that order, those of its signal handlers too.
-    U2  What is counted never passes `buffer_memory`, but by the objects of the batches that were
-        let in last. Before anybody waits for room, or is refused, every slot that nobody has taken
-        was given back. No batch of several records holds twice `batch_bytes`.
-    U3  Every batch that opened is in `live` until it has ended, and its callbacks have run.
-    U4  A closed accumulator has no sticky batch, so the fast path ends in `add`, which says why.
-    U5  The IO thread never waits for a thread that fills, and a thread that comes in twice, by a
-        signal handler or by a `__del__`, neither waits for itself nor sees what is half done: its
-        record gets a batch of its own (`_add_aside`).
-    U6  No slot waits while somebody in the line has no room yet, or `keeps_order`. Else who is
-        served gets some: senders in a loop would go on taking turns, record by record, for ever.
+- A batch is charged for its records and for the full size of each unused slot. A slot is at least
+  twice as large as the batch's first record.
+- The number of slots depends on the space left in the batch, the free buffer space and the number
+  of open batches. When space is scarce there are no spare slots, and each record is charged
+  individually.
+- The total exceeds `buffer_memory` only by the object overhead of the newest batches. Unused slots
+  are released before a send has to wait or fails. A batch of several records stays below twice
+  `batch_bytes`.
+- New sends queue behind those that already wait for space. No spare slots are created while a
+  waiter still lacks space or has `keeps_order` set. Otherwise a waiter does get spare slots, or
+  threads that send in a loop would keep alternating record by record.
+
+Concurrency:
+
+- The records that one thread sends to a partition stay in order, including those sent by its signal
+  handlers.
+- The I/O thread never waits indefinitely for the lock. A re-entrant send, from a signal handler or
+  `__del__`, neither deadlocks nor sees half-updated state. In both cases the record gets a batch of
+  its own (`_add_separately`).
+- A closed accumulator has no sticky batches, so the fast path falls back to `add`, which raises the
+  error.
 """
 
 import contextlib
@@ -52,25 +57,33 @@ from ringlog.storage.types import NO_TIMESTAMP
 ANY_PARTITION = -1
 
 STUCK_S = 0.1
-"""So long the IO thread waits for a thread that fills: its signal handler may wait for us."""
+"""How long the I/O thread waits for the lock.
+
+The thread that holds the lock may be in a signal handler that waits for the I/O thread.
+"""
 
 AHEAD = 64
-"""Full batches that may wait for the IO thread before whoever fills them lets it catch up: two that
-run at once hinder each other, and the broker has nothing to do meanwhile."""
+"""Number of full, unencoded batches above which a sending thread pauses for the I/O thread.
+
+Without the pause the two threads would compete for the GIL while the broker sits idle.
+"""
 CATCH_UP_S = 0.01
-"""Longest such pause: perhaps it is the broker that is late."""
+"""Maximum length of that pause. It is short because the broker may be the cause of the backlog."""
 
 OBJECT_BYTES = 2_304
-"""What a batch takes in memory beside its records, with its timer (measured)."""
+"""Measured memory overhead of a batch object and its timer."""
 FREE_BATCHES = 128
-"""So many do not count for that, nor the first of each partition: only those that pile up."""
+"""Number of live batches that are not charged `OBJECT_BYTES`.
+
+The first batch of each partition is exempt too, so only a backlog is charged.
+"""
 
 Clock = Callable[[], int]
-"""Monotonic milliseconds."""
+"""A function that returns monotonic time in milliseconds."""
 
 
 class Topic:
-    """One topic as the sending side sees it."""
+    """A topic's partition count and open batches."""
 
     __slots__ = ("available", "name", "open", "partitions")
 
@@ -78,17 +91,17 @@ class Topic:
         self.name = name
         self.partitions = partitions
         self.available = available
-        """Partitions that have a leader; the others take keyless records only when all lack one."""
+        """Partitions that have a leader. Keyless records go to these, unless there are none."""
         self.open: dict[int, Batch] = {}
 
     def update(self, partitions: int, available: Sequence[int]) -> None:
-        """Take over newer metadata."""
+        """Apply newer topic metadata."""
         self.partitions = partitions
         self.available = available
 
 
 class Record:
-    """One record on its way into a batch."""
+    """A serialized record that has not been added to a batch yet."""
 
     __slots__ = ("chosen", "headers", "key", "size_bytes", "timestamp_ms", "value", "wire_bytes")
 
@@ -105,15 +118,15 @@ class Record:
         self.headers = headers
         self.timestamp_ms = timestamp_ms
         self.wire_bytes = wire_bytes
-        """In a batch that is not compressed, at most."""
+        """Upper bound on the record's size in an uncompressed batch."""
         self.size_bytes = wire_bytes + objects_bytes(headers, timestamp_ms)
-        """What it counts for until then."""
+        """Bytes charged against `buffer_memory` until the record is encoded."""
         self.chosen = ANY_PARTITION
-        """What the partitioner has said, if it was asked already."""
+        """The partitioner's result, or `ANY_PARTITION` if it has not been called yet."""
 
 
 class Accumulator:
-    """See the module. `sticky` may be read by any thread; all else is called as documented."""
+    """Assigns records to batches and tracks their memory. Any thread may read `sticky`."""
 
     def __init__(
         self,
@@ -128,25 +141,25 @@ class Accumulator:
         config: ProducerConfig,
     ) -> None:
         self.sticky: dict[str, Batch] = {}
-        """Topic -> the batch that takes records without a key."""
+        """The batch that currently receives keyless records, by topic."""
         self.live: dict[Batch, None] = {}
-        """Batches that have not ended, oldest first."""
+        """All batches, oldest first, until they have completed and their callbacks have run."""
         self.room = Room(config.buffer_memory, config.batch_bytes)
         self.refusal: RinglogError | None = None
-        """Why no more records are taken."""
+        """The error that `add` raises once the accumulator has stopped accepting records."""
         self._filling: dict[Batch, None] = {}
-        """Those of `live` that take records: they count for more than they hold."""
+        """Live batches that still accept records and are charged for their unused slots."""
         self._behind: dict[Batch, None] = {}
-        """Those that are full, and not encoded."""
+        """Full batches that have not been encoded yet."""
         self._caught_up = Completion()
         self._encodings = 0
         self._encodings_at_pause = -1
         self._lock = threading.RLock()
-        """Of whoever fills."""
+        """Held while a record is added on the slow path."""
         self._is_busy = False
-        """Whether the thread that holds the lock is at work, and not only about to begin."""
+        """True while the lock's holder is changing state. Used to detect re-entrant sends."""
         self._in_line = threading.local()
-        """`ticket`: the last with which this thread began to wait."""
+        """Per-thread storage whose `ticket` attribute is the thread's latest wait for space."""
         self._owner = owner
         self._on_opened = on_opened
         self._on_short = on_short
@@ -156,13 +169,15 @@ class Accumulator:
         self._rng = rng
         self._config = config
 
-    # -- any thread -------------------------------------------------------------------------
+    # -- Called from any thread --
 
     def add(self, topic: Topic, partition: int, record: Record) -> Delivery:
-        """Put a record into a batch of `partition`, or of one of our choice (ANY_PARTITION).
+        """Add a record to a batch of `partition`, blocking while the buffer is full.
+
+        With `ANY_PARTITION`, the record goes to the topic's sticky partition.
 
         Raises:
-            BufferFull: no room within `max_block_ms`; the record was not taken.
+            BufferFull: No space became free within `max_block_ms`. The record was not added.
         """
         delivery = self.offer(topic, partition, record) or self._wait(topic, partition, record)
         if delivery.index == 0 and len(self._behind) > AHEAD and not self._is_io_thread():
@@ -170,7 +185,7 @@ class Accumulator:
         return delivery
 
     def _let_catch_up(self) -> None:
-        """Pause, unless the IO thread has encoded nothing since the last pause began."""
+        """Pause for the I/O thread, unless it has encoded nothing since the last pause began."""
         encodings = self._encodings
         if encodings != self._encodings_at_pause and self._config.max_block_ms:
             self._caught_up.wait(min(CATCH_UP_S, self._config.max_block_ms / 1000))
@@ -181,7 +196,8 @@ class Accumulator:
         waiter = threading.Lock()
         waiter.acquire()
         ticket = Ticket(waiter)
-        # U5: a send that this one has interrupted cannot take up what it is granted meanwhile.
+        # If this send has interrupted a waiting send on the same thread, it must go first: the
+        # interrupted one cannot use the space that it is granted until this one returns.
         ticket.is_urgent = self.room.has(getattr(self._in_line, "ticket", None))
         if not ticket.is_urgent:
             self._in_line.ticket = ticket
@@ -191,7 +207,7 @@ class Accumulator:
                     break
             self.leave(ticket)
         except BaseException:
-            self.leave(ticket)  # no `finally`: Ctrl-C may come amid the first
+            self.leave(ticket)  # not `finally`: Ctrl-C may interrupt the call above
             raise
         if delivery is None:
             raise self.full_error()
@@ -200,11 +216,11 @@ class Accumulator:
     def offer(
         self, topic: Topic, partition: int, record: Record, ticket: Ticket | None = None
     ) -> Delivery | None:
-        """`add` for a caller that may not block.
+        """Add a record like `add`, but without waiting for buffer space.
 
         Returns:
-            None: the record was not taken. A `ticket` is in the line then: offer it again when its
-            waiter was released, and `leave` in the end.
+            The delivery, or None if there is no space. In that case `ticket`, if given, is queued.
+                Call again when its waiter is released, and always call `leave` at the end.
         """
         if not self._is_io_thread():
             with self._lock:
@@ -217,56 +233,60 @@ class Accumulator:
             self._lock.release()
 
     def leave(self, ticket: Ticket) -> None:
-        """It waits no more, served or not. Idempotent."""
+        """Remove a ticket from the wait queue, whether or not it got space. Idempotent."""
         had_room = ticket in self.room.granted
         self.room.leave(ticket)
         if had_room and self.room.asking and not self.room.granted:
-            # What those who were served have opened must not linger: the rest waits for its room.
-            with contextlib.suppress(RinglogError):  # they hear of it themselves
+            # Send the batches that the woken sends have opened without lingering, because the
+            # remaining waiters need their space.
+            with contextlib.suppress(RinglogError):  # the waiters get this error themselves
                 self._on_short()
 
     def full_error(self) -> BufferFull:
-        """What is said when no room came within `max_block_ms`."""
+        """Build the error for a send that got no buffer space within `max_block_ms`."""
         health = self._health()
         why = f"; {health.why}" if health.why else ""
-        line = f", {waiting} more send(s) for room" if (waiting := self.room.waiting) else ""
+        line = f", {waiting} other send(s) waiting" if (waiting := self.room.waiting) else ""
         return BufferFull(
-            f"no room within max_block_ms = {self._config.max_block_ms}: {self.room.used_bytes} of "
-            f"buffer_memory = {self._config.buffer_memory} bytes wait to be acknowledged"
-            f"{line}{why}",
-            hint=health.hint or "send slower, or raise buffer_memory",
+            f"no buffer space within max_block_ms = {self._config.max_block_ms}: "
+            f"unacknowledged records use {self.room.used_bytes} of buffer_memory = "
+            f"{self._config.buffer_memory} bytes{line}{why}",
+            hint=health.hint or "send more slowly, or raise buffer_memory",
         )
 
     def refuse(self, error: RinglogError) -> None:
-        """Take no more records: every `add` from now on raises `error`."""
+        """Stop accepting records and wake all waiters. Every later `add` raises `error`."""
         self.refusal = error
         self.sticky.clear()
         self.room.end()
 
     def forked(self, error: RinglogError) -> None:
-        """In the child of a fork: refuse everything; the lock may be held by nobody that lives."""
+        """Stop accepting records in a forked child.
+
+        The lock is replaced because a thread of the parent process may have held it.
+        """
         self._lock = threading.RLock()
         self._is_busy = False
         self.live.clear()
         self.refuse(error)
 
-    # -- the IO thread ----------------------------------------------------------------------
+    # -- Called from the I/O thread --
 
     def measured(self, batch: Batch, size_bytes: int) -> None:
-        """A batch was encoded, and holds this much from now on."""
+        """Charge a batch for its encoded size from now on."""
         self._encodings += 1
         self._encoded(batch)
         size_bytes += batch.object_bytes
-        # In one piece: see `batch`.
+        # Atomic section (see the `batch` module).
         self.room.used_bytes += size_bytes - batch.reserved_bytes
         batch.reserved_bytes = size_bytes
         self.room.grant()
 
     def ended(self, batch: Batch) -> None:
-        """A batch has ended: give back its room."""
+        """Release the buffer space of a completed batch."""
         self.live.pop(batch, None)
         self._encoded(batch)
-        # In one piece: see `batch`.
+        # Atomic section (see the `batch` module).
         self.room.used_bytes -= batch.reserved_bytes
         batch.reserved_bytes = 0
         self.room.grant()
@@ -276,12 +296,12 @@ class Accumulator:
         self._behind.pop(batch, None)
         if self._caught_up.waiters and len(self._behind) <= AHEAD // 2:
             following = Completion()
-            # In one piece: two threads may be here, and each ends another one.
+            # Atomic section: if two threads get here, each completes a different object.
             caught_up = self._caught_up
             self._caught_up = following
             caught_up.complete()
 
-    # -- under the lock ---------------------------------------------------------------------
+    # -- Called with the lock held --
 
     def _add_once(
         self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
@@ -307,7 +327,7 @@ class Accumulator:
                 delivery = self._join(batch, record)
             if delivery is None:
                 delivery = self._open(topic, wanted, record)
-            # In one piece: nobody refuses in between.
+            # Atomic section: the accumulator cannot be closed between check and assignment.
             if partition == ANY_PARTITION and self.refusal is None:
                 self.sticky[topic.name] = delivery.batch
             return delivery
@@ -315,7 +335,7 @@ class Accumulator:
             self._is_busy = False
 
     def _join(self, batch: Batch, record: Record) -> Delivery | None:
-        """Give the record to a batch that is open; None: it does not take it."""
+        """Append a record to an open batch. Return None if the batch is full or closed."""
         index = next(batch.slots, None) if record.size_bytes <= batch.slot_bytes else None
         is_counted = index is None
         if index is None:
@@ -332,8 +352,8 @@ class Accumulator:
         return Delivery(batch, index)
 
     def _open(self, topic: Topic, partition: int, record: Record) -> Delivery:
-        # The next ones will be much like this one. There are no more than `batch_size` slots: they
-        # may as well be so large that as many fill the batch.
+        # Size the slots for records similar to this one. A batch has at most `batch_size` slots, so
+        # each can have at least an equal share of `batch_bytes`.
         even_bytes = self._config.batch_bytes // self._config.batch_size - SLOT_OVERHEAD_BYTES
         slot_bytes = max(2 * record.size_bytes, even_bytes)
         spare = self._spare_slots(slot_bytes, record, expected=len(topic.open))
@@ -342,15 +362,16 @@ class Accumulator:
         before = topic.open.get(partition)
         if before is not None:
             self._close(before)
-        # In one piece: whatever is counted is `live`, and ends. Known to `flush` before anybody can
-        # add to it, and to the core before it is sticky.
+        # Atomic section: a batch must be in `live` before it is charged, or its space could leak.
+        # `flush` must see it before other threads can append to it, and the sender must know it
+        # before it becomes sticky.
         self._filling[batch] = self.live[batch] = None
         topic.open[partition] = batch
         try:
             self._weigh(batch)
             self._on_opened(batch)
         except RinglogError as error:
-            # Unless a signal handler has sent it, and closed the producer, in between.
+            # The batch is done if a signal handler has just flushed and closed the producer.
             if not batch.done:
                 batch.close()
                 batch.finish(NO_OFFSET, error)
@@ -362,18 +383,21 @@ class Accumulator:
         return Delivery(batch, 0)
 
     def _tell_after_all(self, batch: Batch) -> None:
-        """Ctrl-C came between a batch's getting `live` and the word of it: it has to end."""
+        """Report a new batch to the sender after Ctrl-C interrupted the first attempt.
+
+        The batch is already in `live`, and would otherwise never complete.
+        """
         self._weigh(batch)
-        with contextlib.suppress(RinglogError):  # its handler may have closed the producer
+        with contextlib.suppress(RinglogError):  # a signal handler may have closed the producer
             self._on_opened(batch)
 
     def _add_aside(
         self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
     ) -> Delivery | None:
-        """Give the record a batch of its own, whatever stands half done beside it.
+        """Put the record in a batch of its own, without relying on the lock.
 
-        What is open in its partition goes first, and takes no more: what this thread sends later
-        stays behind.
+        The partition's open batch is closed and sent first, which keeps this thread's records in
+        order.
         """
         if self.refusal is not None:
             raise self.refusal.with_traceback(None)
@@ -387,11 +411,11 @@ class Accumulator:
         before = topic.open.get(wanted)
         if before is not None:
             before.close()
-            # Whoever opened it may not have come to say so.
+            # The interrupted send may not have reported this batch to the sender yet.
             self._on_opened(before)
         batch = self._new_batch(topic, wanted, record, 0)
         batch.close()
-        # In one piece: see `batch`.
+        # Atomic section (see the `batch` module).
         self.room.used_bytes += record.size_bytes
         batch.reserved_bytes = record.size_bytes
         self.live[batch] = None
@@ -403,7 +427,7 @@ class Accumulator:
         return Delivery(batch, 0)
 
     def _new_batch(self, topic: Topic, partition: int, record: Record, spare: int) -> Batch:
-        """With its first record: a batch never leaves empty."""
+        """Create a batch that already contains `record`, so that no batch is ever empty."""
         size = self._config.batch_size
         ready = min(1 + spare, size)
         batch = Batch(topic.name, partition, size, self._clock(), self._owner, ready)
@@ -417,20 +441,21 @@ class Accumulator:
         choices = topic.available or range(topic.partitions)
         return self._rng.choice(choices) if len(choices) > 1 else choices[0]
 
-    # -- room -------------------------------------------------------------------------------
+    # -- Memory accounting --
 
     def _spare_slots(
         self, slot_bytes: int, record: Record, held_bytes: int = 0, expected: int = 0
     ) -> int:
-        """How many slots a batch may have for the fast path behind `record`.
+        """Return how many fast-path slots a batch may preallocate after `record`.
 
-        They fit into what it may still hold, and into its part of half of what is free.
+        The slots must fit into the rest of the batch, and into the batch's share of half the free
+        buffer space.
 
         Args:
-            slot_bytes: of each.
-            record: joins the batch first.
-            held_bytes: what is in the batch.
-            expected: batches that will soon be filled side by side, as far as is known.
+            slot_bytes: Size of each slot.
+            record: The record that is added first.
+            held_bytes: Size of the records already in the batch.
+            expected: Estimated number of batches that will soon be open at the same time.
         """
         room = self.room
         if room.asking or room.keeping_order:
@@ -443,21 +468,23 @@ class Accumulator:
     def _has_room(self, need_bytes: int, ticket: Ticket | None) -> bool:
         room = self.room
         if ticket in room.granted and ticket.keeps_order:
-            return True  # whatever has grown since: those behind it have their room, and would pass
-        # With room that was granted it looks too: a record aside may have taken that.
+            return True  # even if usage has grown since: later waiters would overtake this one
+        # Check again even after a grant, because `_add_separately` may have used the space.
         is_its_turn = ticket in room.granted or not (room.asking or room.granted)
         if is_its_turn and need_bytes <= room.unused_bytes:
             return True
         if ticket is None:
             return False
-        need_bytes += SLOT_OVERHEAD_BYTES  # adds up when many are granted at once
+        need_bytes += (
+            SLOT_OVERHEAD_BYTES  # the overhead adds up when many waiters are granted space
+        )
         is_short = not room.asking and need_bytes > room.free_bytes
         if is_short or (ticket.keeps_order and not room.keeping_order):
-            # Slots that may stay empty take nothing from those who have a record.
+            # Release the unused slots, so that their space goes to records that are waiting.
             for batch in list(self._filling):
                 self._close(batch)
         room.enter(ticket, need_bytes, is_short=is_short and need_bytes > room.free_bytes)
-        # The IO thread is told there that it cannot wait.
+        # On the I/O thread, which must not wait, the callback raises an error.
         is_first = len(room.asking) == 1 or ticket.is_urgent
         if ticket in room.asking and (is_first or self._is_io_thread()):
             self._on_short()
@@ -466,27 +493,27 @@ class Accumulator:
     def _close(self, batch: Batch) -> None:
         batch.close()
         self._weigh(batch)
-        # In one piece.
+        # Atomic section.
         if batch in self._filling and batch.count == batch.capacity:
             self._behind[batch] = None
         self._filling.pop(batch, None)
 
     def _weigh(self, batch: Batch) -> None:
-        """Count what the batch holds, and what may still come by the fast path."""
+        """Update the batch's charge to cover its records and its unused slots."""
         held_bytes = batch.weigh()
         made = batch.made if batch.count < 0 else batch.count
         slot_bytes = batch.slot_bytes + SLOT_OVERHEAD_BYTES
         self._count(batch, batch.object_bytes + held_bytes + (made - batch.weighed) * slot_bytes)
 
     def _count(self, batch: Batch, size_bytes: int) -> None:
-        # In one piece. The IO thread may have encoded, and counted, it meanwhile.
+        # Atomic section. The I/O thread may just have encoded the batch and updated its charge.
         if batch in self._filling:
             self.room.used_bytes += size_bytes - batch.reserved_bytes
             batch.reserved_bytes = size_bytes
 
 
 def _fill(batch: Batch, index: int, record: Record) -> bool:
-    """Write a record into its slot; False: it came too late, the batch has left without it."""
+    """Write a record into its slot. Return False if the batch was already sent without it."""
     if record.key is not None:
         batch.column("keys")
     if record.headers:

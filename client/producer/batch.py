@@ -1,30 +1,25 @@
-"""One batch from its first record to its outcome.
+"""A producer batch: its records, its send state and its result.
 
-Owns the slots that callers fill without a lock, what has been decided about sending it, and how
-it ended. Must not know partitions' queues, retries or sockets.
+Threads fill a batch without a lock. Each record occupies a *slot*, which is an index into the
+columns `values`, `keys`, `headers` and `timestamps`:
 
-Filling. `slots` is an iterator over the indexes that may be taken; taking one is a single step of
-the interpreter, so two threads never get the same. Whoever has taken an index writes its columns,
-the value last. The closer sets `closed`, exhausts the iterator in one step, and reads the columns.
-A thread that was stopped between taking and writing leaves its slot empty: after a grace the slot
-becomes a hole, the columns are taken away, and should the thread come back, it finds no place to
-write to and gives the record to another batch.
+1. A writer claims a slot by taking the next index from the iterator `slots`. That is a single
+   interpreter step, so two threads never get the same index. Any record whose key, value and
+   headers total at most `slot_bytes` may claim one. `extend` allocates more slots on demand.
+2. The writer fills the columns, the value last. A record belongs to the batch if and only if its
+   value was written.
+3. `close` exhausts the iterator in one step, after which `count` is final.
+4. A writer that is suspended between steps 1 and 2 leaves its slot empty. After a grace period the
+   slot becomes a *hole* and the `values` list is replaced. The late write then raises `IndexError`,
+   and the writer uses another batch. No `Delivery` ever refers to a hole.
 
-Slots are made when they are needed (`extend`): a batch of one record is as small as that. Whoever
-has key, value and headers of `slot_bytes` together, at most, may take one without asking.
+Closing and encoding take no lock, because a writer can be interrupted anywhere, even by a signal
+handler that waits for this batch. The result is set once, before waiters are woken.
 
-Invariants:
-    F1  After `close`, `count` is final and no index from `count` on was ever handed out.
-    F2  A record is in the batch exactly if its value could be written into its slot; nobody holds
-        a `Delivery` of a hole.
-    F3  The outcome is set once, before anybody is told.
-    F4  Closing and encoding take no lock: whoever fills may be stopped anywhere, even by a signal
-        handler that waits for this very batch.
-
-Source: CPython runs each bytecode, and each C function that calls no Python code, in one piece
-under the GIL. Between two of them it changes threads and runs signal handlers only behind a call
-and where a loop goes back (`CHECK_EVAL_BREAKER` in its ceval.c, since 3.10). "In one piece" below
-means lines that have neither, and make no object that the garbage collector counts.
+The code relies on CPython's GIL. Each bytecode is atomic, and so is each C function that calls no
+Python code. Since 3.10, CPython switches threads and runs signal handlers only after a call or a
+backward jump (`CHECK_EVAL_BREAKER` in ceval.c). Lines marked "atomic section" in this package
+contain neither, and allocate no object that the garbage collector tracks.
 """
 
 import functools
@@ -50,25 +45,25 @@ from ringlog.storage.types import NO_TIMESTAMP
 NO_OFFSET = -1
 
 _BYTES_OVERHEAD = sys.getsizeof(b"") + 8
-"""What a key or a value takes in memory beside its content: its object and its place in a list."""
+"""Memory overhead of a key or value: the `bytes` object and its list entry."""
 _FRAME_BYTES = record_size_bound(None)
 _PAIR_BYTES = sys.getsizeof(("", b"")) + _BYTES_OVERHEAD
-"""Objects of one header. Not that of its name: most programs have one for all records."""
+"""Memory overhead of one header, excluding the name object, which records usually share."""
 _TUPLE_BYTES = sys.getsizeof(()) + 8
 _TIMESTAMP_BYTES = sys.getsizeof(1 << 40) + 8
 _HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES + _PAIR_BYTES
 SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + _FRAME_BYTES
-"""What a record counts for beside key, value and headers, at most: see `weigh`."""
+"""Upper bound on the bytes charged for a record beyond its key, value and headers."""
 
 
 def objects_bytes(headers: Headers, timestamp_ms: int) -> int:
-    """What headers and timestamp of a record take in memory beside their content."""
+    """Return the memory overhead of the Python objects for a record's headers and timestamp."""
     size_bytes = _TUPLE_BYTES + len(headers) * _PAIR_BYTES if headers else 0
     return size_bytes if timestamp_ms == NO_TIMESTAMP else size_bytes + _TIMESTAMP_BYTES
 
 
 class _Empty:
-    """Stands in a slot that nobody has written yet. Is false and has no length: so it is found."""
+    """Placeholder for an unwritten slot. Being falsy and unsized makes it cheap to detect."""
 
     def __bool__(self) -> bool:
         return False
@@ -79,12 +74,12 @@ EMPTY = _Empty()
 
 @functools.lru_cache(maxsize=16)
 def _indexes(capacity: int) -> tuple[int, ...]:
-    """The indexes of a batch. Made once: handing them out, and counting the rest, makes none."""
+    """Return the slot indexes, cached so that claiming and counting slots allocates no integers."""
     return tuple(range(capacity))
 
 
 class Columns:
-    """The records of a closed batch, as the codec takes them."""
+    """The records of a closed batch, in the columnar form that the encoder expects."""
 
     __slots__ = ("headers", "keys", "timestamps", "values")
 
@@ -102,17 +97,17 @@ class Columns:
 
 
 class Owner(Protocol):
-    """Whoever sends batches: the producer."""
+    """The part of the producer that a batch calls back into."""
 
     watch: CallbackWatch
     forked: bool
 
     def hurry(self, batch: "Batch") -> None:
-        """Send `batch` without waiting for more records; somebody waits for it."""
+        """Send `batch` without lingering, because a caller is waiting for it."""
 
 
 class Batch(Completion):
-    """See the module."""
+    """Records for one partition that are sent together. Completes on success or failure."""
 
     __slots__ = (
         "base_offset",
@@ -167,18 +162,18 @@ class Batch(Completion):
         """Open an empty batch.
 
         Args:
-            topic: where its records go.
-            partition: where in the topic.
-            capacity: most records, at least 1.
-            opened_ms: monotonic clock; linger and the delivery deadline count from it.
-            owner: asked to hurry when somebody waits.
-            ready: slots to begin with; None: all.
+            topic: Destination topic.
+            partition: Destination partition.
+            capacity: Maximum number of records, at least 1.
+            opened_ms: Monotonic time from which linger and the delivery timeout are measured.
+            owner: Notified when a caller starts waiting for the batch.
+            ready: Number of slots to allocate now. None allocates all of them.
         """
         self.topic = topic
         self.partition = partition
-        # Filling.
+        # Records and slots.
         self.capacity = capacity
-        self.made = capacity if ready is None else ready  # slots that there are
+        self.made = capacity if ready is None else ready  # slots allocated so far
         self.slots: Iterator[int] = iter(_indexes(capacity)[: self.made])
         self.values: list[bytes | _Empty | None] = [EMPTY] * self.made
         self.keys: list[bytes | None] | None = None
@@ -188,41 +183,40 @@ class Batch(Completion):
         self.holes: tuple[int, ...] = ()
         self.weighed = self.weighed_bytes = self.slot_bytes = 0
         self.reserved_bytes = self.object_bytes = 0
-        # Sending; the producer core alone touches these.
+        # Send state, changed only on the I/O thread.
         self.opened_ms, self.deadline_ms = opened_ms, 0
         self.empty_since_ms: int | None = None
-        self.known = self.hurried = False  # known: the core has heard of it
+        self.known = self.hurried = False  # registered: the sender has seen this batch
         self.body: EncodedRecords | None = None
         self.payload: bytes = b""
-        self.base_sequence = self.place = -1  # place: its number among its partition's sent ones
+        self.base_sequence = self.place = -1  # send_index: position in send order
         self.outstanding = False
         self.carrier: Request | None = None
-        """The request that carries it, while `outstanding`."""
+        """The produce request that contains this batch, while `outstanding` is True."""
         self.sent_ms = -1
-        """When the last attempt left (monotonic clock); -1: none did."""
+        """Monotonic time of the last send attempt, or -1 if there was none."""
         self.unknown = False
-        """Whether an attempt left and got no answer: it may be stored, now or later."""
+        """True if an attempt had an unknown outcome, so the batch may be stored now or later."""
         self.overtaken = False
-        """Whether a batch behind it was acknowledged: it can be stored in order no more, except
-        that it is already."""
-        self.timer: TimedCall | None = None  # ends it at its deadline
-        # Outcome.
+        """True if a later batch was acknowledged, so storing this one now would break the order."""
+        self.timer: TimedCall | None = None  # fails the batch at its deadline
+        # Result.
         self.parts: tuple[tuple[Sequence[int], Batch], ...] = ()
-        """Batches it was split into, each with the places of its records, ascending."""
-        self.parent: Batch | None = None  # the batch it is a part of
+        """The batches this one was split into, each with its records' positions in this one."""
+        self.parent: Batch | None = None  # the batch that this one was split from
         super().__init__()
         self.owner = owner
         self.base_offset = NO_OFFSET
         self.timestamp = NO_TIMESTAMP
         self.error: RinglogError | None = None
 
-    # -- filling ----------------------------------------------------------------------------
+    # -- Filling --
 
     def taken(self) -> int:
-        """How many indexes were handed out so far."""
+        """Return the number of slots claimed so far."""
         if self.count >= 0:
             return self.count
-        slots = self.slots  # in one piece with the next line
+        slots = self.slots  # atomic section, with the next line
         made = self.made
         left: int = slots.__length_hint__()  # type: ignore[attr-defined]  # tuple iterator
         return made - left
@@ -230,11 +224,11 @@ class Batch(Completion):
     def put(
         self, value: bytes | None, key: bytes | None, headers: Headers, timestamp_ms: int
     ) -> int | None:
-        """Write a record into a slot that waits; any thread, without a lock.
+        """Write a record into a free slot. Lock-free and callable from any thread.
 
         Returns:
-            Its index; None: there is no slot, the record is too large for one, or needs a column
-            that the batch has not.
+            The slot index, or None if no slot is free, the record is too large for a slot, or it
+                needs a column that the batch does not have.
         """
         size_bytes = len(value) if value else 0
         if key is not None:
@@ -265,7 +259,7 @@ class Batch(Completion):
         headers: Headers,
         timestamp_ms: int,
     ) -> bool:
-        """Fill a slot that was taken; False: that came too late, the batch has left without it."""
+        """Fill a claimed slot. Return False if the batch was already sent without it."""
         try:
             if (keys := self.keys) is not None:
                 keys[index] = key
@@ -273,14 +267,14 @@ class Batch(Completion):
                 all_headers[index] = headers
             if (timestamps := self.timestamps) is not None:
                 timestamps[index] = timestamp_ms
-            # The value comes last: with it the slot counts as written.
+            # Write the value last, because it marks the slot as filled.
             self.values[index] = value
         except IndexError:
             return False
         return True
 
     def column(self, name: str) -> None:
-        """Make the column `keys`, `headers` or `timestamps`; by one thread at a time."""
+        """Create the column `keys`, `headers` or `timestamps` if needed. Not thread-safe."""
         if name == "keys" and self.keys is None:
             self.keys = [None] * self.made
         elif name == "headers" and self.headers is None:
@@ -289,12 +283,12 @@ class Batch(Completion):
             self.timestamps = [NO_TIMESTAMP] * self.made
 
     def extend(self, more: int) -> int | None:
-        """Make a slot for the caller, and up to `more` for whoever comes; by one thread at a time.
+        """Allocate one slot for the caller and up to `more` spare slots.
 
-        Call it when `slots` has nothing left.
+        Call this only when `slots` is exhausted, and from one thread at a time.
 
         Returns:
-            The caller's index; None: the batch takes no more.
+            The caller's slot index, or None if the batch is full or closed.
         """
         index = self.made
         end = min(index + 1 + more, self.capacity)
@@ -306,7 +300,7 @@ class Batch(Completion):
         keys: list[bytes | None] = [None] * new
         headers: list[Headers] = [()] * new
         timestamps = [NO_TIMESTAMP] * new
-        # From here on in one piece: the closer sees all of it or nothing.
+        # Atomic section from here on: a concurrent `close` sees all of the new slots or none.
         if self.closed:
             return None
         self.values += values
@@ -321,9 +315,9 @@ class Batch(Completion):
         return index
 
     def weigh(self) -> int:
-        """What the records so far take in memory; by one thread at a time.
+        """Return the memory used by the records so far. Call from one thread at a time.
 
-        One that a thread is about to write counts as the largest that may come so.
+        A slot that is claimed but not yet written counts as `slot_bytes`.
         """
         end = self.taken()
         if end > self.weighed:
@@ -334,7 +328,7 @@ class Batch(Completion):
     def _weigh(self, part: slice) -> int:
         values, keys, headers = self.values[part], self.keys, self.headers
         try:
-            size = sum(map(len, values))  # type: ignore[arg-type]  # what has no length raises
+            size = sum(map(len, values))  # type: ignore[arg-type]  # None and EMPTY raise TypeError
         except TypeError:
             size = sum(
                 self.slot_bytes if isinstance(value, _Empty) else len(value or b"")
@@ -356,19 +350,19 @@ class Batch(Completion):
         return size
 
     def close(self) -> None:
-        """Take no more records. Idempotent."""
+        """Stop accepting records. Idempotent."""
         self.closed = True
         if self.count < 0:
-            slots = self.slots  # in one piece with the next line
+            slots = self.slots  # atomic section, with the next line
             made = self.made
-            # One C call: no index is handed out between this count and the end.
+            # A single C call drains the iterator, so no slot can be claimed while it counts.
             self.count = made - len(list(slots))
 
     def take_columns(self, now_ms: int) -> Columns | None:
-        """The records, or None while a thread has taken a slot and not written it yet.
+        """Close the batch and return its records, or None if a claimed slot is still unwritten.
 
         Args:
-            now_ms: wall clock: the timestamp of records that were given none.
+            now_ms: Wall-clock time, used for records that have no timestamp.
         """
         self.close()
         values = self.values[: self.count]
@@ -378,9 +372,9 @@ class Batch(Completion):
         return self._columns(range(self.count), values, now_ms)
 
     def give_up_empty(self, now_ms: int) -> Columns:
-        """The records without the slots still empty, which become holes."""
+        """Return the records that were written, and turn the unwritten slots into holes."""
         values = self.values
-        # From here on a thread that comes back finds no slot to write to.
+        # A writer that resumes after this line gets an IndexError.
         self.values = []
         filled = [index for index in range(self.count) if values[index] is not EMPTY]
         self.holes = tuple(sorted(set(range(self.count)) - set(filled)))
@@ -397,7 +391,7 @@ class Batch(Completion):
                 now_ms if timestamps[index] == NO_TIMESTAMP else timestamps[index]
                 for index in indexes
             ]
-            # Kept for the metadata of deliveries.
+            # Keep the final timestamps for `RecordMetadata`.
             for index, moment in zip(indexes, times, strict=True):
                 timestamps[index] = moment
         return Columns(
@@ -408,7 +402,7 @@ class Batch(Completion):
         )
 
     def encode(self, columns: Columns, compression: Literal["lz4"] | None) -> int:
-        """Turn the records into bytes; returns how many the whole batch takes."""
+        """Encode the records and return the size of the whole batch in bytes."""
         self.body = encode_body(
             columns.values,
             keys=columns.keys,
@@ -420,44 +414,44 @@ class Batch(Completion):
         return self.body.batch_size_bytes
 
     def encoded(self) -> EncodedRecords:
-        """The encoded records, also after `seal`."""
+        """Return the encoded records. This also works after `seal`."""
         body = self.body
-        assert body is not None, "a batch is encoded before it is sent"
+        assert body is not None, "the batch has not been encoded"
         return structs.replace(body, data=self.payload[HEADER_SIZE:]) if self.payload else body
 
     def seal(self, payload: bytes) -> None:
-        """Take over the bytes to send; the records stay in memory once, in them."""
-        assert self.body is not None, "a batch is encoded before it is sealed"
+        """Store the final wire bytes, and drop the duplicate copy of the records in `body`."""
+        assert self.body is not None, "the batch has not been encoded"
         self.payload = payload
         self.body = structs.replace(self.body, data=b"")
 
     def free_records(self) -> None:
-        """Forget the records; the encoded body has them."""
+        """Release the unencoded keys, values and headers."""
         self.values = []
         self.keys = None
         self.headers = None
 
     def on_wait(self) -> None:
-        """Somebody waits: do not wait for more records."""
+        """Skip the linger time, because a caller is about to wait for this batch."""
         if (owner := self.owner) is not None:
             owner.hurry(self)
 
     @property
     def may_be_stored(self) -> bool:
-        """Whether an attempt has left, or is leaving, and nobody has said what became of it."""
+        """True if any send attempt has gone out and its outcome is unknown."""
         left = self.carrier is not None and self.carrier.sent
         return self.unknown or (self.outstanding and left)
 
     def cancel_deadline(self) -> None:
-        """Its time does not run out any more."""
+        """Cancel the delivery timeout."""
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None
 
-    # -- outcome ----------------------------------------------------------------------------
+    # -- Result --
 
     def offset_of(self, index: int) -> int:
-        """Offset of the record in slot `index`, or NO_OFFSET when none was assigned."""
+        """Return the offset of the record in slot `index`, or `NO_OFFSET` if it has none."""
         place = index - bisect_left(self.holes, index)
         if self.parts:
             part, place = self._in_part(place)
@@ -465,7 +459,7 @@ class Batch(Completion):
         return NO_OFFSET if self.base_offset < 0 else self.base_offset + place
 
     def error_of(self, index: int) -> RinglogError | None:
-        """What the record in slot `index` ended with, None for well."""
+        """Return the error of the record in slot `index`, or None if it succeeded."""
         if self.parts:
             part, place = self._in_part(index - bisect_left(self.holes, index))
             return part.error_of(place)
@@ -476,18 +470,18 @@ class Batch(Completion):
             found = bisect_left(places, place)
             if found < len(places) and places[found] == place:
                 return part, found
-        raise AssertionError("each record is in one of the parts")
+        raise AssertionError("the record is in none of the batch's parts")
 
     def timestamp_of(self, index: int) -> int:
-        """Milliseconds since 1970 of the record in slot `index`."""
+        """Return the timestamp of the record in slot `index`, in milliseconds since the epoch."""
         return self.timestamp if self.timestamps is None else self.timestamps[index]
 
     def finish(self, base_offset: int, error: RinglogError | None) -> None:
-        """Set the outcome, wake whoever waits, run the callbacks."""
+        """Set the result, wake the waiters and run the callbacks."""
         self.base_offset = base_offset
         self.error = error
         self.payload = b""
-        self.body = self.owner = None  # the second: V2 of `client.producer.delivery`
+        self.body = self.owner = None  # avoids a reference cycle through a `Delivery`
         self.free_records()
         self.complete()
         parent = self.parent
@@ -496,4 +490,4 @@ class Batch(Completion):
 
 
 NO_BATCH = Batch("", -1, 1, 0, ready=0)
-"""Has no slot, ever."""
+"""A placeholder batch that never has a free slot."""

@@ -1,17 +1,13 @@
-"""A producer's `buffer_memory`, and the line of those who wait for some of it.
+"""Account for a producer's `buffer_memory` and queue the sends that wait for space.
 
-Owns who gets room next. Must not know records or batches, nor whether a thread or a task waits.
+- Space is granted in FIFO order, to as many waiters as fit, and only those are woken. Urgent
+  tickets go to the front.
+- Granted space stays reserved for a ticket until it leaves the queue, for whatever reason.
+- After the buffer has filled up, waiters stay blocked until a whole batch fits or half the buffer
+  is free. Otherwise each response would admit a few records, which would be sent in tiny batches.
 
-Any thread calls it, amid a call of its own too, so it has no lock: `batch` says what "in one piece"
-means.
-
-Invariants:
-    ROM1 Room is granted in the order of coming, to as many as fit: nobody is woken in vain, and
-        nobody waits for a later one. Only who `is_urgent` goes first.
-    ROM2 What was granted is kept for its ticket until that leaves, whatever the reason; then the
-        next ones have it.
-    ROM3 Once somebody has found too little, nobody goes on before a whole batch would fit, or half
-        is free: else each answer would let a few records pass, and they would leave by themselves.
+Any thread may call the pool, even re-entrantly from a signal handler. It therefore uses atomic
+sections (see the `batch` module) instead of a lock.
 """
 
 from collections import OrderedDict
@@ -20,63 +16,72 @@ from ringlog.client.runtime.future import Waiter
 
 
 class Ticket:
-    """One `send` that waits for room."""
+    """A `send` call's entry in the queue for buffer space."""
 
     __slots__ = ("is_urgent", "keeps_order", "size_bytes", "waiter")
 
     def __init__(self, waiter: Waiter, *, keeps_order: bool = False) -> None:
         self.waiter = waiter
-        """Released when room is granted."""
+        """Released when space is granted."""
         self.keeps_order = keeps_order
-        """Whether no later record may pass it, not even into a slot that waits."""
+        """True if no later record may overtake this one, not even through a spare slot."""
         self.is_urgent = False
-        """Whether those in front may be waiting for its thread: what they were granted is free."""
+        """True if earlier waiters may be blocked by this thread, so this ticket may use their
+        space.
+        """
         self.size_bytes = 0
 
 
 class Room:
-    """See the module."""
+    """Tracks used buffer space and grants free space to waiting sends."""
 
     def __init__(self, size_bytes: int, batch_bytes: int) -> None:
         self.used_bytes = 0
-        """What batches count for. Whoever lowers it calls `grant`."""
-        # Not a dict: that finds its first key by going over all that were deleted.
+        """Bytes charged to batches. Call `grant` after lowering it."""
+        # A plain dict would scan all deleted entries to find its first key.
         self.asking: OrderedDict[Ticket, None] = OrderedDict()
         self.granted: dict[Ticket, None] = {}
         self.keeping_order = 0
-        """How many of both have `keeps_order`."""
+        """Number of queued or granted tickets that have `keeps_order` set."""
         self._granted_bytes = 0
         self._size_bytes = size_bytes
         self._batch_bytes = min(batch_bytes, size_bytes // 2)
-        """Never all: one record for a broker that is away would hold up those for the others."""
+        """Free space needed to resume after the buffer has filled up.
+
+        It is at most half the buffer, so that one record for an unreachable broker cannot block the
+        records for other brokers.
+        """
         self._is_short = False
         self._is_over = False
 
     @property
     def waiting(self) -> int:
-        """How many are in the line, with room or without."""
+        """Number of tickets that are queued or have been granted space."""
         return len(self.asking) + len(self.granted)
 
     @property
     def unused_bytes(self) -> int:
-        """What no batch counts for."""
+        """Bytes not charged to any batch, including those granted to tickets."""
         return self._size_bytes - self.used_bytes
 
     @property
     def free_bytes(self) -> int:
-        """What of that was not granted."""
+        """Bytes neither charged to a batch nor granted to a ticket."""
         return self._size_bytes - self.used_bytes - self._granted_bytes
 
     def has(self, ticket: Ticket | None) -> bool:
-        """Whether it is in the line, with room or without."""
+        """Return True if the ticket is queued or has been granted space."""
         return ticket in self.asking or ticket in self.granted
 
     def enter(self, ticket: Ticket, size_bytes: int, *, is_short: bool) -> None:
-        """Get in line, or back to its head if what was granted is gone. `is_short`: see ROM3."""
+        """Queue a ticket, at the front if it is urgent or has lost the space that it was granted.
+
+        `is_short` means that the buffer is full, so grants pause until a whole batch fits.
+        """
         is_first = ticket.is_urgent or ticket in self.granted
         self._remove(ticket)
         ticket.size_bytes = min(size_bytes, self._size_bytes)
-        # In one piece.
+        # Atomic section.
         self._is_short |= is_short
         self.keeping_order += ticket.keeps_order
         self.asking[ticket] = None
@@ -85,22 +90,23 @@ class Room:
         self.grant()
 
     def leave(self, ticket: Ticket) -> None:
-        """Its record is counted, or waits no more. Idempotent."""
+        """Remove a ticket whose record was added or whose wait was abandoned. Idempotent."""
         self._remove(ticket)
         self.grant()
 
     def end(self) -> None:
-        """Nobody is to wait any more."""
+        """Wake all current and future waiters, because the producer is closing."""
         self._is_over = True
         self.grant()
 
     def grant(self) -> None:
-        """Wake those whose turn it is."""
+        """Grant space to the tickets at the front of the queue and wake their waiters."""
         while self._grant_first():
             pass
 
     def _grant_first(self) -> bool:
-        # All in one piece, the waking of a thread too: Ctrl-C leaves nobody asleep with room.
+        # One atomic section, including the wake-up, so that Ctrl-C cannot leave a waiter asleep
+        # with granted space.
         for ticket in self.asking:
             unused_bytes = self._size_bytes - self.used_bytes
             kept_bytes = 0 if ticket.is_urgent else self._granted_bytes
@@ -118,7 +124,7 @@ class Room:
         return False
 
     def _remove(self, ticket: Ticket) -> None:
-        # In one piece.
+        # Atomic section.
         if ticket in self.granted:
             del self.granted[ticket]
             self._granted_bytes -= ticket.size_bytes

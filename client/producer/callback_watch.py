@@ -1,12 +1,12 @@
-"""Whether delivery callbacks hold up the IO thread, as the threads that wait for it see it.
+"""Detect delivery callbacks that block the I/O thread.
 
-Owns the waits that the IO thread cannot end while it is in a callback, and the words for that. Must
-not know what a batch holds, and ends none: its outcome stays open.
+A blocked I/O thread cannot expire batches, so threads that wait for a delivery would hang. They
+poll `CallbackWatch` instead. A wait without a timeout is abandoned only if the batch's deadline has
+passed and a single callback has been running for `delivery_timeout_ms`. A series of slow callbacks
+counts as progress. The batch itself stays pending.
 
-Invariants:
-    CBW1 A wait without a timeout is given up only behind the deadline of its batch, and only for
-         one and the same callback that has run for `delivery_timeout_ms`: many slow ones get on.
-    CBW2 For that only time in which somebody looked counts: a stopped process has not blocked.
+Only time covered by regular polls is counted, so a suspended process is not mistaken for a blocked
+callback.
 """
 
 from ringlog.client.errors import DeadlineExceeded
@@ -18,31 +18,34 @@ from ringlog.client.runtime.future import Completion
 LOOK_MS = 250
 
 BLOCKED_LEAST_MS = 1_000
-"""However short `delivery_timeout_ms` is: a busy machine keeps any thread waiting for a while."""
+"""Minimum time before a callback counts as blocked, since a busy machine can stall any thread."""
 
-_HINT = "a callback must not block, or need what a waiting thread holds: hand its work to a thread"
+_HINT = (
+    "callbacks must not block or take a lock that a waiting thread holds; move the work to "
+    "another thread"
+)
 
 Call = tuple[Completion, int]
-"""One run of one callback: whose it is, and how many come behind it."""
+"""Identifies a running callback by its batch and the number of callbacks queued after it."""
 
 
 class CallbackWatch:
-    """See the module. The IO thread sets `ending`; any thread may ask."""
+    """Tracks the running delivery callback. Updated by the I/O thread, readable by any."""
 
     def __init__(self, delivery_timeout_ms: int) -> None:
         self.ending: Completion | None = None
-        """What the IO thread is ending just now."""
+        """The batch that the I/O thread is completing."""
         self.timeout_ms = delivery_timeout_ms
         self._seen: tuple[Call | None, int, int] = (None, 0, 0)
-        """What ran at the last look, when that was, and for how long it has. One value: no lock."""
+        """The last poll's (callback, time, observed duration), in one tuple to avoid a lock."""
         self._asked: tuple[Call | None, int] = (None, 0)
-        """What `health` has found running, and when first."""
+        """The callback that `health` last found running, and when it first saw it."""
         self._held = (0, 0)
-        """From when to when callbacks last made a turn late."""
+        """Start and end of the last event-loop iteration that callbacks made late."""
 
     @property
     def call(self) -> Call | None:
-        """The callback that runs."""
+        """The running callback, or None."""
         ending = self.ending
         if ending is None or not ending.done or ending.told:
             return None
@@ -53,7 +56,7 @@ class CallbackWatch:
         return max(self.timeout_ms, BLOCKED_LEAST_MS)
 
     def is_blocked(self, now_ms: int) -> bool:
-        """Take a look: whether one callback has been seen to run for too long."""
+        """Poll the running callback and return True if it has been running for too long."""
         call = self.call
         before, looked_ms, held_ms = self._seen
         is_same = call is not None and call == before
@@ -62,7 +65,10 @@ class CallbackWatch:
         return held_ms >= self._patience_ms
 
     def wait(self, batch: Completion, opened_ms: int, timeout: float | None, *, told: bool) -> bool:
-        """Wait for the end of a batch, with `told` for its callbacks too; whether that came."""
+        """Wait for a batch to complete, and optionally for its callbacks to return.
+
+        Return False if the timeout expires or a callback has blocked the I/O thread.
+        """
         if timeout is not None:
             until_ms = monotonic_ms() + timeout * 1000
             if not batch.wait(timeout):
@@ -77,23 +83,24 @@ class CallbackWatch:
         return True
 
     def health(self, turn_ms: int, now_ms: int) -> Health | None:
-        """What is said when the turn that began at `turn_ms` is still at callbacks, and late."""
+        """Return a health report if callbacks are delaying the current event-loop iteration."""
         if self.call is None or now_ms - turn_ms < PATIENCE_MS:
             return None
         call, since_ms = self._asked
         if call != self.call:
             self._asked = _, since_ms = self.call, now_ms
-        # However seldom it is asked: to say so wrongly of a stopped process ends no wait.
+        # Also count the time between infrequent health checks. That can blame a callback for a
+        # suspended process, but it only affects the report and aborts no wait.
         is_stuck = self.is_blocked(now_ms) or now_ms - since_ms >= self._patience_ms
         return _health("stuck" if is_stuck else "waiting", turn_ms, now_ms)
 
     def on_called(self, turn_ms: int, now_ms: int) -> None:
-        """Callbacks of the turn that began at `turn_ms` have returned."""
+        """Record how long callbacks delayed the current event-loop iteration."""
         if now_ms - turn_ms >= PATIENCE_MS:
             self._held = turn_ms, now_ms
 
     def health_after(self, opened_ms: int, now_ms: int) -> Health | None:
-        """What is said of a batch whose time is up, when callbacks took most of that."""
+        """Return a health report for an expired batch if callbacks used most of its timeout."""
         from_ms, to_ms = self._held
         lost_ms = to_ms - max(from_ms, opened_ms)
         if now_ms - opened_ms < self.timeout_ms or 2 * lost_ms < self.timeout_ms:
@@ -102,16 +109,16 @@ class CallbackWatch:
 
 
 def _health(state: str, from_ms: int, to_ms: int) -> Health:
-    why = f"delivery callbacks have held up the client for {to_ms - from_ms} ms"
+    why = f"delivery callbacks have blocked the I/O thread for {to_ms - from_ms} ms"
     return Health(state, from_ms, why, _HINT)
 
 
 def held_up(open_records: int, callbacks: int = 0) -> DeadlineExceeded:
-    """What is said to whoever waited in vain while a callback ran."""
+    """Build the error for a wait that timed out while a delivery callback was running."""
     left = []
     if open_records:
-        left.append(f"{open_records} deliveries are still open, and may be stored")
+        left.append(f"{open_records} deliveries are still pending and may be stored")
     if callbacks:
         left.append(f"{callbacks} callbacks have not finished")
-    cause = "; ".join(["time is up while a delivery callback holds up the IO thread", *left])
+    cause = "; ".join(["timed out while a delivery callback was blocking the I/O thread", *left])
     return DeadlineExceeded(cause, hint=_HINT)

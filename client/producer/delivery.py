@@ -1,14 +1,15 @@
-"""`Delivery`, the handle of one record on its way, and what it gives in the end.
+"""`Delivery`, the future that `send` returns, and its result `RecordMetadata`.
 
-Owns the public shape of an outcome. Everything is computed from the batch when asked for, so
-that ending a batch costs the same for one record as for a thousand.
+Results are computed from the batch on demand, so completing a batch costs the same for one record
+as for a thousand.
 
-Invariants:
-    V1  A delivery ends exactly once: with metadata, or with an error that says what is known.
-        `DeliveryUnknown` is the only one after which the record may be stored. None is a plain
-        `DeadlineExceeded`: that says that a wait is over, and not the delivery.
-    V2  Deliveries are not seen by the garbage collector, for speed, so no cycle may lead through
-        one: a batch that has ended knows no producer, and its error is handed out as a copy.
+A delivery completes exactly once. `DeliveryUnknown` is the only error after which the record may be
+stored. A delivery never fails with a plain `DeadlineExceeded`, which means that only the caller's
+wait timed out.
+
+For speed, the garbage collector does not track deliveries, so no reference cycle may pass through
+one. A completed batch therefore drops its reference to the producer, and each caller gets a copy of
+the error.
 """
 
 from collections.abc import Callable
@@ -24,23 +25,23 @@ from ringlog.client.runtime.config import check_function, refuse_unrun
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
-    """Where a record was stored. `offset` is -1 with `acks=0`: it is not certain yet."""
+    """The location of a stored record. With `acks=0` the offset is not known and is -1."""
 
     topic: str
     partition: int
     offset: int
     timestamp: int
-    """Milliseconds since 1970."""
+    """The record's timestamp, in milliseconds since the Unix epoch."""
 
 
 def failure(batch: Batch, index: int) -> RinglogError | None:
-    """The error that a record has ended with, for one caller to keep or raise (V2)."""
+    """Return a copy of the error of the record in slot `index`, or None if it succeeded."""
     error = batch.error_of(index)
     return None if error is None else own_copy(error)
 
 
 def outcome(batch: Batch, index: int) -> RecordMetadata:
-    """What became of a record whose batch has ended. Raises the error it ended with."""
+    """Return the metadata of a record in a completed batch, or raise its error."""
     if (error := failure(batch, index)) is not None:
         raise error
     return RecordMetadata(
@@ -49,33 +50,37 @@ def outcome(batch: Batch, index: int) -> RecordMetadata:
 
 
 def state(batch: Batch, index: int) -> str:
-    """The same for a person, of a batch that has ended or not."""
+    """Describe a record's delivery state for `repr`."""
     if not batch.done:
         return "open"
     if (error := batch.error_of(index)) is not None:
         return f"failed, {error.code}: {error.cause}"
     if (offset := batch.offset_of(index)) == NO_OFFSET:
-        return "taken by the leader, not known to be stored"
+        return "accepted by the leader, storage unconfirmed"
     return f"stored at offset {offset}"
 
 
 def not_ended(timeout: float | None) -> DeadlineExceeded:
-    """What is said to whoever waited for a delivery in vain."""
+    """Build the error for a wait that timed out before the delivery completed."""
     return DeadlineExceeded(
-        f"the delivery did not end within {timeout} s; it is still open",
+        f"the delivery did not complete within {timeout} s and is still pending",
         hint="wait again, or lower delivery_timeout_ms",
     )
 
 
 def call_at_end(batch: Batch, callback: Callable[[], object]) -> None:
-    """Call back once it has ended. Raises ClientForked where it never will."""
+    """Run `callback` when the batch completes.
+
+    Raises:
+        ClientForked: The batch belongs to the parent process and will never complete here.
+    """
     if (owner := batch.owner) is not None and owner.forked:
         raise forked_error()
     batch.add_callback(callback)
 
 
 def _wait(batch: Batch, timeout: float | None) -> None:
-    """Until it has ended. Raises DeadlineExceeded."""
+    """Block until the batch completes, or raise `DeadlineExceeded`."""
     if (owner := batch.owner) is None:
         if not batch.wait(timeout):
             raise not_ended(timeout)
@@ -84,7 +89,7 @@ def _wait(batch: Batch, timeout: float | None) -> None:
 
 
 class Delivery(msgspec.Struct, gc=False, eq=False):
-    """The handle that `send` returns."""
+    """A future for the result of one `send` call."""
 
     batch: Batch
     index: int
@@ -94,22 +99,24 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         return f"<Delivery to {batch.topic}-{batch.partition}: {state(batch, self.index)}>"
 
     def done(self) -> bool:
-        """Whether it has ended, well or not."""
+        """Return True if the delivery has succeeded or failed."""
         return self.batch.done
 
     def result(self, timeout: float | None = None) -> RecordMetadata:
-        """Wait for the end; the batch is sent at once.
+        """Wait for the delivery to complete and return the record's metadata.
+
+        Waiting makes the producer send the record's batch without lingering.
 
         Args:
-            timeout: seconds; None waits for `delivery_timeout_ms` at most, and beyond it only
-                while callbacks hold up the IO thread, none of them for as long as that.
+            timeout: Seconds to wait. None waits up to `delivery_timeout_ms`, or longer if callbacks
+                delay the I/O thread, unless a single callback blocks for that long.
 
         Raises:
-            DeliveryExpired: it has ended, for lack of time; the record is definitely not stored.
-            DeliveryUnknown: it has ended, and no answer came; the record may be stored.
-            DeadlineExceeded: only this wait is over; it goes on, and the record may yet be stored.
-                Catch the two above first: they are its subclasses. `exception` raises this alone.
-            RinglogError: any other: the record is definitely not stored.
+            DeliveryExpired: The delivery timed out. The record is definitely not stored.
+            DeliveryUnknown: The delivery failed with an unknown outcome. The record may be stored.
+            DeadlineExceeded: Only this wait timed out, and the record may still be stored. The two
+                errors above are subclasses of this one, so catch them first.
+            RinglogError: Any other error means that the record is definitely not stored.
         """
         batch = self.batch
         if not batch.done:
@@ -117,18 +124,24 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         return outcome(batch, self.index)
 
     def exception(self, timeout: float | None = None) -> RinglogError | None:
-        """Wait for the end; the error it ended with, or None. Raises DeadlineExceeded."""
+        """Wait for the delivery to complete and return its error, or None on success.
+
+        Raises:
+            DeadlineExceeded: The wait timed out and the delivery is still pending.
+        """
         if not self.batch.done:
             _wait(self.batch, optional_timeout(timeout))
         return failure(self.batch, self.index)
 
     def add_done_callback(self, callback: Callable[["Delivery"], object]) -> None:
-        """Call `callback(delivery)` once it has ended; at once when it has.
+        """Call `callback(delivery)` when the delivery completes, or now if it already has.
 
-        Runs on the client's IO thread, which it holds up: hand longer work to another thread.
-        An exception it raises is logged. `flush` and `close` wait for it, `result` does not. It
-        cannot wait itself: its `send` raises InvalidArgument where the buffer is full, or this
-        producer has not sent to that topic yet.
+        The callback runs on the client's I/O thread and blocks it, so pass slow work to another
+        thread. Exceptions that it raises are logged. `flush` and `close` wait for callbacks, but
+        `result` does not.
+
+        A callback cannot wait for the producer. If it calls `send` when the buffer is full, or for
+        a topic that this producer has not used yet, `send` raises `InvalidArgument`.
         """
         check_function("callback", callback)
         call_at_end(self.batch, lambda: refuse_unrun("callback", callback(self)))

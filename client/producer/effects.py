@@ -1,7 +1,4 @@
-"""What the producer core asks of whoever drives it.
-
-Owns names only; `producer_core` says when and why.
-"""
+"""Actions that the I/O-free `Sender` returns for `ProducerAgent` to perform."""
 
 from typing import NamedTuple
 
@@ -13,7 +10,7 @@ from ringlog.client.protocol.messages import ProduceRequest
 
 
 class Produce(NamedTuple):
-    """Send these batches to a broker, once; none: it is a receipt."""
+    """Send a produce request to a broker, without retries. A probe has no batches."""
 
     broker_id: int
     body: ProduceRequest
@@ -23,30 +20,30 @@ class Produce(NamedTuple):
 
 
 class Withdraw(NamedTuple):
-    """Wait for the answer of a request no more: whoever it was sent to leads no longer."""
+    """Stop waiting for the response to a request, because its broker is no longer the leader."""
 
     carrier: Request
 
 
 class WantProducerId(NamedTuple):
-    """Ask any broker for a producer id."""
+    """Request a producer ID from any broker."""
 
 
 class WantMetadata(NamedTuple):
-    """Ask for metadata of these topics."""
+    """Refresh the metadata of these topics."""
 
     topics: tuple[str, ...]
 
 
 class Closed(NamedTuple):
-    """A batch takes no more records and holds this many bytes."""
+    """Update the buffer space charged to a batch that has just been encoded."""
 
     batch: Batch
     size_bytes: int
 
 
 class Ended(NamedTuple):
-    """A batch has ended, well when `error` is None."""
+    """Complete a batch. `error` is None on success."""
 
     batch: Batch
     base_offset: int

@@ -1,19 +1,8 @@
-"""What is said of records that did not get through.
+"""Build the errors for failed deliveries and log them at a limited rate.
 
-Owns the words, and which of several reasons is the one to name. Must not know when a batch ends.
-
-Invariants:
-    DE1 A partition that nobody leads is named with what a broker says of it: that tells more than
-        the connection that failed.
-
-What the log hears of deliveries that failed.
-
-Owns the counts, and when they are told. Must not know batches, or the clock.
-
-Invariants:
-    FLG1 However many fail, the log hears of each topic and kind of error once a minute.
-    FLG2 The numbers add up: each record is in one line, within a minute or when its producer ends.
-         For a program that looks at no delivery these lines are all there is.
+`FailureLog` writes at most one line per minute for each topic and error type. Every failed record
+is counted in exactly one line, within a minute or when the producer closes. For an application that
+ignores its deliveries, these lines are the only sign of lost records.
 """
 
 import logging
@@ -35,7 +24,11 @@ from ringlog.client.runtime.log_throttle import EVERY_MS
 
 
 def too_late(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> DeadlineExceeded:
-    """The deadline of a batch has passed."""
+    """Build the error for a batch whose delivery timeout has expired.
+
+    A broker's explanation of a missing leader is preferred to a connection error, because it is
+    more informative.
+    """
     waited_ms = now_ms - batch.opened_ms
     return DeadlineExceeded(
         f"{batch.topic}-{batch.partition}: not delivered within {waited_ms} ms"
@@ -45,29 +38,32 @@ def too_late(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> 
 
 
 def lost_its_place(lane: Lane, acks: int) -> OutOfOrderSequence:
-    """A batch was refused, and one behind it is stored."""
-    remedy = "" if acks == ACKS_ALL else "; acks='all' loses nothing"
+    """Build the error for a rejected batch that cannot be retried because a later one is stored."""
+    remedy = "" if acks == ACKS_ALL else "; use acks='all' to prevent this"
     return OutOfOrderSequence(
-        f"{lane.topic}-{lane.partition}: the records were refused while later ones were stored, by "
-        "a leader that had lost what came before; they are definitely not stored",
+        f"{lane.topic}-{lane.partition}: a leader that had lost earlier records "
+        "rejected this batch but stored later ones; the records are definitely not "
+        "stored",
         hint=f"send them again if their order does not matter{remedy}",
     )
 
 
 def cut_short() -> ClientClosed:
-    """A batch was on its way when a round was cut short, and cannot be sent again."""
-    return ClientClosed("the connection was closed: a signal handler raised amid the client's work")
+    """Build the error for a batch that cannot be resent after a signal handler raised."""
+    return ClientClosed(
+        "the connection was closed because a signal handler raised an exception inside the client"
+    )
 
 
 def expired(error: DeadlineExceeded) -> DeliveryExpired:
-    """A batch ends for lack of time, and no attempt can have stored it."""
+    """Convert a timeout to `DeliveryExpired`, for a batch that is definitely not stored."""
     return DeliveryExpired(error.cause, hint=error.hint)
 
 
 def outcome_unknown(error: RinglogError) -> DeliveryUnknown:
-    """A batch ends with `error`, and nobody has said what became of an attempt."""
+    """Convert an error to `DeliveryUnknown`, for a batch that may be stored."""
     return DeliveryUnknown(
-        f"{error.cause}; what became of an attempt is not known",
+        f"{error.cause}; the outcome of a send attempt is unknown",
         hint="the records may be stored: read the topic before sending them again",
     )
 
@@ -81,9 +77,9 @@ def _reason(lane: Lane, batch: Batch, metadata: MetadataCache, now_ms: int) -> s
     if lane.awaits_connection:
         return f": no connection to broker {lane.sent_to}"
     if batch.outstanding or (lane.awaits_answer and lane.waits_for == NO_LEADER):
-        return f": no answer from broker {lane.sent_to}"
+        return f": no response from broker {lane.sent_to}"
     if lane.waits_for != NO_LEADER:
-        return f": they stood behind what was on its way to broker {lane.waits_for}"
+        return f": queued behind earlier requests to broker {lane.waits_for}"
     return ""
 
 
@@ -95,31 +91,35 @@ class _Untold:
     due_ms: int
     records: int = 0
     last: str = ""
-    """Not the error itself: once it is raised it holds frames, and with them the producer."""
+    """Text of the latest error. The error itself would keep the producer alive via its traceback.
+    """
 
 
 class FailureLog:
-    """One per producer, on its IO thread. Times are of the monotonic clock."""
+    """Rate-limited log of failed deliveries. Runs on the I/O thread and uses monotonic time."""
 
     def __init__(self) -> None:
         self._untold: dict[tuple[str, type[RinglogError]], _Untold] = {}
-        """In the order in which they are due."""
+        """Failures not logged yet, by topic and error type, in order of due time."""
 
     def note(
         self, topic: str, partition: int, records: int, error: RinglogError, now_ms: int
     ) -> None:
-        """So many have failed."""
+        """Log failed records now, or add them to the next summary for this topic and error type."""
         untold = self._untold.get((topic, type(error)))
         if untold is None:
             self._untold[topic, type(error)] = _Untold(now_ms + EVERY_MS)
-            text = "%d record(s) to %s-%d (any more are summed up within a minute): %s"
+            text = (
+                "failed to deliver %d record(s) to %s-%d (further failures are summarized "
+                "each minute): %s"
+            )
             log.warning(text, records, topic, partition, error)
         else:
             untold.records += records
             untold.last = str(error)
 
     def tell_due(self, now_ms: int) -> int | None:
-        """Tell what has waited its minute; returns when to call again, None: after a `note`."""
+        """Log the summaries that are due. Return when the next one is due, or None."""
         while self._untold:
             key, untold = next(iter(self._untold.items()))
             if untold.due_ms > now_ms:
@@ -131,7 +131,7 @@ class FailureLog:
         return None
 
     def tell_all(self) -> None:
-        """The producer ends."""
+        """Log all remaining summaries when the producer closes."""
         left, self._untold = self._untold, {}
         for (topic, _), untold in left.items():
             if untold.records:
@@ -139,4 +139,9 @@ class FailureLog:
 
 
 def _tell(topic: str, untold: _Untold) -> None:
-    log.warning("%d more record(s) to %s, the last of them: %s", untold.records, topic, untold.last)
+    log.warning(
+        "failed to deliver %d more record(s) to %s; last error: %s",
+        untold.records,
+        topic,
+        untold.last,
+    )

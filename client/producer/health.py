@@ -1,17 +1,14 @@
-"""What a producer says of itself.
+"""Derive a producer's health from its pending batches and its last failure.
 
-Owns the judgement over batches that have not ended, and over the last one that ended badly. Must
-not know threads or requests: it only reads, and may be asked while others write.
+- The state is `ok` only if no pending batch is known to have a problem.
+- A failed delivery is reported until another one succeeds, because a producer that rarely sends
+  usually has nothing pending. Errors caused by the record itself are not reported.
+- A failure is forgotten after a minute. Otherwise an application that gets no traffic while it is
+  unhealthy could never recover.
+- A full disk is `stuck` even though the records are retried, because an operator has to act.
+- `since_ms` is the start of the outage, not the time of the batch that is affected now.
 
-Invariants:
-    PH1 `ok` is said only when every batch gets on as far as is known.
-    PH2 What a batch ended badly for is said until another one gets through: who sends seldom has
-        none under way when asked. Not so where the records were at fault: others may get through.
-    PH3 After a minute without another failure that is no news any more: where traffic is kept away
-        by it, nothing could get through and end it.
-    PH4 A full disk is `stuck`, though records are sent again: somebody has to make room. It is said
-        before whatever only waits.
-    PH5 Trouble dates from the beginning of its outage, not from the batch that has it now.
+These functions only read state, and may run while the I/O thread changes it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,7 +28,7 @@ from ringlog.client.network.requests import PATIENCE_MS
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.partition_queue import Lane
 
-_NOBODY = "no broker gives a producer id: look at `ringlog cluster status`"
+_NOBODY = "no broker has assigned a producer id; check `ringlog cluster status`"
 
 _OF_THE_RECORDS = (BatchTooLarge, InvalidTimestamp, RecordTooLarge)
 
@@ -43,14 +40,14 @@ def producer_health(
     now_ms: int,
     otherwise: Health,
 ) -> Health:
-    """Judge what is under way: the worst, then the oldest. Times are of the monotonic clock.
+    """Return the most severe problem among the pending batches, the oldest in case of a tie.
 
     Args:
-        batches: those that have not ended.
-        lanes: their partitions.
-        metadata: who leads them.
-        now_ms: the time.
-        otherwise: what is said when all of them get on.
+        batches: The pending batches.
+        lanes: The partition queues, by topic and partition.
+        metadata: The cached partition leaders.
+        now_ms: Monotonic time.
+        otherwise: The result if no batch has a problem.
     """
     found: dict[Lane, Health] = {}
     for batch in batches:
@@ -65,14 +62,14 @@ def producer_health(
 
 
 def state_of(trouble: RinglogError) -> str:
-    """What it means that records are held up by something that is tried again (PH4)."""
+    """Return the health state for an error that the producer is retrying."""
     return "stuck" if isinstance(trouble, DiskFull) else "waiting"
 
 
 def health_after(
     batch: Batch, error: RinglogError, lane: Lane, metadata: MetadataCache, now_ms: int
 ) -> Health | None:
-    """What the bad end of a batch says of those to come (PH2); None: nothing."""
+    """Return the health to report after a batch fails, or None if its records were the cause."""
     if isinstance(error, _OF_THE_RECORDS):
         return None
     if isinstance(error, DeadlineExceeded):
@@ -89,17 +86,19 @@ def _health(state: str, batch: Batch, trouble: RinglogError) -> Health:
 def _trouble(batch: Batch, lane: Lane, metadata: MetadataCache, now_ms: int) -> RinglogError | None:
     if metadata.leader(batch.topic, batch.partition) == NO_LEADER:
         known = metadata.trouble(batch.topic, batch.partition) or lane.last_error
-        return known or LeaderNotAvailable("no leader is known", hint="it is looked up again")
+        return known or LeaderNotAvailable(
+            "no leader is known", hint="the producer is refreshing its metadata"
+        )
     if (error := lane.trouble(now_ms)) is not None:
         return error
-    if batch.sent_ms < 0:  # `place` comes a moment before it, and another thread may ask then
+    if batch.sent_ms < 0:  # not `send_index`, which the I/O thread sets slightly earlier
         waited_ms = now_ms - batch.opened_ms
         if lane.in_flight or waited_ms < PATIENCE_MS:
             return None
         if (broker_id := lane.waits_for) != NO_LEADER:
             return DeadlineExceeded(
-                f"for {waited_ms} ms behind what is on its way to broker {broker_id}",
-                hint="the link to it is slow, or that broker hangs",
+                f"queued for {waited_ms} ms behind earlier requests to broker {broker_id}",
+                hint="the network is slow, or the broker is not responding",
             )
         return DeadlineExceeded(f"nothing could be sent for {waited_ms} ms", hint=_NOBODY)
     waited_ms = now_ms - batch.sent_ms
@@ -108,9 +107,10 @@ def _trouble(batch: Batch, lane: Lane, metadata: MetadataCache, now_ms: int) -> 
     if lane.awaits_connection:
         return DeadlineExceeded(
             f"no connection to broker {lane.sent_to} for {waited_ms} ms",
-            hint="the reason is known when this attempt ends, within connect_timeout_ms",
+            hint="the cause will be reported when the connection attempt ends, within "
+            "connect_timeout_ms",
         )
     return DeadlineExceeded(
-        f"no answer from broker {lane.sent_to} for {waited_ms} ms",
-        hint="it is sent again once the connection ends, or another broker leads",
+        f"no response from broker {lane.sent_to} for {waited_ms} ms",
+        hint="the batch will be retried when the connection closes or the leader changes",
     )

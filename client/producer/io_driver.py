@@ -1,17 +1,14 @@
-"""The producer core on the IO thread: events in, effects carried out.
+"""Run the `Sender` on the I/O thread: feed it events and perform the effects that it returns.
 
-Owns the bridge between core, session and accumulator. Decides nothing but PA4; must not know zmq
-or what users see.
-
-Invariants:
-    PA1 The core is touched by the IO thread alone; other threads only post to it.
-    PA2 A batch's room is given back after its outcome is set, so that whoever waits for room and
-        whoever waits for the outcome see the same.
-    PA3 Failures are counted for the log before callbacks run: one of those may never return.
-    PA4 When a batch's time ends on a link that is at work, those for that broker that have used
-        half of theirs end too. Else the oldest would always be next, and always end on its way.
-    PA5 An answer with metadata costs nothing for topics that are at rest and that it does not
-        name, unless it says that one is deleted.
+- Only the I/O thread changes the sender. Other threads post events to it.
+- A batch's buffer space is released after its result is set, so a thread that is woken by the free
+  space also sees the result.
+- Failures are counted for the log before callbacks run, because a callback may never return.
+- When a batch expires on a connection that works but is too slow, the other batches for that broker
+  that have used half their timeout expire too. Otherwise the oldest batch would always be sent next
+  and always expire in transit.
+- A metadata response costs nothing for idle topics that it does not mention, unless it reports a
+  deleted topic.
 """
 
 import contextlib
@@ -47,7 +44,7 @@ from ringlog.client.runtime.backoff import Backoff
 
 
 class ProducerAgent:
-    """See the module."""
+    """Connects the sender to the network client and the accumulator."""
 
     def __init__(
         self,
@@ -57,31 +54,31 @@ class ProducerAgent:
         rng: random.Random,
         wall_ms: Callable[[], int],
     ) -> None:
-        """Make the core; it is driven from the first opened batch on.
+        """Create the agent and its sender.
 
         Args:
-            client: drives this agent.
-            config: the producer's settings.
-            topics: topics in use, kept up to date with the metadata.
-            rng: for jitter.
-            wall_ms: milliseconds since 1970.
+            client: The client whose event loop runs this agent.
+            config: The producer's settings.
+            topics: The topics in use. The agent updates them when the metadata changes.
+            rng: Source of backoff jitter.
+            wall_ms: Returns the time in milliseconds since the Unix epoch.
         """
         self.max_message_bytes = 0
-        """Payload limit of the brokers, as they last said it; 0: none has."""
+        """The message size limit that the brokers last reported, or 0 if it is not known yet."""
         self.is_connected = False
-        """Whether those that said it are still there: a broker may come back with another."""
+        """True if `max_message_bytes` is current. A broker may restart with a different limit."""
         self.accumulator: Accumulator | None = None
         self.failure: RinglogError | None = None
-        """Why the client ended."""
+        """The error with which the client stopped."""
         self.forked = False
-        """Whether this is a child's copy, in which no batch ends."""
+        """True in a forked child, where no batch will ever complete."""
         self.watch = CallbackWatch(config.delivery_timeout_ms)
         self.well_ms = 0
-        """When a batch was last acknowledged (monotonic clock); 0: never."""
+        """Monotonic time of the last acknowledgement, or 0 if there was none."""
         self._outage = Outage()
-        """Of all partitions: records without a key go from one to the next."""
+        """The outage across all partitions, needed because keyless records switch partitions."""
         self.changed = client.session.metadata.watch()
-        """Topics to bring up to date at the next answer with metadata (PA5). IO thread."""
+        """Topics to update after the next metadata response. Used only on the I/O thread."""
         self._client = client
         self._config = config
         self._topics = topics
@@ -89,7 +86,7 @@ class ProducerAgent:
         self._seen_answers = 0
         self._failures = FailureLog()
         self._now_ms = self._turn_wall_ms = 0
-        """Of the last turn."""
+        """Monotonic and wall-clock time of the last event-loop iteration."""
         self._new_core = partial(
             ProducerCore,
             config,
@@ -100,30 +97,31 @@ class ProducerAgent:
         )
         self._core = self._new_core()
 
-    # -- any thread -------------------------------------------------------------------------
+    # -- Called from any thread --
 
     def opened(self, batch: Batch) -> None:
-        """A batch takes records."""
+        """Notify the sender of a new batch."""
         self._client.post(lambda now_ms: self._core.on_opened(batch, now_ms))
 
     def hurry(self, batch: Batch) -> None:
-        """Send `batch` as soon as may be: a thread is about to wait for it."""
+        """Send `batch` without lingering, because a thread is about to wait for it."""
         self._client.refuse_io_thread("waiting for a delivery")
-        # Its turn to end comes behind the callbacks of others, and it may be stored.
+        # A closing client still completes the batch, after the callbacks of earlier batches.
+        # Raising here would report a failure for a record that may be stored.
         with contextlib.suppress(ClientClosed):
             self._client.post(lambda now_ms: self._core.on_hurry(batch, now_ms))
 
     def hurry_all(self) -> None:
-        """Send everything as soon as may be."""
+        """Send all open batches without lingering."""
         self._client.post(lambda _: self._core.on_hurry_all())
 
     def short(self) -> None:
-        """A thread is about to wait for room: send everything."""
+        """Send all open batches, because a thread is about to wait for buffer space."""
         self._client.refuse_io_thread("send() with a full buffer")
         self.hurry_all()
 
     def health(self, batches: list[Batch], now_ms: int, since_ms: int) -> Health:
-        """How `batches`, which have not ended, get on; see `producer_health`."""
+        """Return the producer's health, given its live batches."""
         if (held := self.watch.health(self._now_ms, now_ms)) is not None:
             return held
         batches = [batch for batch in batches if not batch.done]
@@ -133,13 +131,13 @@ class ProducerAgent:
         return found if found is otherwise else self._outage.dated(found)
 
     def unanswered(self, error: RinglogError, now_ms: int) -> None:
-        """No broker told of a topic, or had room to make it: a record could not even be taken."""
+        """Record an outage when a topic lookup fails on an unreachable broker or a full disk."""
         self._outage.failed(Health(state_of(error), now_ms, error.cause, error.hint), now_ms)
 
-    # -- the IO thread ----------------------------------------------------------------------
+    # -- Called from the I/O thread --
 
     def turn(self, now_ms: int) -> int | None:
-        """Drive the core; see `connection.Agent`."""
+        """Run the sender for one event-loop iteration and return its next deadline."""
         self._now_ms = now_ms
         core, session = self._core, self._client.session
         if (limit_bytes := session.max_message_bytes) is not None:
@@ -187,7 +185,7 @@ class ProducerAgent:
                 session.withdraw(carrier)
 
     def _note(self, batch: Batch, error: RinglogError | None, now_ms: int) -> None:
-        """Keep for `health` what became of a batch."""
+        """Record the result of a batch for health reporting."""
         lane = self._core.lanes[batch.topic, batch.partition]
         if error is None:
             self.well_ms = now_ms
@@ -202,7 +200,7 @@ class ProducerAgent:
             self._outage.failed(lane.outage.dated(found), now_ms)
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """The IO thread ends: so does every batch."""
+        """Fail all pending batches, because the I/O thread is stopping."""
         self.failure = error
         self._core.abandon(error)
         effects = self._core.take_effects()
@@ -213,7 +211,7 @@ class ProducerAgent:
                 self._ended(effect.batch, effect.base_offset, effect.error)
 
     def begin_anew(self) -> None:
-        """A round was cut short, and the session is a new one: so is the core. Idempotent."""
+        """Rebuild the sender after an exception interrupted the event loop. Idempotent."""
         accumulator, core = self._accumulator(), self._new_core()
         for batch in list(accumulator.live):
             _finish_begun(batch)
@@ -221,7 +219,7 @@ class ProducerAgent:
                 accumulator.ended(batch)
         accumulator.room.grant()
         for ticket in accumulator.room.granted:
-            ticket.waiter.release()  # a task's, who may be told twice
+            ticket.waiter.release()  # an asyncio waiter, so a second release is harmless
         core.take_over(self._core.lanes, accumulator.live)
         self._core, self._seen_answers, self.watch.ending = core, -1, None
 
@@ -233,7 +231,8 @@ class ProducerAgent:
 
         def on_done(answer: Answer, now_ms: int) -> None:
             is_late = isinstance(answer.error, DeadlineExceeded) and answer.sent
-            # The kernel counts as gone what lies in the buffers of a proxy.
+            # The request's own flag is not enough: the kernel counts data that is buffered in a
+            # proxy as sent.
             is_outrun = is_late and self._core.outlets[produce.broker_id].is_outrun(produce, now_ms)
             self._core.on_produced(produce, answer, now_ms)
             if request.outran or is_outrun:
@@ -253,13 +252,14 @@ class ProducerAgent:
         self._client.session.submit(request, now_ms)
 
     def _shed(self, broker_id: int, error: RinglogError, now_ms: int) -> None:
-        """Give up the older batches for a broker whose link is outrun (PA4)."""
+        """Fail the batches for a congested broker that have used half their delivery timeout."""
         soon_ms = now_ms + self._config.delivery_timeout_ms // 2
         for lane in self._core.lanes.values():
             batches = lane.unfinished
             is_for_it = broker_id in {lane.sent_to, lane.waits_for}
             if is_for_it and batches and batches[0].deadline_ms <= soon_ms:
-                # What has its sequence behind a gap would cross the link only to be refused.
+                # Also fail later batches that already have sequence numbers. The broker would
+                # reject them because of the gap.
                 numbered = len(lane.in_flight) if self._config.enable_idempotence else 0
                 for place, batch in enumerate(batches):
                     if place < numbered or batch.deadline_ms <= soon_ms:
@@ -288,7 +288,7 @@ class ProducerAgent:
         batch.finish(base_offset, error)
         self.watch.ending = None
         if has_callbacks:
-            # The one clock that can be read here; should it jump, only the words of `health` err.
+            # Only the wall clock is available here. A clock jump affects only the health report.
             took_ms = self._wall_ms() - self._turn_wall_ms
             self.watch.on_called(self._now_ms, self._now_ms + took_ms)
         if whole.done:
@@ -302,19 +302,19 @@ class ProducerAgent:
 
     def _update(self, name: str, view: TopicView | None) -> None:
         if view is None:
-            # Deleted: the next record looks it up again, and finds it made anew or gone.
+            # The topic was deleted. The next send looks it up again, in case it was recreated.
             if self._topics.pop(name, None) is not None:
                 self._accumulator().sticky.pop(name, None)
         elif (topic := self._topics.get(name)) is not None:
             topic.update(len(view.partitions), led(view))
 
     def _accumulator(self) -> Accumulator:
-        assert self.accumulator is not None, "set by the producer before the first batch"
+        assert self.accumulator is not None, "the accumulator has not been set"
         return self.accumulator
 
 
 def _finish_begun(batch: Batch) -> None:
-    """Go through with an end that was cut short."""
+    """Finish completing a batch if an exception interrupted its completion."""
     for _, part in batch.parts:
         _finish_begun(part)
     is_amid_finish = batch.body is None and batch.owner is None
@@ -325,5 +325,5 @@ def _finish_begun(batch: Batch) -> None:
 
 
 def led(view: TopicView) -> list[int]:
-    """The partitions that have a leader."""
+    """Return the partitions that have a leader."""
     return [partition for partition, row in enumerate(view.partitions) if row.leader != NO_LEADER]

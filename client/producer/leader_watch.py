@@ -1,17 +1,13 @@
-"""Lanes whose leader is gone or silent: when they need not wait, and for whom no more.
+"""Decide how a partition queue reacts when its leader fails, moves or stops responding.
 
-Owns the judgement, from metadata and time alone. Must not know what is sent, or how a batch ends.
+- After a leader fails, the producer keeps refreshing metadata until it learns of another one. A
+  batch therefore waits only for the election, not for its whole backoff.
+- Backoff ends as soon as a different broker is known to lead. A newer leader epoch resets the
+  backoff, since the failures belonged to the old leader.
+- A request is abandoned when it is `PATIENCE_MS` old and another broker leads in a newer epoch. The
+  old leader cannot commit anything more, and the new one recognizes duplicates.
 
-Invariants:
-    LW1 A lane whose leader failed wants metadata until another one is known: a batch waits for
-        the election, not for its own pause.
-    LW2 A pause ends when a leader is known that is not the one that failed. Pauses begin anew
-        under a newer epoch: what an older leader did does not count against it.
-    LW3 An answer is no longer waited for when it is `PATIENCE_MS` late and the partition has a
-        leader of a newer epoch: what the old one has not committed by now it never will, and the
-        new one knows what it has.
-
-Source: Raft section 8: a client that finds no leader tries others.
+See section 8 of the Raft paper for how clients find the leader.
 """
 
 from collections.abc import Iterable
@@ -28,67 +24,67 @@ from ringlog.client.protocol.messages import ACKS_ALL
 def follows(
     lane: Lane, batch: Batch, error: RinglogError, broker_id: int, metadata: MetadataCache
 ) -> bool:
-    """Whether the lane goes on at another leader at once, as broker `broker_id` says."""
+    """Apply the leader hint in a broker's error. Return True to retry without backoff."""
     route = AtLeader(lane.topic, lane.partition)
     is_known = learn(metadata, route, error, refused_by=broker_id)
     return is_known and _hops(lane, batch, error)
 
 
 def goes_on(lane: Lane, batch: Batch, error: RinglogError, metadata: MetadataCache) -> bool:
-    """Whether the lane goes on at another leader at once, as is known already."""
+    """Return True to retry without backoff because the metadata already names a new leader."""
     return lane.seeks_leader and has_moved(lane, metadata) and _hops(lane, batch, error)
 
 
 def _hops(lane: Lane, batch: Batch, error: RinglogError) -> bool:
     if batch is lane.in_flight[0]:
-        # One hop, whatever number of batches behind it was refused as well.
+        # Count one redirect, however many later batches were rejected along with the first.
         lane.hops += 1
     lane.last_error = error
     return lane.hops <= MAX_HOPS
 
 
 def has_moved(lane: Lane, metadata: MetadataCache) -> bool:
-    """Whether another broker leads than the one that failed the lane's last attempt."""
+    """Return True if the leader is now a different broker from the one that last failed."""
     leader = metadata.leader(lane.topic, lane.partition)
     return lane.refused_by != NO_LEADER and leader not in {NO_LEADER, lane.refused_by}
 
 
 def note_failure(lane: Lane, error: RinglogError, broker_id: int) -> None:
-    """An attempt at broker `broker_id` failed with what passes."""
+    """Record a retriable failure of a request to `broker_id`."""
     lane.refused_by = broker_id
     lane.seeks_leader = not isinstance(error, BrokerError) or error.refresh_metadata
     if isinstance(error, StaleTopic):
-        # A topic made anew knows nobody.
+        # A recreated topic has no producer state.
         lane.proven_ms = None
 
 
 def note_epoch(lane: Lane, metadata: MetadataCache, acks: int) -> None:
-    """See whether the leader is of a newer epoch than the lane knew (LW2), or the topic new."""
+    """Update the queue's state if the leader epoch has advanced or the topic was recreated."""
     view = metadata.topic(lane.topic)
     if view is not None and view.topic_uuid != lane.topic_uuid:
         if lane.topic_uuid:
-            # A topic made anew knows nobody, and counts its epochs from the start.
+            # A recreated topic has no producer state, and its leader epochs start again.
             lane.proven_ms, lane.leader_epoch = None, NO_EPOCH
         if not lane.awaits_answer:
-            # No sooner: what the old one acknowledges proves nothing either.
+            # Not earlier: a late acknowledgement from the old topic must be discounted too.
             lane.topic_uuid = view.topic_uuid
     epoch = metadata.leader_epoch(lane.topic, lane.partition)
     if epoch > lane.leader_epoch:
         lane.leader_epoch = epoch
         lane.failures = 0
         if acks != ACKS_ALL:
-            # It may not have what the leader before it has acknowledged alone.
+            # The new leader may lack batches that the old one acknowledged before replicating.
             lane.proven_ms = None
 
 
 def late_topics(lanes: Iterable[Lane], now_ms: int) -> tuple[str, ...]:
-    """Topics with a batch whose answer is late."""
+    """Return the topics that have a batch whose response is overdue."""
     late = {lane.topic for lane in lanes if _oldest_ms(lane, now_ms) >= PATIENCE_MS}
     return tuple(sorted(late))
 
 
 def given_up(lane: Lane, metadata: MetadataCache, now_ms: int) -> list[Request]:
-    """The requests of the lane that are waited for no longer (LW3)."""
+    """Return the overdue requests that were sent to a leader that has since been replaced."""
     leader = metadata.leader(lane.topic, lane.partition)
     epoch = metadata.leader_epoch(lane.topic, lane.partition)
     if leader == NO_LEADER or epoch <= lane.sent_epoch or leader == lane.sent_to:
@@ -100,6 +96,6 @@ def given_up(lane: Lane, metadata: MetadataCache, now_ms: int) -> list[Request]:
 
 
 def _oldest_ms(lane: Lane, now_ms: int) -> int:
-    """Age of the oldest attempt that is not answered; -1: there is none."""
+    """Return the age of the oldest request that awaits a response, or -1 if there is none."""
     sent = [batch.sent_ms for batch in lane.in_flight if batch.outstanding]
     return now_ms - min(sent) if sent else -1

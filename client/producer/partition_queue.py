@@ -1,25 +1,20 @@
-"""One partition on the sending side: batches in order, and their sequences.
+"""One partition's unfinished batches, with its producer ID, epoch and sequence numbers.
 
-Owns producer id, epoch and sequence numbers of one partition, and which batches stand where.
-Must not know time, metadata or requests.
+Batches move through three stages, always in the order in which they were opened:
 
-    open  (takes records)  ->  queue  (closed, never sent)  ->  in_flight  (has a sequence)
+    open (accepts records) -> pending (closed, not sent) -> in_flight (has a sequence number)
 
-Invariants:
-    L1  open, queue and in_flight hold the partition's unfinished batches in the order opened.
-    L2  In flight, sequences follow one another without a gap, in order, under one epoch; a batch
-        keeps its sequence over all its attempts under that epoch.
-    L3  A batch gets another sequence only when each of its attempts was answered, and refused: a
-        lost one may still arrive.
-    L4  A new epoch begins at sequence 0, and only when nothing in flight is in doubt.
-    L5  A batch that another one behind it has overtaken gets no new sequence: it would be stored
-        out of order. Only a log that forgot the producer, or a leader that had acknowledged alone
-        and lost it, lets that happen.
-    L6  `span`, from the oldest in flight to the newest sent and with those in between that are
-        acknowledged, is kept within what a broker remembers: however late the oldest is sent
-        again, it is recognised. Nothing new goes beyond it, and `to_resend` keeps to it.
+Idempotence follows KIP-98, and the client bumps its own epoch as in KIP-360:
 
-Source: KIP-98 (sequences), KIP-360 (an epoch is bumped by the client).
+- In-flight batches have consecutive sequence numbers in one epoch. A batch keeps its number for all
+  retries in that epoch.
+- A batch is renumbered only if every attempt was explicitly rejected, because a lost request may
+  still arrive. A new epoch starts at sequence 0, and only when no in-flight batch is in doubt.
+- A batch is never renumbered after a later one was acknowledged, because it would be stored out of
+  order. This can only happen if the log has forgotten the producer, or a leader has lost batches
+  that it acknowledged before replicating them.
+- `span` stays within the number of batches that a broker remembers per producer, so a retry of the
+  oldest batch is always recognized as a duplicate.
 """
 
 from collections import deque
@@ -34,15 +29,17 @@ from ringlog.storage.records.codec import EncodedRecords, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
 
 PROOF_MS = 60_000
-"""For this long after an acknowledgement a log is trusted to remember the producer. It forgets by
-count, when thousands of other producers have written since."""
+"""How long after an acknowledgement the broker is assumed to remember this producer.
+
+A broker forgets a producer only after thousands of others have written to the partition.
+"""
 
 MAX_EPOCH = 2**15 - 1
 _SEQUENCES = 2**31
 
 
 class Lane:
-    """See the module. Owned by the producer core."""
+    """The send state of one partition. Only the `Sender` changes it."""
 
     __slots__ = (
         "epoch",
@@ -74,7 +71,7 @@ class Lane:
     def __init__(self, topic: str, partition: int) -> None:
         self.topic = topic
         self.topic_uuid = b""
-        """Of the topic that `proven_ms` and `leader_epoch` are about."""
+        """UUID of the topic that `last_ack_ms` and `leader_epoch` refer to."""
         self.partition = partition
         self.open: Batch | None = None
         self.queue: deque[Batch] = deque()
@@ -83,114 +80,117 @@ class Lane:
         self.epoch = -1
         self.next_sequence = 0
         self.next_place = 0
-        """Counts batches as `next_sequence` counts records."""
+        """The `send_index` for the next batch."""
         self.new_epoch = False
-        """A sequence was used up by a batch that ended badly: go on under a new epoch."""
+        """True if a failed batch has left a gap in the sequence, so the epoch must be bumped."""
         self.proven_ms: int | None = None
-        """When a batch under this producer id was last acknowledged by this log, if ever."""
+        """Time of the last acknowledgement, or None if the leader may not know this producer."""
         self.outage = Outage(PARTITION_LULL_MS)
         self.failures = 0
-        """Failed attempts in a row; the pause before the next one grows with it."""
+        """Number of consecutive failed attempts, which determines the backoff."""
         self.hops = 0
-        """Leaders followed in a row without a pause or an acknowledgement."""
+        """Number of redirects followed since the last backoff or acknowledgement."""
         self.last_error: RinglogError | None = None
-        """What the last attempt failed with, until one succeeds."""
+        """The error of the last attempt. Cleared by a success."""
         self.look = SecondLook()
-        """At a partition without a leader."""
+        """Confirms a leaderless partition's error with fresh metadata before batches fail."""
         self.not_before_ms = 0
         self.refused_by = -1
-        """Broker that failed the last attempt: another leader need not wait for the pause."""
+        """The broker that failed the last attempt. Backoff ends early if another one leads."""
         self.seeks_leader = False
-        """Whether the last attempt failed because of where it was sent."""
+        """True if the last error suggests that the cached leader is wrong."""
         self.leader_epoch = -1
-        """Newest epoch of a leader that was heard of."""
+        """The newest leader epoch seen."""
         self.sent_to = -1
-        """Broker that the last attempt went to, which in `sent_epoch` led."""
+        """The broker that received the last attempt. It was the leader in `sent_epoch`."""
         self.sent_epoch = -1
         self.waits_for = -1
-        """Broker whose link has no room for its next batch."""
+        """The broker whose full send window is blocking the next batch, or -1."""
 
     @property
     def unfinished(self) -> list[Batch]:
-        """Every batch that has not ended, in the order opened."""
+        """All unfinished batches, oldest first."""
         return [*self.in_flight, *self.queue, *([self.open] if self.open is not None else [])]
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is closed and unfinished."""
+        """True if no batch is pending or in flight. There may be an open batch."""
         return not self.in_flight and not self.queue
 
     @property
     def span(self) -> int:
-        """Batches from the oldest in flight to the newest sent, acknowledged ones included."""
+        """Number of batches from the oldest in flight to the newest sent, even if acknowledged."""
         return self.next_place - self.in_flight[0].place if self.in_flight else 0
 
     @property
     def draining(self) -> bool:
-        """Whether answers are awaited before anything else may be sent.
+        """True if a retry is needed but must wait for outstanding responses.
 
-        When a batch has to be sent again, all behind it have failed or will: sending goes on
-        once every answer is in, from the first unfinished batch, in order.
+        When one batch fails, the later ones fail too. Sending resumes in order from the first
+        unfinished batch once all responses have arrived.
         """
         return self.awaits_answer and self.must_resend
 
     @property
     def awaits_answer(self) -> bool:
-        """Whether an attempt is under way."""
+        """True if any batch is waiting for a response."""
         return any(batch.outstanding for batch in self.in_flight)
 
     @property
     def must_resend(self) -> bool:
-        """Whether what is in flight has to be sent again, or numbered anew, before new batches."""
+        """True if in-flight batches must be retried or renumbered before new ones are sent."""
         return bool(self.in_flight) and (
             self.new_epoch or any(not batch.outstanding for batch in self.in_flight)
         )
 
     @property
     def in_doubt(self) -> bool:
-        """Whether a batch in flight may be stored without our knowing."""
+        """True if an in-flight batch may have been stored without being acknowledged."""
         return any(batch.unknown or batch.outstanding for batch in self.in_flight)
 
     @property
     def overtaken(self) -> list[Batch]:
-        """What is in flight and can be stored in order no more (L5)."""
+        """In-flight batches that precede an acknowledged batch and must not be renumbered."""
         return [batch for batch in self.in_flight if batch.overtaken]
 
     def to_resend(self, most: int) -> list[Batch]:
-        """What to send again first, of at most `most` places: a split may have made more."""
+        """Return the batches to retry, limited to a span of `most`.
+
+        Splitting can leave more batches in flight than the limit allows.
+        """
         oldest = self.in_flight[0]
         within = [batch for batch in self.in_flight if batch.place - oldest.place < most]
-        # One beyond that may arrive yet, once all before it are there, and push the oldest out:
-        # the parts, which were never sent, go when they fit or are the oldest.
+        # A batch in doubt beyond the limit could still arrive once all earlier ones are stored, and
+        # evict the oldest from the broker's duplicate check. In that case retry only the oldest.
         return within[:1] if any(one.unknown for one in self.in_flight[len(within) :]) else within
 
     def releases(self, batch: Batch, now_ms: int, linger_ms: int) -> bool:
-        """Whether the open batch need not wait for more records."""
+        """Return True if the open batch should be sent without waiting for more records."""
         return (
-            # Somebody waits for it,
+            # A caller is waiting for the batch,
             batch.hurried
-            # or nothing is under way,
+            # or no other batch is pending or in flight,
             or self.idle
-            # or it has waited long enough for more,
+            # or the linger time has passed,
             or now_ms - batch.opened_ms >= linger_ms
-            # or it can take no more.
+            # or the batch is full.
             or batch.taken() >= batch.capacity
         )
 
     def is_proven(self, now_ms: int) -> bool:
-        """Whether the log is known to know this producer."""
+        """Return True if a recent acknowledgement shows that the leader knows this producer."""
         return self.proven_ms is not None and now_ms - self.proven_ms < PROOF_MS
 
     def use_producer(self, producer_id: int, epoch: int) -> None:
-        """Begin under a producer id; what is in flight is numbered anew (L3 is the caller's)."""
+        """Switch producer ID and renumber the in-flight batches, which must not be in doubt."""
         self.producer_id = producer_id
         self.epoch = epoch
         self.proven_ms = None
         self._restart()
 
     def bump_epoch(self) -> bool:
-        """Begin the next epoch. False: there is none left, a new producer id is needed."""
-        assert not self.in_doubt, "a batch in doubt keeps its sequence"
+        """Start the next epoch. Return False if none is left and a new producer ID is needed."""
+        assert not self.in_doubt, "cannot renumber a batch that may be stored"
         assert self.producer_id != NO_PRODUCER_ID
         if self.epoch >= MAX_EPOCH:
             self.producer_id = NO_PRODUCER_ID
@@ -200,7 +200,7 @@ class Lane:
         return True
 
     def number(self, batch: Batch) -> None:
-        """Give a batch its place and its sequence, and make its bytes."""
+        """Assign a batch its send index and sequence number, and build its wire bytes."""
         body = batch.encoded()
         batch.place = self.next_place
         self.next_place += 1
@@ -210,7 +210,7 @@ class Lane:
         self._seal(batch, body)
 
     def stored(self, batch: Batch, now_ms: int) -> None:
-        """A batch in flight was acknowledged."""
+        """Remove an acknowledged batch and reset the retry state."""
         place = self.in_flight.index(batch)
         for earlier in self.in_flight[:place]:
             earlier.overtaken = True
@@ -222,20 +222,20 @@ class Lane:
         self.not_before_ms = 0
 
     def trouble(self, now_ms: int) -> RinglogError | None:
-        """Why the last attempt failed, unless the one behind it has left and is late by now."""
+        """Return the last attempt's error, or None if a retry was sent and is itself overdue."""
         first = next(iter(self.in_flight), None)
         is_past = first is not None and first.outstanding and now_ms - first.sent_ms >= PATIENCE_MS
         return None if is_past and not self.awaits_connection else self.last_error
 
     @property
     def awaits_connection(self) -> bool:
-        """Whether its oldest batch is in a request that has not left yet. For any thread."""
+        """True if the oldest batch's request has not been transmitted yet. Thread-safe."""
         first = next(iter(self.in_flight), None)
         carrier = first.carrier if first is not None and first.outstanding else None
         return carrier is not None and not carrier.sent
 
     def replace(self, batch: Batch, parts: Sequence[Batch]) -> None:
-        """Put parts that hold the same records in the place, and the sequences, of a batch."""
+        """Replace an in-flight batch with its parts, which take over its sequence numbers."""
         place = self.in_flight.index(batch)
         more = len(parts) - 1
         for later in self.in_flight[place + 1 :]:

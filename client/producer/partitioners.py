@@ -1,17 +1,10 @@
-"""Which partition a key belongs to.
+"""Partitioners, which map a record's key to a partition.
 
-Owns the three formulas and their names. Must not know topics or records. A formula never
-changes: it decides where the records of a key are, also those written by other clients.
+The built-in partitioners must never change, because they determine where a key's records are
+stored, including those written by other clients. `crc32` matches librdkafka's `consistent`
+partitioner, and `murmur2` matches Kafka's Java client.
 
-A callable of the application is one, too, once its results are checked.
-
-Invariants:
-    X1  The same key and number of partitions give the same partition in every process, on every
-        machine, for ever.
-    X2  The result is an `int` in [0, partitions), or an error names the callable and its result.
-
-Source: librdkafka's `consistent` (CRC-32), Kafka's Java client (murmur2, seed 0x9747b28c), the
-bucket formula of the queue API (md5).
+A custom partitioner is wrapped in a check that its result is a valid partition number.
 """
 
 import hashlib
@@ -23,7 +16,7 @@ from ringlog.client.errors import InvalidArgument, UnknownPartition
 from ringlog.client.runtime.config import as_int, check_function, refuse_unrun
 
 Partitioner = Callable[[bytes, int], int]
-"""(key, number of partitions) -> partition."""
+"""A function that takes a key and the number of partitions, and returns a partition."""
 
 PartitionerName = Literal["crc32", "murmur2", "md5"]
 
@@ -34,23 +27,23 @@ _R = 24
 
 
 def crc32_partition(key: bytes, partitions: int) -> int:
-    """CRC-32 of the key modulo the number of partitions."""
+    """Return the CRC-32 of the key modulo the number of partitions."""
     return zlib.crc32(key) % partitions
 
 
 def murmur2_partition(key: bytes, partitions: int) -> int:
-    """Murmur2 of the key, its sign bit cleared, modulo the number of partitions."""
+    """Return the key's murmur2 hash, without its sign bit, modulo the number of partitions."""
     return (murmur2(key) & 0x7FFFFFFF) % partitions
 
 
 def md5_partition(key: bytes, partitions: int) -> int:
-    """MD5 of the key, read as one big number, modulo the number of partitions."""
+    """Return the key's MD5 digest, as a big-endian integer, modulo the number of partitions."""
     digest = hashlib.md5(key, usedforsecurity=False).hexdigest()
     return int(digest, 16) % partitions
 
 
 def murmur2(data: bytes) -> int:
-    """Kafka's murmur2, as an unsigned 32-bit number."""
+    """Return Kafka's murmur2 hash as an unsigned 32-bit integer."""
     length = len(data)
     value = (_SEED ^ length) & _MASK
     whole = length & ~3
@@ -76,7 +69,11 @@ _NAMED: dict[str, Partitioner] = {
 
 
 def partitioner(chosen: str | Partitioner) -> Partitioner:
-    """The partitioner of that name, or the callable with a check. Raises InvalidArgument."""
+    """Return a built-in partitioner by name, or wrap a custom one to validate its results.
+
+    Raises:
+        InvalidArgument: The argument is neither a known name nor a usable callable.
+    """
     if not isinstance(chosen, str):
         if callable(chosen):
             check_function("partitioner", chosen)
@@ -84,8 +81,8 @@ def partitioner(chosen: str | Partitioner) -> Partitioner:
     elif chosen in _NAMED:
         return _NAMED[chosen]
     raise InvalidArgument(
-        f"partitioner is {chosen!r}",
-        hint=f"give one of {', '.join(_NAMED)}, or a callable (key, partitions) -> partition",
+        f"invalid partitioner {chosen!r}",
+        hint=f"use one of {', '.join(_NAMED)}, or a callable (key, partitions) -> partition",
     )
 
 
@@ -103,7 +100,8 @@ def _checked(own: Partitioner) -> Partitioner:
             )
         if not 0 <= number < partitions:
             raise UnknownPartition(
-                f"the partitioner {name} returned {number}, the topic has {partitions} partitions",
+                f"the partitioner {name} returned {number}, but the topic has "
+                f"{partitions} partitions",
                 hint=wanted,
             )
         return number

@@ -1,17 +1,14 @@
-"""Batches that leave together, as requests to their leader, as fast as its link takes them.
+"""Group batches into produce requests for one broker, with flow control.
 
-Owns how many batches share a request, how long it may take, and whose turn it is where a link has
-no room. Must not know why batches leave.
-
-Invariants:
-    PR1 Batches keep their order, over requests and within each.
-    PR2 A request's time ends with the first deadline of its batches, so that nothing leaves
-        after it was said to have failed.
-    PR3 A request holds at most `REQUEST_BATCHES` batches, and what `flow` allows or half of what
-        brokers take in one, but for a batch that is larger alone.
-    PR4 Partitions that wait for room on a link get it in the order in which they came.
-    PR5 While one waits, the last request on its way is a `RECEIPT`, which is answered as it
-        arrives: batches that wait for their commit keep nobody from the link.
+- Batches keep their order within and across requests.
+- A request times out at the earliest deadline of its batches, so that a batch is never transmitted
+  after it was reported as failed.
+- A request holds at most `REQUEST_BATCHES` batches. Its size is limited by flow control and by half
+  the broker's message size limit, unless a single batch is larger.
+- The *send window* limits the bytes in transit to the broker. Partitions that wait for it are
+  served in FIFO order.
+- While a partition is waiting, an empty `PROBE` request follows the last batch. The broker responds
+  to it on arrival, so batches that only await their commit do not occupy the window.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,21 +25,21 @@ from ringlog.client.protocol.messages import ProducePartition, ProduceRequest
 
 REQUEST_BATCHES = 256
 SPANS_A_DELIVERY = 4
-"""What is on its way takes at most this part of `delivery_timeout_ms`."""
+"""Limits the send window to the traffic of `delivery_timeout_ms` divided by this number."""
 
 RECEIPT = ProduceRequest(1, 0, [])
-"""Has nothing to store: its answer says that what was sent before it has arrived."""
+"""An empty produce request. Its response confirms that all earlier requests have arrived."""
 
 
 class Outlet:
-    """The way to one broker; see the module."""
+    """Builds the produce requests for one broker and tracks its send window."""
 
     def __init__(
         self, broker_id: int, config: ProducerConfig, metadata: MetadataCache, timeout_ms: int
     ) -> None:
-        """`timeout_ms`: most time of one attempt."""
+        """Create a channel whose requests time out after at most `timeout_ms`."""
         self.waiting: dict[Lane, None] = {}
-        """For room, in order (PR4)."""
+        """Partition queues that are waiting for the send window, in FIFO order."""
         self._broker_id = broker_id
         self._config = config
         self._metadata = metadata
@@ -54,39 +51,42 @@ class Outlet:
 
     @property
     def has_room(self) -> bool:
-        """Whether another batch may leave, however large."""
+        """True if the send window is not full, which admits one more batch of any size."""
         return self._leaving_bytes < self._flow.room_bytes
 
     def is_outrun(self, late: Produce, now_ms: int) -> bool:
-        """Whether `late` has not arrived over a slow link at work, for which others wait."""
+        """Return True if the timed-out request `late` is stuck in transit because of congestion.
+
+        The connection must be slow but alive, with other partitions waiting for it.
+        """
         since_ms = now_ms - self._config.delivery_timeout_ms // 2
         is_at_work = self._heard_ms is not None and self._heard_ms >= since_ms
         is_backed_up = self._flow.is_slow and bool(self.waiting)
         return is_at_work and is_backed_up and self._flow.is_on_way(late.passage)
 
     def hold(self, lane: Lane) -> None:
-        """`lane` has a batch for which there is no room."""
+        """Make a partition queue wait for space in the send window."""
         lane.waits_for = self._broker_id
         self.waiting[lane] = None
 
     def release(self) -> dict[Lane, None]:
-        """Who waited, in order; who still has to says so again."""
+        """Remove and return the waiting partition queues, in order."""
         waiting, self.waiting = self.waiting, {}
         for lane in waiting:
             lane.waits_for = NO_LEADER
         return waiting
 
     def add(self, batch: Batch) -> None:
-        """A sealed batch leaves with the next `requests`."""
+        """Add a sealed batch to the next group of requests."""
         self._leaving.append(batch)
         self._leaving_bytes += len(batch.payload)
 
     def requests(self, now_ms: int, max_message_bytes: int | None) -> list[Produce]:
-        """Those that carry what was added, in order.
+        """Build the requests for the batches added since the last call, in order.
 
         Args:
-            now_ms: monotonic clock.
-            max_message_bytes: of the brokers, if known: they take a request of that size.
+            now_ms: Monotonic time.
+            max_message_bytes: The brokers' message size limit, if known.
         """
         batches, self._leaving, self._leaving_bytes = self._leaving, [], 0
         most_bytes = self._flow.request_bytes
@@ -99,7 +99,7 @@ class Outlet:
         return requests
 
     def on_ended(self, produce: Produce, answer: Answer, now_ms: int) -> None:
-        """A request has ended."""
+        """Update the send window after a request got a response or failed."""
         if answer.error is None or isinstance(answer.error, BrokerError):
             self._heard_ms = now_ms
             self._flow.on_heard(produce.passage, now_ms, is_full=bool(self.waiting))

@@ -1,17 +1,15 @@
-"""A record before it has its place: made bytes, measured, given a partition.
+"""The steps of `send` that the blocking and asyncio producers share.
 
-Owns what `BatchProducer` and its asyncio twin do alike between the arguments of `send` and the
-accumulator, and how agent and accumulator belong together. Must not know who waits, nor how.
+A record is serialized, checked for size and assigned a partition. The caller does any waiting.
 
-Invariants:
-    IN1 What is refused was not taken: nothing here changes before the record has passed.
-    IN2 Once the accumulator refuses, no slot is taken here: in the child of a fork batches are
-        still open, and nobody sends them.
-    IN3 No record is refused for a guess, or for what a broker said that may have been started
-        anew since: one is asked first.
-    IN4 Nothing that IO keeps refers to serializers or partitioner: they may be methods of the
-        producer's owner, and the two would never be dropped.
-    IN5 Serializers and partitioner are called once for a record: they may count.
+- A record that is rejected changes no state.
+- Serializers and the partitioner are called once per record, since they may be stateful.
+- A record is not rejected on a size estimate, or on a limit reported by a broker that may have
+  restarted since. The metadata is refreshed first.
+- The fast path is disabled once the accumulator is closed. A forked child still has the parent's
+  open batches, but will never send them.
+- Objects that the I/O thread holds must not refer to the serializers or the partitioner. Those may
+  be methods of the object that owns the producer, and neither could then be garbage-collected.
 """
 
 import random
@@ -53,11 +51,11 @@ from ringlog.storage.types import NO_TIMESTAMP
 
 
 class _Never:
-    """No value has this type: with serializers everything goes through `take`."""
+    """A type that no value has. It disables the bytes fast path when a serializer is set."""
 
 
 class Outlook:
-    """What a producer has heard of topics, and how it fares: all of an intake that IO needs."""
+    """Topic lookups and health: the part of `SendPath` that the I/O thread may hold on to."""
 
     def __init__(
         self,
@@ -74,7 +72,7 @@ class Outlook:
         self._wall_ms = wall_ms
 
     def learned(self, name: str, answer: Answer) -> Topic:
-        """The topic that a broker tells of. Raises what it says instead."""
+        """Register and return the topic in a metadata response, or raise the response's error."""
         if isinstance(answer.error, NoBrokerReachable | DeadlineExceeded):
             self.agent.unanswered(answer.error, monotonic_ms())
         found = answer.expect(MetadataResponse).topics[0]
@@ -85,21 +83,21 @@ class Outlook:
             raise error
         with_leader = [row.partition for row in found.partitions if row.leader >= 0]
         count = len(found.partitions)
-        self.agent.changed.add(name)  # a later answer may have been taken in already
+        self.agent.changed.add(name)  # a newer response may already have been processed
         topic = self._topics.setdefault(name, Topic(name, count, with_leader))
         if topic.partitions < count:
             topic.update(count, with_leader)
         return topic
 
     def begin_anew(self) -> None:
-        """The client has a new session, and has forgotten all requests."""
+        """Restart the sender and the topic lookups after the network client was replaced."""
         self.agent.begin_anew()
         self.looks.begin_anew()
 
     def health(self) -> Health:
-        """What `BatchProducer.health` gives."""
+        """Return the result of `BatchProducer.health`."""
         now_ms, accumulator = monotonic_ms(), self.agent.accumulator
-        assert accumulator is not None, "the intake has made it"
+        assert accumulator is not None, "the accumulator has not been set"
         failure = accumulator.refusal or self.agent.failure
         if failure is not None:
             since_ms = self.agent.well_ms or self._begun_ms
@@ -112,7 +110,7 @@ class Outlook:
 
 
 class Intake:
-    """See the module. One per producer."""
+    """Serializes, validates and partitions the records of one producer."""
 
     def __init__(
         self,
@@ -125,7 +123,7 @@ class Intake:
         key_serializer: Serializer | None,
         value_serializer: Serializer | None,
     ) -> None:
-        """Make agent and accumulator; whoever owns `client` attaches the agent."""
+        """Create the agent and the accumulator. The caller must attach the agent to `client`."""
         check_functions(key_serializer=key_serializer, value_serializer=value_serializer)
         self.choose = chosen_partitioner(partitioner)
         self.topics: dict[str, Topic] = {}
@@ -141,12 +139,12 @@ class Intake:
             rng=rng,
             config=config,
         )
-        # A serializer sees every value, a key serializer also missing keys: no fast path then.
+        # Serializers must see every value and key, including None, so they rule out the fast path.
         plain = value_serializer is None and key_serializer is None
         self.plain_type: type = bytes if plain else _Never
-        """A value of this type takes the fast path of `send` into a slot that is large enough."""
+        """The type of value that may take the fast path in `send`."""
         self.max_block_ms = config.max_block_ms
-        """How long `send` waits for room, and for a look-up."""
+        """Maximum time that `send` waits for buffer space or topic metadata."""
         self.looks = self.outlook.looks
         self._config = config
         self._key_serializer = key_serializer
@@ -161,10 +159,10 @@ class Intake:
         partition: int | None,
         timestamp_ms: int | None,
     ) -> Delivery | Record:
-        """Serialize a record, and put it into a slot that waits. Raises what `send` raises.
+        """Serialize a record and try to put it into a free slot of an open batch.
 
         Returns:
-            Its delivery; or, where there is no such slot, the record for `Accumulator.add`.
+            The delivery, or if no suitable slot is free, a record to pass to `Accumulator.add`.
         """
         if type(value) is not bytes or self._value_serializer is not None:
             value = to_bytes("value", value, self._value_serializer)
@@ -178,7 +176,7 @@ class Intake:
             topic_name(topic)
         place, batch, chosen = self.topics.get(topic), None, ANY_PARTITION
         if place is not None and self.accumulator.refusal is None:
-            # What is no partition has no open batch; `place` names it.
+            # An invalid partition has no open batch, and `choose_partition` reports it later.
             if partition is not None:
                 batch = place.open.get(partition) if type(partition) is int else None
             elif key is not None:
@@ -194,12 +192,15 @@ class Intake:
         return record
 
     def place(self, topic: Topic, record: Record, partition: int | None) -> int:
-        """The partition a record goes to, ANY_PARTITION without key and partition."""
+        """Validate a record and return its partition.
+
+        The result is `ANY_PARTITION` if the record has neither a key nor an explicit partition.
+        """
         self._check_limit(topic.name, record)
         if partition is not None:
             number = as_int(partition)
             if isinstance(number, bool) or not isinstance(number, int):
-                raise InvalidArgument(f"partition is {partition!r}, not an integer")
+                raise InvalidArgument(f"partition must be an integer, not {partition!r}")
             chosen = number
         elif record.key is None:
             return ANY_PARTITION
@@ -209,13 +210,18 @@ class Intake:
             chosen = self.choose(record.key, topic.partitions)
         if not 0 <= chosen < topic.partitions:
             raise UnknownPartition(
-                f"topic {topic.name!r} has no partition {chosen}, it has {topic.partitions}",
-                hint="partitions count from 0",
+                f"topic {topic.name!r} has no partition {chosen}; it has "
+                f"{topic.partitions} partitions",
+                hint="partitions are numbered from 0",
             )
         return chosen
 
     def known(self, name: str, record: Record, partition: int | None) -> Topic | None:
-        """A topic; None when a broker is to be asked, also for its partitions or limit by now."""
+        """Return the cached topic, or None if the caller must refresh its metadata first.
+
+        A refresh is also needed if the cached partition count or an outdated size limit would
+        reject the record.
+        """
         agent = self.agent
         if not agent.is_connected and _size_above(agent.max_message_bytes, record):
             return None
@@ -227,31 +233,33 @@ class Intake:
 
     def _refuse_for_memory(self, topic: str, record: Record) -> NoReturn:
         if self.agent.is_connected:
-            self._check_limit(topic, record)  # more memory would not help then
+            self._check_limit(topic, record)  # report this first: more memory would not help
         raise RecordTooLarge(
-            f"the record takes {record.size_bytes} bytes in memory, buffer_memory is "
-            f"{self._config.buffer_memory}",
+            f"the record needs {record.size_bytes} bytes of memory, but buffer_memory "
+            f"is {self._config.buffer_memory}",
             hint="raise buffer_memory",
         )
 
     def _check_limit(self, topic: str, record: Record) -> None:
         if len(record.headers) > MAX_HEADER_COUNT:
             raise RecordTooLarge(
-                f"the record has {len(record.headers)} headers, a batch holds {MAX_HEADER_COUNT}",
-                hint="put them into the value",
+                f"the record has {len(record.headers)} headers, but the limit is "
+                f"{MAX_HEADER_COUNT}",
+                hint="move the data into the value",
             )
         limit_bytes = self.agent.max_message_bytes
         if limit_bytes > 0 and (size_bytes := _size_above(limit_bytes, record)):
             raise RecordTooLarge(
-                f"the record takes {size_bytes} bytes uncompressed, brokers take at most "
-                f"{limit_bytes - HEADER_SIZE}, and topic {topic!r} perhaps less",
+                f"the record is {size_bytes} bytes uncompressed, but the brokers accept "
+                f"at most {limit_bytes - HEADER_SIZE}, and topic {topic!r} may have a "
+                "lower limit",
                 hint="raise max.message.bytes of the topic and max_message_bytes of the brokers, "
                 "or store the value elsewhere and send a reference",
             )
 
 
 def _size_above(limit_bytes: int, record: Record) -> int:
-    """Its true size if a batch of it alone exceeds the limit, else 0."""
+    """Return the record's exact size if it exceeds the limit in a batch of its own, else 0."""
     room_bytes = limit_bytes - HEADER_SIZE
     if record.wire_bytes <= room_bytes:
         return 0
@@ -260,14 +268,14 @@ def _size_above(limit_bytes: int, record: Record) -> int:
 
 
 def closed_error() -> ClientClosed:
-    """What is said to whoever uses a producer that was closed."""
-    return ClientClosed("the producer is closed", hint="make a new one")
+    """Build the error for a call on a closed producer."""
+    return ClientClosed("the producer is closed", hint="create a new producer")
 
 
 def still_open(open_records: int, timeout: float | None) -> DeadlineExceeded:
-    """What `flush` says when time is up."""
-    after = f" after {timeout} s" if timeout else ""  # 0: whoever asks has waited before
+    """Build the error for a `flush` that timed out."""
+    after = f" after {timeout} s" if timeout else ""  # 0 means that the caller already waited
     return DeadlineExceeded(
-        f"{open_records} deliveries are still open{after}",
-        hint="they go on; call flush again, or look at each delivery",
+        f"{open_records} deliveries are still pending{after}",
+        hint="they continue in the background; call flush again, or check each delivery",
     )

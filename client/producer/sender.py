@@ -1,37 +1,30 @@
-"""Open batches to acknowledged ones: when each leaves, in what order, and how it ends.
+"""The producer's state machine: linger, pipelining, retries and the completion of batches.
 
-Owns linger, pipelining and sending again, the lanes, their pauses, and every end of a batch. Must
-not know threads, sockets or the clock; the records' columns it takes once, when a batch leaves.
+`Sender` does no I/O and reads no clock. Its driver reports events through the `on_*` methods, calls
+`run_once`, and then performs the actions from `take_effects`. The driver must report each `Produce`
+back through `on_produced`, immediately if it is withdrawn.
 
-    on_opened, on_hurry, on_hurry_all, on_producer_id, on_no_producer_id, on_produced,
-    on_metadata, on_deadline, then turn -> take_effects()
+Sending:
 
-The driver executes: `Produce` (send once to that broker, then `on_produced`), `Withdraw` (then
-`on_produced` at once), `WantProducerId`, `WantMetadata`, `Closed` (the batch holds this many
-bytes), `Ended` (call `batch.finish`).
+- A batch is sent when it is full, a caller waits for it, its partition has nothing in flight, or
+  `linger_ms` has passed. It is encoded and gets a sequence number only when the leader's send
+  window has space.
+- With idempotence, a partition's records are stored in order and at most once. No new batch is sent
+  while an earlier one needs a retry.
+- When the leader changes, sending resumes from the first unfinished batch once all requests to the
+  old leader have completed or been abandoned. A partition that is waiting for its leader does not
+  block others, even those that share a request with it.
 
-Invariants:
-    R1  Every batch ends exactly once, at the latest at its deadline. It takes records for a tenth
-        of its time at most.
-    R2  Well: a broker has said so. Badly but not DeliveryUnknown: no attempt can have stored it.
-        DeliveryUnknown: some attempt left, and nobody has said what became of it.
-    R3  With idempotence the records of a partition are stored in the order given, each at most
-        once: sequences follow `lane`, and while a batch must be sent again nothing new is.
-    R4  A batch leaves at once when somebody waits for it, when nothing is under way to its
-        partition or when it is full; else when it has lingered. Either only when the link to its
-        leader has room (`produce_requests`): until then it is not encoded and has no sequence.
-    R5  A partition whose leader moved goes on at the new one as soon as every answer of the old
-        one is in, or is waited for no longer (`leader_watch`), from its first unfinished batch
-        on. A partition that waits for its leader, or for an answer of it, holds up no other:
-        one whose batch shares that answer goes on, as far as `lane` lets it (L6).
-    R6  Of a core that was cut short only the batches and the lanes' ids count. What may have left
-        goes again byte for byte, so that a broker knows it; the rest follows under a new epoch.
-    R7  The lane of a deleted topic goes once it is empty. Lanes that are made later begin above its
-        epoch: the broker that called it deleted may have been behind, and the log remember.
-    POU1 Whatever a batch that may be stored ends badly for, it ends as DeliveryUnknown.
-    POU2 With `acks=0` nothing is stored twice: without a sequence only what was refused goes again.
-    POU3 A record that a broker refuses fails alone, unless an earlier attempt may be stored whole.
-    POU4 A batch that is not stored and ends for lack of time ends as DeliveryExpired.
+Completion:
+
+- Every batch completes exactly once, at the latest at its deadline. It succeeds only if a broker
+  acknowledges it.
+- A failed batch that may be stored gets `DeliveryUnknown`, whatever the cause. Any other error
+  means that it is definitely not stored. For a timeout that error is `DeliveryExpired`.
+- A record that the broker rejects fails alone, and the rest of its batch is retried, unless an
+  earlier attempt may have stored the whole batch.
+- With `acks=0` nothing is stored twice: without idempotence, only explicitly rejected batches are
+  retried.
 """
 
 import random
@@ -79,19 +72,24 @@ from ringlog.storage.records.codec import seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
 
 BATCHES_A_TIMEOUT = 10
-"""A batch takes records for this part of `delivery_timeout_ms`. With more of them, a trickle to
-many partitions would fill `buffer_memory` in an outage."""
+"""A batch accepts records for `delivery_timeout_ms` divided by this number.
+
+With a larger divisor, a trickle of records to many partitions would fill `buffer_memory` with small
+batches during an outage.
+"""
 
 EMPTY_SLOT_GRACE_MS = 100
-"""After this long a slot that was taken and not written is left out of its batch."""
+"""How long to wait for a claimed slot to be written before sending its batch without it."""
 
 TURN_BYTES = 256 * 1024
-"""A partition that has given this much in one turn waits for the next: what is encoded leaves, and
-the broker works on it, while the rest is encoded."""
+"""Bytes after which a partition yields until the next event-loop iteration.
+
+The broker can then process the first batches while the rest are being encoded.
+"""
 
 
 class ProducerCore:
-    """See the module. One thread at a time."""
+    """Decides when batches are sent, retried and completed. Not thread-safe."""
 
     def __init__(
         self,
@@ -102,14 +100,14 @@ class ProducerCore:
         backoff: Backoff,
         request_timeout_ms: int,
     ) -> None:
-        """Begin with nothing.
+        """Create a sender with no batches.
 
         Args:
-            config: the producer's settings.
-            metadata: shared with the session, which keeps it fresh.
-            rng: for jitter.
-            backoff: pause between attempts.
-            request_timeout_ms: of one attempt.
+            config: The producer's settings.
+            metadata: The cache that the network client keeps up to date.
+            rng: Source of backoff jitter.
+            backoff: The delay between attempts.
+            request_timeout_ms: Timeout of one attempt.
         """
         self.lanes: dict[tuple[str, int], Lane] = {}
         self._config = config
@@ -117,28 +115,28 @@ class ProducerCore:
         self._rng = rng
         self._backoff = backoff
         self._look: dict[Lane, None] = {}
-        """May have something to send."""
+        """Partition queues that may have something to send."""
         self._in_use: dict[Lane, None] = {}
-        """At least those with a batch. The others are at rest: metadata is nothing to them."""
+        """Partition queues that may have batches. Metadata updates skip the others."""
         self._timers = Timers()
         self._effects: list[Effect] = []
         self.max_message_bytes: int | None = None
-        """Largest batch a broker takes in, once one has said so."""
+        """The brokers' message size limit, or None if it is not known yet."""
         self._request_timeout_ms = request_timeout_ms
         self.outlets: dict[int, Outlet] = {}
-        """By broker id."""
+        """The channel to each broker, by broker ID."""
         self._rest: dict[Lane, None] = {}
-        """May have more to send in the next turn."""
+        """Partition queues that yielded and continue in the next event-loop iteration."""
         self._leaderless: dict[Lane, None] = {}
         self._waiting_for_id: dict[Lane, None] = {}
         self._producer: tuple[int, int] | None = None
         self._asked_for_id = False
         self._patience: TimedCall | None = None
 
-    # -- events -----------------------------------------------------------------------------
+    # -- Events --
 
     def on_opened(self, batch: Batch, now_ms: int) -> None:
-        """A batch takes records; the one before it in its partition takes no more. Idempotent."""
+        """Register a new open batch and queue its partition's previous one. Idempotent."""
         if batch.known:
             return
         batch.known = True
@@ -153,34 +151,34 @@ class ProducerCore:
         self._look[lane] = None
 
     def on_hurry(self, batch: Batch, now_ms: int) -> None:
-        """Somebody waits for `batch`, perhaps before whoever opened it could say so."""
+        """Skip the linger time of a batch, which may not have been registered yet."""
         self.on_opened(batch, now_ms)
         batch.hurried = True
         self._look[self._lane(batch.topic, batch.partition)] = None
 
     def on_hurry_all(self) -> None:
-        """Somebody waits for everything."""
+        """Skip the linger time of all open batches."""
         for lane in self.lanes.values():
             if lane.open is not None:
                 lane.open.hurried = True
                 self._look[lane] = None
 
     def on_producer_id(self, producer_id: int, epoch: int) -> None:
-        """An id came."""
+        """Store a new producer ID and resume the partitions that were waiting for it."""
         self._asked_for_id = False
         self._producer = (producer_id, epoch)
         self._look.update(self._waiting_for_id)
         self._waiting_for_id.clear()
 
     def on_no_producer_id(self, error: RinglogError, now_ms: int) -> None:
-        """No id came; ask again after a pause. Batches wait until their deadline."""
+        """Back off after a failed producer ID request. Batches keep waiting until they expire."""
         self._asked_for_id = False
         waiting, self._waiting_for_id = self._waiting_for_id, {}
         for lane in waiting:
             self._pause(lane, error, now_ms)
 
     def on_metadata(self, now_ms: int) -> None:
-        """The metadata may have changed."""
+        """Recheck the leaders of the active partitions after a metadata response."""
         waiting, self._leaderless = self._leaderless, {}
         self._look.update(waiting)
         for outlet in self.outlets.values():
@@ -198,9 +196,13 @@ class ProducerCore:
                 self._effects.append(Withdraw(carrier))
 
     def forget_deleted(self, *, also_at_rest: bool) -> None:
-        """R7. Call when the metadata may have changed, and every effect is carried out.
+        """Remove the empty partition queues of deleted topics.
 
-        `also_at_rest`: a topic has gone since the last call.
+        Call this after a metadata response, once all effects have been performed. Idle queues are
+        checked only if the flag is set, which is needed when a topic has just disappeared.
+
+        Queues created later start at a higher producer epoch. The report of the deletion may have
+        been stale, in which case the log still remembers the old sequence numbers.
         """
         for lane in list(self.lanes.values() if also_at_rest else self._in_use):
             if self._metadata.topic(lane.topic) is None and not lane.unfinished:
@@ -211,7 +213,7 @@ class ProducerCore:
                     self._producer = (lane.producer_id, epoch) if epoch <= MAX_EPOCH else None
 
     def on_produced(self, produce: Produce, answer: Answer, now_ms: int) -> None:
-        """A request ended."""
+        """Handle the response to a produce request, or its failure."""
         self.outlets[produce.broker_id].on_ended(produce, answer, now_ms)
         results = answer.body.results if isinstance(answer.body, ProduceResponse) else []
         for index, batch in enumerate(produce.batches):
@@ -220,7 +222,7 @@ class ProducerCore:
             carrier, batch.carrier = batch.carrier, None
             self._look[lane] = None
             if batch not in lane.in_flight:
-                # Its deadline has passed meanwhile.
+                # The batch expired while the request was outstanding.
                 continue
             if carrier is not None and carrier.frame_limit_bytes:
                 self._fit(lane, batch, carrier.frame_limit_bytes)
@@ -230,7 +232,7 @@ class ProducerCore:
                 self._failed(lane, batch, answer.error, produce.broker_id, now_ms)
             elif index >= len(results):
                 batch.unknown = True
-                error = InternalError("the broker's answer leaves out a batch")
+                error = InternalError("the broker's response has no result for this batch")
                 self._failed(lane, batch, error, produce.broker_id, now_ms)
             elif (info := results[index].error) is not None:
                 refusal = error_from(info)
@@ -241,17 +243,22 @@ class ProducerCore:
                 self._stored(lane, batch, results[index].base_offset, now_ms)
 
     def abandon(self, error: RinglogError) -> None:
-        """End everything: what may be stored as unknown, the rest with `error`."""
+        """Fail all batches with `error`, or with `DeliveryUnknown` if they may be stored."""
         for lane in self.lanes.values():
             self._end_all(lane, error)
 
     def shed(self, lane: Lane, batch: Batch, error: RinglogError) -> None:
-        """End a batch before its deadline."""
+        """Close a batch and fail it immediately."""
         batch.close()
         self._end(lane, batch, error)
 
     def take_over(self, lanes: dict[tuple[str, int], Lane], batches: Iterable[Batch]) -> None:
-        """Go on behind a core that was cut short anywhere (R6); `batches`: all, oldest first."""
+        """Take over from a sender that an exception interrupted at an arbitrary point.
+
+        `batches` lists all live batches, oldest first. Only they and the queues' producer IDs and
+        epochs are trusted. A batch that may have been sent is resent byte for byte, so that the
+        broker recognizes a duplicate. The rest follow in a new epoch.
+        """
         self.lanes, self._in_use = lanes, dict.fromkeys(lanes.values())
         for lane in lanes.values():
             lane.open, lane.queue, lane.in_flight = None, deque(), []
@@ -270,37 +277,37 @@ class ProducerCore:
                     self._end(lane, batch, cut_short())
 
     def _may_repeat(self, lane: Lane) -> bool:
-        """Whether what may be stored can go again as it is: see POU2."""
+        """Return True if a batch that may already be stored can be resent unchanged."""
         if self._config.enable_idempotence:
             return lane.producer_id != NO_PRODUCER_ID
         return self._config.wire_acks != 0
 
     def next_deadline_ms(self) -> int | None:
-        """When `on_deadline`, or `turn`, wants to be called."""
+        """Return when `on_deadline` and `run_once` should next be called, or None."""
         return 0 if self._rest else self._timers.next_ms()
 
     def on_deadline(self, now_ms: int) -> None:
-        """Do what is due."""
+        """Run the timers that are due."""
         self._timers.run(now_ms)
 
     def take_effects(self) -> list[Effect]:
-        """What the driver has to do now, in order; empties the list."""
+        """Remove and return the actions for the driver to perform, in order."""
         effects, self._effects = self._effects, []
         return effects
 
     @property
     def unfinished(self) -> Iterable[Batch]:
-        """Every batch that has not ended."""
+        """All batches that have not completed."""
         return (batch for lane in self.lanes.values() for batch in lane.unfinished)
 
-    # -- sending ----------------------------------------------------------------------------
+    # -- Sending --
 
     def turn(self, now_ms: int, wall_ms: int) -> None:
-        """Send whatever may leave now. Call after every round of events.
+        """Queue produce requests for all batches that are ready. Call after reporting events.
 
         Args:
-            now_ms: monotonic clock.
-            wall_ms: milliseconds since 1970: timestamp of records that were given none.
+            now_ms: Monotonic time.
+            wall_ms: Wall-clock time, used for records that have no timestamp.
         """
         self._look.update(self._rest)
         self._rest.clear()
@@ -349,25 +356,26 @@ class ProducerCore:
         return NO_LEADER
 
     def _advance(self, lane: Lane, outlet: Outlet, now_ms: int, wall_ms: int) -> bool:
-        """Give `outlet` what may leave of the lane; returns whether there was any."""
+        """Add a partition's ready batches to its leader's channel. Return True if it had any."""
         if lane.draining or not self._has_identity(lane):
             return False
         if not outlet.has_room:
             if lane.queue or lane.open is not None or lane.must_resend:
                 outlet.hold(lane)
             return False
-        # A log that does not know the producer takes any first sequence: the second batch, too,
-        # should the first be refused. So the first one goes alone until it is acknowledged.
+        # A broker that does not know this producer accepts any first sequence number. It would
+        # store the second batch even after rejecting the first, so send only one batch until it is
+        # acknowledged.
         is_known = not self._config.enable_idempotence or lane.is_proven(now_ms)
         limit = self._config.in_flight if is_known else 1
-        # Whole, whatever room there is: a new epoch waits for the answer to each of them.
+        # Send all retries regardless of the window, because an epoch bump needs all responses.
         sending = lane.to_resend(limit) if lane.must_resend else []
         for again in sending:
             outlet.add(again)
         size_bytes = 0
         while not lane.new_epoch and lane.span < limit:
             if size_bytes >= TURN_BYTES or not outlet.has_room:
-                # Not `hold`: it has had its turn, and comes behind those who wait.
+                # Not `hold`: this partition has just sent, and goes after those already waiting.
                 self._rest[lane] = None
                 break
             batch = self._next_batch(lane, now_ms, wall_ms)
@@ -384,18 +392,18 @@ class ProducerCore:
         return bool(sending)
 
     def _look_for_late(self, now_ms: int) -> None:
-        """Answers that are late make it look whether their leaders still lead."""
+        """Refresh the metadata of topics with overdue responses, in case their leaders changed."""
         self._patience = None
         waiting = [lane for lane in self.lanes.values() if lane.awaits_answer]
         if topics := leader_watch.late_topics(waiting, now_ms):
-            # Who stands behind them has sent nothing that could be late.
+            # Include partitions blocked by the send window, which have no request to be overdue.
             held = {lane.topic for outlet in self.outlets.values() for lane in outlet.waiting}
             self._effects.append(WantMetadata(tuple(sorted(held.union(topics)))))
         if waiting:
             self._patience = self._timers.at(now_ms + PATIENCE_MS, self._look_for_late)
 
     def _has_identity(self, lane: Lane) -> bool:
-        """Settle under which producer id and epoch the lane goes on; False: wait for an id."""
+        """Give a queue a usable producer ID and epoch. Return False if it must wait for an ID."""
         if not self._config.enable_idempotence:
             return True
         if lane.producer_id != NO_PRODUCER_ID:
@@ -405,7 +413,7 @@ class ProducerCore:
                 self._end(lane, batch, lost_its_place(lane, self._config.wire_acks))
             if lane.bump_epoch():
                 return True
-            # That was the last epoch of the id.
+            # This producer ID has run out of epochs.
             self._producer = None
         if self._producer is not None:
             lane.use_producer(*self._producer)
@@ -417,7 +425,7 @@ class ProducerCore:
         return False
 
     def _next_batch(self, lane: Lane, now_ms: int, wall_ms: int) -> Batch | None:
-        """Take the next batch that may leave, encoded."""
+        """Dequeue and encode the partition's next batch, or return None if none is ready."""
         if not lane.queue:
             batch = lane.open
             if batch is None or not lane.releases(batch, now_ms, self._config.linger_ms):
@@ -434,7 +442,7 @@ class ProducerCore:
             return self._next_batch(lane, now_ms, wall_ms)
         view = self._metadata.topic(lane.topic)
         if view is not None and size_bytes > view.max_batch_bytes > 0:
-            # Before it leaves: once an attempt is unanswered it cannot be divided any more.
+            # Split before sending, because a batch cannot be split once an attempt is in doubt.
             batch.seal(seal_batch(batch.encoded()))
             if parts := split_ahead(batch, view.max_batch_bytes, self._config.compression):
                 self._queue_parts(lane, batch, parts)
@@ -443,7 +451,7 @@ class ProducerCore:
         return batch
 
     def _make_fit(self, lane: Lane, batch: Batch, limit_bytes: int) -> None:
-        """Put halves in the place of a batch that no connection would carry, or end it."""
+        """Split a batch that exceeds the brokers' size limit, or fail it if it is one record."""
         batch.seal(seal_batch(batch.encoded()))
         if parts := split_batch(batch, self._config.compression):
             self._queue_parts(lane, batch, parts)
@@ -458,7 +466,7 @@ class ProducerCore:
     def _encode(self, lane: Lane, batch: Batch, now_ms: int, wall_ms: int) -> bool:
         columns = batch.take_columns(wall_ms)
         if columns is None:
-            # A thread stands between taking a slot and writing it: it is about to.
+            # A thread has claimed a slot but not written it yet. Give it time to finish.
             if batch.empty_since_ms is None:
                 batch.empty_since_ms = now_ms
             if now_ms - batch.empty_since_ms < EMPTY_SLOT_GRACE_MS:
@@ -474,7 +482,7 @@ class ProducerCore:
         self._effects.append(Closed(batch, size_bytes))
         return True
 
-    # -- outcomes ---------------------------------------------------------------------------
+    # -- Responses and failures --
 
     def _stored(self, lane: Lane, batch: Batch, base_offset: int, now_ms: int) -> None:
         lane.stored(batch, now_ms)
@@ -488,12 +496,12 @@ class ProducerCore:
         if batch.unknown and self._config.wire_acks == 0 and not self._config.enable_idempotence:
             self._end(lane, batch, error)
         elif isinstance(error, OutOfOrderSequence) and self._config.enable_idempotence:
-            # Before the first in flight nothing of ours is missing: the numbers themselves are
-            # off. Behind another one it only has to wait for that one.
+            # For the oldest in-flight batch this error means that our sequence numbers disagree
+            # with the broker's. A later batch only has to wait for the earlier ones.
             lane.new_epoch = lane.new_epoch or batch is lane.in_flight[0]
             if lane.new_epoch and batch.unknown:
-                # It cannot be stored under its number now, nor safely under another: an attempt
-                # that got lost may still arrive.
+                # The broker rejects this sequence number, and renumbering could create a duplicate
+                # because a lost attempt may still arrive.
                 self._end(lane, batch, error)
             elif lane.new_epoch:
                 self._pause(lane, error, now_ms)
@@ -505,10 +513,10 @@ class ProducerCore:
             self._try_again(lane, batch, error, broker_id, now_ms)
         else:
             if isinstance(error, ProducerFenced):
-                # Somebody writes under a newer epoch of this id: leave it to them.
+                # Another writer uses a newer epoch of this ID, so force a switch to a new ID.
                 lane.epoch = MAX_EPOCH
             if isinstance(error, BrokerError) and error.refresh_metadata:
-                # A topic that was made again may have fewer partitions.
+                # The topic may have been recreated with fewer partitions.
                 self._want_metadata(lane)
             self._end(lane, batch, error)
 
@@ -531,13 +539,16 @@ class ProducerCore:
         lane.last_error = error
 
     def _note_limit(self, lane: Lane, error: RinglogError, limit: int) -> None:
-        """Ask anew when a refusal shows that `max.message.bytes` was altered."""
+        """Refresh the metadata if a rejection shows that `max.message.bytes` has changed."""
         view = self._metadata.topic(lane.topic)
         if isinstance(error, BatchTooLarge) and view and 0 < limit != view.max_batch_bytes:
             self._want_metadata(lane)
 
     def _sift(self, lane: Lane, batch: Batch, error: RinglogError, limit: int) -> bool:
-        """End the records that a batch was refused for; the others take its place (POU3)."""
+        """Fail only the records that caused a rejection and retry the rest.
+
+        Return False if the batch cannot be split that way.
+        """
         parts = () if batch.unknown else sift(batch, error, limit, self._config.compression)
         if not parts:
             return False
@@ -546,9 +557,9 @@ class ProducerCore:
         return True
 
     def _split(self, lane: Lane, batch: Batch, error: RinglogError) -> bool:
-        """Put two halves in the place of a batch that no broker takes whole."""
+        """Replace a batch that was rejected as too large with its halves, if possible."""
         if batch.unknown or not isinstance(error, BatchTooLarge):
-            # An earlier attempt may be stored whole.
+            # Do not split a batch that an earlier attempt may have stored whole.
             return False
         parts = split_batch(batch, self._config.compression)
         if not parts:
@@ -557,7 +568,7 @@ class ProducerCore:
         return True
 
     def _fit(self, lane: Lane, batch: Batch, limit_bytes: int) -> None:
-        """Divide, or end, what was numbered before its broker came with a lower limit."""
+        """Split or fail an in-flight batch after its broker reconnected with a lower size limit."""
         if len(batch.payload) <= limit_bytes:
             return
         parts = () if batch.unknown else split_batch(batch, self._config.compression)
@@ -581,7 +592,7 @@ class ProducerCore:
         batch.timer = self._timers.at(batch.deadline_ms, lambda now: self._expire(lane, batch, now))
 
     def _set_closing(self, lane: Lane, batch: Batch) -> None:
-        """Close it early in its time: who joined it later would have next to none of their own."""
+        """Schedule the batch to close early, so that its last record keeps most of its timeout."""
 
         def close(now_ms: int) -> None:
             batch.close()
@@ -601,12 +612,12 @@ class ProducerCore:
             self.shed(lane, batch, error)
 
     def _end(self, lane: Lane, batch: Batch, error: RinglogError) -> None:
-        """End a batch badly, wherever it stands."""
+        """Remove a batch from its partition queue and fail it."""
         if batch is lane.open:
             lane.open = None
         elif batch in lane.in_flight:
             lane.in_flight.remove(batch)
-            # Its sequences are used up, and may or may not arrive.
+            # Its sequence numbers may or may not reach the broker, so they cannot be reused.
             lane.new_epoch = self._config.enable_idempotence
         else:
             lane.queue.remove(batch)
@@ -621,7 +632,7 @@ class ProducerCore:
         batch.cancel_deadline()
         self._effects.append(Ended(batch, base_offset, error))
 
-    # -- lanes ------------------------------------------------------------------------------
+    # -- Partition queues --
 
     def _lane(self, topic: str, partition: int) -> Lane:
         key = (topic, partition)
@@ -639,7 +650,7 @@ class ProducerCore:
 
 
 def _undivided(batch: Batch) -> Iterator[Batch]:
-    """Itself, or those of its parts that have not ended, in order."""
+    """Yield the batch if it is unfinished, or its unfinished parts if it was split."""
     for _, part in batch.parts:
         yield from _undivided(part)
     if not (batch.parts or batch.done):

@@ -1,12 +1,8 @@
-"""Values, keys and headers as users give them, to bytes.
+"""Convert keys, values and headers to bytes.
 
-Owns the rule: bytes go through, text becomes UTF-8, None stays None (a tombstone), anything else
-needs a serializer. Must not know topics or batches.
-
-Invariants:
-    Z1  What comes out is `bytes`, `str` for names of headers, or None, and no subclass: no code of
-        the application runs when it is encoded. Everything else raises before a record exists.
-    Z2  An exception of a serializer becomes `SerializationFailed` with it as the cause.
+Bytes pass through, `str` is encoded as UTF-8, and None stays None. Other types need a serializer.
+The results are exact `bytes` or `str` objects, never subclasses, so that no application code runs
+when the I/O thread encodes a batch.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -22,11 +18,11 @@ Headers = tuple[tuple[str, bytes | None], ...]
 
 
 def to_bytes(what: str, value: object, serializer: Serializer | None) -> bytes | None:
-    """`value` as bytes. `what` ("value" or "key") goes into the error's text.
+    """Serialize a key or value. `what` is "key" or "value", for error messages.
 
     Raises:
-        SerializationFailed: the serializer raised.
-        InvalidArgument: neither bytes, text nor None.
+        SerializationFailed: The serializer raised an exception, which becomes the cause.
+        InvalidArgument: The value, or the serializer's result, is not bytes, str or None.
     """
     if serializer is not None:
         try:
@@ -45,19 +41,19 @@ def to_bytes(what: str, value: object, serializer: Serializer | None) -> bytes |
     if serializer is not None:
         refuse_unrun(f"{what}_serializer", value)
     raise InvalidArgument(
-        f"the {what} is a {type(value).__name__}",
-        hint=f"give bytes, text or None, or set {what}_serializer",
+        f"the {what} has unsupported type {type(value).__name__}",
+        hint=f"pass bytes, str or None, or set {what}_serializer",
     )
 
 
 def to_headers(headers: HeadersLike) -> Headers:
-    """Headers as a tuple of (name, bytes or None) pairs, in the order given.
+    """Convert headers to a tuple of (name, bytes or None) pairs, keeping their order.
 
     Raises:
-        InvalidArgument: a name that is no text, or a value that is neither bytes, text nor None.
+        InvalidArgument: A name is not a str, or a value is not bytes, str or None.
     """
     try:
-        # `dict` first: to ask an abstract class takes ten times as long.
+        # Test `dict` first, because the check against an abstract class is ten times slower.
         pairs = headers.items() if isinstance(headers, (dict, Mapping)) else map(_pair, headers)
         made: list[tuple[str, bytes | None]] = []
         for name, value in pairs:
@@ -71,12 +67,12 @@ def to_headers(headers: HeadersLike) -> Headers:
         if isinstance(error, InvalidArgument):
             raise
         raise InvalidArgument(
-            f"headers are {headers!r}", hint="give a mapping or (name, value) pairs"
+            f"invalid headers {headers!r}", hint="pass a mapping or (name, value) pairs"
         ) from error
 
 
 def _pair(pair: tuple[str, HeaderValue]) -> tuple[str, HeaderValue]:
-    """A text of two characters would pass for a pair of them."""
+    """Reject a str, because one of two characters would unpack as a (name, value) pair."""
     if isinstance(pair, str):
         raise TypeError
     return pair
@@ -84,7 +80,7 @@ def _pair(pair: tuple[str, HeaderValue]) -> tuple[str, HeaderValue]:
 
 def _name(name: object) -> str:
     if not isinstance(name, str):
-        raise InvalidArgument(f"header name {name!r} is not a text")
+        raise InvalidArgument(f"header name {name!r} is not a str")
     encoded = _utf8("header name", name)
     return name if type(name) is str else encoded.decode()
 
@@ -97,7 +93,8 @@ def _header_value(name: object, value: object) -> bytes | None:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(memoryview(value))
     raise InvalidArgument(
-        f"header {name!r} is a {type(value).__name__}", hint="give bytes, text or None"
+        f"header {name!r} has unsupported type {type(value).__name__}",
+        hint="pass bytes, str or None",
     )
 
 
@@ -105,4 +102,4 @@ def _utf8(what: str, text: str) -> bytes:
     try:
         return str.encode(text)
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"the {what} is no valid Unicode text: {error.reason}") from error
+        raise InvalidArgument(f"the {what} is not valid Unicode: {error.reason}") from error

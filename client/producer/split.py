@@ -1,12 +1,7 @@
-"""A batch that a broker does not take as it is, in parts.
+"""Split a sealed batch that is too large or contains invalid records.
 
-Owns how a sealed batch is divided, and which records a refusal is about. Must not know where the
-parts go.
-
-Invariants:
-    S1  Each record is in one part, with its timestamp; a part has at least one, in their order.
-    S2  A batch of one record is not divided.
-    S3  `sift` finds all records at fault in one step, and only those that would be refused alone.
+Each record goes into exactly one part and keeps its timestamp and relative order. No part is empty,
+and a batch of one record is never split.
 """
 
 from collections.abc import Sequence
@@ -24,14 +19,15 @@ from ringlog.storage.records.codec import (
 
 
 def split_batch(batch: Batch, compression: str | None) -> tuple[Batch, ...]:
-    """The two halves, encoded, as parts of `batch`; empty when it cannot be divided."""
+    """Split a batch into two encoded halves. Return an empty tuple if it has only one record."""
     return _halves(batch, decode_records(batch.payload), compression)
 
 
 def split_ahead(batch: Batch, limit_bytes: int, compression: str | None) -> tuple[Batch, ...]:
-    """`split_batch`, but empty too when a record exceeds the limit alone.
+    """Split an unsent batch in half, unless a single record exceeds `limit_bytes`.
 
-    The limit may have been raised: a broker is to judge, and `sift` then needs one step.
+    In that case the batch is left for the broker to check, since the cached limit may be out of
+    date. If the broker rejects it, `split_invalid` removes all oversized records in one step.
     """
     records = decode_records(batch.payload)
     if any(_exceeds(record, limit_bytes, compression) for record in records):
@@ -42,9 +38,11 @@ def split_ahead(batch: Batch, limit_bytes: int, compression: str | None) -> tupl
 def sift(
     batch: Batch, error: RinglogError, limit: int, compression: str | None
 ) -> tuple[Batch, ...]:
-    """As parts of `batch`: the records that may go again, if any, and last those at fault.
+    """Split a rejected batch into a part with the valid records and a last part with the rest.
 
-    Empty when it has one record, or when `error` with its `limit` is about none in particular.
+    A record is invalid if the broker would reject it on its own. If all records are invalid, there
+    is only one part. The result is empty if the batch has a single record, or if no individual
+    record explains `error` and `limit`.
     """
     if limit < 0 or batch.encoded().record_count < 2:
         return ()
@@ -63,28 +61,31 @@ def sift(
 
 
 def of_the_record(error: RinglogError, limit: int) -> RinglogError:
-    """What is said to a record that `sift` found at fault: the broker spoke of its batch."""
+    """Rephrase a broker's error about a batch for the records that caused it."""
     if isinstance(error, BatchTooLarge):
         return BatchTooLarge(
-            f"the record alone takes more bytes as a batch than the {limit} that are allowed",
+            f"the record exceeds the limit of {limit} bytes even in a batch of its own",
             hint="raise max.message.bytes of the topic",
         )
     return InvalidTimestamp(
-        f"the record is further ahead of the broker's clock than allowed: later than {limit} ms",
+        "the record's timestamp is too far ahead of the broker's clock; the latest "
+        f"allowed is {limit} ms",
         hint=error.hint,
     )
 
 
 def too_large(batch: Batch, limit_bytes: int) -> RecordTooLarge:
-    """The error of a batch that exceeds what brokers take in, and cannot be divided."""
+    """Build the error for a batch that exceeds the brokers' size limit and cannot be split."""
     if batch.unknown:
         return RecordTooLarge(
-            f"{batch.topic}-{batch.partition}: the batch of {len(batch.payload)} bytes cannot be "
-            f"sent again, max_message_bytes of its broker is {limit_bytes} by now"
+            f"{batch.topic}-{batch.partition}: cannot retry a batch of "
+            f"{len(batch.payload)} bytes, because the broker's max_message_bytes is now "
+            f"{limit_bytes}"
         )
     return RecordTooLarge(
-        f"{batch.topic}-{batch.partition}: the record takes {batch.encoded().batch_size_bytes} "
-        f"bytes as a batch, the brokers take at most {limit_bytes}; it was not sent",
+        f"{batch.topic}-{batch.partition}: the record was not sent, because it needs a "
+        f"batch of {batch.encoded().batch_size_bytes} bytes and the brokers accept at "
+        f"most {limit_bytes}",
         hint="raise max_message_bytes of the brokers, or store the value elsewhere and send a "
         "reference",
     )

@@ -1,15 +1,15 @@
-"""`BatchProducer`: records from any thread into acknowledged batches.
+"""`BatchProducer`, the blocking producer API.
 
-Owns the public shape of sending, the fast path of `send`, blocking, closing and draining at
-exit. Decides nothing about batches on their way: `producer_core` does, on the IO thread.
+This module has the fast path of `send`, the blocking waits and the shutdown logic. The `Sender` on
+the I/O thread sends and retries the batches.
 
-Invariants:
-    BP1 `send` returns a `Delivery` or raises; when it raises, the record was not taken.
-    BP2 Every call ends within its deadline; every delivery ends within `delivery_timeout_ms`.
-    BP3 What was sent before `close` or the end of the program is delivered or reported, as far
-        as the timeout allows.
-    BP4 Callbacks run on the IO thread under no lock. When `flush` or `close` returns, those of the
-        records sent before it have run; what they do to BP2 says `callback_watch`.
+- If `send` raises, the record was not accepted.
+- Every call returns within its timeout, and every delivery completes within `delivery_timeout_ms`.
+  The `callback_watch` module covers callbacks that block the I/O thread.
+- Records sent before `close` or program exit are delivered or reported as failed, as far as the
+  timeout allows.
+- Callbacks run on the I/O thread with no lock held. When `flush` or `close` returns, the callbacks
+  of all earlier records have run.
 """
 
 import os
@@ -35,20 +35,20 @@ from ringlog.client.runtime.arguments import existing_topic, optional_timeout
 from ringlog.client.runtime.no_copy import Uncopied
 
 CLOSE_TIMEOUT_S = 5.0
-"""Longest time `close` waits for the IO thread once nothing is open, or its time is up."""
+"""Maximum time that `close` waits for the I/O thread to stop after flushing."""
 
 
 class BatchProducer(Uncopied):
-    """Sends records in batches. Thread-safe; usable as a context manager.
+    """Sends records to topics in batches. Thread-safe and usable as a context manager.
 
-    An example::
+    Example::
 
         with BatchProducer("127.0.0.1:5555") as producer:
             delivery = producer.send("orders", b"value", key=b"k")
             print(delivery.result(timeout=5).offset)
     """
 
-    def __init__(  # noqa: PLR0913 the settings, by keyword
+    def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
         bootstrap_servers: str | Sequence[str] | None = None,
         *,
@@ -73,22 +73,24 @@ class BatchProducer(Uncopied):
         retry_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 300_000,
     ) -> None:
-        """Nothing is sent before the first record; `ProducerConfig` explains the other settings.
+        """Create a producer. It does not connect until the first `send`.
 
-        `partitioner` is "crc32", "murmur2" (as Kafka's Java client), "md5", or a callable
-        (key, number of partitions) -> partition; records without a key go to one partition for a
-        whole batch, then to another. A serializer gets every key or value, None too, and returns
-        bytes, text (UTF-8) or None.
+        `partitioner` is "crc32", "murmur2" (compatible with Kafka's Java client), "md5", or a
+        callable (key, number of partitions) -> partition. Records without a key stick to one
+        partition until its batch is closed.
+
+        A serializer is called for every key or value, including None. It must return bytes, str
+        (encoded as UTF-8) or None. `ProducerConfig` describes the other settings.
 
         Raises:
-            InvalidArgument: an address or a setting that no producer can use.
+            InvalidArgument: An address or a setting is invalid.
         """
         config, connections = configure(locals())
         self._client = Client(connections)
         intake = Intake(
             self._client,
             config,
-            # Jitter and choice of partitions: nothing secret depends on it.
+            # Used only for jitter and sticky partitions, so it need not be cryptographic.
             rng=new_rng(),
             wall_ms=wall_ms,
             partitioner=partitioner,
@@ -100,7 +102,7 @@ class BatchProducer(Uncopied):
     def _assemble(self, intake: Intake) -> None:
         self._intake = intake
         self._agent, self._accumulator = intake.agent, intake.accumulator
-        # Of the fast path: one attribute each.
+        # Cached so that the fast path needs only one attribute lookup for each.
         self._sticky = self._accumulator.sticky
         self._plain_type = intake.plain_type
         self._closed = False
@@ -109,8 +111,8 @@ class BatchProducer(Uncopied):
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
-            return  # modules may be emptied by now
-        if hasattr(self, "_closed") and self._client.is_running:  # also if `close` was cut short
+            return  # module globals may already be cleared
+        if hasattr(self, "_closed") and self._client.is_running:  # even if `close` was interrupted
             shutdown.abandoned(self, self._client.post)
 
     def __repr__(self) -> str:
@@ -136,7 +138,7 @@ class BatchProducer(Uncopied):
                     return
             self.close(timeout)
 
-    # -- sending ----------------------------------------------------------------------------
+    # -- Sending --
 
     def send(
         self,
@@ -147,25 +149,31 @@ class BatchProducer(Uncopied):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Delivery:
-        """Take one record; returns as soon as it has its place in a batch.
+        """Add a record to a batch and return its `Delivery`, without waiting for the broker.
+
+        If this method raises an error, the record was not accepted and will not be sent.
 
         Args:
-            topic: its name.
-            value: bytes, text (UTF-8), None (a tombstone), or what `value_serializer` takes.
-            key: the same with `key_serializer`; equal keys go to the same partition.
-            headers: mapping, or (name, value) pairs.
-            partition: None: chosen by the key, without one by the batch.
-            timestamp_ms: milliseconds since 1970; None: when the batch leaves, which is at most
-                `linger_ms` later unless deliveries are held up. Over an hour ahead of the broker's
-                clock, the delivery of this record alone ends with `InvalidTimestamp`.
+            topic: The topic name.
+            value: Bytes, str (encoded as UTF-8), None for a tombstone, or any object that
+                `value_serializer` accepts.
+            key: Like `value`, but using `key_serializer`. Equal keys go to the same partition.
+            headers: A mapping or (name, value) pairs.
+            partition: The partition number. By default the partitioner chooses it from the key, and
+                records without a key go to the current sticky partition.
+            timestamp_ms: Milliseconds since the Unix epoch. The default is the time when the batch
+                is sent, normally within `linger_ms`. A timestamp more than an hour ahead of the
+                broker's clock fails this record's delivery with `InvalidTimestamp`.
 
         Raises:
-            UnknownTopic, UnknownPartition, RecordTooLarge, InvalidArgument, SerializationFailed,
-            BufferFull (no room within `max_block_ms`), NoBrokerReachable or DeadlineExceeded (no
-            broker told of the topic within it; the look-up goes on), ClientClosed, ClientForked.
-            The record was not taken.
+            BufferFull: No buffer space became free within `max_block_ms`.
+            NoBrokerReachable, DeadlineExceeded: The topic's metadata did not arrive within
+                `max_block_ms`. The lookup continues in the background.
+            UnknownTopic, UnknownPartition: The destination does not exist.
+            RecordTooLarge, InvalidArgument, SerializationFailed: The record is invalid.
+            ClientClosed, ClientForked: The producer is closed or belongs to the parent process.
         """
-        # Arguments by keyword alone would cost every call 40 ns more, a sixth of it.
+        # Keyword-only arguments would add 40 ns to every call, a sixth of its cost.
         if (
             key is None
             and headers is None
@@ -174,17 +182,17 @@ class BatchProducer(Uncopied):
             and type(value) is self._plain_type
         ):
             try:
-                # Not `get`: a call, and 6 % of all that a record costs here.
+                # Indexing avoids a call to `get`, which would be 6% of the cost per record.
                 batch = self._sticky[topic]
             except (KeyError, TypeError):
-                batch = NO_BATCH  # no send in here: this would be the context of what it raises
+                batch = NO_BATCH  # sending here would chain the KeyError to any error raised
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # it is bytes
-                # No lock: see `batch`. The loop takes at most one index, in one bytecode.
+                # Lock-free (see the `batch` module): the loop claims one slot in a single bytecode.
                 for index in batch.slots:
                     try:
                         batch.values[index] = value  # type: ignore[call-overload]  # it is bytes
                     except IndexError:
-                        # This thread was stopped for so long that the batch has left without it.
+                        # This thread was suspended for so long that the batch was sent without it.
                         break
                     return Delivery(batch, index)
         return self._send(topic, value, key, headers, partition, timestamp_ms)
@@ -209,7 +217,7 @@ class BatchProducer(Uncopied):
         existing_topic(name)
         if self._closed:
             raise closed_error()
-        self._client.refuse_io_thread(f"send() to a topic that is yet to be looked up ({name})")
+        self._client.refuse_io_thread(f"send() to a topic whose metadata is not cached ({name})")
         intake = self._intake
         until_ms = monotonic_ms() + intake.max_block_ms
         look, is_own = intake.looks.join(name)
@@ -222,30 +230,30 @@ class BatchProducer(Uncopied):
         return intake.looks.topic_of(look)
 
     def health(self) -> Health:
-        """Whether records get through, since when not, why, and what to do. Never waits.
+        """Report whether records are being delivered, and if not, why and since when.
 
-        After a delivery that failed it says so until another one gets through, or for a minute.
-        A broker that has no room is `stuck`, though records are sent again and go through once it
-        has. Whatever else is tried again is `waiting`, also a broker that is away: alert on its
-        `since_ms`, too.
+        This method never blocks. A failed delivery is reported until another one succeeds, or for
+        at most a minute. The state is `stuck` if a broker's disk is full, although the records are
+        retried and succeed once space is free. Any other error that is being retried gives
+        `waiting`, even an unreachable broker, so also alert when `since_ms` is old.
         """
         return self._intake.outlook.health()
 
-    # -- waiting and ending -----------------------------------------------------------------
+    # -- Flushing and closing --
 
     def flush(self, timeout: float | None = None) -> None:
-        """Send everything at once and wait until every delivery has ended, well or not.
+        """Send all buffered records now and wait until every delivery has succeeded or failed.
 
-        Their callbacks have run by then: hold no lock that one of them needs. With `acks=0` too a
-        delivery ends well once the leader has taken its record.
+        This also waits for their callbacks, so do not hold a lock that a callback needs. Even with
+        `acks=0`, a delivery succeeds only when the leader has accepted the record.
 
         Args:
-            timeout: seconds; None: as long as deliveries take (`delivery_timeout_ms`) and their
-                callbacks, of which each may take as long.
+            timeout: Seconds to wait. None allows `delivery_timeout_ms` for the deliveries, and as
+                long again for each callback.
 
         Raises:
-            DeadlineExceeded: some are still open, or their callbacks; the text has their number.
-            ClientForked: it is the parent's.
+            DeadlineExceeded: Deliveries or callbacks are still pending. The message says how many.
+            ClientForked: The producer belongs to the parent process.
         """
         timeout = optional_timeout(timeout)
         if self._client.forked:
@@ -257,7 +265,7 @@ class BatchProducer(Uncopied):
         try:
             self._agent.hurry_all()
         except ClientClosed:
-            if not all(batch.told for batch in batches):  # else a close has just seen to them
+            if not all(batch.told for batch in batches):  # else `close` just completed them
                 raise
         watch = self._agent.watch
         until_ms = None if timeout is None else monotonic_ms() + int(timeout * 1000)
@@ -272,20 +280,23 @@ class BatchProducer(Uncopied):
                 raise still_open(open_records, timeout)
 
     def close(self, timeout: float | None = None) -> None:
-        """Take no more records, flush, and give everything back. Idempotent.
+        """Stop accepting records, flush, and release all resources. Idempotent.
 
-        While another thread closes it, this waits as `flush` does. In a delivery's callback it
-        returns at once, and closes in the background: within 30 s unless `timeout` says otherwise.
-        Cut short by what a signal's handler raises, it goes on there too: for 30 s, 5 after Ctrl-C.
+        If another thread is already closing the producer, this call waits like `flush`. In a
+        delivery callback it returns immediately and closes in the background, within `timeout` or
+        by default 30 s. If a signal handler interrupts it with an exception, closing also continues
+        in the background, for up to 30 s, or 5 s after Ctrl-C.
 
         Args:
-            timeout: seconds; None: as for `flush`. The callbacks of what is given up then have up
-                to 5 s more, unless callbacks are what it was waiting for, or one takes over 0.25 s.
+            timeout: Seconds to wait, as for `flush`. Deliveries that are still pending then fail,
+                and their callbacks get up to 5 s more. That extra wait ends early if a callback
+                caused the timeout or one runs for more than 0.25 s.
 
         Raises:
-            DeadlineExceeded: some were still open and were given up; each of them has its error,
-                DeliveryUnknown where it may be stored. Or callbacks have not finished: they go on
-                while the program does, and what is open ends behind them.
+            DeadlineExceeded: Pending deliveries were aborted. Each has its own error, which is
+                `DeliveryUnknown` if the record may be stored. Also raised if callbacks are still
+                running. They continue in the background, and the remaining deliveries fail after
+                they return.
         """
         timeout = optional_timeout(timeout)
         if self._closed:
@@ -303,12 +314,12 @@ class BatchProducer(Uncopied):
             self._stop()
             return
         except DeadlineExceeded:
-            # The end of the client, below, ends them.
+            # Stopping the client below fails these deliveries.
             open_records, _ = _left(list(self._accumulator.live))
         except BaseException as error:
             if isinstance(error, RinglogError) or isinstance(error.__context__, KeyboardInterrupt):
                 self._stop()
-            else:  # a signal's, and not a second Ctrl-C: the records keep their time (EX5)
+            else:  # a signal handler raised (not a second Ctrl-C): drain in the background
                 self._closed = False
                 shutdown.close_soon(self, self._client.post, shutdown.drain_s())
             raise
@@ -318,7 +329,7 @@ class BatchProducer(Uncopied):
             raise _given_up(open_records, timeout)
 
     def _stop(self) -> None:
-        """End the IO thread, and wait for that unless callbacks hold it up."""
+        """Stop the I/O thread and wait for it to exit, unless a callback is blocking it."""
         watch = self._agent.watch
         first = before = watch.call
         for _ in range(round(CLOSE_TIMEOUT_S * 1000 / LOOK_MS)):
@@ -329,7 +340,7 @@ class BatchProducer(Uncopied):
             before = call
 
     def _check_told(self) -> None:
-        """Raise DeadlineExceeded when the IO thread was left at work."""
+        """Raise `DeadlineExceeded` if callbacks or deliveries are still unfinished."""
         open_records, callbacks = _left(list(self._accumulator.live))
         if callbacks:
             raise held_up(open_records, callbacks)
@@ -342,30 +353,30 @@ class BatchProducer(Uncopied):
             shutdown.close_soon(self, self._client.post, timeout)
 
     def _await_close(self, timeout: float | None) -> None:
-        """Another thread may be at it, which the end of the program does not wait for."""
+        """Wait for a `close` in another thread, which may be a daemon that exit would kill."""
         if not (self._client.is_io_thread or self._client.forked):
             try:
                 self.flush(timeout)
             except ClientClosed:
-                # The IO thread is at its end, and at the callbacks of what was given up.
+                # The I/O thread is stopping and running the callbacks of the aborted deliveries.
                 most_s = self._agent.watch.timeout_ms / 1000
                 self._client.close(most_s if timeout is None else timeout)
             self._stop()
             self._check_told()
 
     def on_forked(self) -> None:
-        """In the child of a fork: refuse, unless nothing was started yet."""
+        """Disable the producer in a forked child, unless it was still unused at the fork."""
         if self._client.forked:
             self._agent.forked = True
             self._accumulator.forked(forked_error())
 
 
 def _given_up(open_records: int, timeout: float | None) -> DeadlineExceeded:
-    return DeadlineExceeded(still_open(open_records, timeout).cause, hint="they were given up")
+    return DeadlineExceeded(still_open(open_records, timeout).cause, hint="they were aborted")
 
 
 def _left(batches: list[Batch]) -> tuple[int, int]:
-    """How many of their deliveries are open, and how many callbacks of the others unfinished."""
+    """Return the number of pending deliveries and the number of unfinished callbacks."""
     open_records = sum(one.taken() for one in batches if not one.done)
     return open_records, sum(len(one.callbacks) + 1 for one in batches if one.done and not one.told)
 

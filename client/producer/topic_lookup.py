@@ -1,14 +1,10 @@
-"""Questions of a producer about its topics, which outlive the patience of whoever asked.
+"""Metadata lookups for the topics that a producer sends to.
 
-Owns the one look-up of each topic, and what is said to a `send` whose time ends before it. Must not
-know who waits, nor how, nor what is made of an answer.
-
-Invariants:
-    LU1 At most one look-up of a topic is under way, and its answer counts whether or not anybody
-        still waits: with any `max_block_ms` a later `send` finds the topic.
-    LU2 Who has time is not refused by an answer to a question that was asked before they came.
-    LU3 No broker is blamed for a look-up that is younger than `PATIENCE_MS`, unless it cannot be
-        reached.
+- Each topic has at most one lookup in progress. It continues after its callers have timed out, so a
+  later `send` finds the topic however small `max_block_ms` is.
+- A caller that has time left is not failed by a lookup that started before its call, unless no
+  broker is reachable. It starts a new lookup instead.
+- A lookup is reported as a broker problem only after `PATIENCE_MS`, or if no broker is reachable.
 """
 
 from collections import OrderedDict
@@ -30,14 +26,14 @@ from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.runtime.future import Completion
 
 FRESH_MS = 1_000
-"""So long the end of a look-up stands in for the next, for those who cannot wait for that."""
+"""How long a lookup's result is reused for callers that cannot wait for a new lookup."""
 
 MAX_KEPT = 1024
-"""Of so many topics the last look-up is kept: names may be anybody's."""
+"""Maximum number of cached lookup results, since topic names may come from untrusted input."""
 
 
 class LookUp(Completion):
-    """One question about one topic."""
+    """A metadata lookup for one topic."""
 
     __slots__ = ("begun_ms", "ended_ms", "is_asked", "name", "outcome", "request")
 
@@ -48,21 +44,25 @@ class LookUp(Completion):
         self.is_asked = False
         self.outcome: Topic | RinglogError | None = None
         self.request: Request | None = None
-        """While it is under way."""
+        """The metadata request, while it is in progress."""
 
     @property
     def is_final(self) -> bool:
-        """Whether to ask again is of no use even to those who came later (LU2)."""
+        """True if a caller that joined late would gain nothing by starting a new lookup."""
         return not self.done or isinstance(self.outcome, NoBrokerReachable)
 
 
 class LookUps:
-    """See the module. Any thread may call it; it takes no lock, for signal handlers send too."""
+    """A producer's topic lookups. Thread-safe and lock-free, since signal handlers may send."""
 
     def __init__(
         self, client: Host, max_block_ms: int, learn: Callable[[str, Answer], Topic]
     ) -> None:
-        """`learn(name, answer)` is called on the IO thread, and raises what the answer refuses."""
+        """Create an empty set of lookups.
+
+        `learn(name, answer)` runs on the I/O thread. It returns the topic or raises the response's
+        error.
+        """
         self.under_way: dict[str, LookUp] = {}
         self._last: OrderedDict[str, LookUp] = OrderedDict()
         self._client = client
@@ -70,11 +70,11 @@ class LookUps:
         self._learn = learn
 
     def join(self, name: str) -> tuple[LookUp, bool]:
-        """The look-up of a topic, and whether it begins now. Raises what `Host.post` raises."""
+        """Start or join the lookup of a topic. Return it, and True if this call started it."""
         new = LookUp(name)
         look = self.under_way.setdefault(name, new)
         try:
-            # By everybody: Ctrl-C may have stopped the first one here.
+            # Every caller posts the request, in case Ctrl-C interrupted the first one here.
             self._client.post(partial(self._ask, look))
         except RinglogError:
             if not look.is_asked:
@@ -83,29 +83,37 @@ class LookUps:
         return look, look is new
 
     def topic_of(self, look: LookUp) -> Topic:
-        """What it has found, to one who waits no longer. Raises what there is to say instead."""
+        """Return the topic for a caller that has finished waiting, or raise the lookup's error.
+
+        If the lookup is still running, use a recent result or raise `DeadlineExceeded`.
+        """
         last = look if look.done else self._last.get(look.name)
         if last is None or (last is not look and monotonic_ms() - last.ended_ms > FRESH_MS):
             raise self._not_yet(look, last)
         if isinstance(last.outcome, RinglogError):
             raise own_copy(last.outcome)
-        assert last.outcome is not None, "it has ended"
+        assert last.outcome is not None, "a completed lookup has no result"
         return last.outcome
 
     def health(self) -> Health | None:
-        """What holds up a look-up; None: nothing."""
+        """Return a health report if a lookup is delayed, or None."""
         for look in list(self.under_way.values()):
             if (trouble := self._trouble(look)) is not None:
                 return Health("waiting", look.begun_ms, trouble.cause, trouble.hint)
         return None
 
     def _not_yet(self, look: LookUp, last: LookUp | None) -> DeadlineExceeded:
-        text = f"topic {look.name!r} was not looked up within max_block_ms = {self._max_block_ms}"
+        text = f"no metadata for topic {look.name!r} within max_block_ms = {self._max_block_ms}"
         if (trouble := self._trouble(look)) is not None:
             return DeadlineExceeded(f"{text}: {trouble.cause}", hint=trouble.hint)
         if last is not None and isinstance(last.outcome, RinglogError):
-            text += f"; {monotonic_ms() - last.ended_ms} ms ago: {last.outcome.cause}"
-        return DeadlineExceeded(text, hint="the look-up goes on: send again, or raise max_block_ms")
+            text += (
+                f"; the previous lookup failed {monotonic_ms() - last.ended_ms} ms ago: "
+                f"{last.outcome.cause}"
+            )
+        return DeadlineExceeded(
+            text, hint="the lookup continues in the background; send again, or raise max_block_ms"
+        )
 
     def _trouble(self, look: LookUp) -> RinglogError | None:
         error, waited_ms = self._client.session.out_of_reach, monotonic_ms() - look.begun_ms
@@ -113,16 +121,17 @@ class LookUps:
             return error
         refusal = None if (request := look.request) is None else request.last_error
         if isinstance(refusal, LeaderNotAvailable):
-            return refusal  # the topic is being made
+            return refusal  # the topic is being created
         return DeadlineExceeded(
-            f"no answer about topic {look.name!r} for {waited_ms} ms",
-            hint="the brokers hang, are slow, or are far away: look at `ringlog cluster status`",
+            f"no metadata response for topic {look.name!r} for {waited_ms} ms",
+            hint="the brokers or the network are slow or unresponsive; check `ringlog "
+            "cluster status`",
         )
 
-    # -- the IO thread ----------------------------------------------------------------------
+    # -- Called from the I/O thread --
 
     def begin_anew(self) -> None:
-        """A round was cut short, and what was asked is answered no more: ask again."""
+        """Resend the lookups that were lost when an exception interrupted the event loop."""
         for look in dict.fromkeys([*self.under_way.values(), *self._last.values()]):
             if look.done:
                 look.tell()
@@ -148,7 +157,7 @@ class LookUps:
             look.outcome = error.with_traceback(None)
         look.ended_ms, look.request = now_ms, None
         for old in list(self._last.values()):
-            # It stands in no more, and would keep the batches of a topic that is deleted.
+            # Drop expired results, which would keep a deleted topic's batches in memory.
             if isinstance(old.outcome, Topic) and old.done and now_ms - old.ended_ms > FRESH_MS:
                 del self._last[old.name]
         self._last[look.name] = look

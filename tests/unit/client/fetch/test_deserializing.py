@@ -1,4 +1,4 @@
-"""What a consumer says of a deserializer that takes long."""
+"""Tests for the health reports about slow deserializers."""
 
 import pytest
 
@@ -15,7 +15,7 @@ OK = Health("ok", 1, "", "")
 LATE_MS = 5 * PATIENCE_MS
 
 
-def test_it_is_waited_for_and_then_stuck() -> None:
+def test_slow_deserializer_is_reported_as_waiting_then_stuck() -> None:
     shown = Deserializing()
     assert shown.judge(OK, LATE_MS, LATE_MS) == OK
     shown.now = "key_deserializer", record(7), 100, lambda _record: []
@@ -24,13 +24,13 @@ def test_it_is_waited_for_and_then_stuck() -> None:
     assert [one.state for one in said] == ["ok", "waiting", "waiting", "stuck"]
     assert said[-1].since_ms == 100
     assert said[-1].why == (
-        f"key_deserializer has been busy for more than {LATE_MS} ms with t-0 at offset 7"
+        f"key_deserializer has been running for more than {LATE_MS} ms on t-0 at offset 7"
     )
     stuck = Health("stuck", 1, "something else", "")
     assert shown.judge(stuck, 100 + PATIENCE_MS, LATE_MS) == stuck
 
 
-def test_each_call_is_shown_and_none_behind_the_last_however_that_ends() -> None:
+def test_each_call_is_published_and_cleared_even_after_an_error() -> None:
     shown, seen = Deserializing(), []
 
     def note(data: bytes | None) -> None:

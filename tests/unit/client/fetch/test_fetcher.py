@@ -1,4 +1,4 @@
-"""Where reading starts, what is asked for, and the bound on memory."""
+"""Tests for the fetcher's start positions, requests and memory limit."""
 
 import random
 
@@ -23,13 +23,13 @@ from tests.unit.client.fetch_world import LIMITS, UUID, FetchWorld, ready
 DAMAGE = PartitionDamaged("bad")
 
 
-# -- where reading starts -----------------------------------------------------------------
+# -- Start position --
 
 
 @pytest.mark.parametrize(
     ("target_ms", "position"), [(EARLIEST, 2), (LATEST, 10), (4_500, 5), (99_000, 10)]
 )
-def test_a_start_is_looked_for_and_then_read_from(target_ms: int, position: int) -> None:
+def test_start_offset_is_looked_up_and_then_fetched(target_ms: int, position: int) -> None:
     world = FetchWorld()
     world.leader.append(0, 10)
     world.leader.delete(0, 2)
@@ -42,7 +42,7 @@ def test_a_start_is_looked_for_and_then_read_from(target_ms: int, position: int)
     assert (row.topic, row.topic_uuid, row.partition, row.offset) == ("t", UUID, 0, position)
 
 
-def test_the_end_is_asked_for_before_a_time_that_no_record_has_reached() -> None:
+def test_future_timestamp_starts_at_the_log_end_read_before_the_lookup() -> None:
     world = FetchWorld()
     world.leader.append(0, 3)
     world.assign(0, target_ms=50_000)
@@ -50,14 +50,14 @@ def test_the_end_is_asked_for_before_a_time_that_no_record_has_reached() -> None
     assert isinstance(look.body, ListOffsetsRequest)
     assert [row.timestamp_ms for row in look.body.partitions] == [LATEST, 50_000]
     answer = world.leader.answer(look)
-    # Whatever is appended from here on is behind the answer.
+    # Records appended from now on come after the offset in the response.
     world.leader.append(0, 2)
     world.reply(look, answer)
     world.go_on()
     assert world.offsets() == [3, 4]
 
 
-def test_a_start_that_lost_a_race_is_looked_for_again() -> None:
+def test_start_offset_deleted_before_the_first_fetch_is_looked_up_again() -> None:
     for reset in ("none", "latest", "earliest"):
         world = ready(reset=reset)
         world.leader.delete(0, 4)
@@ -67,14 +67,14 @@ def test_a_start_that_lost_a_race_is_looked_for_again() -> None:
         assert world.offsets() == [4, 5, 6, 7, 8, 9]
 
 
-def test_a_start_that_lost_a_race_is_no_hot_loop() -> None:
+def test_repeated_start_offset_lookups_back_off() -> None:
     world = ready()
     world.leader.delete(0, 4)
     world.go_on(1)
     assert world.fetcher.turn(world.now_ms, world.metadata) == []
 
 
-def test_a_start_at_a_time_that_lost_a_race_is_looked_for_again() -> None:
+def test_timestamp_offset_deleted_before_the_first_fetch_is_looked_up_again() -> None:
     world = FetchWorld(reset="none")
     world.leader.append(0, 10)
     world.assign(0, target_ms=3_000)
@@ -84,7 +84,7 @@ def test_a_start_at_a_time_that_lost_a_race_is_looked_for_again() -> None:
     assert world.offsets() == [6, 7, 8, 9]
 
 
-def test_records_lost_behind_the_latest_are_an_event() -> None:
+def test_records_deleted_after_the_latest_offset_are_reported_as_lost() -> None:
     world = FetchWorld()
     world.leader.append(0, 3)
     world.assign(0, target_ms=LATEST)
@@ -96,7 +96,7 @@ def test_records_lost_behind_the_latest_are_an_event() -> None:
     assert world.offsets() == [6, 7]
 
 
-def test_an_error_in_a_look_is_tried_again_or_raised() -> None:
+def test_offset_lookup_error_is_retried_or_raised() -> None:
     world = FetchWorld()
     world.leader.append(0, 3)
     world.assign(0)
@@ -112,10 +112,10 @@ def test_an_error_in_a_look_is_tried_again_or_raised() -> None:
     assert isinstance(world.fetcher.take_error(), PartitionDamaged)
 
 
-# -- one request at a time ----------------------------------------------------------------
+# -- One request per partition --
 
 
-def test_an_answer_to_what_was_asked_before_a_seek_changes_nothing() -> None:
+def test_response_to_a_fetch_from_before_a_seek_is_ignored() -> None:
     world = ready()
     old = world.one()
     world.fetcher.seek(world.slot(), 7)
@@ -127,7 +127,7 @@ def test_an_answer_to_what_was_asked_before_a_seek_changes_nothing() -> None:
     assert world.offsets() == [7, 8, 9]
 
 
-def test_an_answer_for_a_partition_that_was_dropped_changes_nothing() -> None:
+def test_response_for_an_unassigned_partition_is_ignored() -> None:
     world = ready()
     old = world.one()
     world.assign()
@@ -136,7 +136,7 @@ def test_an_answer_for_a_partition_that_was_dropped_changes_nothing() -> None:
     assert world.fetcher.slots == {}
 
 
-def test_a_second_chunk_is_fetched_behind_the_first_and_no_third() -> None:
+def test_at_most_two_chunks_are_prefetched() -> None:
     world = ready(5)
     for _ in range(3):
         world.leader.append(0, 5, padding=200)
@@ -156,22 +156,22 @@ def test_one_request_goes_to_each_leader() -> None:
     assert {request.broker_id: len(request.slots) for request in world.ask()} == {0: 2, 1: 2}
 
 
-def test_a_request_names_a_thousand_partitions_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_has_at_most_a_thousand_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringlog.client.fetch.requests.MAX_PARTITIONS_PER_REQUEST", 2)
     world = FetchWorld(6)
     world.assign(*range(6))
     for kind in ("look", "fetch"):
-        requests = world.ask()  # all in one turn: each walks all partitions
+        requests = world.ask()  # all in one call, since each call scans all partitions
         assert sorted(len(request.slots) for request in requests) == [1, 1, 2, 2], kind
         assert world.fetcher.asked_bytes == sum(request.max_bytes for request in requests)
         for request in requests:
             world.reply(request)
 
 
-# -- memory -------------------------------------------------------------------------------
+# -- Memory limit --
 
 
-def test_what_is_buffered_and_asked_for_stays_within_the_bound() -> None:
+def test_buffered_and_requested_bytes_stay_within_the_limit() -> None:
     limits = FetchLimits(1, 500, 50_000, 2_000, 10_000)
     world = FetchWorld(100, limits=limits)
     for number in range(100):
@@ -191,7 +191,7 @@ def test_what_is_buffered_and_asked_for_stays_within_the_bound() -> None:
     assert 8_000 < most < 10_000 + 2 * 180
 
 
-def test_a_partition_that_waits_leaves_room_for_one_that_is_busy() -> None:
+def test_idle_partition_leaves_buffer_space_for_a_busy_one() -> None:
     limits = FetchLimits(1, 500, 50_000, 10_000, 10_000)
     world = FetchWorld(3, limits=limits)
     world.assign(0, 1, 2)
@@ -200,7 +200,7 @@ def test_a_partition_that_waits_leaves_room_for_one_that_is_busy() -> None:
     assert shares == [3_332, 1_666]
 
 
-def test_nothing_is_asked_for_when_there_is_no_room_at_all() -> None:
+def test_nothing_is_fetched_when_the_buffer_is_full() -> None:
     world = FetchWorld()
     world.leader.append(0, 3)
     ((_, _, batch),) = world.leader.batches[0]
@@ -212,7 +212,7 @@ def test_nothing_is_asked_for_when_there_is_no_room_at_all() -> None:
     assert world.ask() == []
 
 
-def test_a_batch_larger_than_everything_is_still_fetched() -> None:
+def test_batch_larger_than_all_limits_is_still_fetched() -> None:
     world = FetchWorld(limits=FetchLimits(1, 500, 1, 1, 1))
     world.leader.append(0, 1, padding=5_000)
     world.leader.append(0, 1)
@@ -224,7 +224,7 @@ def test_a_batch_larger_than_everything_is_still_fetched() -> None:
     assert world.offsets() == [1]
 
 
-def test_paused_partitions_make_room_for_the_others() -> None:
+def test_paused_partitions_are_evicted_for_the_others() -> None:
     world = FetchWorld(2, limits=FetchLimits(1, 500, 1_000, 1_000, 1_000))
     world.leader.append(0, 3, padding=400)
     world.leader.append(1, 3)
@@ -240,7 +240,7 @@ def test_paused_partitions_make_room_for_the_others() -> None:
     assert world.offsets() == [1, 2]
 
 
-def test_a_paused_partition_keeps_what_stands_before_its_error() -> None:
+def test_paused_partition_keeps_the_records_before_its_error() -> None:
     world = FetchWorld(2, limits=FetchLimits(1, 500, 1_000, 1_000, 1_000))
     world.leader.append(0, 3, padding=400)
     world.assign(0)
@@ -254,10 +254,10 @@ def test_a_paused_partition_keeps_what_stands_before_its_error() -> None:
     assert world.fetcher.take_error() is DAMAGE
 
 
-# -- turns --------------------------------------------------------------------------------
+# -- Fairness --
 
 
-def test_partitions_take_turns() -> None:
+def test_partitions_are_delivered_round_robin() -> None:
     world = FetchWorld(3)
     for number in range(3):
         for _ in range(3):
@@ -271,7 +271,7 @@ def test_partitions_take_turns() -> None:
     assert order == [0, 0, 1, 1, 2, 2] * 3
 
 
-def test_turns_go_on_behind_partitions_that_have_nothing() -> None:
+def test_round_robin_skips_empty_partitions() -> None:
     world = FetchWorld(4)
     for number in (0, 2):
         for _ in range(3):
@@ -285,7 +285,7 @@ def test_turns_go_on_behind_partitions_that_have_nothing() -> None:
     assert order == [0, 0, 2, 2] * 3
 
 
-def test_the_next_request_begins_behind_what_was_handed_out() -> None:
+def test_next_request_starts_after_the_last_delivered_partition() -> None:
     world = FetchWorld(4)
     for number in (0, 2):
         world.leader.append(number, 2)
@@ -295,7 +295,7 @@ def test_the_next_request_begins_behind_what_was_handed_out() -> None:
     assert [slot.partition.partition for slot in world.one().slots] == [2, 0]
 
 
-def test_a_paused_partition_is_not_asked_for_and_not_handed_out() -> None:
+def test_paused_partition_is_neither_fetched_nor_delivered() -> None:
     world = ready()
     world.go_on(1)
     world.slot().paused = True
@@ -308,7 +308,7 @@ def test_a_paused_partition_is_not_asked_for_and_not_handed_out() -> None:
     assert len(world.offsets()) == 10
 
 
-def test_no_leader_is_due_again_after_its_pause() -> None:
+def test_leaderless_partition_is_due_again_after_its_backoff() -> None:
     world = ready()
     world.refuse(world.one(), Busy("full"))
     due_ms = world.slot().not_before_ms
@@ -316,7 +316,7 @@ def test_no_leader_is_due_again_after_its_pause() -> None:
     assert len(world.fetcher.turn(due_ms, world.metadata)) == 1
 
 
-def test_the_limits_are_asked_for() -> None:
+def test_request_carries_the_configured_limits() -> None:
     world = ready()
     body = world.one().body
     assert isinstance(body, FetchRequest)
@@ -325,8 +325,8 @@ def test_the_limits_are_asked_for() -> None:
     assert body.max_bytes == LIMITS.partition_bytes
 
 
-def test_beside_a_fetch_that_was_given_up_none_waits_for_long() -> None:
-    """Two that wait at an idle broker may hold all the room."""
+def test_fetches_use_a_short_wait_while_an_abandoned_one_is_in_flight() -> None:
+    """Two long polls on an idle broker could reserve the whole buffer."""
     world = ready()
     given_up = world.one()
     world.fetcher.seek(world.slot(), 10)

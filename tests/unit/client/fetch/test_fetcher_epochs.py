@@ -1,4 +1,4 @@
-"""Epochs of leaders: what a fetch says of what it read, late answers, pauses that begin anew."""
+"""Tests for leader epochs in divergence checks, overdue responses and backoff."""
 
 from ringlog.client.errors import (
     LogDiverged,
@@ -23,14 +23,14 @@ GONE = NoBrokerReachable("broker0:1: connection refused")
 
 
 def learn(world: FetchWorld) -> None:
-    """Metadata says the truth."""
+    """Update the metadata cache with the actual leaders."""
     rows = [PartitionMetadata(number, *led[-1], [0]) for number, led in enumerate(world.leader.led)]
     world.metadata.apply(MetadataResponse("c", 0, BROKERS, [TopicMetadata("t", UUID, rows)]))
     world.fetcher.on_metadata()
 
 
 def now(world: FetchWorld) -> list[Outgoing]:
-    """What is due without any time passing."""
+    """Return the requests that are due without advancing the clock."""
     return world.fetcher.turn(world.now_ms, world.metadata)
 
 
@@ -39,7 +39,7 @@ def epoch_of(request: Outgoing) -> int:
     return request.body.partitions[0].leader_epoch
 
 
-def test_a_fetch_says_of_which_epoch_the_batch_before_it_was() -> None:
+def test_fetch_includes_the_epoch_of_the_previous_batch() -> None:
     world = ready(4)
     first = world.one()
     assert epoch_of(first) == -1, "nothing was read yet"
@@ -47,10 +47,10 @@ def test_a_fetch_says_of_which_epoch_the_batch_before_it_was() -> None:
     world.leader.move(0, 0)
     world.leader.append(0, 2)
     world.reply(first)
-    assert epoch_of(world.one()) == 3, "of the last batch of the answer"
+    assert epoch_of(world.one()) == 3, "epoch of the last fetched batch"
 
 
-def test_after_a_seek_nothing_is_known_of_what_is_before() -> None:
+def test_seek_clears_the_previous_epoch() -> None:
     world = ready(4)
     world.go_on(1)
     assert world.slot().epoch_before == 1
@@ -60,7 +60,7 @@ def test_after_a_seek_nothing_is_known_of_what_is_before() -> None:
     assert world.slot().epoch_before == -1
 
 
-def test_what_is_put_back_or_jumped_over_leaves_nothing_known() -> None:
+def test_rewind_and_offset_reset_clear_the_previous_epoch() -> None:
     world = ready(4)
     world.go_on(1)
     world.offsets()
@@ -75,13 +75,13 @@ def test_what_is_put_back_or_jumped_over_leaves_nothing_known() -> None:
     assert epoch_of(world.one()) == -1
 
 
-def test_a_log_that_parted_from_what_was_read_halts_the_partition_with_the_offsets() -> None:
+def test_diverged_log_halts_the_partition_and_reports_the_offsets() -> None:
     world = ready(4)
     world.go_on(1)
     request = world.one()
     error = LogDiverged("records from offset 2 on that were read are gone", hint="seek to 2")
     world.reply(request, fetched(FetchResult(9, 0, -1, error.info())))
-    assert world.offsets() == [0, 1, 2, 3], "what was read before is handed out first"
+    assert world.offsets() == [0, 1, 2, 3], "buffered records are delivered first"
     raised = world.fetcher.take_error()
     assert isinstance(raised, LogDiverged)
     assert "offset 2" in raised.cause
@@ -91,7 +91,7 @@ def test_a_log_that_parted_from_what_was_read_halts_the_partition_with_the_offse
     assert epoch_of(world.one()) == -1
 
 
-def test_a_partition_that_seeks_its_leader_asks_as_long_as_it_waits() -> None:
+def test_partition_keeps_refreshing_metadata_until_it_finds_a_leader() -> None:
     world = ready(4)
     world.reply(world.one())
     world.offsets()
@@ -110,7 +110,7 @@ def test_a_partition_that_seeks_its_leader_asks_as_long_as_it_waits() -> None:
     assert world.offsets() == [4]
 
 
-def test_once_a_leader_is_found_and_asked_nobody_looks_for_one() -> None:
+def test_metadata_refreshes_stop_once_a_leader_is_found() -> None:
     world = ready(4)
     epochs = [led[-1][1] for led in world.leader.led]
     nobody = [PartitionMetadata(number, -1, epoch, [0]) for number, epoch in enumerate(epochs)]
@@ -124,14 +124,14 @@ def test_once_a_leader_is_found_and_asked_nobody_looks_for_one() -> None:
     assert world.fetcher.stale_topics == set()
 
 
-def test_an_error_of_the_leader_itself_is_no_reason_to_seek_another() -> None:
+def test_error_unrelated_to_leadership_does_not_refresh_metadata() -> None:
     world = ready(4)
     world.refuse(world.one(), OffsetNotAvailable("it is being taken over"))
     learn(world)
     assert world.fetcher.stale_topics == set()
 
 
-def test_pauses_begin_anew_under_a_newer_leader() -> None:
+def test_newer_leader_resets_the_backoff() -> None:
     world = ready(4)
     for _ in range(8):
         world.refuse(world.one(), GONE)
@@ -143,7 +143,7 @@ def test_pauses_begin_anew_under_a_newer_leader() -> None:
     assert world.slot().not_before_ms - world.now_ms <= 50
 
 
-def test_a_late_answer_makes_it_look_and_is_given_up_once_another_leads() -> None:
+def test_overdue_fetch_refreshes_metadata_and_is_abandoned_for_a_new_leader() -> None:
     world = ready(4)
     silent = world.one()
     answer = world.leader.answer(silent)
@@ -157,24 +157,24 @@ def test_a_late_answer_makes_it_look_and_is_given_up_once_another_leads() -> Non
     (request,) = now(world)
     assert (request.broker_id, request.slots) == (1, [world.slot()])
     world.reply(silent, answer)
-    assert not world.slot().chunks, "what comes late counts no more"
+    assert not world.slot().chunks, "the late response is ignored"
     world.reply(request)
     assert world.offsets() == [0, 1, 2, 3]
     assert world.fetcher.asked_bytes == 0
 
 
-def test_a_late_answer_of_whoever_leads_still_is_waited_for() -> None:
+def test_overdue_fetch_from_the_current_leader_is_not_abandoned() -> None:
     world = ready(4)
     slow = world.one()
     world.now_ms += LIMITS.max_wait_ms + PATIENCE_MS
     assert now(world) == []
     assert world.fetcher.stale_topics == {"t"}
-    assert world.fetcher.next_deadline_ms(world.now_ms) is None, "the next word decides"
+    assert world.fetcher.next_deadline_ms(world.now_ms) is None, "it waits for the next metadata"
     world.reply(slow)
     assert world.offsets() == [0, 1, 2, 3]
 
 
-def test_a_look_that_is_late_is_given_up_as_well() -> None:
+def test_overdue_offset_lookup_is_abandoned_for_a_new_leader() -> None:
     world = FetchWorld(1)
     world.leader.append(0, 4)
     world.assign(0)

@@ -1,4 +1,4 @@
-"""Gaps, errors, and topics that come and go under the fetcher."""
+"""Tests for how the fetcher handles offset gaps, errors, and deleted or recreated topics."""
 
 import pytest
 
@@ -43,11 +43,11 @@ from tests.unit.client.fetch_world import (
 DAMAGE = PartitionDamaged("bad")
 
 
-# -- gaps ---------------------------------------------------------------------------------
+# -- Offset gaps --
 
 
 def lose(world: FetchWorld, before: int) -> None:
-    """Records are deleted after something was read."""
+    """Delete records after the consumer has started reading."""
     world.go_on(1)
     assert world.offsets(2) == [0, 1]
     world.fetcher.seek(world.slot(), 2)
@@ -56,7 +56,7 @@ def lose(world: FetchWorld, before: int) -> None:
 
 
 @pytest.mark.parametrize(("reset", "rest"), [("earliest", [6, 7, 8, 9]), ("latest", [])])
-def test_a_gone_offset_is_an_event_and_reading_goes_on(reset: str, rest: list[int]) -> None:
+def test_deleted_offset_is_reported_and_reading_continues(reset: str, rest: list[int]) -> None:
     world = ready(reset=reset)
     lose(world, 6)
     end = rest[0] if rest else 10
@@ -65,7 +65,7 @@ def test_a_gone_offset_is_an_event_and_reading_goes_on(reset: str, rest: list[in
     assert world.slot().position == 10
 
 
-def test_a_gone_offset_is_an_error_with_reset_none() -> None:
+def test_deleted_offset_is_an_error_with_reset_none() -> None:
     world = ready(reset="none")
     lose(world, 6)
     assert isinstance(world.fetcher.take_error(), OffsetOutOfRange)
@@ -78,7 +78,7 @@ def test_a_gone_offset_is_an_error_with_reset_none() -> None:
 
 
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
-def test_an_offset_behind_the_end_loses_nothing_and_reads_nothing_twice(reset: str) -> None:
+def test_offset_beyond_the_end_resumes_at_the_end(reset: str) -> None:
     world = ready(reset=reset)
     world.fetcher.seek(world.slot(), 50)
     world.go_on()
@@ -87,7 +87,7 @@ def test_an_offset_behind_the_end_loses_nothing_and_reads_nothing_twice(reset: s
     assert world.offsets() == []
 
 
-def test_a_gone_offset_without_a_known_log_start_is_an_error() -> None:
+def test_deleted_offset_is_an_error_if_the_log_start_is_unknown() -> None:
     world = ready()
     world.fetcher.seek(world.slot(), 3)
     row = FetchResult(-1, -1, -1, OffsetOutOfRange("gone").info())
@@ -95,7 +95,7 @@ def test_a_gone_offset_without_a_known_log_start_is_an_error() -> None:
     assert isinstance(world.fetcher.take_error(), OffsetOutOfRange)
 
 
-def test_what_was_fetched_before_a_gap_is_handed_out_first() -> None:
+def test_records_fetched_before_a_gap_are_delivered_first() -> None:
     world = FetchWorld()
     for _ in range(3):
         world.leader.append(0, 5, padding=200)
@@ -108,7 +108,7 @@ def test_what_was_fetched_before_a_gap_is_handed_out_first() -> None:
     assert world.offsets() == [0, 1, 2, 3, 4, 12, 13, 14]
 
 
-# -- errors -------------------------------------------------------------------------------
+# -- Errors --
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_what_was_fetched_before_a_gap_is_handed_out_first() -> None:
         (DeadlineExceeded("late"), True),
     ],
 )
-def test_a_passing_error_pauses_longer_each_time(error: NotLeader, refreshes: bool) -> None:
+def test_retriable_error_backs_off_longer_each_time(error: NotLeader, refreshes: bool) -> None:
     world = ready()
     pauses = []
     for _ in range(8):
@@ -139,7 +139,7 @@ def test_a_passing_error_pauses_longer_each_time(error: NotLeader, refreshes: bo
     assert len(world.offsets()) == 10
 
 
-def test_a_lasting_error_halts_its_partition_alone_and_is_raised_once() -> None:
+def test_fatal_error_halts_only_its_partition_and_is_raised_once() -> None:
     world = FetchWorld(3)
     world.leader.append(0, 2)
     world.leader.append(2, 2)
@@ -157,7 +157,7 @@ def test_a_lasting_error_halts_its_partition_alone_and_is_raised_once() -> None:
     assert [slot.partition.partition for slot in world.one().slots] == [2]
 
 
-def test_an_error_waits_for_what_was_fetched_before_it() -> None:
+def test_error_is_raised_after_the_buffered_records() -> None:
     world = ready()
     world.go_on(1)
     world.refuse(world.one(), DAMAGE)
@@ -168,12 +168,12 @@ def test_an_error_waits_for_what_was_fetched_before_it() -> None:
     assert world.slot().position == 10
 
 
-def test_an_answer_with_too_few_rows_is_refused_whole() -> None:
+def test_response_with_too_few_results_is_rejected() -> None:
     world = ready()
     world.reply(world.one(), fetched())
     error = world.fetcher.take_error()
     assert isinstance(error, CorruptRecord)
-    assert "answered 0 of 1 partitions" in error.cause
+    assert "has results for 0 of 1 partitions" in error.cause
 
 
 def batch(base: int, count: int = 2) -> bytes:
@@ -183,16 +183,16 @@ def batch(base: int, count: int = 2) -> bytes:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"", "0 bytes are no whole batches"),
-        (batch(0)[:-1], "no whole batches"),
-        (batch(0) + batch(2)[:30], "no whole batches"),
+        (b"", "0 bytes received are not complete batches"),
+        (batch(0)[:-1], "not complete batches"),
+        (batch(0) + batch(2)[:30], "not complete batches"),
         (bytes(61), "magic"),
-        (batch(1) + batch(1), "where 3 should follow"),
-        (batch(2) + batch(0), "where 4 should follow"),
-        (batch(2, 3) + batch(4), "where 5 should follow"),
+        (batch(1) + batch(1), "expected offset 3,"),
+        (batch(2) + batch(0), "expected offset 4,"),
+        (batch(2, 3) + batch(4), "expected offset 5,"),
     ],
 )
-def test_bytes_that_are_no_batches_in_order_are_refused(data: bytes, why: str) -> None:
+def test_malformed_or_out_of_order_batches_are_rejected(data: bytes, why: str) -> None:
     world = ready()
     world.reply(world.one(), fetched(FetchResult(9, 0, 0), frames=[data]))
     error = world.fetcher.take_error()
@@ -201,22 +201,22 @@ def test_bytes_that_are_no_batches_in_order_are_refused(data: bytes, why: str) -
     assert world.take() == []
 
 
-def test_batches_that_end_before_the_offset_asked_for_are_refused() -> None:
+def test_batches_before_the_fetch_offset_are_rejected() -> None:
     world = ready()
     world.fetcher.seek(world.slot(), 2)
     world.reply(world.one(), fetched(FetchResult(9, 0, 0), frames=[batch(0)]))
     assert isinstance(world.fetcher.take_error(), CorruptRecord)
 
 
-def test_a_frame_that_was_not_sent_is_refused() -> None:
+def test_reference_to_a_missing_frame_is_rejected() -> None:
     world = ready()
     world.reply(world.one(), fetched(FetchResult(9, 0, 1), frames=[batch(0)]))
     error = world.fetcher.take_error()
     assert isinstance(error, CorruptRecord)
-    assert "names a frame it did not send" in error.cause
+    assert "refers to a missing frame" in error.cause
 
 
-def test_nothing_new_is_no_error_and_asked_for_again() -> None:
+def test_empty_response_is_followed_by_another_fetch() -> None:
     world = ready(3)
     world.go_on(1)
     assert len(world.offsets()) == 3
@@ -225,7 +225,7 @@ def test_nothing_new_is_no_error_and_asked_for_again() -> None:
     assert len(world.ask()) == 1
 
 
-def test_what_cannot_be_decoded_halts_where_it_stands() -> None:
+def test_decode_failure_halts_the_partition_at_its_position() -> None:
     world = ready()
     world.go_on(1)
     world.fetcher.fail(world.slot(), CorruptRecord("bad"))
@@ -234,10 +234,10 @@ def test_what_cannot_be_decoded_halts_where_it_stands() -> None:
     assert (world.slot().position, world.slot().fetch_from) == (0, 0)
 
 
-# -- topics that come and go --------------------------------------------------------------
+# -- Deleted and recreated topics --
 
 
-def test_a_topic_without_a_leader_is_asked_for_again() -> None:
+def test_leaderless_topic_refreshes_its_metadata() -> None:
     world = FetchWorld()
     world.metadata = MetadataCache()
     world.assign(0)
@@ -253,7 +253,7 @@ def missing() -> MetadataResponse:
     return MetadataResponse("c", 0, [], [TopicMetadata("t", b"", [], info)])
 
 
-def test_a_deleted_topic_is_an_error_until_somebody_tries_again() -> None:
+def test_deleted_topic_stays_halted_until_it_is_retried() -> None:
     world = ready()
     world.metadata.apply(missing())
     assert world.ask() == []
@@ -267,10 +267,10 @@ def test_a_deleted_topic_is_an_error_until_somebody_tries_again() -> None:
     assert len(world.offsets()) == 10
 
 
-def test_a_topic_that_came_back_is_asked_for_whoever_said_it_was_gone() -> None:
+def test_seek_ignores_cached_metadata_that_says_the_topic_is_missing() -> None:
     world = ready()
     world.refuse(world.one(), UnknownTopic("gone"))
-    # Somebody else asked meanwhile, before it came back.
+    # Another request cached the topic as missing before it was recreated.
     world.metadata.apply(missing())
     world.fetcher.take_error()
     world.fetcher.seek(world.slot(), 0)
@@ -281,7 +281,7 @@ def test_a_topic_that_came_back_is_asked_for_whoever_said_it_was_gone() -> None:
     assert len(world.offsets()) == 10
 
 
-def test_a_partition_that_does_not_exist_is_asked_for_once_more_and_refused() -> None:
+def test_unknown_partition_fails_after_one_metadata_refresh() -> None:
     world = FetchWorld(2)
     world.assign(5)
     assert world.ask() == []
@@ -294,7 +294,7 @@ def test_a_partition_that_does_not_exist_is_asked_for_once_more_and_refused() ->
     assert "it has 3" in error.cause
 
 
-def test_a_partition_that_came_meanwhile_is_found() -> None:
+def test_newly_added_partition_is_found() -> None:
     world = FetchWorld(2)
     world.assign(4)
     world.ask()
@@ -304,7 +304,7 @@ def test_a_partition_that_came_meanwhile_is_found() -> None:
 
 
 def recreated(*, handed_out: int = 0) -> FetchWorld:
-    """The topic was deleted and made again; the fetch said so."""
+    """Set up a fetcher whose fetch has reported that the topic was recreated."""
     world = ready()
     world.go_on(1)
     world.take(handed_out or 1)
@@ -313,7 +313,7 @@ def recreated(*, handed_out: int = 0) -> FetchWorld:
     return world
 
 
-def test_a_topic_made_again_halts_and_is_raised_once() -> None:
+def test_recreated_topic_halts_the_partition_and_raises_once() -> None:
     world = recreated(handed_out=4)
     assert isinstance(world.fetcher.take_error(), StaleTopic)
     assert world.fetcher.take_error() is None
@@ -323,27 +323,27 @@ def test_a_topic_made_again_halts_and_is_raised_once() -> None:
 
 
 @pytest.mark.parametrize("kind", [StaleTopic, UnknownTopic, UnknownPartition])
-def test_what_is_advised_fits_the_topic_that_has_the_name_by_now(kind: type[BrokerError]) -> None:
+def test_hint_for_a_deleted_topic_is_safe_for_a_recreated_one(kind: type[BrokerError]) -> None:
     world = ready()
     world.refuse(world.one(), kind("it is deleting", hint="ringlog topic delete t"))
     error = world.fetcher.take_error()
     assert isinstance(error, kind)
     assert error.cause == "it is deleting"
-    assert "subscribe again, or seek" in error.hint
+    assert "subscribe again or seek" in error.hint
     assert "delete" not in health_of(world.fetcher.slots.values(), None, 0).hint
 
 
-def test_a_seek_reads_the_new_topic_and_never_asks_by_the_old_uuid() -> None:
+def test_seek_reads_the_recreated_topic_and_never_uses_the_old_uuid() -> None:
     world = recreated()
     world.fetcher.take_error()
     world.fetcher.seek(world.slot(), 0)
-    # What is known of the topic is of the old one.
+    # The cached metadata still describes the old topic.
     assert world.ask() == []
     world.metadata.apply(with_topic(b"n" * 16))
     assert world.one().body.partitions[0].topic_uuid == b"n" * 16
 
 
-def test_assigning_it_again_starts_the_new_topic_over() -> None:
+def test_reassignment_starts_over_in_the_recreated_topic() -> None:
     world = recreated(handed_out=4)
     world.assign(0)
     assert world.ask() == []
@@ -353,14 +353,14 @@ def test_assigning_it_again_starts_the_new_topic_over() -> None:
     assert world.offsets() == list(range(10))
 
 
-def test_a_rewind_stays_with_the_topic_that_was_read() -> None:
+def test_rewind_keeps_the_original_topic_uuid() -> None:
     world = ready()
     world.metadata.apply(with_topic(b"n" * 16))
     world.fetcher.rewind(world.slot(), 3)
     assert world.one().body.partitions[0].topic_uuid == UUID
 
 
-def test_a_look_goes_on_in_the_new_topic() -> None:
+def test_offset_lookup_continues_in_the_recreated_topic() -> None:
     world = FetchWorld()
     world.leader.append(0, 2)
     world.assign(0)
@@ -372,10 +372,10 @@ def test_a_look_goes_on_in_the_new_topic() -> None:
     assert world.offsets() == [0, 1]
 
 
-# -- assignments --------------------------------------------------------------------------
+# -- Assignment --
 
 
-def test_an_assignment_keeps_what_it_had_and_drops_the_rest() -> None:
+def test_new_assignment_keeps_retained_partitions_and_drops_the_rest() -> None:
     world = FetchWorld(3)
     for number in range(3):
         world.leader.append(number, 5)
@@ -390,7 +390,7 @@ def test_an_assignment_keeps_what_it_had_and_drops_the_rest() -> None:
     assert len(world.take()) == 10
 
 
-def test_assigning_a_halted_partition_again_goes_on_where_it_stood() -> None:
+def test_reassigned_halted_partition_resumes_at_its_position() -> None:
     world = ready()
     world.go_on(1)
     assert world.offsets(4) == [0, 1, 2, 3]
@@ -402,7 +402,7 @@ def test_assigning_a_halted_partition_again_goes_on_where_it_stood() -> None:
     assert world.offsets() == [4, 5, 6, 7, 8, 9]
 
 
-def test_assigning_a_partition_that_never_had_a_position_looks_for_it() -> None:
+def test_reassigned_partition_without_a_position_looks_it_up() -> None:
     world = FetchWorld()
     world.assign(0)
     world.refuse(world.one(), DAMAGE)
@@ -410,7 +410,7 @@ def test_assigning_a_partition_that_never_had_a_position_looks_for_it() -> None:
     assert world.slot().state is SlotState.LOOKING
 
 
-def test_a_finder_looks_and_never_fetches() -> None:
+def test_offset_finder_never_fetches() -> None:
     world = FetchWorld(2)
     world.leader.append(0, 5)
     finder = world.fetcher.finder({TopicPartition("t", 0): 2_000, TopicPartition("t", 1): 0})
@@ -420,24 +420,24 @@ def test_a_finder_looks_and_never_fetches() -> None:
     assert finder.turn(0, world.metadata) == []
 
 
-# -- partitions without a leader ----------------------------------------------------------
+# -- Leaderless partitions --
 
 
 def leaderless(why: BrokerError) -> MetadataResponse:
-    """Partition 0 has none, partition 1 has."""
+    """Set up partition 0 without a leader and partition 1 with one."""
     topic = topic_metadata(2)
     topic.partitions[0] = PartitionMetadata(0, -1, 1, [0], why.info())
     return MetadataResponse("c", 0, [], [topic])
 
 
-def test_damage_halts_its_own_partition_once_a_broker_has_said_so_again() -> None:
+def test_damage_halts_only_its_partition_once_fresh_metadata_confirms_it() -> None:
     world = FetchWorld(2)
     world.leader.append(0, 2)
     world.leader.append(1, 2)
     world.metadata.apply(leaderless(DAMAGE))
     world.assign(0, 1)
     world.go_on(3)
-    assert world.slot().state is SlotState.LOOKING, "what is known may be old"
+    assert world.slot().state is SlotState.LOOKING, "the cached metadata may be stale"
     assert world.fetcher.stale_topics == {"t"}
     world.metadata.apply(leaderless(DAMAGE))
     world.go_on(1)
@@ -453,7 +453,7 @@ def test_damage_halts_its_own_partition_once_a_broker_has_said_so_again() -> Non
     assert world.offsets() == [0, 1]
 
 
-def test_what_passes_is_waited_for_and_named() -> None:
+def test_temporary_leader_error_is_waited_out_and_reported() -> None:
     world = FetchWorld(2)
     world.assign(0)
     for _ in range(3):
@@ -463,7 +463,7 @@ def test_what_passes_is_waited_for_and_named() -> None:
     assert isinstance(world.slot().trouble, Busy)
 
 
-def test_a_look_names_the_new_topic_after_a_pause() -> None:
+def test_offset_lookup_uses_the_new_topic_uuid_after_a_backoff() -> None:
     world = FetchWorld()
     world.assign(0)
     world.refuse(world.one(), StaleTopic("made again"))

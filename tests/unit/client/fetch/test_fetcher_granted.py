@@ -1,4 +1,4 @@
-"""Partitions that a group's coordinator granted, while a broker does not know of them yet."""
+"""Tests for partitions that a group coordinator assigns before a broker knows of them."""
 
 from collections.abc import Callable
 
@@ -29,7 +29,7 @@ NEW = b"n" * 16
 
 
 class OpenGate:
-    """Lets everything through."""
+    """A gate that delivers every record."""
 
     stamp = 0
 
@@ -47,7 +47,7 @@ class OpenGate:
 
 
 def granted(known: MetadataResponse) -> FetchWorld:
-    """Partition 0 of a topic that was made again, while this client's metadata is `known`."""
+    """Assign partition 0 of a recreated topic while the client's metadata is still `known`."""
     world = FetchWorld()
     world.leader.append(0, 3)
     world.metadata.apply(known)
@@ -58,7 +58,7 @@ def granted(known: MetadataResponse) -> FetchWorld:
 
 
 @pytest.mark.parametrize("known", [MISSING, with_topic(UUID), with_topic(NEW, partitions=0)])
-def test_what_was_granted_is_waited_for_whatever_old_metadata_say(known: MetadataResponse) -> None:
+def test_group_partition_waits_out_stale_metadata(known: MetadataResponse) -> None:
     world = granted(known)
     for _ in range(3):
         assert world.ask() == []
@@ -74,7 +74,7 @@ def test_what_was_granted_is_waited_for_whatever_old_metadata_say(known: Metadat
 
 @pytest.mark.parametrize("error", [UnknownTopic("t"), StaleTopic("t"), UnknownPartition("t-0")])
 @pytest.mark.parametrize("is_looking", [True, False])
-def test_a_broker_that_does_not_know_yet_what_was_granted_is_asked_again(
+def test_group_partition_is_retried_on_a_broker_that_does_not_know_it_yet(
     error: BrokerError, *, is_looking: bool
 ) -> None:
     world = granted(with_topic(NEW))
@@ -87,7 +87,7 @@ def test_a_broker_that_does_not_know_yet_what_was_granted_is_asked_again(
     assert world.fetcher.take_error() is None
 
 
-def test_a_seek_in_what_was_granted_stays_in_that_life_of_the_topic() -> None:
+def test_seek_in_a_group_partition_keeps_the_topic_uuid() -> None:
     world = granted(with_topic(NEW))
     world.fetcher.seek(world.slot(), 1)
     world.metadata.apply(with_topic(b"x" * 16))
@@ -97,7 +97,7 @@ def test_a_seek_in_what_was_granted_stays_in_that_life_of_the_topic() -> None:
 
 
 @pytest.mark.parametrize("by_metadata", [True, False])
-def test_damage_of_what_was_granted_is_raised_once_and_tried_until_it_is_mended(
+def test_damaged_group_partition_raises_once_and_is_retried_until_repaired(
     *, by_metadata: bool
 ) -> None:
     world = granted(with_topic(NEW))

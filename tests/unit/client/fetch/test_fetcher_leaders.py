@@ -1,4 +1,4 @@
-"""Whom to ask for one slot; with a whole fetcher that is in `test_fetcher_redirects.py`."""
+"""Tests for `LeaderTracker`. `test_fetcher_redirects.py` tests it as part of a fetcher."""
 
 from ringlog.client.errors import Busy, NoBrokerReachable, NotLeader
 from ringlog.client.fetch.fetcher import Leaders, ends_pause
@@ -12,14 +12,17 @@ MOVED = NotLeader("ask another", broker_id=2, endpoint="broker2:1", leader_epoch
 
 
 def asked_of(broker_id: int) -> Slot:
-    """`metadata_of` says that broker 0 leads it, in epoch 1."""
+    """Return a partition whose last request went to a broker.
+
+    According to `metadata_of`, its leader is broker 0 in epoch 1.
+    """
     slot = Slot(TopicPartition("t", 0))
     slot.start_at(0)
     slot.fetching, slot.asked_of, slot.asked_epoch = True, broker_id, 1
     return slot
 
 
-def test_refusals_and_doubts_reach_the_metadata_when_it_is_corrected() -> None:
+def test_redirects_and_invalidations_are_applied_by_update_metadata() -> None:
     leaders, slot, metadata = Leaders(), asked_of(0), metadata_of(1)
     leaders.on_error(slot, MOVED)
     assert leaders.find(slot, metadata) == 0
@@ -30,7 +33,7 @@ def test_refusals_and_doubts_reach_the_metadata_when_it_is_corrected() -> None:
     assert isinstance(leaders.find(slot, metadata), NotLeader)
 
 
-def test_only_an_error_that_speaks_against_the_leader_has_the_topic_looked_up() -> None:
+def test_only_routing_errors_refresh_the_metadata() -> None:
     leaders = Leaders()
     leaders.on_error(asked_of(0), Busy("full"))
     assert leaders.stale_topics == set()
@@ -49,9 +52,9 @@ def test_a_topic_is_looked_up_again_until_a_leader_is_found() -> None:
         leaders.stale_topics.clear()
 
 
-def test_a_late_answer_is_given_up_only_for_a_newer_leader_elsewhere() -> None:
+def test_overdue_request_is_abandoned_only_for_a_newer_leader_on_another_broker() -> None:
     leaders, metadata = Leaders(), metadata_of(1)
-    assert not leaders.gives_up(asked_of(1), metadata), "no newer one"
+    assert not leaders.gives_up(asked_of(1), metadata), "no newer leader"
     metadata.redirect("t", 0, 2, "broker2:1", 2, refused_by=0)
     assert not leaders.gives_up(asked_of(2), metadata), "the same broker"
     slot = asked_of(0)
@@ -59,10 +62,10 @@ def test_a_late_answer_is_given_up_only_for_a_newer_leader_elsewhere() -> None:
     assert not slot.fetching
 
 
-def test_a_pause_is_cut_short_only_for_another_broker_and_not_for_ever() -> None:
+def test_only_a_new_leader_cuts_backoff_short_up_to_max_hops() -> None:
     same, other, metadata = asked_of(0), asked_of(1), metadata_of(1)
     same.not_before_ms = other.not_before_ms = 100
     assert not ends_pause(same, 99, metadata)
     assert sum(ends_pause(other, 99, metadata) for _ in range(MAX_HOPS + 2)) == MAX_HOPS
     assert ends_pause(other, 100, metadata)
-    assert ends_pause(other, 99, metadata), "a whole pause begins the count anew"
+    assert ends_pause(other, 99, metadata), "a full backoff resets the redirect count"

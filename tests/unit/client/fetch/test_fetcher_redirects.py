@@ -1,4 +1,4 @@
-"""Leaders that move or die: whom the fetcher asks next, when, and what does not wait for them."""
+"""Tests for the routing of fetches when leaders move or fail."""
 
 import random
 
@@ -20,7 +20,7 @@ BROKERS = [BrokerEndpoint(number, f"broker{number}:1") for number in range(3)]
 
 
 def fetching(*numbers: int) -> FetchWorld:
-    """Positions are found; broker 0 leads t-0, broker 1 leads t-1; batches wait in both."""
+    """Set up t-0 on broker 0 and t-1 on broker 1, each with a position and unread batches."""
     world = FetchWorld(2)
     for number in numbers:
         world.leader.append(number, 4)
@@ -31,7 +31,7 @@ def fetching(*numbers: int) -> FetchWorld:
 
 
 def learn(world: FetchWorld, error: LeaderNotAvailable | None = None) -> None:
-    """Metadata says the truth; with `error` that nobody leads t-0."""
+    """Update the metadata with the actual leaders. With `error`, t-0 has no leader."""
     rows = [
         PartitionMetadata(number, *led[-1], [0, 1]) for number, led in enumerate(world.leader.led)
     ]
@@ -41,11 +41,11 @@ def learn(world: FetchWorld, error: LeaderNotAvailable | None = None) -> None:
 
 
 def now(world: FetchWorld) -> list[Outgoing]:
-    """What is due without any time passing."""
+    """Return the requests that are due without advancing the clock."""
     return world.fetcher.turn(world.now_ms, world.metadata)
 
 
-def test_a_partition_that_moved_is_asked_for_at_the_new_leader_at_once() -> None:
+def test_moved_partition_is_fetched_from_the_new_leader_immediately() -> None:
     world = fetching(0)
     world.leader.move(0, 2)
     world.reply(world.one())
@@ -57,7 +57,7 @@ def test_a_partition_that_moved_is_asked_for_at_the_new_leader_at_once() -> None
     assert world.slot().trouble is None
 
 
-def test_a_look_follows_as_well() -> None:
+def test_offset_lookup_follows_a_redirect() -> None:
     world = FetchWorld(1)
     world.leader.append(0, 4)
     learn(world)
@@ -74,7 +74,7 @@ def test_a_look_follows_as_well() -> None:
     assert world.offsets() == [0, 1, 2, 3]
 
 
-def test_only_the_partition_that_moved_goes_elsewhere() -> None:
+def test_redirect_affects_only_the_moved_partition() -> None:
     world = fetching(0, 1)
     world.leader.move(1, 0)
     learn(world)
@@ -84,10 +84,10 @@ def test_only_the_partition_that_moved_goes_elsewhere() -> None:
     world.reply(both)
     (moved,) = [one for one in now(world) if world.slot(0) in one.slots]
     assert (moved.broker_id, moved.slots) == (2, [world.slot(0)])
-    assert world.slot(1).chunks, "what came of the other one is kept"
+    assert world.slot(1).chunks, "the other partition keeps its data"
 
 
-def test_brokers_that_point_at_each_other_are_asked_in_bounded_turns() -> None:
+def test_redirect_loop_backs_off_after_max_hops() -> None:
     world = fetching(0)
     for _ in range(3):
         asked_at_once = 0
@@ -105,7 +105,7 @@ def test_brokers_that_point_at_each_other_are_asked_in_bounded_turns() -> None:
     assert world.offsets() == [0, 1, 2, 3]
 
 
-def test_an_older_redirect_is_not_followed_but_looked_into() -> None:
+def test_stale_redirect_is_ignored_and_refreshes_metadata() -> None:
     world = fetching(0)
     world.leader.led[0] += [(0, 2), (0, 3)]
     learn(world)
@@ -117,7 +117,7 @@ def test_an_older_redirect_is_not_followed_but_looked_into() -> None:
     assert world.one().broker_id == 0
 
 
-def test_a_broker_that_does_not_know_who_leads_makes_the_topic_be_looked_up() -> None:
+def test_not_leader_without_a_hint_refreshes_metadata() -> None:
     world = fetching(0)
     request = world.one()
     world.leader.led[0] = [(-1, 1)]
@@ -126,7 +126,7 @@ def test_a_broker_that_does_not_know_who_leads_makes_the_topic_be_looked_up() ->
     assert world.fetcher.stale_topics == {"t"}
 
 
-def test_metadata_that_names_another_leader_ends_the_pause() -> None:
+def test_new_leader_in_the_metadata_ends_the_backoff() -> None:
     world = fetching(0)
     world.refuse(world.one(), NoBrokerReachable("broker0:1: connection refused"))
     assert now(world) == []
@@ -136,7 +136,7 @@ def test_metadata_that_names_another_leader_ends_the_pause() -> None:
     assert request.broker_id == 1
 
 
-def test_a_silent_or_dead_leader_holds_up_no_other_partition() -> None:
+def test_dead_or_hung_leader_does_not_block_other_partitions() -> None:
     world = fetching(0, 1)
     silent, living = world.ask()
     assert (silent.broker_id, living.broker_id) == (0, 1)
@@ -156,7 +156,7 @@ def test_a_silent_or_dead_leader_holds_up_no_other_partition() -> None:
         assert len(world.take()) >= 3
 
 
-def test_a_leader_that_is_away_is_named_by_health_and_read_on_when_it_is_back() -> None:
+def test_offline_leader_appears_in_health_and_reading_resumes_on_its_return() -> None:
     world = fetching(0)
     world.refuse(world.one(), NoBrokerReachable("broker0:1: connection refused"))
     away = LeaderNotAvailable("broker 0 holds t-0 and is away", hint="start broker 0")
@@ -174,7 +174,7 @@ def test_a_leader_that_is_away_is_named_by_health_and_read_on_when_it_is_back() 
     assert health_of(world.fetcher.slots.values(), None, 0).state == "ok"
 
 
-def test_redirects_of_any_quality_end_at_the_leader() -> None:
+def test_fetcher_reaches_the_leader_despite_arbitrary_redirects() -> None:
     for seed in range(50):
         draw = random.Random(seed)
         world = fetching(0)

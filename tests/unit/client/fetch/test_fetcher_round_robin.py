@@ -1,4 +1,4 @@
-"""Whose turn it is."""
+"""Tests for fair scheduling between partitions."""
 
 from ringlog.client.fetch.fetcher import Turns
 from ringlog.client.fetch.partition_state import Chunk, Fetched, Slot
@@ -6,7 +6,7 @@ from ringlog.storage.types import TopicPartition
 
 
 class Table:
-    """Partitions that always have records, so many in a turn each."""
+    """Partitions that always have records, each delivering a fixed number at a time."""
 
     def __init__(self, *sizes: int) -> None:
         self.sizes = sizes
@@ -25,7 +25,7 @@ class Table:
         return order
 
 
-def test_among_equals_it_goes_round() -> None:
+def test_ties_are_broken_round_robin() -> None:
     table = Table(0, 0, 0)
     assert table.go(4) == [0, 1, 2, 0]
     assert table.turns.in_turn() == [*table.slots[1:], table.slots[0]]
@@ -36,7 +36,7 @@ def test_shares_are_counted_in_records() -> None:
     assert [order.count(number) for number in range(3)] == [3, 300, 30]
 
 
-def test_who_holds_back_saves_up_nothing() -> None:
+def test_blocked_partition_accumulates_no_credit() -> None:
     table = Table(5, 5)
     table.slots[1].paused = True
     assert table.go(50) == [0] * 50
@@ -44,14 +44,14 @@ def test_who_holds_back_saves_up_nothing() -> None:
     assert table.go(4) == [1, 0, 1, 0]
 
 
-def test_nobody_has_a_turn_without_records() -> None:
+def test_partition_without_records_is_not_chosen() -> None:
     table = Table(1)
     table.slots[0].chunks.clear()
     assert table.turns.next() is None
     assert Turns([]).next() is None
 
 
-def test_what_is_taken_back_has_not_been_had() -> None:
+def test_returned_records_do_not_count_as_delivered() -> None:
     table = Table(5, 5, 5)
     assert table.go(6) == [0, 1, 2, 0, 1, 2]
     for slot, count in zip(table.slots, (0, 5, 10), strict=True):

@@ -1,4 +1,4 @@
-"""What the agent sends, whom it wakes, and what a subscription gains."""
+"""Tests for `FetchAgent`: requests, wake-ups and new partitions of subscribed topics."""
 
 import threading
 
@@ -32,7 +32,7 @@ def is_woken(world: AgentWorld) -> "Waiter":
 
 
 class Waiter:
-    """A thread that waits for the condition; `with` ends when it was notified."""
+    """A thread that waits on the condition. Its `with` block ends once it has been notified."""
 
     def __init__(self, world: AgentWorld) -> None:
         self.changed = world.agent.changed
@@ -55,7 +55,7 @@ class Waiter:
         assert self.woken
 
 
-def test_looks_are_tried_again_sooner_than_fetches() -> None:
+def test_offset_lookups_time_out_sooner_than_fetches() -> None:
     world = AgentWorld(2)
     world.assign(0, 1)
     world.turn()
@@ -73,7 +73,7 @@ def test_looks_are_tried_again_sooner_than_fetches() -> None:
     assert not any(request.retry for request in fetches)
 
 
-def test_an_answer_wakes_whoever_waits() -> None:
+def test_response_wakes_waiters() -> None:
     world = AgentWorld()
     world.assign(0)
     world.turn()
@@ -83,7 +83,7 @@ def test_an_answer_wakes_whoever_waits() -> None:
     assert world.slot().state is SlotState.READY
 
 
-def test_an_error_found_without_an_answer_wakes_whoever_waits() -> None:
+def test_error_without_a_response_wakes_waiters() -> None:
     world = AgentWorld()
     world.assign(0)
     world.slot().halt(PartitionDamaged("bad"))
@@ -91,7 +91,7 @@ def test_an_error_found_without_an_answer_wakes_whoever_waits() -> None:
         world.turn()
 
 
-def test_the_end_of_the_client_wakes_whoever_waits() -> None:
+def test_stopping_the_client_wakes_waiters() -> None:
     world = AgentWorld()
     error = ClientClosed("closed")
     with is_woken(world):
@@ -99,7 +99,7 @@ def test_the_end_of_the_client_wakes_whoever_waits() -> None:
     assert world.agent.failure is error
 
 
-def test_stale_topics_are_asked_for_once() -> None:
+def test_stale_topics_are_refreshed_once() -> None:
     world = AgentWorld()
     world.assign(0)
     world.turn()
@@ -109,7 +109,7 @@ def test_stale_topics_are_asked_for_once() -> None:
     assert world.session.refreshed == ["t"]
 
 
-def test_it_is_due_again_when_the_first_pause_ends() -> None:
+def test_next_deadline_is_the_end_of_the_first_backoff() -> None:
     world = AgentWorld(2)
     world.assign(0, 1)
     world.turn()
@@ -121,10 +121,10 @@ def test_it_is_due_again_when_the_first_pause_ends() -> None:
     world.run()
     next_ms = world.agent.turn(world.now_ms)
     assert next_ms is not None
-    assert next_ms > world.now_ms + PATIENCE_MS, "nothing but a late answer"
+    assert next_ms > world.now_ms + PATIENCE_MS, "only the overdue check remains"
 
 
-def test_it_is_due_when_an_answer_is_late() -> None:
+def test_next_deadline_is_when_a_response_becomes_overdue() -> None:
     world = AgentWorld()
     world.assign(0)
     assert world.turn() == world.now_ms + PATIENCE_MS
@@ -133,7 +133,7 @@ def test_it_is_due_when_an_answer_is_late() -> None:
     assert world.agent.turn(world.now_ms) == world.now_ms + 500 + PATIENCE_MS
 
 
-def test_each_metadata_answer_is_told_to_who_seeks_a_leader() -> None:
+def test_each_metadata_response_triggers_another_refresh_while_a_leader_is_missing() -> None:
     world = AgentWorld()
     world.assign(0)
     world.turn()
@@ -141,10 +141,10 @@ def test_each_metadata_answer_is_told_to_who_seeks_a_leader() -> None:
     for number in range(1, 5):
         world.session.metadata_answers += 1
         world.agent.turn(world.now_ms)
-        assert world.session.refreshed == ["t"] * number, "an election is over at any moment"
+        assert world.session.refreshed == ["t"] * number, "the election can end at any time"
 
 
-def test_finders_have_their_turn_beside_the_fetcher() -> None:
+def test_offset_finders_run_alongside_the_fetcher() -> None:
     world = AgentWorld(2)
     world.leader.append(1, 5)
     finder = world.fetcher.finder({world.place(1): 2_000})
@@ -174,7 +174,7 @@ def grown(world: AgentWorld, partitions: int, topic: str = "t") -> None:
     world.turn()
 
 
-def test_a_subscribed_topic_gains_partitions_from_their_first_record() -> None:
+def test_new_partitions_of_a_subscribed_topic_start_at_the_earliest_offset() -> None:
     world = AgentWorld()
     world.assign(0)
     world.agent.subscribed = ("t",)
@@ -186,7 +186,7 @@ def test_a_subscribed_topic_gains_partitions_from_their_first_record() -> None:
     assert len(world.agent.gained) == 2
 
 
-def test_growth_does_not_start_what_is_halted_nor_swallow_its_error() -> None:
+def test_new_partitions_do_not_restart_halted_ones_or_clear_their_errors() -> None:
     world = AgentWorld()
     world.assign(0)
     world.agent.subscribed = ("t",)
@@ -197,7 +197,7 @@ def test_growth_does_not_start_what_is_halted_nor_swallow_its_error() -> None:
     assert isinstance(world.agent.fetcher.take_error(), StaleTopic)
 
 
-def test_what_is_assigned_by_hand_gains_nothing() -> None:
+def test_manual_assignment_gains_no_partitions() -> None:
     world = AgentWorld()
     world.assign(0)
     grown(world, 3)
@@ -205,7 +205,7 @@ def test_what_is_assigned_by_hand_gains_nothing() -> None:
     assert list(world.fetcher.slots) == [world.place(0)]
 
 
-def test_a_topic_that_is_not_known_or_not_read_gains_nothing() -> None:
+def test_unknown_or_unassigned_topic_gains_no_partitions() -> None:
     world = AgentWorld()
     world.assign(0)
     world.agent.subscribed = ("t", "u", "v")
@@ -214,7 +214,7 @@ def test_a_topic_that_is_not_known_or_not_read_gains_nothing() -> None:
     assert TopicPartition("u", 0) not in world.fetcher.slots
 
 
-def test_metadata_is_looked_at_only_when_there_was_an_answer() -> None:
+def test_metadata_is_checked_only_after_a_response() -> None:
     world = AgentWorld()
     world.assign(0)
     world.agent.subscribed = ("t",)
@@ -224,21 +224,21 @@ def test_metadata_is_looked_at_only_when_there_was_an_answer() -> None:
     assert world.agent.gained == []
 
 
-def test_waking_makes_the_io_thread_take_a_turn() -> None:
+def test_wake_runs_an_event_loop_iteration() -> None:
     world = AgentWorld()
     world.assign(0)
     world.agent.wake()
     assert world.slot().state is SlotState.READY
 
 
-def test_a_child_of_a_fork_gets_a_lock_that_is_free() -> None:
+def test_forked_child_gets_an_unlocked_condition() -> None:
     world = AgentWorld()
     before = world.agent.changed
     world.agent.on_forked()
     assert world.agent.changed is not before
 
 
-def test_behind_a_late_answer_less_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_response_reduces_the_fetch_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flow_control, "LEAST_BYTES", 7)
     world = AgentWorld()
     world.assign(0)
@@ -254,7 +254,7 @@ def test_behind_a_late_answer_less_is_asked_for(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("is_behind_records", [False, True])
-def test_a_broker_that_is_far_is_not_asked_for_less(
+def test_high_latency_alone_does_not_reduce_the_fetch_size(
     monkeypatch: pytest.MonkeyPatch, *, is_behind_records: bool
 ) -> None:
     monkeypatch.setattr(flow_control, "LEAST_BYTES", 7)
@@ -278,7 +278,7 @@ def test_a_broker_that_is_far_is_not_asked_for_less(
     assert (following.max_bytes == 7) == is_behind_records
 
 
-def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
+def test_queued_responses_are_handled_before_new_requests() -> None:
     world = AgentWorld()
     world.assign(0)
     for has_answers, count in ((True, 0), (False, 1)):
@@ -288,7 +288,7 @@ def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
 
 
 @pytest.mark.parametrize("is_arriving", [False, True])
-def test_an_answer_that_is_arriving_is_not_taken_for_silence(*, is_arriving: bool) -> None:
+def test_response_in_transit_is_not_reported_as_missing(*, is_arriving: bool) -> None:
     world = AgentWorld()
     world.assign(0)
     world.run(1)
@@ -297,6 +297,6 @@ def test_an_answer_that_is_arriving_is_not_taken_for_silence(*, is_arriving: boo
     assert fetch.on_look is not None
     fetch.on_look(is_arriving)
     why = health_of([slot], None, 0, slot.late_ms).why
-    assert ("is slow" if is_arriving else "no answer") in why
+    assert ("is slow" if is_arriving else "no response") in why
     assert slot.is_unreadable(slot.silent_ms) != is_arriving
-    assert slot.is_unreadable(slot.silent_ms + ARRIVING_MS), "a trickle holds nobody up for long"
+    assert slot.is_unreadable(slot.silent_ms + ARRIVING_MS), "the grace period is limited"

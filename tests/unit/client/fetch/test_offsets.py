@@ -1,4 +1,4 @@
-"""Waiting for offsets: how it ends."""
+"""Tests for offset lookups and for waiting on their results."""
 
 import threading
 
@@ -22,7 +22,7 @@ def settle(world: AgentWorld, places: list[TopicPartition], timeout_ms: int) -> 
     world.go(waits)
 
 
-def test_all_kinds_are_found_at_once() -> None:
+def test_earliest_latest_and_timestamp_are_looked_up_together() -> None:
     world = AgentWorld(4)
     for number in range(4):
         world.leader.append(number, 10)
@@ -34,7 +34,7 @@ def test_all_kinds_are_found_at_once() -> None:
     assert world.agent.finders == []
 
 
-def test_plain_tuples_will_do_and_nothing_is_nothing() -> None:
+def test_plain_tuples_and_empty_input_are_accepted() -> None:
     world = AgentWorld()
     targets: dict[TopicPartition, int] = {("t", 0): LATEST}  # type: ignore[dict-item]  # a caller's shorthand
     assert find(world, targets, 1_000) == {world.place(): 0}
@@ -53,7 +53,7 @@ def test_many_partitions_take_one_request_per_leader() -> None:
     assert len(world.asked()) == 2
 
 
-def test_what_a_broker_says_of_a_partition_is_raised_and_leaves_nothing() -> None:
+def test_partition_error_is_raised_once() -> None:
     world = AgentWorld()
     world.assign(0)
     world.run()
@@ -62,15 +62,17 @@ def test_what_a_broker_says_of_a_partition_is_raised_and_leaves_nothing() -> Non
         world.go(
             await_positions(world.agent, world.fetcher, [world.place()], 1_000, world.check_open)
         )
-    # It was raised: the position is what it was.
+    # The error has been raised, so a second wait returns normally.
     settle(world, [world.place()], 1_000)
 
 
-def test_the_deadline_names_the_partition_and_why() -> None:
+def test_timeout_error_names_the_partition_and_the_reason() -> None:
     world = AgentWorld()
     world.deaf = True
     world.assign(0)
-    with pytest.raises(DeadlineExceeded, match="in t-0 is not known after 0 ms: no answer came"):
+    with pytest.raises(
+        DeadlineExceeded, match="in t-0 is not known after 0 ms: no response from the broker"
+    ):
         settle(world, [world.place()], 0)
     world.turn()
     world.answer(world.asked()[0], DeadlineExceeded("no answer from b:1"))
@@ -78,7 +80,7 @@ def test_the_deadline_names_the_partition_and_why() -> None:
         settle(world, [world.place()], 0)
 
 
-def test_an_answer_in_time_ends_the_wait() -> None:
+def test_response_ends_the_wait() -> None:
     world = AgentWorld()
     world.assign(0)
     later = threading.Timer(0.01, world.run)
@@ -88,7 +90,7 @@ def test_an_answer_in_time_ends_the_wait() -> None:
     assert world.slot().position == 0
 
 
-def test_a_closed_consumer_waits_for_nothing() -> None:
+def test_closed_consumer_does_not_wait() -> None:
     world = AgentWorld()
     world.deaf = True
     world.closed = True
@@ -97,7 +99,7 @@ def test_a_closed_consumer_waits_for_nothing() -> None:
     assert world.agent.finders == []
 
 
-def test_what_was_dropped_meanwhile_is_not_waited_for() -> None:
+def test_unassigned_partition_is_not_waited_for() -> None:
     world = AgentWorld(2)
     world.assign(0)
     world.run()
@@ -107,7 +109,7 @@ def test_what_was_dropped_meanwhile_is_not_waited_for() -> None:
     assert list(world.fetcher.slots) == [world.place(0)]
 
 
-def test_an_end_that_is_asked_for_in_vain_is_called_no_position() -> None:
+def test_offset_query_timeout_does_not_suggest_polling() -> None:
     world = AgentWorld()
     world.deaf = True
     with pytest.raises(DeadlineExceeded, match="the offsets of t-0 are not known") as raised:

@@ -1,4 +1,4 @@
-"""The states of a partition, and what each way into one takes along."""
+"""Tests for the state transitions of a partition's fetch state."""
 
 from collections.abc import Callable
 
@@ -16,7 +16,7 @@ def slot() -> Slot:
     return Slot(TopicPartition("t", 0))
 
 
-def test_a_look_has_no_position_until_it_has_found_one(slot: Slot) -> None:
+def test_position_is_unknown_until_the_lookup_completes(slot: Slot) -> None:
     slot.start_at(5)
     slot.look_for(EARLIEST)
     assert (slot.state, slot.position, slot.fetch_from) == (SlotState.LOOKING, -1, -1)
@@ -35,7 +35,7 @@ def test_a_look_has_no_position_until_it_has_found_one(slot: Slot) -> None:
         (1_000, NO_OFFSET, False, 9),
     ],
 )
-def test_what_may_be_looked_for_again(
+def test_only_earliest_and_matched_timestamps_may_be_looked_up_again(
     slot: Slot, target_ms: int, found: int, is_fresh: bool, position: int
 ) -> None:
     slot.look_for(target_ms)
@@ -45,7 +45,7 @@ def test_what_may_be_looked_for_again(
     assert not slot.is_fresh
 
 
-def test_every_start_is_a_new_version_and_forgets_what_was_under_way(slot: Slot) -> None:
+def test_restart_bumps_the_version_and_abandons_the_request(slot: Slot) -> None:
     starts: list[Callable[[int], None]] = [slot.start_at, slot.look_for]
     for start in starts:
         before = slot.version
@@ -58,7 +58,7 @@ def test_every_start_is_a_new_version_and_forgets_what_was_under_way(slot: Slot)
         assert (slot.error, slot.trouble) == (None, None)
 
 
-def test_trouble_ends_with_an_answer_and_an_error_does_not(slot: Slot) -> None:
+def test_success_clears_the_backoff_and_halt_records_the_error(slot: Slot) -> None:
     slot.start_at(1)
     slot.attempts = 3
     slot.back_off(Busy("full"), 500)
@@ -71,7 +71,7 @@ def test_trouble_ends_with_an_answer_and_an_error_does_not(slot: Slot) -> None:
     assert (slot.state, slot.error, slot.trouble) == (SlotState.HALTED, error, error)
 
 
-def test_a_chunk_lives_while_its_partition_hands_it_out_next(slot: Slot) -> None:
+def test_chunk_is_live_only_while_it_is_the_partitions_first(slot: Slot) -> None:
     one, two = (Chunk(slot, offset, Fetched(memoryview(b"xx"))) for offset in (0, 1))
     slot.chunks.extend((one, two))
     assert (one.is_live, two.is_live) == (True, False)
@@ -81,15 +81,15 @@ def test_a_chunk_lives_while_its_partition_hands_it_out_next(slot: Slot) -> None
     assert not two.is_live
 
 
-def test_a_chunk_is_done_when_bytes_and_records_are(slot: Slot) -> None:
+def test_chunk_is_done_when_its_bytes_and_records_are_consumed(slot: Slot) -> None:
     chunk = Chunk(slot, 0, Fetched(memoryview(b"xx")))
     assert not chunk.is_done
     chunk.position_bytes = 2
     assert chunk.is_done
 
 
-def test_a_seek_to_where_it_stands_forgets_the_epoch_of_what_was_read(slot: Slot) -> None:
-    """Who seeks asks for what is there now, also where the log is another one since."""
+def test_seek_to_the_current_position_clears_the_previous_epoch(slot: Slot) -> None:
+    """A seek reads the log as it is now, even if it has diverged from what was read."""
     slot.start_at(5)
     slot.read_to = (5, 3)
     before = slot.epoch_before

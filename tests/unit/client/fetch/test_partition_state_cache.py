@@ -1,4 +1,4 @@
-"""Going back in a partition without a download, and what that may keep."""
+"""Tests for rewinding a partition from buffered and cached data."""
 
 import pytest
 
@@ -9,11 +9,11 @@ from ringlog.client.fetch.requests import FetchLimits
 from tests.unit.client.fetch_world import FetchWorld, ready
 
 BATCH_BYTES = 1_000
-"""More than each has, and less than two."""
+"""A fetch size that fits one batch but not two."""
 
 
 def read_to(end: int, *, batches: int = 100, goes_back: bool = True) -> FetchWorld:
-    """Partition 0 is handed out up to there; each answer is a batch of ten."""
+    """Consume partition 0 up to `end`. Each response has one batch of ten records."""
     world = FetchWorld(2, limits=FetchLimits(1, 500, 10_000, BATCH_BYTES, batches * BATCH_BYTES))
     for _ in range(20):
         world.leader.append(0, 10, padding=75)
@@ -28,7 +28,7 @@ def read_to(end: int, *, batches: int = 100, goes_back: bool = True) -> FetchWor
     return world
 
 
-def test_going_back_within_what_is_buffered_fetches_nothing_again() -> None:
+def test_rewind_within_the_buffer_fetches_nothing_again() -> None:
     world = ready()
     world.leader.append(0, 10)
     world.go_on(1)
@@ -44,7 +44,7 @@ def test_going_back_within_what_is_buffered_fetches_nothing_again() -> None:
     assert world.fetcher.buffered_bytes == 0
 
 
-def test_what_was_passed_is_kept_once_a_partition_has_gone_back() -> None:
+def test_consumed_data_is_cached_after_the_first_rewind() -> None:
     assert read_to(60, goes_back=False).fetcher.kept.size_bytes == 0
     world = read_to(60)
     for offset in (45, 5, 58, 20):
@@ -53,7 +53,7 @@ def test_what_was_passed_is_kept_once_a_partition_has_gone_back() -> None:
     assert world.offsets(38) == list(range(22, 60))
 
 
-def test_a_jump_ahead_keeps_it_and_the_way_back_does_not_pass_the_hole() -> None:
+def test_forward_jump_keeps_the_cache_and_a_rewind_does_not_skip_the_gap() -> None:
     world = read_to(20)
     world.fetcher.rewind(world.slot(), 155)
     world.go_on(1)
@@ -67,7 +67,7 @@ def test_a_jump_ahead_keeps_it_and_the_way_back_does_not_pass_the_hole() -> None
     assert world.offsets() == list(range(20, 30))
 
 
-def test_what_is_known_to_be_deleted_is_told_as_lost() -> None:
+def test_rewind_to_deleted_records_reports_them_as_lost() -> None:
     world = read_to(20)
     world.leader.delete(0, 8)
     world.go_on(1)
@@ -78,7 +78,7 @@ def test_what_is_known_to_be_deleted_is_told_as_lost() -> None:
 
 
 @pytest.mark.parametrize("how", ["seek", "remove", "halt"])
-def test_it_is_forgotten_where_a_partition_starts_anew(how: str) -> None:
+def test_cache_is_cleared_when_the_partition_restarts(how: str) -> None:
     world = read_to(20)
     if how == "seek":
         world.fetcher.seek(world.slot(), 5)
@@ -91,7 +91,9 @@ def test_it_is_forgotten_where_a_partition_starts_anew(how: str) -> None:
 
 
 @pytest.mark.parametrize("bound", ["buffer", "MAX_BYTES", "MAX_ANSWERS"])
-def test_the_oldest_goes_where_it_is_too_much(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_response_is_evicted_when_the_cache_is_full(
+    bound: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if bound != "buffer":
         monkeypatch.setattr(partition_state, bound, 4 * BATCH_BYTES if bound == "MAX_BYTES" else 4)
     world = read_to(160, batches=6 if bound == "buffer" else 100)
@@ -103,7 +105,7 @@ def test_the_oldest_goes_where_it_is_too_much(bound: str, monkeypatch: pytest.Mo
     assert world.offsets(1) == []
 
 
-def test_who_went_far_back_makes_room_for_the_others() -> None:
+def test_long_rewind_yields_buffer_space_to_other_partitions() -> None:
     world = read_to(160, batches=8)
     world.fetcher.rewind(world.slot(), 80)
     assert len(world.slot().chunks) > 4

@@ -1,4 +1,4 @@
-"""Records leave once, whoever takes them."""
+"""Tests for the prefetch queue and its ordered dispatch to handlers."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def rest(ahead: Ahead) -> list[tuple[int, int]]:
     return [(one.partition, one.offset) for one in ahead.take(100)]
 
 
-def test_records_come_out_in_order_one_by_one_or_several() -> None:
+def test_records_are_returned_in_order_singly_or_in_bulk() -> None:
     ahead = ahead_of((0, 1), (0, 2), (0, 3), (0, 4))
     assert ahead
     assert ahead.pop().offset == 1
@@ -35,14 +35,14 @@ def test_records_come_out_in_order_one_by_one_or_several() -> None:
         ahead.pop()
 
 
-def test_the_first_of_a_partition_is_found_behind_others() -> None:
+def test_first_offset_of_a_partition_is_found_among_other_partitions() -> None:
     ahead = ahead_of((0, 7), (1, 3), (1, 4))
     assert (ahead.first_of(ZERO), ahead.first_of(ONE)) == (7, 3)
     assert ahead.first_of(TopicPartition("u", 0)) is None
     assert rest(ahead) == [(0, 7), (1, 3), (1, 4)]
 
 
-def test_dropping_returns_what_goes_and_keeps_the_others() -> None:
+def test_drop_returns_the_removed_records_and_keeps_the_rest() -> None:
     ahead = ahead_of((0, 7), (1, 3), (0, 8), (1, 4))
     gone = ahead.drop([ZERO, TopicPartition("u", 0)])
     assert [(one.partition, one.offset) for one in gone] == [(0, 7), (0, 8)]
@@ -50,7 +50,7 @@ def test_dropping_returns_what_goes_and_keeps_the_others() -> None:
     assert ahead.drop([ZERO]) == []
 
 
-# -- In turn --------------------------------------------------------------------------------------
+# -- Ordered dispatch to handlers --
 
 
 def begin(
@@ -60,7 +60,7 @@ def begin(
     over: tuple[int, ...] = (),
     in_sequence: bool = False,
 ) -> Turn | None:
-    """What a handler begins with; deliveries of the offsets `over` have ended."""
+    """Start the next record. The offsets in `over` are no longer in flight."""
     return ahead.next(before, lambda one: one.offset not in over, 0, in_sequence=in_sequence)
 
 
@@ -69,13 +69,13 @@ def place(turn: Turn | None) -> tuple[int, int] | None:
 
 
 def keyed(*keys: object) -> Ahead:
-    """Records of one partition with these keys."""
+    """Return a queue with one record for each key, all in one partition."""
     ahead = Ahead()
     ahead.extend([record(0, offset, key) for offset, key in enumerate(keys)])
     return ahead
 
 
-def test_a_record_waits_for_the_one_of_its_key_and_the_others_pass() -> None:
+def test_record_waits_for_its_key_while_other_keys_proceed() -> None:
     ahead = keyed(b"a", b"a", b"b", None, b"a", None)
     first = begin(ahead)
     assert [place(begin(ahead)) for _ in range(4)] == [(0, 2), (0, 3), (0, 5), None]
@@ -89,7 +89,7 @@ def test_a_record_waits_for_the_one_of_its_key_and_the_others_pass() -> None:
     assert ahead.running == 3
 
 
-def test_in_sequence_a_partition_has_one_at_a_time() -> None:
+def test_sequential_mode_runs_one_record_per_partition() -> None:
     ahead = ahead_of((0, 1), (0, 2), (1, 1))
     first = begin(ahead, in_sequence=True)
     assert place(begin(ahead, in_sequence=True)) == (1, 1)
@@ -97,7 +97,7 @@ def test_in_sequence_a_partition_has_one_at_a_time() -> None:
     assert place(begin(ahead, first, in_sequence=True)) == (0, 2)
 
 
-def test_what_has_ended_is_passed_over_also_where_it_waited() -> None:
+def test_records_no_longer_in_flight_are_skipped_even_if_deferred() -> None:
     ahead = keyed(b"a", b"a", b"a", b"b", b"c")
     first = begin(ahead)
     assert place(begin(ahead, over=(3,))) == (0, 4)
@@ -105,7 +105,7 @@ def test_what_has_ended_is_passed_over_also_where_it_waited() -> None:
 
 
 @pytest.mark.parametrize("key", [None, b"k"])
-def test_what_still_runs_is_not_begun_again_but_its_time_goes_on(key: object) -> None:
+def test_running_record_is_not_restarted_but_its_retry_timeout_starts(key: object) -> None:
     ahead, given = keyed(key), []
 
     def start(one: Record) -> bool:
@@ -121,7 +121,7 @@ def test_what_still_runs_is_not_begun_again_but_its_time_goes_on(key: object) ->
     assert (again.record.attempt, given) == (2, [1, 2, 2])
 
 
-def test_who_waited_lies_ready_again_when_a_handler_ends_for_good() -> None:
+def test_done_requeues_the_deferred_records() -> None:
     ahead = keyed(b"a", b"a", b"a", b"b", b"b")
     first = begin(ahead)
     assert place(begin(ahead)) == (0, 3)
@@ -133,7 +133,7 @@ def test_who_waited_lies_ready_again_when_a_handler_ends_for_good() -> None:
     assert [ahead.pop().offset for _ in range(2)] == [1, 2]
 
 
-def test_what_was_set_aside_is_dropped_taken_and_found_like_the_others() -> None:
+def test_deferred_records_are_dropped_taken_and_found_like_others() -> None:
     ahead = ahead_of((0, 1), (0, 2), (1, 1), (1, 2), (0, 3))
     begin(ahead, in_sequence=True)
     begin(ahead, in_sequence=True)
@@ -145,24 +145,24 @@ def test_what_was_set_aside_is_dropped_taken_and_found_like_the_others() -> None
     assert rest(ahead) == [(1, 2)]
 
 
-def test_what_was_set_aside_for_several_keys_comes_out_in_order() -> None:
+def test_deferred_records_of_several_keys_are_returned_in_order() -> None:
     ahead = keyed(b"a", b"b", b"b", b"a", b"b")
     assert [place(begin(ahead)) for _ in range(3)] == [(0, 0), (0, 1), None]
     assert [one.offset for one in ahead.take(10)] == [2, 3, 4]
 
 
-def test_so_many_are_set_aside_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_deferred_records_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ahead_module, "MAX_ASIDE", 3)
     ahead = keyed(*[b"a"] * 4, b"b")
     first = begin(ahead)
     assert begin(ahead) is None
-    assert ahead, "the last one was not looked at"
+    assert ahead, "the last record is still queued"
     assert place(begin(ahead, first)) == (0, 1)
     assert place(begin(ahead)) == (0, 4)
 
 
 @pytest.mark.parametrize("is_looked_at", [False, True])
-def test_records_that_wait_no_more_leave_their_room_aside(is_looked_at: bool) -> None:
+def test_requeued_records_no_longer_count_as_deferred(is_looked_at: bool) -> None:
     ahead = keyed(*[b"a"] * (ahead_module.MAX_ASIDE + 1))
     first = begin(ahead)
     assert first is not None
@@ -173,7 +173,7 @@ def test_records_that_wait_no_more_leave_their_room_aside(is_looked_at: bool) ->
     assert place(begin(ahead)) == (0, 1)
 
 
-def test_a_retry_goes_before_later_records_of_its_key_and_never_before_earlier_ones() -> None:
+def test_retry_precedes_later_records_of_its_key_but_not_earlier_ones() -> None:
     ahead = Ahead()
     places = [(0, 0, 1), (1, 50, 1), (0, 2, 1), (0, 9, 1), (0, 5, 2), (0, 12, 2)]
     ahead.extend([record(partition, offset, b"k", tries) for partition, offset, tries in places])

@@ -1,4 +1,4 @@
-"""Partitions as requests: what is asked for, how much of it, and what then counts as asked."""
+"""Tests for building fetch and list-offsets requests."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def slots(count: int) -> list[Slot]:
     return made
 
 
-def test_a_fetch_has_a_row_per_partition_from_where_it_stands() -> None:
+def test_fetch_has_one_entry_per_partition_at_its_fetch_offset() -> None:
     two = slots(2)
     request = fetch_request(7, dict.fromkeys(two, 1_000), LIMITS)
     assert isinstance(request.body, FetchRequest)
@@ -34,7 +34,7 @@ def test_a_fetch_has_a_row_per_partition_from_where_it_stands() -> None:
     ("count", "granted", "of_each", "asked"),
     [(2, 300, 300, 600), (9, 1_000, 1_000, 5_000), (1, 3_000, 1_000, 3_000), (9, 0, 1, 1)],
 )
-def test_a_fetch_asks_for_what_was_granted_within_its_limits(
+def test_fetch_requests_the_granted_bytes_within_its_limits(
     count: int, granted: int, of_each: int, asked: int
 ) -> None:
     body = fetch_request(1, dict.fromkeys(slots(count), granted), LIMITS).body
@@ -45,7 +45,7 @@ def test_a_fetch_asks_for_what_was_granted_within_its_limits(
 @pytest.mark.parametrize(
     ("granted", "end", "min_bytes"), [(300, 9, 1), (300, 0, 800), (1_000, 9, 800)]
 )
-def test_a_backlog_does_not_wait_for_more_than_its_share(
+def test_backlog_with_a_small_share_does_not_wait_for_min_bytes(
     granted: int, end: int, min_bytes: int
 ) -> None:
     (slot,) = slots(1)
@@ -55,7 +55,7 @@ def test_a_backlog_does_not_wait_for_more_than_its_share(
     assert body.min_bytes == min_bytes
 
 
-def test_a_look_asks_for_the_end_before_what_is_looked_for() -> None:
+def test_offset_lookup_requests_the_log_end_before_the_target() -> None:
     two = slots(2)
     two[0].look_for(EARLIEST)
     two[1].look_for(77)
@@ -66,7 +66,9 @@ def test_a_look_asks_for_the_end_before_what_is_looked_for() -> None:
     assert request.max_bytes == 0
 
 
-def test_what_has_no_place_in_a_request_goes_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partitions_over_the_limit_go_into_the_next_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(requests, "MAX_PARTITIONS_PER_REQUEST", 2)
     three = slots(3)
     assert list(in_requests(three)) == [three[:2], three[2:]]

@@ -1,4 +1,4 @@
-"""More backlog than the buffer holds: who gets room, seen by what is handed out."""
+"""Tests for dividing the fetch buffer when the backlog is larger than the buffer."""
 
 from collections import Counter
 
@@ -16,18 +16,20 @@ from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import UUID, FetchWorld
 
 TURN = 2
-"""Records that are taken at once."""
+"""Number of records consumed at a time."""
 
 
 class Backlog(FetchWorld):
-    """Partitions with a backlog and a last one that is quiet; a fetch waits for records."""
+    """Partitions with a backlog, plus a last idle one whose fetches wait for records."""
 
     def __init__(
         self, busy: int, *, batches: int, buffer_batches: float, records: int = TURN
     ) -> None:
         probe = FetchWorld().leader
         probe.append(0, records, padding=100)
-        self.batch_bytes = len(probe.batches[0][0][2]) + 5 * records  # longer numbers
+        self.batch_bytes = (
+            len(probe.batches[0][0][2]) + 5 * records
+        )  # allows for numbers with more digits
         self.buffer_bytes = int(buffer_batches * self.batch_bytes)
         limits = FetchLimits(1, 500, 2**30, 20 * self.batch_bytes, self.buffer_bytes)
         super().__init__(busy + 1, limits=limits)
@@ -41,7 +43,7 @@ class Backlog(FetchWorld):
                 self.leader.append(number, records, padding=100)
 
     def settle(self) -> None:
-        """Until no request is due, and none can be answered: a fast link."""
+        """Exchange requests and responses until none is left, as on a fast connection."""
         for _ in range(50):
             self.waiting += self.fetcher.turn(self.now_ms, self.metadata)
             answers = [(one, self.leader.answer(one)) for one in self.waiting]
@@ -56,7 +58,7 @@ class Backlog(FetchWorld):
             self.most_bytes = max(self.most_bytes, self.fetcher.buffered_bytes)
             if len(self.waiting) == before:
                 return
-        raise AssertionError("it asks without end")
+        raise AssertionError("the fetcher never stops sending requests")
 
     def read(self, turns: int) -> None:
         for _ in range(turns):
@@ -81,7 +83,7 @@ class Backlog(FetchWorld):
         return max(shares) - min(shares)
 
 
-def test_a_full_buffer_keeps_shares_equal_and_a_quiet_partition_waits_for_one_round() -> None:
+def test_full_buffer_keeps_shares_equal_and_an_idle_partition_waits_one_cycle() -> None:
     world = Backlog(8, batches=50, buffer_batches=80)
     world.assign(*range(9))
     for _ in range(8):
@@ -91,7 +93,7 @@ def test_a_full_buffer_keeps_shares_equal_and_a_quiet_partition_waits_for_one_ro
     assert world.buffer_bytes * 0.7 < world.most_bytes <= world.buffer_bytes
 
 
-def test_each_of_a_thousand_partitions_has_its_part() -> None:
+def test_each_of_a_thousand_partitions_gets_its_share() -> None:
     world = Backlog(999, batches=3, buffer_batches=2_000)
     world.assign(*range(1_000))
     world.settle()
@@ -100,7 +102,7 @@ def test_each_of_a_thousand_partitions_has_its_part() -> None:
     assert world.most_bytes <= world.buffer_bytes
 
 
-def test_one_backlog_among_many_quiet_partitions_comes_in_large_chunks() -> None:
+def test_single_backlog_among_idle_partitions_is_fetched_in_large_chunks() -> None:
     wide = FetchWorld(100, limits=FetchLimits(1, 500, 2**30, 5_000, 30_000))
     for _ in range(60):
         wide.leader.append(0, TURN, padding=100)
@@ -109,7 +111,7 @@ def test_one_backlog_among_many_quiet_partitions_comes_in_large_chunks() -> None
     assert 4_500 < len(wide.slot().chunks[1].data) <= 5_000
 
 
-def test_partitions_that_come_later_get_room_at_once() -> None:
+def test_newly_assigned_partitions_get_space_immediately() -> None:
     world = Backlog(8, batches=50, buffer_batches=80)
     world.assign(0, 1)
     world.read(2)
@@ -124,7 +126,7 @@ def test_partitions_that_come_later_get_room_at_once() -> None:
     assert world.fetched_bytes <= 400 * world.batch_bytes + world.buffer_bytes // 2
 
 
-def test_a_partition_that_is_shut_takes_no_more_than_its_share() -> None:
+def test_partition_with_a_closed_gate_stays_within_its_share() -> None:
     world = Backlog(4, batches=50, buffer_batches=40)
     world.assign(*range(5))
     for number in range(3):
@@ -135,7 +137,7 @@ def test_a_partition_that_is_shut_takes_no_more_than_its_share() -> None:
 
 
 @pytest.mark.parametrize("on_one_broker", [1, 6])
-def test_batches_larger_than_a_share_go_round(on_one_broker: int) -> None:
+def test_partitions_with_batches_larger_than_their_share_alternate(on_one_broker: int) -> None:
     world = Backlog(12, batches=6, buffer_batches=3, records=3 * TURN)
     for number in range(13):
         world.leader.move(number, int(number < on_one_broker))
@@ -150,7 +152,7 @@ def test_batches_larger_than_a_share_go_round(on_one_broker: int) -> None:
 
 
 @pytest.mark.parametrize("buffer_batches", [0.5, 3, 80])
-def test_a_silent_broker_leaves_room_for_the_others(buffer_batches: float) -> None:
+def test_unresponsive_broker_leaves_space_for_the_others(buffer_batches: float) -> None:
     world = Backlog(8, batches=30, buffer_batches=buffer_batches)
     world.assign(*range(9))
     world.read(10)
@@ -159,7 +161,7 @@ def test_a_silent_broker_leaves_room_for_the_others(buffer_batches: float) -> No
 
 
 def holding(*chunks: int, had: int = 0, batch_bytes: int = 0) -> Slot:
-    """One with a backlog, and chunks of these sizes."""
+    """Return a partition that has a backlog and buffered chunks of these sizes."""
     slot = Slot(TopicPartition("t", 0))
     slot.start_at(0)
     slot.chunks.extend(Chunk(slot, 0, Fetched(memoryview(bytes(size)))) for size in chunks)
@@ -168,7 +170,7 @@ def holding(*chunks: int, had: int = 0, batch_bytes: int = 0) -> Slot:
 
 
 def granted(due: list[Slot], *others: Slot, batch_bytes: int = 0) -> list[int | None]:
-    """Of a buffer of 800 bytes, by one broker."""
+    """Return the grants from an 800-byte buffer, with all partitions on one broker."""
     limits, slots = FetchLimits(1, 500, 800, 800, 800), [*due, *others]
     used = sum(slot.held_bytes for slot in slots)
     room = Room(limits, slots, dict.fromkeys(due, 0), used_bytes=used, batch_bytes=batch_bytes)
@@ -176,16 +178,16 @@ def granted(due: list[Slot], *others: Slot, batch_bytes: int = 0) -> list[int | 
     return [sizes.get(slot) for slot in due]
 
 
-def test_the_part_of_one_that_is_not_due_is_kept_for_it() -> None:
+def test_share_of_a_partition_that_is_not_due_stays_reserved() -> None:
     assert granted([holding(100)], holding(400), holding(), holding()) == [100]
     assert granted([holding(100)], holding(401), holding(), holding()) == [None]
 
 
-def test_room_that_is_short_goes_to_who_has_nothing_and_has_had_least() -> None:
+def test_scarce_space_goes_to_empty_and_least_served_partitions_first() -> None:
     due = [holding(10), holding(had=9), holding(had=5)]
     assert granted(due, holding(640)) == [None, 50, 100]
 
 
-def test_room_is_granted_for_a_whole_batch_so_that_few_answers_go_beyond_it() -> None:
+def test_space_is_granted_for_a_whole_batch_to_limit_overruns() -> None:
     due = [holding(batch_bytes=150), holding(), holding()]
     assert granted(due, holding(450), batch_bytes=200) == [150, 200, None]

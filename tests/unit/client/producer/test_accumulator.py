@@ -1,4 +1,4 @@
-"""Which batch a record joins, room by bytes, and many threads at once."""
+"""Tests for batch selection, memory accounting and concurrent sends in the accumulator."""
 
 import random
 import threading
@@ -62,7 +62,7 @@ class World:
         return self.accumulator.add(self.topic, partition, record)
 
     def send(self, value: bytes, partition: int = 0) -> bool:
-        """As `BatchProducer.send` does; says whether the fast path took it."""
+        """Send a record like `BatchProducer.send`, and return True if it took the fast path."""
         batch = self.topic.open.get(partition)
         if batch is not None and len(value) <= batch.slot_bytes:
             for index in batch.slots:
@@ -77,7 +77,7 @@ class World:
         self.accumulator.ended(batch)
 
 
-def test_records_of_a_partition_fill_one_batch_and_then_the_next() -> None:
+def test_records_fill_one_batch_before_the_next_opens() -> None:
     world = World()
     deliveries = [world.add(b"%d" % number) for number in range(6)]
     assert [delivery.index for delivery in deliveries] == [0, 1, 2, 3, 0, 1]
@@ -87,7 +87,7 @@ def test_records_of_a_partition_fill_one_batch_and_then_the_next() -> None:
     assert list(world.accumulator.live) == [first, second]
 
 
-def test_a_batch_has_its_first_record_before_anybody_hears_of_it() -> None:
+def test_batch_has_its_first_record_before_it_is_announced() -> None:
     world = World()
     seen: list[object] = []
     world.accumulator._on_opened = lambda batch: seen.append(batch.values[0])
@@ -95,7 +95,7 @@ def test_a_batch_has_its_first_record_before_anybody_hears_of_it() -> None:
     assert seen == [b"first"]
 
 
-def test_records_without_a_key_stay_with_one_partition_until_its_batch_is_full() -> None:
+def test_keyless_records_stick_to_a_partition_until_its_batch_is_full() -> None:
     world = World(buffer_memory=1 << 20)
     for _ in range(40):
         world.add(partition=ANY_PARTITION)
@@ -104,7 +104,7 @@ def test_records_without_a_key_stay_with_one_partition_until_its_batch_is_full()
     assert world.accumulator.sticky["t"] is world.opened[-1]
 
 
-def test_partitions_without_a_leader_get_no_keyless_records_unless_all_lack_one() -> None:
+def test_keyless_records_avoid_leaderless_partitions_if_possible() -> None:
     world = World(buffer_memory=1 << 20)
     world.topic.update(3, [1])
     for _ in range(9):
@@ -116,7 +116,7 @@ def test_partitions_without_a_leader_get_no_keyless_records_unless_all_lack_one(
     assert {batch.partition for batch in world.opened[3:]} == {0, 1, 2}
 
 
-def test_columns_are_made_when_a_record_needs_them() -> None:
+def test_columns_are_created_on_demand() -> None:
     world = World()
     world.add(b"a")
     world.add(b"b", key=b"k", headers=(("h", b"x"),), timestamp_ms=9)
@@ -134,7 +134,7 @@ def test_large_records_fill_a_batch_by_bytes() -> None:
     assert [batch.taken() for batch in world.opened] == [2, 2, 1]
 
 
-def test_a_record_larger_than_a_batch_travels_alone() -> None:
+def test_record_larger_than_batch_bytes_gets_its_own_batch() -> None:
     world = World(buffer_memory=1 << 20)
     world.add()
     world.add(b"x" * 9000)
@@ -142,7 +142,7 @@ def test_a_record_larger_than_a_batch_travels_alone() -> None:
     assert [batch.taken() for batch in world.opened] == [1, 1, 1]
 
 
-def test_a_record_goes_into_another_batch_when_its_own_was_closed_meanwhile() -> None:
+def test_record_goes_to_a_new_batch_after_a_concurrent_close() -> None:
     world = World()
     first = world.add(b"a")
     first.batch.close()
@@ -151,7 +151,7 @@ def test_a_record_goes_into_another_batch_when_its_own_was_closed_meanwhile() ->
     assert second.index == 0
 
 
-def test_room_is_bounded_and_the_wait_has_a_deadline() -> None:
+def test_full_buffer_blocks_until_max_block_ms() -> None:
     world = World(max_block_ms=0)
     world.add(b"x" * 4000, partition=0)
     world.add(b"x" * 4000, partition=1)
@@ -163,7 +163,7 @@ def test_room_is_bounded_and_the_wait_has_a_deadline() -> None:
     world.add(b"x" * 200, partition=2)
 
 
-def test_a_full_buffer_says_what_holds_it_up() -> None:
+def test_buffer_full_error_includes_the_health_problem() -> None:
     world = World(max_block_ms=0)
     world.add(b"x" * 4000, partition=0)
     world.add(b"x" * 4000, partition=1)
@@ -173,7 +173,7 @@ def test_a_full_buffer_says_what_holds_it_up() -> None:
     assert caught.value.hint == "free some space"
 
 
-def test_an_encoded_batch_counts_for_its_bytes() -> None:
+def test_encoded_batch_is_charged_its_encoded_size() -> None:
     world = World(max_block_ms=0)
     first, second = (world.add(b"x" * 4000, partition=number).batch for number in (0, 1))
     world.accumulator.measured(first, 3900)
@@ -183,8 +183,8 @@ def test_an_encoded_batch_counts_for_its_bytes() -> None:
     world.add(b"x" * 1000, partition=2)
 
 
-def test_thousands_of_partitions_count_for_what_they_hold() -> None:
-    """A slot that nobody uses costs nobody anything, whatever a batch could take."""
+def test_thousands_of_partitions_fit_into_the_buffer() -> None:
+    """Unused slots never keep a record out of the buffer, whatever the batch size."""
     world = World(batch_size=1024, batch_bytes=1 << 20, buffer_memory=64 << 20, max_block_ms=0)
     world.topic.update(5000, range(5000))
     for _ in range(3):
@@ -194,7 +194,7 @@ def test_thousands_of_partitions_count_for_what_they_hold() -> None:
     assert {batch.taken() for batch in world.opened} == {3}
 
 
-def test_a_lone_partition_gets_whole_batches_for_the_fast_path() -> None:
+def test_single_partition_gets_all_slots_preallocated() -> None:
     world = World(batch_size=1024, batch_bytes=1 << 20, buffer_memory=64 << 20)
     assert world.add().batch.made == 1024
 
@@ -210,7 +210,7 @@ def test_a_lone_partition_gets_whole_batches_for_the_fast_path() -> None:
         (100, {"batch_bytes": 1024, "batch_size": 2048}, 0.7),
     ],
 )
-def test_records_of_any_usual_size_take_the_fast_path(
+def test_records_of_common_sizes_take_the_fast_path(
     size: int, settings: dict[str, int], share: float
 ) -> None:
     world = World(
@@ -225,7 +225,7 @@ def held_bytes(batch: Batch) -> int:
     return sum(len(value) for value in batch.values if isinstance(value, bytes))
 
 
-def test_a_batch_holds_its_target_and_with_much_larger_records_less_than_twice_that() -> None:
+def test_batch_stays_below_twice_batch_bytes() -> None:
     rng = random.Random(1)
     world = World(batch_size=1000, batch_bytes=64 << 10, buffer_memory=1 << 30)
     for _ in range(20_000):
@@ -238,8 +238,8 @@ def test_a_batch_holds_its_target_and_with_much_larger_records_less_than_twice_t
 
 
 @pytest.mark.parametrize("partitions", [1, 3, 40])
-def test_what_is_counted_bounds_what_is_held_up_to_the_last_record(partitions: int) -> None:
-    """Nothing leaves: it takes records by both ways until it is full, and then it is."""
+def test_charged_bytes_always_cover_the_stored_records(partitions: int) -> None:
+    """Fill the buffer through the fast and slow paths without sending anything."""
     settings = {"batch_size": 64, "batch_bytes": 64 << 10, "buffer_memory": 1 << 20}
 
     def fill(world: World, rng: random.Random) -> None:
@@ -255,11 +255,11 @@ def test_what_is_counted_bounds_what_is_held_up_to_the_last_record(partitions: i
         world.topic.update(partitions, range(partitions))
         with pytest.raises(BufferFull, match=r"(9\d{5}|10\d{5}) of buffer_memory = 1048576"):
             fill(world, random.Random(seed))
-        # All but the whole batch for which there has to be room again.
+        # The buffer is full except for the one batch that must fit before sends resume.
         assert sum(map(held_bytes, world.opened)) > 0.85 * (1 << 20)
 
 
-def test_new_slots_leave_room_for_the_record_that_asked_for_them() -> None:
+def test_spare_slots_leave_space_for_the_record_being_added() -> None:
     world = World(batch_size=1000, batch_bytes=100_000, buffer_memory=100_000, max_block_ms=0)
     world.accumulator.measured(world.add(partition=1).batch, 30_000)
     batch = world.add(b"x" * 100).batch
@@ -269,7 +269,7 @@ def test_new_slots_leave_room_for_the_record_that_asked_for_them() -> None:
     assert world.accumulator.room.used_bytes <= 100_000
 
 
-def test_whoever_waits_for_room_asks_for_everything_to_be_sent_and_is_woken() -> None:
+def test_blocked_send_flushes_all_batches_and_is_woken() -> None:
     world = World(max_block_ms=60_000)
     world.add(b"x" * 4000, partition=0)
     world.add(b"x" * 4000, partition=1)
@@ -284,7 +284,7 @@ def test_whoever_waits_for_room_asks_for_everything_to_be_sent_and_is_woken() ->
     assert added[0].batch.partition == 2
 
 
-def test_whoever_is_far_ahead_lets_the_io_thread_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_sender_pauses_for_the_io_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     class Pause(Completion):
         def on_wait(self) -> None:
             paused.set()
@@ -308,7 +308,7 @@ def test_whoever_is_far_ahead_lets_the_io_thread_catch_up(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("max_block_ms", "pause"), [(60_000, [0.01]), (3, [0.003]), (0, [])])
-def test_nobody_pauses_in_vain_twice_nor_longer_than_allowed(
+def test_pause_is_bounded_and_not_repeated_without_progress(
     monkeypatch: pytest.MonkeyPatch, max_block_ms: int, pause: list[float]
 ) -> None:
     monkeypatch.setattr(accumulator, "AHEAD", 2)
@@ -317,7 +317,7 @@ def test_nobody_pauses_in_vain_twice_nor_longer_than_allowed(
     world.accumulator._caught_up = mock.Mock(wait=pauses.append)
     for _ in range(10):
         world.add()
-    world.end(world.opened[0])  # its time is up: no sign of a broker
+    world.end(world.opened[0])  # an expired batch does not count as progress
     world.add()
     assert pauses == pause
     world.accumulator.measured(world.opened[1], 100)
@@ -326,14 +326,14 @@ def test_nobody_pauses_in_vain_twice_nor_longer_than_allowed(
     assert pauses == 2 * pause
 
 
-def test_room_that_comes_while_somebody_asks_for_it_is_not_missed() -> None:
+def test_space_freed_while_a_send_starts_waiting_is_not_missed() -> None:
     world = World(max_block_ms=60_000)
     batch = world.add(b"x" * 8000).batch
     world.accumulator._on_short = lambda: world.end(batch) if not batch.done else None
     assert world.add(b"x" * 900).batch is not batch
 
 
-def test_a_refusal_ends_the_fast_path_and_every_wait() -> None:
+def test_closing_disables_the_fast_path_and_wakes_waiters() -> None:
     world = World(max_block_ms=60_000)
     world.add(b"x" * 4000, partition=ANY_PARTITION)
     world.add(b"x" * 4000, partition=1 if world.opened[0].partition != 1 else 2)
@@ -359,8 +359,8 @@ def test_a_refusal_ends_the_fast_path_and_every_wait() -> None:
         world.add()
 
 
-def test_the_io_thread_does_not_wait_for_a_thread_that_waits_for_it() -> None:
-    """As when a signal handler came amid a send, and waits for a delivery."""
+def test_io_thread_does_not_deadlock_with_the_lock_holder() -> None:
+    """Simulate a signal handler that interrupts a send and waits for a delivery."""
     world = World(batch_size=4)
     before = world.add()
     holder = threading.Thread(target=world.accumulator._lock.acquire)
@@ -373,7 +373,7 @@ def test_the_io_thread_does_not_wait_for_a_thread_that_waits_for_it() -> None:
     assert aside.batch.closed
 
 
-def test_after_a_fork_a_lock_that_nobody_holds_is_not_waited_for() -> None:
+def test_forked_child_does_not_wait_for_the_parents_lock() -> None:
     world = World()
     world.add()
     holder = threading.Thread(target=world.accumulator._lock.acquire)
@@ -385,7 +385,7 @@ def test_after_a_fork_a_lock_that_nobody_holds_is_not_waited_for() -> None:
     assert not world.accumulator.live
 
 
-def test_threads_fill_batches_without_loss_and_each_in_its_own_order() -> None:
+def test_concurrent_sends_lose_nothing_and_keep_per_thread_order() -> None:
     world = World(batch_size=16, buffer_memory=1 << 24)
     count, writers = 400, 4
 
@@ -411,8 +411,8 @@ def test_threads_fill_batches_without_loss_and_each_in_its_own_order() -> None:
         assert mine == sorted(mine)
 
 
-def test_a_record_sent_amid_another_is_flushed_and_holds_its_room_until_it_ends() -> None:
-    """As by a signal handler; the interrupted one has no room yet."""
+def test_reentrant_send_is_flushed_and_charged_until_it_completes() -> None:
+    """Simulate a signal handler that interrupts a send which has no buffer space yet."""
     world = World()
     whole_buffer = Record(b"v", None, (), NO_TIMESTAMP, 8192)
 
@@ -428,16 +428,16 @@ def test_a_record_sent_amid_another_is_flushed_and_holds_its_room_until_it_ends(
     assert world.accumulator.offer(world.topic, 2, whole_buffer) is not None
 
 
-def test_a_record_sent_by_a_callback_locks_no_other_thread_out() -> None:
+def test_send_from_a_callback_does_not_lock_out_other_threads() -> None:
     world = World()
-    world.is_io_thread = True  # the second too, so that it cannot wait for ever
+    world.is_io_thread = True  # for the second thread too, so that it cannot hang
     first = world.add()
     with ThreadPoolExecutor(1) as other:
         assert other.submit(world.add).result().batch is first.batch
 
 
 @pytest.mark.parametrize("size_bytes", [4_000, 7_000])
-def test_a_record_that_gave_up_holds_up_no_smaller_one(size_bytes: int) -> None:
+def test_timed_out_send_does_not_block_a_smaller_record(size_bytes: int) -> None:
     world = World(max_block_ms=0)
     world.add(bytes(5_000))
     with pytest.raises(BufferFull):

@@ -1,4 +1,4 @@
-"""Slots, columns and outcome of one batch."""
+"""Tests for the slots, columns and result of a batch."""
 
 import threading
 
@@ -24,15 +24,15 @@ def batch_of(*values: bytes | None, capacity: int = 8) -> Batch:
     return batch
 
 
-def test_slots_are_handed_out_once_each_up_to_the_capacity() -> None:
+def test_each_slot_is_claimed_once_up_to_the_capacity() -> None:
     batch = Batch("t", 0, 3, 0)
     assert list(batch.slots) == [0, 1, 2]
     assert list(batch.slots) == []
     assert batch.taken() == 3
 
 
-def test_threads_never_get_the_same_slot_and_none_is_lost_to_a_close() -> None:
-    """Many batches filled by four threads and closed by a fifth at some moment."""
+def test_concurrent_claims_are_unique_and_survive_a_close() -> None:
+    """Four threads fill many batches while a fifth closes them at arbitrary times."""
     for _ in range(30):
         batch = Batch("t", 0, 500, 0)
         got: list[list[int]] = [[] for _ in range(4)]
@@ -58,7 +58,7 @@ def test_threads_never_get_the_same_slot_and_none_is_lost_to_a_close() -> None:
         assert columns.values == [b"%d" % index for index in taken]
 
 
-def test_slots_are_made_when_they_are_needed() -> None:
+def test_slots_are_allocated_on_demand() -> None:
     batch = Batch("t", 0, 8, 0, ready=2)
     for name in ("keys", "headers", "timestamps"):
         batch.column(name)
@@ -75,7 +75,7 @@ def test_slots_are_made_when_they_are_needed() -> None:
     assert batch.extend(1) is None
 
 
-def test_a_closed_batch_makes_no_slots() -> None:
+def test_closed_batch_allocates_no_slots() -> None:
     batch = Batch("t", 0, 8, 0, ready=2)
     fill(batch, b"a", b"b")
     batch.close()
@@ -83,7 +83,7 @@ def test_a_closed_batch_makes_no_slots() -> None:
     assert (batch.count, list(batch.slots)) == (2, [])
 
 
-def test_a_batch_weighs_what_was_written_and_a_part_for_what_is_about_to_be() -> None:
+def test_size_includes_an_estimate_for_unwritten_slots() -> None:
     batch = Batch("t", 0, 8, 0)
     batch.slot_bytes = 1000
     assert batch.weigh() == 0
@@ -102,7 +102,7 @@ def test_a_batch_weighs_what_was_written_and_a_part_for_what_is_about_to_be() ->
     assert 1150 < batch.weigh() - before < 1300
 
 
-def test_columns_of_plain_records_share_the_time_of_leaving() -> None:
+def test_records_without_timestamps_share_the_send_time() -> None:
     batch = batch_of(b"a", None, b"c")
     columns = batch.take_columns(1234)
     assert columns is not None
@@ -112,7 +112,7 @@ def test_columns_of_plain_records_share_the_time_of_leaving() -> None:
     assert list(batch.slots) == []
 
 
-def test_columns_with_everything() -> None:
+def test_columns_include_keys_headers_and_timestamps() -> None:
     batch = Batch("t", 0, 8, 0)
     for name in ("keys", "headers", "timestamps"):
         batch.column(name)
@@ -131,7 +131,7 @@ def test_columns_with_everything() -> None:
     assert [batch.timestamp_of(index) for index in (0, 1)] == [1234, 77]
 
 
-def test_a_slot_that_was_taken_and_not_written_holds_the_columns_back() -> None:
+def test_columns_are_unavailable_while_a_claimed_slot_is_unwritten() -> None:
     batch = batch_of(b"a")
     late = next(batch.slots)
     fill(batch, b"c")
@@ -142,7 +142,7 @@ def test_a_slot_that_was_taken_and_not_written_holds_the_columns_back() -> None:
     assert columns.values == [b"a", b"b", b"c"]
 
 
-def test_a_hole_is_left_out_and_the_offsets_behind_it_close_up() -> None:
+def test_hole_is_skipped_and_later_offsets_shift_down() -> None:
     batch = batch_of(b"a")
     next(batch.slots)
     fill(batch, b"c")
@@ -156,13 +156,13 @@ def test_a_hole_is_left_out_and_the_offsets_behind_it_close_up() -> None:
     assert (batch.offset_of(0), batch.offset_of(2)) == (100, 101)
 
 
-def test_an_unwritten_slot_is_seen_beside_a_null_value() -> None:
+def test_unwritten_slot_is_distinguished_from_a_null_value() -> None:
     batch = batch_of(None)
     next(batch.slots)
     assert batch.take_columns(1) is None
 
 
-def test_sealing_keeps_the_records_once_and_gives_them_back() -> None:
+def test_sealed_batch_keeps_a_single_copy_of_its_records() -> None:
     batch = batch_of(b"a")
     batch.close()
     batch.body = encode_body([b"a"])
@@ -172,7 +172,7 @@ def test_sealing_keeps_the_records_once_and_gives_them_back() -> None:
     assert decode_records(again)[0].value == b"a"
 
 
-def test_finish_sets_the_outcome_before_it_tells_and_frees_the_records() -> None:
+def test_finish_sets_the_result_before_callbacks_and_frees_the_records() -> None:
     batch = batch_of(b"a")
     told: list[int] = []
     batch.add_callback(lambda: told.append(batch.offset_of(0)))
@@ -183,7 +183,7 @@ def test_finish_sets_the_outcome_before_it_tells_and_frees_the_records() -> None
         batch.finish(8, None)
 
 
-def test_without_an_offset_nobody_invents_one() -> None:
+def test_records_have_no_offset_without_a_base_offset() -> None:
     batch = batch_of(b"a", b"b")
     assert batch.timestamp_of(0) == NO_TIMESTAMP
     batch.finish(NO_OFFSET, Busy("later"))
@@ -191,7 +191,7 @@ def test_without_an_offset_nobody_invents_one() -> None:
     assert isinstance(batch.error_of(1), Busy)
 
 
-def test_a_batch_in_parts_ends_with_its_last_part() -> None:
+def test_split_batch_completes_with_its_last_part() -> None:
     whole = batch_of(b"a", b"b", b"c")
     left, right = Batch("t", 0, 1, 0), Batch("t", 0, 2, 0)
     whole.parts = (([0], left), ([1, 2], right))
@@ -205,7 +205,7 @@ def test_a_batch_in_parts_ends_with_its_last_part() -> None:
     assert whole.error_of(2) is None
 
 
-def test_who_waits_hurries_the_owner() -> None:
+def test_waiting_expedites_the_batch() -> None:
     class Owner:
         watch = CallbackWatch(1000)
         forked = False

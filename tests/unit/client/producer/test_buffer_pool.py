@@ -1,4 +1,4 @@
-"""The line for room: who is served when, and that nobody who leaves takes any along."""
+"""Tests for the order in which blocked sends get buffer space, and for leaks of that space."""
 
 import contextlib
 import tracemalloc
@@ -20,7 +20,7 @@ from tests.unit.client.producer.test_accumulator import World
 
 
 class Sender:
-    """One `send` that has got in line, and goes on when the test says so."""
+    """A blocked `send` that the test resumes explicitly."""
 
     def __init__(self, world: World, size_bytes: int, *, keeps_order: bool = False) -> None:
         value = bytes(size_bytes)
@@ -53,12 +53,12 @@ def woken(senders: list[Sender]) -> list[int]:
     return [one.woken for one in senders]
 
 
-def test_as_many_as_fit_are_woken_once_and_in_order_and_nobody_passes() -> None:
+def test_waiters_that_fit_are_woken_once_in_fifo_order() -> None:
     world, first = full()
     senders = [Sender(world, size) for size in (3000, 3000, 3000, 10)]
     world.end(first)
     assert woken(senders) == [1, 1, 0, 0]
-    with pytest.raises(BufferFull, match=r"4 more send\(s\) for room"):
+    with pytest.raises(BufferFull, match=r"4 other send\(s\) waiting"):
         world.add(b"would fit")
     batch = senders[0].go_on()
     assert woken(senders) == [1, 1, 0, 0]
@@ -66,17 +66,17 @@ def test_as_many_as_fit_are_woken_once_and_in_order_and_nobody_passes() -> None:
     assert woken(senders) == [1, 1, 1, 1]
 
 
-def test_no_slot_waits_beside_a_record_that_has_no_room_yet() -> None:
+def test_no_spare_slots_while_a_send_waits_for_space() -> None:
     world, first = full(batch_size=100)
     small, _large = Sender(world, 10), Sender(world, 8100)
     world.end(first)
     asked = world.short
     assert small.go_on().made == 1
-    assert world.short == asked + 1, "its batch does not linger"
+    assert world.short == asked + 1, "the new batch must not linger"
 
 
 @pytest.mark.parametrize("keeps_order", [False, True])
-def test_who_is_served_gets_slots_unless_they_would_mix_the_order(keeps_order: bool) -> None:
+def test_woken_send_gets_spare_slots_unless_order_must_be_kept(keeps_order: bool) -> None:
     world, first = full(batch_size=100)
     senders = [Sender(world, 10), Sender(world, 10, keeps_order=keeps_order)]
     world.end(first)
@@ -84,7 +84,7 @@ def test_who_is_served_gets_slots_unless_they_would_mix_the_order(keeps_order: b
     assert (next(batch.slots, None) is None) is keeps_order
 
 
-def test_who_keeps_order_takes_the_slots_away() -> None:
+def test_ordered_ticket_removes_existing_spare_slots() -> None:
     world, first = full(batch_size=100)
     senders = [Sender(world, 10), Sender(world, 10)]
     world.end(first)
@@ -93,7 +93,7 @@ def test_who_keeps_order_takes_the_slots_away() -> None:
     assert next(batch.slots, None) is None
 
 
-def test_a_crowd_of_small_records_stays_within_the_buffer() -> None:
+def test_many_small_waiters_stay_within_the_buffer() -> None:
     world, first = full(batch_size=100)
     senders = [Sender(world, 1) for _ in range(1000)]
     world.end(first)
@@ -103,7 +103,7 @@ def test_a_crowd_of_small_records_stays_within_the_buffer() -> None:
     assert 4096 < world.accumulator.room.used_bytes <= 8192
 
 
-def test_who_leaves_with_room_passes_it_on() -> None:
+def test_leaving_waiter_passes_its_space_to_the_next() -> None:
     world, first = full()
     senders = [Sender(world, 5000), Sender(world, 5000)]
     world.end(first)
@@ -114,30 +114,30 @@ def test_who_leaves_with_room_passes_it_on() -> None:
     assert world.accumulator.room.free_bytes == 8192
 
 
-def test_a_refusal_wakes_the_whole_line() -> None:
+def test_closing_wakes_all_waiters() -> None:
     world, _ = full()
     senders = [Sender(world, 5000) for _ in range(3)]
     world.accumulator.forked(ClientClosed("forked"))
     assert woken(senders) == [1, 1, 1]
 
 
-def test_a_record_sent_amid_another_waits_for_nobody_who_waits_for_its_thread() -> None:
+def test_reentrant_send_does_not_wait_for_sends_that_it_blocks() -> None:
     world, first = full()
     senders = [Sender(world, 5000), Sender(world, 5000)]
-    world.accumulator._is_busy = True  # as a signal handler finds it
+    world.accumulator._is_busy = True  # the state that a signal handler would see
     aside = Sender(world, 5000)
     world.end(first)
     assert woken([aside, *senders]) == [1, 0, 0]
     world.end(aside.go_on())
     taken = world.add(bytes(5000)).batch
     world.accumulator._is_busy = False
-    assert senders[0].offer() is None, "what it was granted is gone"
+    assert senders[0].offer() is None, "its granted space was taken"
     world.end(taken)
     assert woken(senders) == [2, 0]
 
 
-def test_a_record_sent_amid_a_wait_for_room_does_not_wait_behind_that() -> None:
-    """As a signal handler does it: the room of the send beneath lies idle until it returns."""
+def test_reentrant_send_overtakes_the_wait_that_it_interrupted() -> None:
+    """Space granted to the interrupted send is idle until the signal handler returns."""
     world, first = full(max_block_ms=5_000)
     accumulator = world.accumulator
     offer = accumulator.offer
@@ -159,7 +159,7 @@ def test_a_record_sent_amid_a_wait_for_room_does_not_wait_behind_that() -> None:
     assert woken(others) == [1]
 
 
-def test_who_keeps_order_has_its_room_although_batches_have_grown_since() -> None:
+def test_ordered_ticket_keeps_its_grant_when_batches_grow() -> None:
     world, first = full()
     senders = [Sender(world, size, keeps_order=True) for size in (3000, 4000, 10)]
     world.end(first)
@@ -168,7 +168,7 @@ def test_who_keeps_order_has_its_room_although_batches_have_grown_since() -> Non
     senders[1].go_on()
 
 
-def test_ctrl_c_anywhere_in_a_send_that_is_granted_room_leaves_none_granted() -> None:
+def test_ctrl_c_during_a_granted_send_leaks_no_grant() -> None:
     worlds: list[World] = []
 
     def begin() -> None:
@@ -189,7 +189,7 @@ def test_ctrl_c_anywhere_in_a_send_that_is_granted_room_leaves_none_granted() ->
 
 
 @pytest.mark.parametrize("is_aside", [False, True])
-def test_ctrl_c_anywhere_in_a_send_that_opens_a_batch_leaves_no_room_taken(is_aside: bool) -> None:
+def test_ctrl_c_while_opening_a_batch_leaks_no_space(is_aside: bool) -> None:
     worlds: list[World] = []
 
     def begin() -> None:
@@ -197,7 +197,7 @@ def test_ctrl_c_anywhere_in_a_send_that_opens_a_batch_leaves_no_room_taken(is_as
         world.add(b"before")
         world.accumulator._is_busy = is_aside
 
-        def on_opened(batch: Batch) -> None:  # in Python, where Ctrl-C can come
+        def on_opened(batch: Batch) -> None:  # a Python function, so Ctrl-C can interrupt it
             world.opened.extend([batch])
 
         world.accumulator._on_opened = on_opened
@@ -212,8 +212,8 @@ def test_ctrl_c_anywhere_in_a_send_that_opens_a_batch_leaves_no_room_taken(is_as
         assert (world.accumulator.room.used_bytes, world.accumulator.live) == (0, {})
 
 
-def test_threads_that_send_without_a_pause_take_turns() -> None:
-    """There is room for one record at a time, and it comes when all of them wait."""
+def test_continuously_sending_threads_are_served_fairly() -> None:
+    """Space for one record is freed each time that all threads are waiting."""
     world, _ = full(max_block_ms=60_000, batch_size=1)
     room = world.accumulator.room
     served: list[int] = []
@@ -238,7 +238,7 @@ def test_threads_that_send_without_a_pause_take_turns() -> None:
 
 
 @pytest.mark.parametrize("is_encoded", [False, True])
-def test_batches_of_one_small_record_take_no_more_memory_than_the_buffer(is_encoded: bool) -> None:
+def test_tiny_batches_use_no_more_memory_than_buffer_memory(is_encoded: bool) -> None:
     world = World(batch_size=1, buffer_memory=2 << 20, max_block_ms=0)
     tracemalloc.start()
     try:
@@ -257,14 +257,14 @@ def test_batches_of_one_small_record_take_no_more_memory_than_the_buffer(is_enco
     assert world.accumulator.room.used_bytes == 0
 
 
-def test_room_that_only_empty_slots_had_taken_is_not_waited_for() -> None:
+def test_unused_slots_are_released_instead_of_blocking() -> None:
     world = World(buffer_memory=1 << 20, batch_bytes=1 << 20, max_block_ms=0)
     batches = [world.add(bytes(10_000), partition=number).batch for number in range(100)]
     assert [batch.partition for batch in batches] == list(range(100))
     assert all(batch.values[0] == bytes(10_000) and not batch.done for batch in batches)
 
 
-def test_nobody_waits_for_all_of_the_buffer() -> None:
+def test_waiters_resume_when_half_the_buffer_is_free() -> None:
     room, waiter = Room(1_000, 1_000), Mock()
     room.used_bytes = 1_000
     room.enter(Ticket(waiter), 10, is_short=True)

@@ -1,4 +1,4 @@
-"""When a callback counts as blocked, by a clock of the test's."""
+"""Tests for detecting blocked delivery callbacks, using a fake clock."""
 
 from collections.abc import Iterable
 from functools import partial
@@ -12,12 +12,14 @@ from ringlog.client.runtime.future import Completion
 @pytest.mark.parametrize(
     ("looks_ms", "is_blocked"),
     [
-        pytest.param([range(0, 2001, LOOK_MS)], True, id="one that blocks"),
-        pytest.param([range(at, at + 1500, LOOK_MS) for at in (0, 1500)], False, id="slow ones"),
-        pytest.param([(0, 250, 600_000, 600_250)], False, id="a stopped process"),
+        pytest.param([range(0, 2001, LOOK_MS)], True, id="one blocked callback"),
+        pytest.param(
+            [range(at, at + 1500, LOOK_MS) for at in (0, 1500)], False, id="several slow callbacks"
+        ),
+        pytest.param([(0, 250, 600_000, 600_250)], False, id="suspended process"),
     ],
 )
-def test_only_one_callback_that_was_seen_to_last_has_blocked(
+def test_only_a_single_continuously_observed_callback_counts_as_blocked(
     looks_ms: list[Iterable[int]], *, is_blocked: bool
 ) -> None:
     watch, completion = CallbackWatch(2000), Completion()
@@ -31,18 +33,18 @@ def test_only_one_callback_that_was_seen_to_last_has_blocked(
     assert watch.call is None
 
 
-def test_callbacks_are_blamed_for_a_batch_whose_time_they_took_and_for_no_other() -> None:
+def test_callbacks_are_blamed_only_for_batches_that_they_delayed() -> None:
     watch = CallbackWatch(2000)
     watch.on_called(10_000, 13_000)
     watch.on_called(13_000, 13_001)
     found = watch.health_after(10_500, 13_001)
     assert found is not None
-    assert "callbacks have held up the client for 3000 ms" in found.why
+    assert "callbacks have blocked the I/O thread for 3000 ms" in found.why
     assert watch.health_after(12_500, 14_500) is None
     assert watch.health_after(11_500, 13_001) is None
 
 
-def test_health_tells_of_one_that_blocks_however_seldom_it_is_asked() -> None:
+def test_infrequent_health_checks_still_report_a_blocked_callback() -> None:
     watch, completion = CallbackWatch(120_000), Completion()
     watch.ending = completion
     told = (watch.health(0, now_ms) for now_ms in (60_000, 120_000, 180_000))

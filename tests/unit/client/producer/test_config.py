@@ -1,4 +1,4 @@
-"""Settings of the producer: limits, and what one makes of another."""
+"""Tests for the validation of producer settings and the values derived from them."""
 
 import inspect
 from dataclasses import fields
@@ -29,27 +29,27 @@ from ringlog.client.runtime.config import ClientConfig
         ("max_in_flight", 17),
     ],
 )
-def test_bad_values_are_named(field: str, value: object) -> None:
+def test_error_names_the_invalid_setting(field: str, value: object) -> None:
     with pytest.raises(InvalidArgument, match=field):
         ProducerConfig(**{field: value})  # type: ignore[arg-type]  # on purpose
 
 
-def test_a_buffer_that_takes_no_batch_names_both_settings() -> None:
+def test_buffer_smaller_than_a_batch_names_both_settings() -> None:
     with pytest.raises(InvalidArgument, match="buffer_memory is 200000, less than batch_bytes"):
         ProducerConfig(buffer_memory=200_000)
 
 
-def test_acks_as_they_travel() -> None:
+def test_wire_value_of_acks() -> None:
     assert [ProducerConfig(acks=acks).wire_acks for acks in ("all", -1, 1, 0)] == [-1, -1, 1, 0]
 
 
-def test_without_sequences_one_batch_is_under_way_to_keep_the_order() -> None:
+def test_one_batch_in_flight_without_idempotence() -> None:
     assert ProducerConfig(max_in_flight=8).in_flight == 8
     assert ProducerConfig(max_in_flight=8, enable_idempotence=False).in_flight == 1
     assert ProducerConfig(max_in_flight=8, enable_idempotence=False, acks=0).in_flight == 1
 
 
-def test_arguments_by_name_become_the_settings_of_both() -> None:
+def test_arguments_are_split_into_producer_and_client_settings() -> None:
     named = {field.name for field in [*fields(ProducerConfig), *fields(ClientConfig)]}
     parameters = inspect.signature(BatchProducer).parameters
     arguments = {name: parameters[name].default for name in named - {"bootstrap"}}
@@ -61,7 +61,7 @@ def test_arguments_by_name_become_the_settings_of_both() -> None:
         configure({**arguments, "batch_size": 0})
 
 
-def test_the_least_of_each_range_is_allowed() -> None:
+def test_minimum_values_are_accepted() -> None:
     config = ProducerConfig(
         batch_size=1, batch_bytes=1024, linger_ms=0, buffer_memory=1024, max_block_ms=0,
         delivery_timeout_ms=1, max_in_flight=1,

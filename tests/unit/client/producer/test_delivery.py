@@ -1,4 +1,4 @@
-"""The handle of one record."""
+"""Tests for `Delivery`."""
 
 import gc
 import weakref
@@ -30,9 +30,9 @@ def test_a_result_is_computed_from_the_batch() -> None:
     assert deliveries[2].exception() is None
 
 
-def test_waiting_has_a_deadline_and_the_delivery_goes_on() -> None:
+def test_delivery_stays_pending_after_a_wait_times_out() -> None:
     batch, deliveries = opened()
-    with pytest.raises(DeadlineExceeded, match="still open"):
+    with pytest.raises(DeadlineExceeded, match="still pending"):
         deliveries[0].result(timeout=0)
     with pytest.raises(TimeoutError):
         deliveries[0].exception(timeout=0)
@@ -40,7 +40,7 @@ def test_waiting_has_a_deadline_and_the_delivery_goes_on() -> None:
     assert deliveries[0].result(timeout=0).offset == 1
 
 
-def test_an_error_may_be_raised_often_without_growing() -> None:
+def test_repeated_raising_does_not_grow_the_traceback() -> None:
     batch, deliveries = opened()
     batch.finish(-1, DeliveryUnknown("no answer"))
     depths = set()
@@ -61,19 +61,19 @@ def test_callbacks_get_the_delivery() -> None:
     assert got == [deliveries[1], deliveries[2]]
 
 
-def test_handles_are_no_work_for_the_garbage_collector() -> None:
+def test_deliveries_are_not_tracked_by_the_garbage_collector() -> None:
     _, deliveries = opened()
     assert not gc.is_tracked(deliveries[0])
 
 
-def test_handles_are_equal_only_to_themselves() -> None:
+def test_deliveries_compare_by_identity() -> None:
     batch, deliveries = opened()
     assert deliveries[0] != Delivery(batch, 0)
     assert len(set(deliveries)) == 3
 
 
 class Application:
-    """Keeps a delivery, and is what that was sent by."""
+    """Both owns a batch and holds its delivery, which forms a reference cycle."""
 
     watch = CallbackWatch(1000)
     forked = False
@@ -91,7 +91,7 @@ class Application:
 
 
 @pytest.mark.parametrize("how", ["keeps", "result", "exception"])
-def test_a_delivery_that_has_ended_keeps_nobody_alive(how: str) -> None:
+def test_completed_delivery_does_not_keep_the_producer_alive(how: str) -> None:
     def use(application: Application) -> "weakref.ref[Application]":
         if how != "keeps":
             with pytest.raises(DeliveryUnknown, match=r"^no answer \(look\)$"):

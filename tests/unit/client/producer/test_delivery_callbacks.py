@@ -1,4 +1,4 @@
-"""Callbacks of deliveries: where they run, what they may do, and what their errors cost."""
+"""Tests for delivery callbacks that raise, block or call back into the producer."""
 
 import sys
 import threading
@@ -23,9 +23,9 @@ def producer() -> Iterator[BatchProducer]:
 
 @contextmanager
 def none_ends(producer: BatchProducer) -> Iterator[None]:
-    """No record to "t" ends meanwhile: a callback that comes too late runs in the caller's thread.
+    """Keep deliveries to topic "t" pending, so that new callbacks run on the I/O thread.
 
-    One record is sent first, so that the topic is known and `send` need not wait for it.
+    One record is sent first, so that `send` does not have to wait for the topic's metadata.
     """
     producer.send("t", b"first").result(10)
     may_go_on = threading.Event()
@@ -40,7 +40,7 @@ def none_ends(producer: BatchProducer) -> Iterator[None]:
         may_go_on.set()
 
 
-def test_a_callback_that_exits_does_not_end_the_producer(
+def test_system_exit_in_a_callback_does_not_stop_the_producer(
     producer: BatchProducer, caplog: pytest.LogCaptureFixture
 ) -> None:
     with none_ends(producer):
@@ -67,7 +67,7 @@ def test_callbacks_run_for_every_delivery_and_may_send(producer: BatchProducer) 
     assert seen == list(range(10))
 
 
-def test_a_wait_inside_a_callback_is_refused_not_hung(producer: BatchProducer) -> None:
+def test_waiting_inside_a_callback_raises_instead_of_hanging(producer: BatchProducer) -> None:
     errors: list[Exception] = []
     done = threading.Event()
 
@@ -87,7 +87,7 @@ def test_a_wait_inside_a_callback_is_refused_not_hung(producer: BatchProducer) -
 
 @contextmanager
 def blocked(producer: BatchProducer) -> Iterator[threading.Event]:
-    """One callback blocks until the event is set, and one stands behind it."""
+    """Block one callback until the event is set, with a second callback queued after it."""
     has_begun, may_end = threading.Event(), threading.Event()
 
     def block(_delivery: Delivery) -> None:
@@ -107,7 +107,7 @@ def blocked(producer: BatchProducer) -> Iterator[threading.Event]:
 
 
 @pytest.mark.parametrize("end", [BatchProducer.flush, BatchProducer.close])
-def test_flush_and_close_wait_for_callbacks_or_say_that_time_is_up(
+def test_flush_and_close_wait_for_callbacks_or_time_out(
     producer: BatchProducer, end: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.sync.LOOK_MS", 10)
@@ -120,7 +120,7 @@ def test_flush_and_close_wait_for_callbacks_or_say_that_time_is_up(
         assert batch.told
 
 
-def test_a_callback_that_blocks_ends_waits_and_is_named(
+def test_blocked_callback_aborts_waits_and_appears_in_health(
     producer: BatchProducer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in (("LOOK_MS", 5), ("BLOCKED_LEAST_MS", 0), ("PATIENCE_MS", 0)):
@@ -129,7 +129,7 @@ def test_a_callback_that_blocks_ends_waits_and_is_named(
         meanwhile.setattr(producer._agent.watch, "timeout_ms", 20)
         behind = producer.send("t", b"y")
         for wait in (behind.result, behind.exception, producer.flush):
-            with pytest.raises(DeadlineExceeded, match=r"callback holds up.*may be stored"):
+            with pytest.raises(DeadlineExceeded, match=r"callback was blocking.*may be stored"):
                 wait()
         health = producer.health()
         assert health.state == "stuck"
@@ -137,7 +137,7 @@ def test_a_callback_that_blocks_ends_waits_and_is_named(
     assert behind.result(10).offset == 2
 
 
-def test_a_wait_amid_the_callbacks_of_a_close_does_not_call_a_record_failed(
+def test_waiting_during_close_callbacks_does_not_report_a_false_failure(
     producer: BatchProducer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.sync.LOOK_MS", 10)
@@ -159,13 +159,13 @@ def test_a_wait_amid_the_callbacks_of_a_close_does_not_call_a_record_failed(
         producer.send("t", b"x").add_done_callback(ask)
         next(reversed(producer._accumulator.live)).close()
         second = producer.send("t", b"y")
-        with pytest.raises(DeadlineExceeded, match="given up"):
+        with pytest.raises(DeadlineExceeded, match="aborted"):
             producer.close(0)
     producer.close()
     assert [type(error) for error in raised] == [DeadlineExceeded]
 
 
-def test_a_late_callback_takes_none_of_those_that_flush_waits_for() -> None:
+def test_callback_added_after_completion_does_not_run_the_queued_ones() -> None:
     completion, ran = Completion(), []
 
     def first() -> None:

@@ -1,4 +1,4 @@
-"""Which of several reasons is named, and what is said of the records."""
+"""Tests for the messages of delivery errors."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from tests.unit.client.producer_world import World
         (-1, LeaderNotAvailable("away"), Busy("full"), "t-0: not delivered within 70 ms: away"),
     ],
 )
-def test_the_reason_that_tells_most_is_named(
+def test_timeout_error_gives_the_most_informative_reason(
     leader: int, trouble: LeaderNotAvailable | None, last: RinglogError | None, said: str
 ) -> None:
     world = World()
@@ -30,16 +30,16 @@ def test_the_reason_that_tells_most_is_named(
     assert error.hint == "the records are definitely not stored"
 
 
-def test_a_broker_that_does_not_answer_is_named() -> None:
+def test_timeout_error_names_an_unresponsive_broker() -> None:
     world = World()
     world.lead(1, 1)
     lane, batch = Lane("t", 0), Batch("t", 0, 4, 30)
     lane.sent_to, batch.outstanding = 1, True
     error = too_late(lane, batch, world.metadata, 100)
-    assert error.cause == "t-0: not delivered within 70 ms: no answer from broker 1"
+    assert error.cause == "t-0: not delivered within 70 ms: no response from broker 1"
 
 
-def test_an_unknown_outcome_says_what_is_known() -> None:
+def test_unknown_outcome_error_keeps_the_original_cause() -> None:
     error = outcome_unknown(Busy("full"))
-    assert error.cause == "full; what became of an attempt is not known"
+    assert error.cause == "full; the outcome of a send attempt is unknown"
     assert "may be stored" in error.hint

@@ -1,4 +1,4 @@
-"""The oldest batch in trouble decides, and silence is trouble too."""
+"""Tests for deriving a producer's health from its pending batches."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def judge(world: World, since_ms: int = 5) -> Health:
     return producer_health(batches, world.core.lanes, world.metadata, world.now_ms, ok)
 
 
-def test_what_gets_through_is_ok() -> None:
+def test_health_is_ok_while_batches_are_delivered() -> None:
     world = World()
     assert judge(world) == Health("ok", 5, "", "")
     world.proven()
@@ -26,7 +26,7 @@ def test_what_gets_through_is_ok() -> None:
     assert judge(world) == Health("ok", 5, "", "")
 
 
-def test_an_answer_that_is_late_is_trouble_until_it_comes() -> None:
+def test_overdue_response_is_reported_until_it_arrives() -> None:
     world = World()
     world.proven()
     begun_ms = world.now_ms
@@ -35,13 +35,13 @@ def test_an_answer_that_is_late_is_trouble_until_it_comes() -> None:
     world.wait(PATIENCE_MS)
     found = judge(world)
     assert (found.state, found.since_ms) == ("waiting", begun_ms)
-    assert found.why == f"t-0: no answer from broker 1 for {PATIENCE_MS} ms"
+    assert found.why == f"t-0: no response from broker 1 for {PATIENCE_MS} ms"
     world.answer(sent, 1)
     assert judge(world).state == "ok"
 
 
-def test_a_batch_that_is_about_to_leave_is_no_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another thread may ask at any moment, as while the bytes of a batch are made."""
+def test_batch_about_to_be_sent_is_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread may check the health at any time, even while a batch is being sealed."""
     world = World()
     world.proven()
     found: list[Health] = []
@@ -57,7 +57,7 @@ def test_a_batch_that_is_about_to_leave_is_no_trouble(monkeypatch: pytest.Monkey
     assert found == [Health("ok", 5, "", "")]
 
 
-def test_why_the_last_attempt_failed_is_said() -> None:
+def test_last_error_is_reported() -> None:
     world = World()
     world.proven()
     world.open()
@@ -65,20 +65,20 @@ def test_why_the_last_attempt_failed_is_said() -> None:
     assert judge(world)[2:4] == ("t-0: a:1: connection refused", "start it")
 
 
-def test_but_no_longer_once_the_next_one_is_waited_for() -> None:
+def test_overdue_retry_replaces_the_last_error() -> None:
     world = World()
     world.proven()
     world.open()
     world.fail(world.take(), NoBrokerReachable("a:1: connection refused"))
     world.wait(1_000)
     world.wait(PATIENCE_MS)
-    assert judge(world).why.startswith("t-0: no answer from broker 1")
+    assert judge(world).why.startswith("t-0: no response from broker 1")
     (batch,) = world.core.unfinished
     error = too_late(world.core.lanes["t", 0], batch, world.metadata, world.now_ms)
-    assert error.cause.endswith("no answer from broker 1")
+    assert error.cause.endswith("no response from broker 1")
 
 
-def test_a_partition_without_a_leader_says_what_a_broker_says_of_it() -> None:
+def test_leaderless_partition_reports_the_brokers_explanation() -> None:
     world = World()
     world.proven()
     world.lead(-1, 1, because=Busy("two of three replicas are away"))
@@ -88,7 +88,7 @@ def test_a_partition_without_a_leader_says_what_a_broker_says_of_it() -> None:
     assert judge(world).why == "t-0: no leader is known"
 
 
-def test_nobody_gives_a_producer_id() -> None:
+def test_missing_producer_id_is_reported() -> None:
     world = World()
     world.open()
     assert judge(world).state == "ok"
@@ -98,7 +98,7 @@ def test_nobody_gives_a_producer_id() -> None:
     assert "producer id" in found.hint
 
 
-def test_a_full_disk_is_stuck_before_older_trouble_and_until_there_is_room() -> None:
+def test_full_disk_is_stuck_and_outranks_older_problems() -> None:
     world = World()
     world.proven()
     world.open()
@@ -113,7 +113,7 @@ def test_a_full_disk_is_stuck_before_older_trouble_and_until_there_is_room() -> 
     assert judge(world).state == "ok"
 
 
-def test_so_is_one_that_keeps_a_partition_from_being_led() -> None:
+def test_full_disk_that_leaves_a_partition_leaderless_is_stuck() -> None:
     world = World()
     world.proven()
     world.lead(-1, 1, because=DiskFull("no room"))
@@ -122,7 +122,7 @@ def test_so_is_one_that_keeps_a_partition_from_being_led() -> None:
 
 
 @pytest.mark.parametrize("before", [None, "the look-up has no answer"])
-def test_a_broker_owes_no_answer_to_what_has_not_left(before: str | None) -> None:
+def test_untransmitted_request_is_reported_as_a_connection_problem(before: str | None) -> None:
     world = World()
     world.proven()
     batch = world.open()

@@ -1,4 +1,4 @@
-"""From the record to its offset over a session without sockets."""
+"""Tests for `ProducerAgent` on a network client without sockets."""
 
 import logging
 import random
@@ -42,11 +42,14 @@ from ringlog.storage.records.batch import read_header
 from ringlog.storage.types import NO_TIMESTAMP
 from tests.unit.client.session_world import Sent, SessionWorld
 
-FIRST_LINE = "1 record(s) to t-0 (any more are summed up within a minute): at most nothing"
+FIRST_LINE = (
+    "failed to deliver 1 record(s) to t-0 (further failures are summarized each minute): "
+    "at most nothing"
+)
 
 
 class World(SessionWorld):
-    """The agent on a session whose brokers and clock are values; no thread runs."""
+    """A single-threaded agent with fake brokers and a fake clock."""
 
     def __init__(self, **settings: object) -> None:
         super().__init__()
@@ -78,7 +81,7 @@ class World(SessionWorld):
 
     def act(self) -> None:
         super().act()
-        # The real loop goes round until nothing is left to do.
+        # Like the real event loop, repeat until there is nothing left to do.
         for _ in range(4 if hasattr(self, "agent") else 0):
             self.agent.turn(self.now_ms)
             super().act()
@@ -98,21 +101,21 @@ class World(SessionWorld):
         return sent
 
 
-def test_from_the_record_to_its_offset() -> None:
+def test_record_is_delivered_and_gets_an_offset() -> None:
     world = World()
     delivery = world.send()
     world.give_id()
     sent = world.produced()
     assert (sent.address, len(sent.frames)) == ("a:1", 1)
     held = world.accumulator.room.used_bytes
-    assert 0 < held < 200, "a closed batch holds what it needs"
+    assert 0 < held < 200, "an encoded batch is charged its exact size"
     world.reply(sent, ProduceResponse([ProduceResult(9, 0)]))
     assert delivery.result(timeout=0).offset == 9
     assert world.accumulator.room.used_bytes == 0
     assert not world.accumulator.live
 
 
-def test_a_failure_is_logged_and_gives_its_room_back(caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_is_logged_and_releases_buffer_space(caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     delivery = world.send()
     world.give_id()
@@ -124,7 +127,7 @@ def test_a_failure_is_logged_and_gives_its_room_back(caplog: pytest.LogCaptureFi
     assert world.accumulator.room.used_bytes == 0
 
 
-def test_however_many_batches_fail_the_log_hears_of_it_once_a_minute(
+def test_repeated_failures_are_logged_once_a_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     world = World()
@@ -138,28 +141,28 @@ def test_however_many_batches_fail_the_log_hears_of_it_once_a_minute(
             delivery = world.send()
             world.reply(world.produced(), ProduceResponse([refused]))
             assert isinstance(delivery.exception(timeout=0), BatchTooLarge)
-    more = "{} more record(s) to t, the last of them: at most nothing"
+    more = "failed to deliver {} more record(s) to t; last error: at most nothing"
     assert caplog.messages == [FIRST_LINE, more.format(3)]
     assert world.agent.turn(world.now_ms + 59_000) == world.now_ms + 60_000
     world.agent.on_client_ended(ClientClosed("closed"))
     assert caplog.messages[2:] == [more.format(2)]
 
 
-def test_the_room_of_a_divided_batch_comes_back_with_its_last_part() -> None:
+def test_split_batch_releases_its_space_with_its_last_part() -> None:
     world = World()
     deliveries = [world.send(value) for value in (b"a", b"b", b"c")]
     world.give_id()
     refused = ProduceResult(-1, 0, BatchTooLarge("at most 2").info())
     world.reply(world.produced(), ProduceResponse([refused]))
     world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
-    assert world.accumulator.live, "half of it is still under way"
+    assert world.accumulator.live, "one half is still in flight"
     world.reply(world.produced(), ProduceResponse([ProduceResult(1, 0)]))
     assert [one.result(timeout=0).offset for one in deliveries] == [0, 1, 2]
     assert world.accumulator.room.used_bytes == 0
     assert not world.accumulator.live
 
 
-def test_more_partitions_are_noticed() -> None:
+def test_added_partitions_are_discovered() -> None:
     world = World()
     world.leaders["t"] = [1, 1, -1]
     world.session.refresh(["t"], world.now_ms)
@@ -171,7 +174,7 @@ def test_more_partitions_are_noticed() -> None:
     assert world.agent.max_message_bytes == 1000
 
 
-def test_a_topic_that_is_gone_is_looked_up_again_by_the_next_record() -> None:
+def test_deleted_topic_is_looked_up_again_by_the_next_send() -> None:
     world = World()
     world.accumulator.sticky["t"] = world.send().batch
     world.session.metadata.forget("t")
@@ -181,24 +184,24 @@ def test_a_topic_that_is_gone_is_looked_up_again_by_the_next_record() -> None:
     assert world.accumulator.sticky == {}
 
 
-def test_with_acks_0_a_delivery_ends_when_the_leader_has_taken_it() -> None:
+def test_acks_0_delivery_completes_when_the_leader_accepts_it() -> None:
     world = World(acks=0)
     delivery = world.send()
     world.give_id()
     assert not delivery.done()
     world.reply(world.produced(), ProduceResponse([ProduceResult(-1, 0)]))
     assert delivery.result(timeout=0).offset == -1
-    assert repr(delivery) == "<Delivery to t-0: taken by the leader, not known to be stored>"
+    assert repr(delivery) == "<Delivery to t-0: accepted by the leader, storage unconfirmed>"
 
 
-def test_with_acks_0_and_no_sequence_what_may_have_arrived_is_not_sent_again() -> None:
+def test_acks_0_without_idempotence_does_not_retry_a_lost_request() -> None:
     world = World(acks=0, enable_idempotence=False)
     delivery = world.send()
     world.lose("a:1")
     assert isinstance(delivery.exception(timeout=0), DeliveryUnknown)
 
 
-def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() -> None:
+def test_congestion_is_detected_through_a_buffering_proxy() -> None:
     world = World(delivery_timeout_ms=8_000, batch_size=1, acks=0)
     world.leaders["t"], world.epoch = [1, 1], 2
     world.session.refresh(["t"], world.now_ms)
@@ -215,7 +218,7 @@ def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() 
     sent += [world.send(bytes(MIB), partition=1), world.send(bytes(MIB))]
     world.wait(4_000)
     world.act()
-    assert "behind what is on its way to broker 1" in health_of(world, sent[1]).why
+    assert "behind earlier requests to broker 1" in health_of(world, sent[1]).why
     world.reply(first, ProduceResponse([ProduceResult(-1, 0)]))
     young = world.send()
     world.wait(3_000)
@@ -223,7 +226,7 @@ def test_behind_a_proxy_that_takes_all_a_slow_link_is_still_seen_to_be_outrun() 
     assert isinstance(sent[0].exception(timeout=0), DeliveryUnknown)
     for old in sent[1:]:
         assert "than the link carries" in str(old.exception(timeout=0))
-        assert isinstance(old.exception(timeout=0), DeliveryExpired), "it has never left"
+        assert isinstance(old.exception(timeout=0), DeliveryExpired), "it was never sent"
     assert young.batch.outstanding
 
 
@@ -231,7 +234,7 @@ def health_of(world: World, delivery: Delivery) -> Health:
     return world.agent.health([delivery.batch], world.now_ms, 0)
 
 
-def test_when_the_client_ends_so_does_every_delivery() -> None:
+def test_stopping_the_client_fails_all_deliveries() -> None:
     world = World()
     deliveries = [world.send(), world.send(partition=1)]
     world.agent.on_client_ended(ClientClosed("closed"))
@@ -243,8 +246,8 @@ def health(world: World) -> Health:
     return world.agent.health(list(world.accumulator.live), world.now_ms, 0)
 
 
-def test_a_delivery_that_failed_is_said_until_another_one_gets_through() -> None:
-    """A web server asks between its requests, when nothing is under way."""
+def test_failed_delivery_is_reported_until_another_succeeds() -> None:
+    """A web server checks the health between requests, when nothing is pending."""
     world = World(delivery_timeout_ms=3_000)
     begun_ms = world.now_ms
     first = world.send()
@@ -259,7 +262,7 @@ def test_a_delivery_that_failed_is_said_until_another_one_gets_through() -> None
         assert "t-0: " in found.why
         assert found.hint
         first = world.send()
-    assert health(world).state == "waiting", "what has just been sent says nothing yet"
+    assert health(world).state == "waiting", "a new send does not end the outage"
     world.leaders["t"], world.epoch = [2, 2], 2
     pass_time(world, world.now_ms + 2_000, "a:1")
     world.reply(world.produced(), ProduceResponse([ProduceResult(1, 0)]))
@@ -267,7 +270,7 @@ def test_a_delivery_that_failed_is_said_until_another_one_gets_through() -> None
     assert health(world) == Health("ok", world.now_ms, "", "")
 
 
-def test_a_record_that_gets_through_ends_the_outage_of_its_partition() -> None:
+def test_success_ends_the_outage_of_its_partition() -> None:
     world = World()
     world.send()
     world.give_id()
@@ -278,7 +281,7 @@ def test_a_record_that_gets_through_ends_the_outage_of_its_partition() -> None:
 
 
 @pytest.mark.parametrize("others_get_through", [False, True])
-def test_trouble_dates_from_its_outage_not_from_its_batch(*, others_get_through: bool) -> None:
+def test_since_ms_is_the_start_of_the_outage(*, others_get_through: bool) -> None:
     world = World(delivery_timeout_ms=3_000)
     begun_ms, first = world.now_ms, world.send()
     world.give_id()
@@ -296,8 +299,8 @@ def test_trouble_dates_from_its_outage_not_from_its_batch(*, others_get_through:
     assert (found.state, found.since_ms, found.why[:3]) == ("waiting", begun_ms, f"t-{partition}")
 
 
-def test_a_failure_is_no_news_after_a_minute_without_another() -> None:
-    """Else a program that gets no traffic while it is not well would never get any again."""
+def test_failure_is_forgotten_after_a_minute() -> None:
+    """Otherwise an application that gets no traffic while unhealthy would never recover."""
     world = World(delivery_timeout_ms=3_000)
     world.send()
     world.give_id()
@@ -315,9 +318,7 @@ def test_a_failure_is_no_news_after_a_minute_without_another() -> None:
         (InvalidTimestamp("it is of tomorrow"), "ok"),
     ],
 )
-def test_only_what_may_hit_others_too_is_held_against_the_producer(
-    error: BrokerError, state: str
-) -> None:
+def test_errors_caused_by_one_record_do_not_affect_health(error: BrokerError, state: str) -> None:
     world = World()
     delivery = world.send()
     world.give_id()
@@ -326,7 +327,7 @@ def test_only_what_may_hit_others_too_is_held_against_the_producer(
     assert health(world).state == state
 
 
-def test_a_full_disk_is_stuck_also_behind_the_delivery_that_has_expired_of_it() -> None:
+def test_full_disk_stays_stuck_after_the_delivery_expires() -> None:
     world = World(delivery_timeout_ms=3_000)
     delivery = world.send()
     world.give_id()
@@ -334,7 +335,7 @@ def test_a_full_disk_is_stuck_also_behind_the_delivery_that_has_expired_of_it() 
     world.reply(world.produced(), full)
     with pytest.raises(DeadlineExceeded) as waited:
         delivery.result(0)
-    assert type(waited.value) is DeadlineExceeded, "only the wait is over"
+    assert type(waited.value) is DeadlineExceeded, "only the wait timed out"
     world.now_ms += 3_000
     world.act()
     with pytest.raises(DeliveryExpired, match="no room"):
@@ -344,7 +345,7 @@ def test_a_full_disk_is_stuck_also_behind_the_delivery_that_has_expired_of_it() 
 
 
 def serve(world: World, *, dead: str = "") -> None:
-    """Connections are made or refused, and metadata is answered, at once."""
+    """Accept or refuse connections and respond to metadata requests immediately."""
     for address in list(world.opening):
         if address == dead:
             world.fail(address)
@@ -363,7 +364,7 @@ def pass_time(world: World, until_ms: int, dead: str) -> None:
 
 
 @pytest.mark.parametrize("election_ms", [20, 150, 1_000, 2_000])
-def test_a_killed_leader_costs_the_election_and_at_most_the_pause_between_two_questions(
+def test_failover_takes_the_election_plus_one_metadata_interval(
     election_ms: int,
 ) -> None:
     waited = []
@@ -390,12 +391,12 @@ def test_a_killed_leader_costs_the_election_and_at_most_the_pause_between_two_qu
         count = len(sent.frames)
         world.reply(sent, ProduceResponse([ProduceResult(1 + n, 0) for n in range(count)]))
         assert under_way[0].done()
-    # 50 to 100 ms between two questions; the loop above adds up to 5 at each end.
+    # Metadata requests are 50 to 100 ms apart, and the loop above adds up to 5 ms at each end.
     assert max(waited) <= 110
     assert sum(waited) / len(waited) <= 75
 
 
-def test_a_leader_that_hangs_is_left_once_another_is_known() -> None:
+def test_hung_leader_is_abandoned_once_a_new_one_is_known() -> None:
     world = World()
     world.send()
     world.give_id()
@@ -416,11 +417,11 @@ def test_a_leader_that_hangs_is_left_once_another_is_known() -> None:
     world.reply(sent, ProduceResponse([ProduceResult(1, 0)]))
     assert delivery.result(0).offset == 1
     world.reply(silent, ProduceResponse([ProduceResult(9, 0)]))
-    assert delivery.result(0).offset == 1, "what comes late counts no more"
+    assert delivery.result(0).offset == 1, "the late response is ignored"
 
 
 @pytest.mark.parametrize(("mib", "timeout_ms"), [(0, 30_000), (2, 90_000), (8, 120_000)])
-def test_a_large_request_gets_more_time_within_its_deadline(mib: int, timeout_ms: int) -> None:
+def test_large_request_gets_a_longer_timeout_within_its_deadline(mib: int, timeout_ms: int) -> None:
     world = World()
     world.act()
     world.session._pool.link("a:1").max_message_bytes = 64 * MIB
@@ -439,7 +440,7 @@ def tell_of_topic(world: World, error: BrokerError | None) -> None:
 
 
 @pytest.mark.parametrize(("epoch", "then"), [(0, (7, 1)), (MAX_EPOCH, (8, 0))])
-def test_nothing_is_kept_of_a_deleted_topic_and_no_sequence_is_used_twice(
+def test_deleted_topic_is_forgotten_without_reusing_sequence_numbers(
     epoch: int, then: tuple[int, int]
 ) -> None:
     world = World()
@@ -448,7 +449,7 @@ def test_nothing_is_kept_of_a_deleted_topic_and_no_sequence_is_used_twice(
     world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
     tell_of_topic(world, UnknownTopic("gone"))
     assert not world.agent._core.lanes
-    tell_of_topic(world, None)  # that broker was behind: the log knows the producer
+    tell_of_topic(world, None)  # stale metadata: the log still knows the producer
     world.send()
     if epoch == MAX_EPOCH:
         world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InitProducerIdResponse(8, 0))
@@ -456,19 +457,19 @@ def test_nothing_is_kept_of_a_deleted_topic_and_no_sequence_is_used_twice(
     assert (header.producer_id, header.producer_epoch, header.base_sequence) == (*then, 0)
 
 
-def test_a_batch_that_is_under_way_to_a_deleted_topic_ends() -> None:
+def test_in_flight_batch_for_a_deleted_topic_completes() -> None:
     world = World()
     delivery = world.send()
     world.give_id()
     sent = world.produced()
     tell_of_topic(world, UnknownTopic("gone"))
-    world.session.metadata_answers += 1  # in the same turn as its answer
+    world.session.metadata_answers += 1  # in the same iteration as the produce response
     world.reply(sent, ProduceResponse([ProduceResult(-1, 0, UnknownTopic("gone").info())]))
     assert isinstance(delivery.exception(timeout=0), UnknownTopic)
 
 
 def at_rest() -> World:
-    """Topic "t" was written to, and an answer about another one has come since."""
+    """Write to topic "t", then receive metadata for another topic so that "t" is idle."""
     world = World()
     world.send()
     world.give_id()
@@ -483,14 +484,14 @@ def tell_of_another(world: World) -> None:
     world.reply_metadata()
 
 
-def test_an_answer_about_one_topic_costs_nothing_for_those_at_rest() -> None:
+def test_metadata_response_does_no_work_for_idle_topics() -> None:
     world = at_rest()
     with mock.patch.object(MetadataCache, "topic", wraps=world.session.metadata.topic) as asked:
         tell_of_another(world)
     assert {call.args for call in asked.call_args_list} == {("u",)}
 
 
-def test_a_lane_at_rest_goes_with_its_topic() -> None:
+def test_idle_queue_is_removed_with_its_topic() -> None:
     world = at_rest()
     tell_of_topic(world, UnknownTopic("gone"))
     assert (world.agent._core.lanes, world.topics) == ({}, {})

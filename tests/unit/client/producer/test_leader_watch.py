@@ -1,4 +1,4 @@
-"""Lanes whose leader is gone or silent: judged from metadata and time."""
+"""Tests for how a partition queue reacts to failed, moved and unresponsive leaders."""
 
 from ringlog.client.errors import Busy, NoBrokerReachable, NotLeader, StaleTopic
 from ringlog.client.network.metadata import MetadataCache
@@ -18,7 +18,7 @@ def known(*leaders: int, epoch: int) -> MetadataCache:
 
 
 def sent(lane: Lane, count: int, *, to: int = 1, epoch: int = 1, at_ms: int = 0) -> Request:
-    """So many batches of one request are under way to a broker."""
+    """Put batches in flight to a broker in a single request."""
     carrier = Request(
         ANY_BROKER, InitProducerIdRequest(), timeout_ms=1, on_done=lambda _a, _n: None
     )
@@ -30,7 +30,7 @@ def sent(lane: Lane, count: int, *, to: int = 1, epoch: int = 1, at_ms: int = 0)
     return carrier
 
 
-def test_only_what_a_place_did_makes_a_lane_seek_another() -> None:
+def test_only_routing_errors_trigger_a_leader_lookup() -> None:
     lane = Lane("t", 0)
     for error, seeks in (
         (NoBrokerReachable("gone"), True),
@@ -41,14 +41,14 @@ def test_only_what_a_place_did_makes_a_lane_seek_another() -> None:
         assert (lane.seeks_leader, lane.refused_by) == (seeks, 1)
 
 
-def test_a_topic_made_anew_knows_nobody() -> None:
+def test_recreated_topic_is_assumed_not_to_know_the_producer() -> None:
     lane = Lane("t", 0)
     lane.proven_ms = 5
     leader_watch.note_failure(lane, StaleTopic("made again"), 1)
     assert lane.proven_ms is None
 
 
-def test_a_newer_epoch_forgives_and_an_equal_or_older_one_does_not() -> None:
+def test_only_a_newer_leader_epoch_resets_the_backoff() -> None:
     lane = Lane("t", 0)
     for epoch, failures in ((2, 0), (2, 5), (1, 5), (3, 0)):
         lane.failures = 5
@@ -56,7 +56,7 @@ def test_a_newer_epoch_forgives_and_an_equal_or_older_one_does_not() -> None:
         assert lane.failures == failures
 
 
-def test_only_a_leader_that_acknowledged_alone_leaves_the_next_one_in_doubt() -> None:
+def test_new_leader_is_assumed_to_know_the_producer_only_with_acks_all() -> None:
     for acks, proven in ((ACKS_ALL, 5), (1, None)):
         lane = Lane("t", 0)
         lane.proven_ms = 5
@@ -64,7 +64,7 @@ def test_only_a_leader_that_acknowledged_alone_leaves_the_next_one_in_doubt() ->
         assert lane.proven_ms == proven
 
 
-def test_who_is_known_to_lead_elsewhere_ends_the_pause_at_most_so_often_in_a_row() -> None:
+def test_known_new_leader_skips_backoff_up_to_max_hops() -> None:
     lane, cache = Lane("t", 0), known(2, epoch=2)
     sent(lane, 2)
     first, second = lane.in_flight
@@ -75,7 +75,7 @@ def test_who_is_known_to_lead_elsewhere_ends_the_pause_at_most_so_often_in_a_row
     assert not leader_watch.goes_on(lane, first, NoBrokerReachable("gone"), cache)
 
 
-def test_the_same_leader_or_none_is_no_place_to_go() -> None:
+def test_same_leader_or_no_leader_does_not_skip_backoff() -> None:
     for leader in (1, -1):
         lane = Lane("t", 0)
         sent(lane, 1)
@@ -84,7 +84,7 @@ def test_the_same_leader_or_none_is_no_place_to_go() -> None:
         assert not leader_watch.goes_on(lane, lane.in_flight[0], NoBrokerReachable("gone"), cache)
 
 
-def test_topics_of_late_answers_are_named_once_in_order() -> None:
+def test_topics_with_overdue_responses_are_sorted_and_unique() -> None:
     lanes = [Lane(topic, number) for topic in ("u", "t", "s") for number in (0, 1)]
     for lane in lanes[:4]:
         sent(lane, 1, at_ms=10)
@@ -92,14 +92,14 @@ def test_topics_of_late_answers_are_named_once_in_order() -> None:
     assert leader_watch.late_topics(lanes, 10 + PATIENCE_MS) == ("t", "u")
 
 
-def test_a_late_request_is_given_up_once_a_newer_leader_is_known() -> None:
+def test_overdue_request_is_abandoned_once_a_newer_leader_is_known() -> None:
     lane = Lane("t", 0)
     carrier = sent(lane, 3)
     late_ms = PATIENCE_MS
     assert leader_watch.given_up(lane, known(2, epoch=2), late_ms - 1) == []
     assert leader_watch.given_up(lane, known(2, epoch=2), late_ms) == [carrier]
-    assert leader_watch.given_up(lane, known(2, epoch=1), late_ms) == [], "an older word"
-    assert leader_watch.given_up(lane, known(1, epoch=2), late_ms) == [], "led again by itself"
-    assert leader_watch.given_up(lane, known(-1, epoch=2), late_ms) == [], "nobody leads yet"
+    assert leader_watch.given_up(lane, known(2, epoch=1), late_ms) == [], "stale epoch"
+    assert leader_watch.given_up(lane, known(1, epoch=2), late_ms) == [], "same broker re-elected"
+    assert leader_watch.given_up(lane, known(-1, epoch=2), late_ms) == [], "no leader yet"
     lane.in_flight[0].outstanding = False
     assert leader_watch.given_up(lane, known(2, epoch=2), late_ms) == [carrier]

@@ -1,4 +1,4 @@
-"""Which failures are one outage."""
+"""Tests for grouping failed deliveries into outages."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def since(since_ms: int) -> Health:
 
 
 @pytest.mark.parametrize("pause_ms", [-1, FAILURE_COUNTS_MS - 1])
-def test_batches_that_expire_one_after_the_other_are_one_outage(pause_ms: int) -> None:
+def test_consecutive_expired_batches_are_one_outage(pause_ms: int) -> None:
     outage, opened_ms = Outage(), 5
     for _ in range(3):
         outage.failed(since(opened_ms), opened_ms + 120_000)
@@ -20,7 +20,7 @@ def test_batches_that_expire_one_after_the_other_are_one_outage(pause_ms: int) -
         assert outage.dated(since(opened_ms)) == since(5)
 
 
-def test_a_lull_or_a_success_ends_it() -> None:
+def test_success_or_a_quiet_period_ends_the_outage() -> None:
     outage = Outage()
     outage.failed(since(5), 10)
     assert outage.dated(since(10 + FAILURE_COUNTS_MS)) == since(10 + FAILURE_COUNTS_MS)
@@ -28,7 +28,7 @@ def test_a_lull_or_a_success_ends_it() -> None:
     assert outage.dated(since(20)) == since(20)
 
 
-def test_that_of_a_partition_is_not_joined_to_one_half_a_minute_later() -> None:
+def test_partition_failures_30_seconds_apart_are_separate_outages() -> None:
     outage = Lane("t", 0).outage
     outage.failed(since(5), 10)
     assert outage.dated(since(1_000)) == since(5)

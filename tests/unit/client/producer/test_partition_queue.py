@@ -1,4 +1,4 @@
-"""Sequences, epochs and ids of one partition."""
+"""Tests for the sequence numbers, epochs and producer ID of a partition queue."""
 
 import pytest
 
@@ -30,14 +30,14 @@ def lane(*counts: int) -> Lane:
     return made
 
 
-def test_sequences_follow_one_another() -> None:
+def test_sequence_numbers_are_consecutive() -> None:
     made = lane(3, 2, 1)
     headers = [header(batch) for batch in made.in_flight]
     assert [one.base_sequence for one in headers] == [0, 3, 5]
     assert {(one.producer_id, one.producer_epoch) for one in headers} == {(7, 0)}
 
 
-def test_sequences_wrap_to_0_behind_the_largest() -> None:
+def test_sequence_numbers_wrap_around_to_0() -> None:
     made = lane()
     made.next_sequence = 2**31 - 2
     first, second = encoded(2), encoded(1)
@@ -47,7 +47,7 @@ def test_sequences_wrap_to_0_behind_the_largest() -> None:
     assert header(second).base_sequence == 0
 
 
-def test_a_new_epoch_begins_at_0_and_numbers_what_is_in_flight_anew() -> None:
+def test_new_epoch_renumbers_in_flight_batches_from_0() -> None:
     made = lane(3, 2)
     del made.in_flight[0]
     made.new_epoch = True
@@ -65,7 +65,7 @@ def test_a_batch_in_doubt_keeps_its_sequence() -> None:
         made.bump_epoch()
 
 
-def test_behind_the_last_epoch_a_new_id_is_needed() -> None:
+def test_new_producer_id_is_needed_after_the_last_epoch() -> None:
     made = lane(3)
     made.epoch = MAX_EPOCH - 1
     assert made.bump_epoch()
@@ -76,7 +76,7 @@ def test_behind_the_last_epoch_a_new_id_is_needed() -> None:
     assert (one.producer_id, one.producer_epoch, one.base_sequence) == (8, 0, 0)
 
 
-def test_without_an_id_batches_carry_no_sequence() -> None:
+def test_batches_have_no_sequence_without_a_producer_id() -> None:
     made = Lane("t", 0)
     batch = encoded(1)
     made.number(batch)
@@ -84,7 +84,7 @@ def test_without_an_id_batches_carry_no_sequence() -> None:
     assert header(batch).base_sequence == -1
 
 
-def test_parts_take_the_sequences_of_the_whole() -> None:
+def test_parts_take_over_the_sequence_numbers_of_a_split_batch() -> None:
     made = lane(2, 4, 1)
     parts = [encoded(1), encoded(3)]
     made.replace(made.in_flight[1], parts)
@@ -92,7 +92,7 @@ def test_parts_take_the_sequences_of_the_whole() -> None:
     assert made.next_sequence == 7
 
 
-def test_the_span_counts_what_was_acknowledged_behind_the_oldest() -> None:
+def test_span_includes_acknowledged_batches_after_the_oldest() -> None:
     made = lane(1, 1, 1)
     first, second, third = made.in_flight
     made.stored(second, 0)
@@ -102,7 +102,7 @@ def test_the_span_counts_what_was_acknowledged_behind_the_oldest() -> None:
     assert made.span == 0
 
 
-def test_the_span_grows_with_parts_and_begins_anew_with_an_epoch() -> None:
+def test_span_grows_with_a_split_and_resets_with_a_new_epoch() -> None:
     made = lane(1, 2, 1)
     made.replace(made.in_flight[1], [encoded(1), encoded(1)])
     assert made.span == 4
@@ -114,7 +114,7 @@ def test_the_span_grows_with_parts_and_begins_anew_with_an_epoch() -> None:
     assert made.span == 2
 
 
-def test_draining_waits_for_every_answer_once_something_must_be_sent_again() -> None:
+def test_retry_waits_for_all_outstanding_responses() -> None:
     made = lane(1, 1)
     first, second = made.in_flight
     steps = [((True, True), (False, False)), ((False, True), (True, True))]

@@ -1,4 +1,4 @@
-"""Published vectors; `tests/interop` compares with another client's murmur2."""
+"""Check the partitioners against published test vectors. See also `tests/interop`."""
 
 import hashlib
 import re
@@ -32,14 +32,14 @@ def test_murmur2_gives_the_published_values(key: bytes, signed: int) -> None:
     assert murmur2_partition(key, 1000) == (signed & 0x7FFFFFFF) % 1000
 
 
-def test_crc32_is_librdkafkas_consistent() -> None:
-    # CRC-32 (IEEE) check value of the catalogue: "123456789" -> 0xCBF43926.
+def test_crc32_matches_librdkafkas_consistent_partitioner() -> None:
+    # The standard CRC-32 (IEEE) check value: "123456789" -> 0xCBF43926.
     assert zlib.crc32(b"123456789") == 0xCBF43926
     assert crc32_partition(b"123456789", 100) == 0xCBF43926 % 100
     assert crc32_partition(b"", 7) == 0
 
 
-def test_md5_is_the_bucket_formula() -> None:
+def test_md5_matches_the_published_digest() -> None:
     expected = int(hashlib.md5(b"order-1").hexdigest(), 16) % 12
     assert md5_partition(b"order-1", 12) == expected
     # RFC 1321: MD5 ("abc") = 900150983cd24fb0d6963f7d28e17f72
@@ -53,7 +53,7 @@ def test_named_partitioners_stay_in_range(name: str) -> None:
     assert seen == {0, 1, 2}
 
 
-def test_a_callable_is_asked() -> None:
+def test_custom_partitioner_is_called() -> None:
     def choose(key: bytes, partitions: int) -> int:
         return len(key) % partitions
 
@@ -61,13 +61,13 @@ def test_a_callable_is_asked() -> None:
 
 
 @pytest.mark.parametrize("bad", ["crc", "", 3])
-def test_anything_else_is_refused(bad: object) -> None:
+def test_invalid_partitioner_is_rejected(bad: object) -> None:
     with pytest.raises(InvalidArgument, match="crc32, murmur2, md5"):
         partitioner(bad)  # type: ignore[arg-type]  # on purpose
 
 
 class Whole:
-    """An integer of another library."""
+    """An integer type from a third-party library."""
 
     def __init__(self, number: int) -> None:
         self._number = number
@@ -76,14 +76,14 @@ class Whole:
         return self._number
 
 
-def test_what_a_partitioner_of_the_application_returns_becomes_an_int() -> None:
+def test_custom_partitioner_result_is_converted_to_int() -> None:
     chosen = partitioner(lambda _key, partitions: Whole(partitions - 1))  # type: ignore[arg-type, return-value]  # on purpose
     assert type(chosen(b"k", 3)) is int
     assert chosen(b"k", 3) == 2
 
 
 @pytest.mark.parametrize("result", [1.0, True, "1", None, b"1", Whole])
-def test_what_is_no_integer_is_refused_with_its_partitioner(result: object) -> None:
+def test_non_integer_result_error_names_the_partitioner(result: object) -> None:
     def mine(_key: bytes, _partitions: int) -> int:
         return result  # type: ignore[return-value]  # on purpose
 
@@ -93,6 +93,8 @@ def test_what_is_no_integer_is_refused_with_its_partitioner(result: object) -> N
 
 
 @pytest.mark.parametrize("result", [-1, 3])
-def test_a_partition_that_is_not_there_is_refused_with_its_partitioner(result: int) -> None:
-    with pytest.raises(UnknownPartition, match=f"returned {result}, the topic has 3 partitions"):
+def test_out_of_range_result_error_names_the_partitioner(result: int) -> None:
+    with pytest.raises(
+        UnknownPartition, match=f"returned {result}, but the topic has 3 partitions"
+    ):
         partitioner(lambda _key, _partitions: result)(b"k", 3)

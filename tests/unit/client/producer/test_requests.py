@@ -1,4 +1,4 @@
-"""How batches share requests."""
+"""Tests for grouping batches into produce requests."""
 
 from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.producer.batch import Batch
@@ -26,7 +26,7 @@ def requests_of(*batches: Batch) -> list[Produce]:
     return outlet.requests(100, None)
 
 
-def test_a_request_names_each_batch_in_order() -> None:
+def test_request_lists_its_batches_in_order() -> None:
     first, second = batch_of(1), batch_of(2, topic="gone")
     (one,) = requests_of(first, second)
     assert (one.broker_id, one.batches, one.timeout_ms) == (3, [first, second], 1_000)
@@ -37,7 +37,7 @@ def test_a_request_names_each_batch_in_order() -> None:
     ]
 
 
-def test_bytes_bound_a_request_but_for_one_that_is_larger_alone() -> None:
+def test_request_size_is_limited_except_for_a_single_large_batch() -> None:
     batches = [batch_of(100 * KIB) for _ in range(5)]
     batches.insert(3, batch_of(300 * KIB))
     groups = [one.batches for one in requests_of(*batches)]
@@ -45,12 +45,12 @@ def test_bytes_bound_a_request_but_for_one_that_is_larger_alone() -> None:
     assert [batch for group in groups for batch in group] == batches
 
 
-def test_their_number_bounds_a_request() -> None:
+def test_number_of_batches_per_request_is_limited() -> None:
     sizes = [len(one.batches) for one in requests_of(*[batch_of(1)] * (REQUEST_BATCHES + 1))]
     assert sizes == [REQUEST_BATCHES, 1]
 
 
-def test_a_request_never_outlives_its_batches() -> None:
+def test_request_times_out_by_its_earliest_batch_deadline() -> None:
     (one,) = requests_of(batch_of(1), batch_of(1, deadline_ms=400), batch_of(1))
     assert one.timeout_ms == one.body.timeout_ms == 300
     (late,) = requests_of(batch_of(1, deadline_ms=50))

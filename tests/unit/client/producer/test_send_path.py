@@ -1,4 +1,4 @@
-"""What a record goes through before it has its place."""
+"""Tests for serializing, validating and partitioning a record."""
 
 import random
 import tracemalloc
@@ -50,7 +50,7 @@ def record_of(key: bytes | None, size_bytes: int = 10) -> Record:
     return Record(b"", key, (), 0, size_bytes)
 
 
-def test_text_becomes_bytes_and_the_size_is_an_upper_bound() -> None:
+def test_str_is_encoded_and_the_size_is_an_upper_bound() -> None:
     record = intake_of().take("t", "ü", b"k", {"a": "b"}, None, 7)
     assert isinstance(record, Record)
     assert (record.value, record.key, record.headers) == (b"\xc3\xbc", b"k", (("a", b"b"),))
@@ -58,7 +58,7 @@ def test_text_becomes_bytes_and_the_size_is_an_upper_bound() -> None:
     assert record.size_bytes > 5
 
 
-def test_a_record_that_no_batch_can_hold_is_refused() -> None:
+def test_oversized_record_is_rejected() -> None:
     intake = intake_of(buffer_memory=1 << 20)
     with pytest.raises(RecordTooLarge, match="buffer_memory"):
         intake.take("t", b"x" * (2 << 20), None, None, None, None)
@@ -68,7 +68,7 @@ def test_a_record_that_no_batch_can_hold_is_refused() -> None:
 
 
 @pytest.mark.parametrize("given", [{"value": b"x" * 9_000}, {"headers": [("ä", None)] * 3_000}])
-def test_a_record_is_judged_and_named_by_its_true_size(given: dict[str, Any]) -> None:
+def test_size_check_and_error_use_the_exact_record_size(given: dict[str, Any]) -> None:
     intake, topic = intake_of(), Topic("t", 1, [0])
     intake.topics["t"] = topic
     record = take(intake, given)
@@ -78,11 +78,11 @@ def test_a_record_is_judged_and_named_by_its_true_size(given: dict[str, Any]) ->
     assert intake.known("t", record, 0) is topic
     assert intake.place(topic, record, 0) == 0
     intake.agent.max_message_bytes -= 1
-    with pytest.raises(RecordTooLarge, match=f"takes {size_bytes - HEADER_SIZE} bytes"):
+    with pytest.raises(RecordTooLarge, match=f"is {size_bytes - HEADER_SIZE} bytes"):
         intake.place(topic, record, 0)
 
 
-def test_more_headers_than_a_batch_holds_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_headers_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ringlog.client.producer.send_path.MAX_HEADER_COUNT", 2)
     intake, topic = intake_of(), Topic("t", 1, [0])
     assert intake.place(topic, Record(b"", None, (("", None),) * 2, 0, 50), 0) == 0
@@ -90,7 +90,7 @@ def test_more_headers_than_a_batch_holds_are_refused(monkeypatch: pytest.MonkeyP
         intake.place(topic, Record(b"", None, (("", None),) * 3, 0, 50), 0)
 
 
-def test_the_partition_is_the_one_named_or_that_of_the_key() -> None:
+def test_partition_is_explicit_or_derived_from_the_key() -> None:
     intake, topic = intake_of(), Topic("t", 2, [0, 1])
     assert intake.place(topic, record_of(b"kk"), 1) == 1
     assert intake.place(topic, record_of(b"k"), None) == 1
@@ -108,7 +108,7 @@ def take(intake: Intake, given: dict[str, Any]) -> Delivery | Record:
 
 
 def opened(intake: Intake, given: dict[str, Any]) -> Delivery:
-    """The delivery of a first record, which has opened a batch."""
+    """Add a first record, which opens a batch, and return its delivery."""
     assert isinstance(take(intake, given), Record), "no such topic yet"
     topic = intake.topics["t"] = Topic("t", 1, [0])
     record = take(intake, given)
@@ -122,7 +122,7 @@ KINDS = [*WITH_COLUMNS, {"value": "text"}, {"value": None}, {"partition": 0}]
 
 
 @pytest.mark.parametrize("given", KINDS, ids=str)
-def test_a_record_like_the_one_before_takes_a_slot_that_waits(given: dict[str, Any]) -> None:
+def test_similar_record_takes_a_spare_slot(given: dict[str, Any]) -> None:
     intake = intake_of()
     first, second = opened(intake, given), take(intake, given)
     assert isinstance(second, Delivery)
@@ -131,11 +131,11 @@ def test_a_record_like_the_one_before_takes_a_slot_that_waits(given: dict[str, A
     for column in (batch.values, batch.keys, batch.headers, batch.timestamps):
         assert column is None or column[1] == column[0]
     batch.values = []
-    assert isinstance(take(intake, given), Record), "the batch has left without it"
+    assert isinstance(take(intake, given), Record), "the batch was already sent"
 
 
 @pytest.mark.parametrize("given", WITH_COLUMNS, ids=str)
-def test_no_slot_is_taken_for_what_the_batch_has_no_column_for(given: dict[str, Any]) -> None:
+def test_record_that_needs_a_missing_column_takes_no_slot(given: dict[str, Any]) -> None:
     intake = intake_of()
     batch = opened(intake, {}).batch
     assert isinstance(take(intake, given), Record)
@@ -153,7 +153,7 @@ def test_no_slot_is_taken_for_what_the_batch_has_no_column_for(given: dict[str, 
         {"partition": False},
     ],
 )
-def test_no_slot_is_taken_for_what_does_not_fit(large: dict[str, Any]) -> None:
+def test_record_larger_than_a_slot_takes_no_slot(large: dict[str, Any]) -> None:
     intake = intake_of()
     small = {"key": b"kk", "headers": {"a": "b"}}
     opened(intake, small)
@@ -161,7 +161,7 @@ def test_no_slot_is_taken_for_what_does_not_fit(large: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("given", KINDS, ids=str)
-def test_the_child_of_a_fork_puts_nothing_into_the_parents_batch(given: dict[str, Any]) -> None:
+def test_forked_child_does_not_append_to_the_parents_batch(given: dict[str, Any]) -> None:
     intake = intake_of()
     batch = opened(intake, given).batch
     intake.accumulator.forked(forked_error())
@@ -169,12 +169,12 @@ def test_the_child_of_a_fork_puts_nothing_into_the_parents_batch(given: dict[str
     assert batch.taken() == 1
 
 
-def test_serializers_leave_no_fast_path() -> None:
+def test_serializers_disable_the_fast_path() -> None:
     intake = intake_of(lambda _: b"")
     assert intake.plain_type is not bytes
 
 
-def test_a_topic_is_learned_from_an_answer() -> None:
+def test_topic_is_registered_from_a_metadata_response() -> None:
     intake = intake_of()
     rows = [PartitionMetadata(0, 1, 1, [1]), PartitionMetadata(1, -1, 1, [1])]
     found = MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, rows)])
@@ -187,13 +187,13 @@ def test_a_topic_is_learned_from_an_answer() -> None:
         intake.outlook.learned("t", Answer(gone))
 
 
-def test_what_is_said() -> None:
+def test_closed_and_flush_timeout_errors() -> None:
     assert isinstance(closed_error(), ClientClosed)
     assert isinstance(still_open(3, 1.0), DeadlineExceeded)
     assert "3 deliveries" in still_open(3, 1.0).cause
 
 
-def test_a_producer_whose_first_record_no_broker_answers_says_so() -> None:
+def test_health_reports_a_failed_first_lookup() -> None:
     intake = intake_of()
     nobody = NoBrokerReachable("a:1: connection refused", hint="start it")
     for _ in range(2):
@@ -203,7 +203,7 @@ def test_a_producer_whose_first_record_no_broker_answers_says_so() -> None:
     assert (found.state, found.why, found.hint) == ("waiting", nobody.cause, "start it")
 
 
-def test_a_producer_for_whose_topic_there_is_no_room_is_stuck() -> None:
+def test_health_is_stuck_if_a_full_disk_prevents_topic_creation() -> None:
     intake = intake_of()
     refused = TopicMetadata("t", b"", [], DiskFull("no room").info())
     with pytest.raises(DiskFull):
@@ -212,7 +212,7 @@ def test_a_producer_for_whose_topic_there_is_no_room_is_stuck() -> None:
 
 
 @pytest.mark.parametrize("kind", ["headers", "timestamp_ms"])
-def test_a_full_buffer_of_small_records_takes_what_it_may(kind: str) -> None:
+def test_small_records_with_headers_or_timestamps_stay_within_buffer_memory(kind: str) -> None:
     intake = intake_of(buffer_memory=1 << 17, batch_bytes=1 << 14, max_block_ms=0)
     topic = intake.topics["t"] = Topic("t", 1, [0])
 
@@ -234,14 +234,14 @@ def test_a_full_buffer_of_small_records_takes_what_it_may(kind: str) -> None:
     assert held_bytes < 1.4 * (1 << 17)
 
 
-def test_a_topic_that_is_learned_is_compared_with_what_is_known_by_then() -> None:
+def test_new_topic_is_rechecked_against_newer_metadata() -> None:
     intake = intake_of()
     found = TopicMetadata("t", b"u", [PartitionMetadata(0, 1, 1, [1])])
     intake.outlook.learned("t", Answer(MetadataResponse("c", 1, [], [found])))
     assert intake.agent.changed == {"t"}
 
 
-def test_what_io_keeps_does_not_keep_the_owner_of_a_serializer() -> None:
+def test_io_objects_do_not_keep_a_serializers_owner_alive() -> None:
     class Owner:
         def encode(self, _value: object) -> bytes:
             return b""

@@ -1,4 +1,4 @@
-"""The rules one by one; `tests/property/test_producer_core.py` has the hostile world."""
+"""Tests for each rule of the sender. `tests/property/test_producer_core.py` adds random faults."""
 
 import pytest
 
@@ -22,7 +22,7 @@ from ringlog.storage.records.codec import decode_records
 from tests.unit.client.producer_world import LOST, World, header
 
 
-def test_the_first_batch_asks_for_an_id_and_leaves_with_it() -> None:
+def test_first_batch_waits_for_a_producer_id() -> None:
     world = World()
     batch = world.open(b"a", b"b")
     assert (world.wants_id, world.sent) == (1, [])
@@ -39,7 +39,7 @@ def test_the_first_batch_asks_for_an_id_and_leaves_with_it() -> None:
     assert world.closed[0].size_bytes > 61
 
 
-def test_an_id_that_does_not_come_is_asked_for_again() -> None:
+def test_failed_producer_id_request_is_retried() -> None:
     world = World()
     batch = world.open()
     world.core.on_no_producer_id(LOST, world.now_ms)
@@ -53,17 +53,17 @@ def test_an_id_that_does_not_come_is_asked_for_again() -> None:
     assert "closed" in error.cause
 
 
-def test_a_log_that_knows_nobody_gets_one_batch_until_it_has_acknowledged_one() -> None:
+def test_only_one_batch_is_in_flight_until_the_first_ack() -> None:
     world = World()
     batches = [world.open(), world.open(), world.open()]
     world.give_id()
     first = world.take()
     assert first.batches == batches[:1]
     world.answer(first, 0)
-    assert world.take().batches == batches[1:2], "linger holds the newest, something is under way"
+    assert world.take().batches == batches[1:2], "the newest batch is still lingering"
 
 
-def test_after_a_long_silence_the_log_may_have_forgotten() -> None:
+def test_broker_may_forget_the_producer_after_a_long_idle_period() -> None:
     world = World()
     world.proven()
     world.wait(PROOF_MS)
@@ -73,7 +73,7 @@ def test_after_a_long_silence_the_log_may_have_forgotten() -> None:
     assert len(world.sent) == 1
 
 
-def test_while_something_is_under_way_a_batch_lingers() -> None:
+def test_batch_lingers_while_another_is_in_flight() -> None:
     world = World()
     world.proven()
     under_way = world.open()
@@ -88,7 +88,7 @@ def test_while_something_is_under_way_a_batch_lingers() -> None:
 
 
 @pytest.mark.parametrize("how", ["full", "hurried", "all hurried", "answered", "followed"])
-def test_nobody_sits_through_linger(how: str) -> None:
+def test_linger_ends_early_once_the_batch_is_ready(how: str) -> None:
     world = World(linger_ms=60_000)
     world.proven()
     world.open()
@@ -107,7 +107,7 @@ def test_nobody_sits_through_linger(how: str) -> None:
     assert world.take().batches == [batch]
 
 
-def test_no_more_than_max_in_flight_are_under_way() -> None:
+def test_max_in_flight_is_respected() -> None:
     world = World(max_in_flight=3, linger_ms=0)
     world.proven()
     for _ in range(5):
@@ -117,7 +117,7 @@ def test_no_more_than_max_in_flight_are_under_way() -> None:
     assert len(world.sent) == 3
 
 
-def test_an_open_batch_is_no_further_back_than_a_broker_remembers() -> None:
+def test_oldest_unacknowledged_batch_stays_within_the_dedup_window() -> None:
     world = World(max_in_flight=3, linger_ms=0)
     world.proven()
     oldest = world.open()
@@ -126,7 +126,7 @@ def test_an_open_batch_is_no_further_back_than_a_broker_remembers() -> None:
         world.open()
         world.answer(world.take(), offset)
     youngest = world.open()
-    assert world.sent == [], "three stand from the oldest on, though two are acknowledged"
+    assert world.sent == [], "the span is three, including two acknowledged batches"
     world.fail(late, LOST)
     world.wait(100)
     again = world.take()
@@ -136,7 +136,7 @@ def test_an_open_batch_is_no_further_back_than_a_broker_remembers() -> None:
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_parts_push_nothing_that_may_be_stored_out_of_what_a_broker_remembers(
+def test_split_does_not_push_a_batch_in_doubt_out_of_the_dedup_window(
     is_lost: bool,
 ) -> None:
     world = World(max_in_flight=3)
@@ -160,10 +160,10 @@ def test_parts_push_nothing_that_may_be_stored_out_of_what_a_broker_remembers(
     assert world.take().batches == ([*behind, *last.batches] if is_lost else last.batches)
 
 
-def test_what_is_encoded_leaves_before_more_is_encoded() -> None:
+def test_encoded_batches_are_sent_before_more_are_encoded() -> None:
     world = World(max_in_flight=8)
     world.proven()
-    world.open(bytes(TURN_BYTES))  # shows that the link is fast
+    world.open(bytes(TURN_BYTES))  # lets flow control measure a fast connection
     world.answer(world.take(), 1)
     world.lead(-1)
     batches = [world.open(b"x" * (TURN_BYTES // 2)) for _ in range(5)]
@@ -172,7 +172,7 @@ def test_what_is_encoded_leaves_before_more_is_encoded() -> None:
     world.turn()
     assert [produce.batches for produce in world.sent] == [batches[:2]]
     assert [batch.payload == b"" for batch in batches] == [False, False, True, True, True]
-    assert world.core.next_deadline_ms() == 0, "it wants its next turn at once"
+    assert world.core.next_deadline_ms() == 0, "the sender must run again immediately"
     world.turn()
     world.turn()
     assert [produce.batches for produce in world.sent] == [batches[:2], batches[2:4], batches[4:]]
@@ -191,7 +191,7 @@ def test_batches_for_one_leader_share_a_request() -> None:
     assert (first.done, second.done) == (True, False)
 
 
-def test_a_retry_keeps_the_sequence_and_waits_its_pause() -> None:
+def test_retry_keeps_its_sequence_and_backs_off() -> None:
     world = World()
     batch = world.open()
     world.give_id()
@@ -207,7 +207,7 @@ def test_a_retry_keeps_the_sequence_and_waits_its_pause() -> None:
     assert world.error_of(batch) is None
 
 
-def test_on_an_error_everything_behind_is_sent_again_in_order_once_every_answer_is_in() -> None:
+def test_batches_after_an_error_are_resent_in_order_after_all_responses() -> None:
     world = World(linger_ms=0)
     world.proven()
     batches = [world.open() for _ in range(3)]
@@ -218,7 +218,7 @@ def test_on_an_error_everything_behind_is_sent_again_in_order_once_every_answer_
     world.answer(requests[0], Busy("full"))
     world.wait(1_000)
     world.open()
-    assert world.sent == [], "answers are missing"
+    assert world.sent == [], "responses are outstanding"
     world.answer(requests[1], OutOfOrderSequence("gap"))
     world.answer(requests[2], OutOfOrderSequence("gap"))
     world.answer(late_request, OutOfOrderSequence("gap"))
@@ -228,7 +228,7 @@ def test_on_an_error_everything_behind_is_sent_again_in_order_once_every_answer_
     assert header(late).producer_epoch == 0
 
 
-def test_not_leader_asks_for_metadata_and_does_not_wait_for_the_pause() -> None:
+def test_not_leader_refreshes_metadata_and_cuts_the_backoff_short() -> None:
     world = World()
     world.open()
     world.give_id()
@@ -252,7 +252,7 @@ def test_a_partition_without_a_leader_waits_for_one() -> None:
     assert world.take()
 
 
-def test_a_topic_that_is_gone_ends_its_batches() -> None:
+def test_deleted_topic_fails_its_batches() -> None:
     world = World()
     world.lead(-1)
     batch = world.open()
@@ -262,7 +262,7 @@ def test_a_topic_that_is_gone_ends_its_batches() -> None:
     assert type(world.error_of(batch)) is UnknownTopic
 
 
-def test_a_topic_made_anew_knows_nobody() -> None:
+def test_recreated_topic_is_assumed_not_to_know_the_producer() -> None:
     world = World(linger_ms=0)
     world.proven()
     batches = [world.open(), world.open()]
@@ -273,7 +273,7 @@ def test_a_topic_made_anew_knows_nobody() -> None:
     assert world.take().batches == batches[:1]
 
 
-def test_a_deadline_before_anything_was_sent_is_a_clean_failure() -> None:
+def test_expiry_before_the_first_attempt_is_a_definite_failure() -> None:
     world = World()
     world.lead(-1)
     batch = world.open()
@@ -286,7 +286,7 @@ def test_a_deadline_before_anything_was_sent_is_a_clean_failure() -> None:
     assert list(batch.slots) == []
 
 
-def test_a_deadline_with_an_attempt_unanswered_is_unknown_and_a_new_epoch_follows() -> None:
+def test_expiry_without_a_response_is_unknown_and_bumps_the_epoch() -> None:
     world = World()
     world.proven()
     batch = world.open()
@@ -299,7 +299,7 @@ def test_a_deadline_with_an_attempt_unanswered_is_unknown_and_a_new_epoch_follow
     assert (one.producer_epoch, one.base_sequence) == (1, 0)
 
 
-def test_a_deadline_behind_clean_refusals_is_a_clean_failure() -> None:
+def test_expiry_after_explicit_rejections_is_a_definite_failure() -> None:
     world = World()
     batch = world.open()
     world.give_id()
@@ -312,7 +312,7 @@ def test_a_deadline_behind_clean_refusals_is_a_clean_failure() -> None:
     assert "no room" in error.cause
 
 
-def test_a_deadline_while_the_request_still_waits_to_leave_is_a_clean_failure() -> None:
+def test_expiry_of_an_untransmitted_request_is_a_definite_failure() -> None:
     world = World()
     batch = world.open()
     world.give_id()
@@ -324,7 +324,7 @@ def test_a_deadline_while_the_request_still_waits_to_leave_is_a_clean_failure() 
     world.fail(produce, LOST, sent=False)
 
 
-def test_an_answer_after_the_deadline_changes_nothing() -> None:
+def test_response_after_expiry_is_ignored() -> None:
     world = World()
     batch = world.open()
     world.give_id()
@@ -334,7 +334,7 @@ def test_an_answer_after_the_deadline_changes_nothing() -> None:
     assert type(world.error_of(batch)) is DeliveryUnknown
 
 
-def test_a_refusal_for_good_fails_that_batch_and_the_next_go_on_under_a_new_epoch() -> None:
+def test_fatal_error_fails_one_batch_and_the_rest_use_a_new_epoch() -> None:
     world = World(linger_ms=0)
     world.proven()
     first, second = world.open(), world.open()
@@ -348,7 +348,7 @@ def test_a_refusal_for_good_fails_that_batch_and_the_next_go_on_under_a_new_epoc
     assert (header(second).producer_epoch, header(second).base_sequence) == (1, 0)
 
 
-def test_a_batch_whose_attempt_got_lost_is_never_numbered_anew() -> None:
+def test_batch_with_a_lost_attempt_is_never_renumbered() -> None:
     world = World(linger_ms=0)
     world.proven()
     first, second = world.open(), world.open()
@@ -363,7 +363,7 @@ def test_a_batch_whose_attempt_got_lost_is_never_numbered_anew() -> None:
     assert type(world.error_of(second)) is DeliveryUnknown
 
 
-def test_a_bug_in_the_broker_leaves_the_outcome_unknown() -> None:
+def test_internal_broker_error_leaves_the_outcome_unknown() -> None:
     world = World()
     batch = world.open()
     world.give_id()
@@ -373,7 +373,7 @@ def test_a_bug_in_the_broker_leaves_the_outcome_unknown() -> None:
     assert "assertion" in error.cause
 
 
-def test_an_answer_that_leaves_a_batch_out_leaves_it_unknown() -> None:
+def test_missing_result_leaves_the_outcome_unknown() -> None:
     world = World()
     batch = world.open()
     world.give_id()
@@ -381,7 +381,7 @@ def test_an_answer_that_leaves_a_batch_out_leaves_it_unknown() -> None:
     assert type(world.error_of(batch)) is DeliveryUnknown
 
 
-def test_a_batch_that_is_too_large_is_divided_and_keeps_its_sequences() -> None:
+def test_oversized_batch_is_split_and_keeps_its_sequence_numbers() -> None:
     world = World()
     world.proven()
     batch = world.open(b"a", b"b", b"c")
@@ -396,7 +396,7 @@ def test_a_batch_that_is_too_large_is_divided_and_keeps_its_sequences() -> None:
     assert header(following).base_sequence == 4
 
 
-def test_one_record_that_is_too_large_fails() -> None:
+def test_single_oversized_record_fails() -> None:
     world = World()
     batch = world.open(b"a", b"b")
     world.give_id()
@@ -411,7 +411,7 @@ def test_one_record_that_is_too_large_fails() -> None:
     assert [type(batch.error_of(index)) for index in (0, 1)] == [BatchTooLarge] * 2
 
 
-def test_fenced_means_a_new_id() -> None:
+def test_fenced_producer_gets_a_new_id() -> None:
     world = World()
     world.proven()
     batch = world.open()
@@ -424,7 +424,7 @@ def test_fenced_means_a_new_id() -> None:
     assert (header(following).producer_id, header(following).base_sequence) == (8, 0)
 
 
-def test_without_idempotence_one_batch_is_under_way_and_carries_no_id() -> None:
+def test_without_idempotence_one_batch_is_in_flight_with_no_producer_id() -> None:
     world = World(enable_idempotence=False, linger_ms=0)
     first, _ = world.open(), world.open()
     produce = world.take()
@@ -435,7 +435,7 @@ def test_without_idempotence_one_batch_is_under_way_and_carries_no_id() -> None:
     assert world.take().batches == [first]
 
 
-def test_a_slot_taken_and_not_written_is_waited_for_and_then_left_out() -> None:
+def test_unwritten_slot_is_skipped_after_a_grace_period() -> None:
     world = World()
     world.proven()
     batch = Batch("t", 0, 4, world.now_ms)
@@ -453,7 +453,7 @@ def test_a_slot_taken_and_not_written_is_waited_for_and_then_left_out() -> None:
     assert world.error_of(batch) is None
 
 
-def test_a_batch_of_holes_only_ends_without_being_sent() -> None:
+def test_batch_of_only_holes_completes_without_being_sent() -> None:
     world = World()
     world.proven()
     batch = Batch("t", 0, 4, world.now_ms)
@@ -466,7 +466,7 @@ def test_a_batch_of_holes_only_ends_without_being_sent() -> None:
     assert batch.done
 
 
-def test_abandon_ends_everything_with_what_is_known() -> None:
+def test_abandon_fails_each_batch_as_definite_or_unknown() -> None:
     world = World(linger_ms=60_000)
     world.proven()
     under_way = world.open()
@@ -479,7 +479,7 @@ def test_abandon_ends_everything_with_what_is_known() -> None:
     assert list(world.core.unfinished) == []
 
 
-def test_ended_batches_leave_no_timers_behind() -> None:
+def test_completed_batches_leave_no_timers() -> None:
     world = World()
     world.proven()
     for number in range(500):

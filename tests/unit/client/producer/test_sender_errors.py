@@ -1,4 +1,4 @@
-"""What the producer core makes of a partition that cannot take its batches."""
+"""Tests for how the sender handles partitions that reject its batches."""
 
 import pytest
 
@@ -26,11 +26,11 @@ from ringlog.storage.records.codec import decode_records
 from tests.unit.client.producer_world import LOST, World, header
 
 
-def test_a_damaged_partition_ends_its_batches_once_a_broker_has_said_so_again() -> None:
+def test_damaged_partition_fails_its_batches_once_fresh_metadata_confirms_it() -> None:
     world = World()
     world.lead(-1, 1, because=PartitionDamaged("flipped"))
     batch, healthy = world.open(), world.open(partition=1)
-    assert not batch.done, "what is known may be old"
+    assert not batch.done, "the cached metadata may be stale"
     assert world.wants_metadata
     world.lead(-1, 1, because=PartitionDamaged("flipped"))
     world.core.on_metadata(world.now_ms)
@@ -45,28 +45,28 @@ def test_a_damaged_partition_ends_its_batches_once_a_broker_has_said_so_again() 
     assert world.error_of(again) is None
 
 
-def test_an_old_word_of_damage_is_asked_for_again_each_time() -> None:
+def test_cached_damage_is_rechecked_for_each_new_batch() -> None:
     world = World()
     world.lead(-1, 1, because=PartitionDamaged("flipped"))
     for _ in range(2):
         batch = world.open()
         world.core.on_metadata(world.now_ms)
         world.turn()
-        assert not batch.done, "the same answer twice is one answer"
+        assert not batch.done, "unchanged metadata confirms nothing"
         world.lead(-1, 1, because=PartitionDamaged("flipped"))
         world.core.on_metadata(world.now_ms)
         world.turn()
         assert batch.done
 
 
-def test_a_partition_that_a_topic_made_again_has_no_more_ends_its_batches() -> None:
+def test_partition_missing_from_a_recreated_topic_fails_its_batches() -> None:
     world = World()
     world.proven()
     batch = world.open(b"a", b"b", b"c", b"d", partition=1)
     sent = world.take()
     world.lead(1, uuid=b"n" * 16)
     world.answer(sent, StaleTopic("made again"))
-    assert not batch.done, "what is known may be old"
+    assert not batch.done, "the cached metadata may be stale"
     world.lead(1, uuid=b"n" * 16)
     world.core.on_metadata(world.now_ms)
     world.wait(1_000)
@@ -74,8 +74,8 @@ def test_a_partition_that_a_topic_made_again_has_no_more_ends_its_batches() -> N
 
 
 @pytest.mark.parametrize("is_answer_late", [False, True])
-def test_to_a_topic_made_again_the_first_batch_goes_alone(is_answer_late: bool) -> None:
-    """Its log takes any first sequence: the second batch too, should the first be refused."""
+def test_first_batch_to_a_recreated_topic_is_sent_alone(is_answer_late: bool) -> None:
+    """The new log accepts any first sequence number, so a second batch could overtake."""
     world = World()
     world.proven()
     world.open()
@@ -92,8 +92,8 @@ def test_to_a_topic_made_again_the_first_batch_goes_alone(is_answer_late: bool) 
     assert world.take().batches == others
 
 
-def test_a_topic_that_is_gone_is_looked_up_anew() -> None:
-    """Made again it may have fewer partitions, and records were placed by the old ones."""
+def test_unknown_topic_error_refreshes_the_metadata() -> None:
+    """The topic may be recreated with fewer partitions than the producer has been using."""
     world = World()
     world.proven()
     batch = world.open()
@@ -105,7 +105,7 @@ def test_a_topic_that_is_gone_is_looked_up_anew() -> None:
 
 
 @pytest.mark.parametrize("has_sequences", [False, True])
-def test_with_acks_0_what_was_refused_goes_again(has_sequences: bool) -> None:
+def test_acks_0_retries_a_rejected_batch(has_sequences: bool) -> None:
     world = World(acks=0, enable_idempotence=has_sequences)
     batch = world.open()
     world.give_id()
@@ -117,7 +117,7 @@ def test_with_acks_0_what_was_refused_goes_again(has_sequences: bool) -> None:
     assert (world.error_of(batch), batch.offset_of(0)) == (None, -1)
 
 
-def test_what_passes_is_waited_for_and_named() -> None:
+def test_temporary_error_is_waited_out_and_named_on_expiry() -> None:
     world = World()
     world.lead(-1, 1, because=BrokerStopping("moving"))
     batch = world.open()
@@ -132,7 +132,7 @@ def test_what_passes_is_waited_for_and_named() -> None:
     assert "moving" in error.cause
 
 
-def test_a_record_no_connection_would_carry_is_never_sent() -> None:
+def test_record_over_the_broker_limit_is_never_sent() -> None:
     world = World(batch_size=4)
     world.proven()
     world.core.max_message_bytes = 300
@@ -142,7 +142,7 @@ def test_a_record_no_connection_would_carry_is_never_sent() -> None:
     assert world.take().batches == [small]
 
 
-def test_a_batch_no_connection_would_carry_leaves_in_parts_and_each_once() -> None:
+def test_batch_over_the_broker_limit_is_split_and_sent_once() -> None:
     world = World(batch_size=4)
     world.proven()
     world.core.max_message_bytes = 300
@@ -165,9 +165,9 @@ def test_a_batch_no_connection_would_carry_leaves_in_parts_and_each_once() -> No
 
 
 @pytest.mark.parametrize("is_unknown", [False, True])
-def test_a_batch_that_was_overtaken_gets_no_new_place_behind(is_unknown: bool) -> None:
-    # acks=1: a leader was deposed, lost what it had acknowledged alone, and leads again: it knows
-    # the producer no more and takes any first batch.
+def test_overtaken_batch_is_not_renumbered(is_unknown: bool) -> None:
+    # With acks=1, a leader was deposed, lost its unreplicated batches and was re-elected. It no
+    # longer knows the producer and accepts any first batch.
     world = World(acks=1)
     world.proven()
     first, second, third = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)]
@@ -188,14 +188,14 @@ def test_a_batch_that_was_overtaken_gets_no_new_place_behind(is_unknown: bool) -
         assert type(error) is OutOfOrderSequence
         assert "definitely not stored" in error.cause
     last = world.sent.pop()
-    assert last.batches == [third], "it keeps its place behind the second"
+    assert last.batches == [third], "it stays after the second batch"
     assert header(third).producer_epoch == 1
     world.answer(last, 4)
     assert third.base_offset == 4
 
 
 @pytest.mark.parametrize("is_limit_known", [False, True])
-def test_the_halves_of_a_batch_end_at_its_deadline(is_limit_known: bool) -> None:
+def test_halves_of_a_split_batch_keep_its_deadline(is_limit_known: bool) -> None:
     world = World()
     world.proven()
     if is_limit_known:
@@ -209,7 +209,7 @@ def test_the_halves_of_a_batch_end_at_its_deadline(is_limit_known: bool) -> None
     assert [one.batch for one in world.ended] == [part for _, part in whole.parts] != []
 
 
-def test_numbers_that_are_off_are_sent_anew_only_after_a_pause() -> None:
+def test_sequence_mismatch_is_retried_after_a_backoff() -> None:
     world = World()
     world.proven()
     batch = world.open()
@@ -219,14 +219,14 @@ def test_numbers_that_are_off_are_sent_anew_only_after_a_pause() -> None:
     assert world.take().batches == [batch]
 
 
-def test_an_open_batch_that_is_given_up_takes_no_more_records() -> None:
+def test_failed_open_batch_accepts_no_more_records() -> None:
     world = World()
     batch = world.open()
     world.core.abandon(ClientClosed("closed"))
     assert next(batch.slots, None) is None
 
 
-def test_a_batch_without_records_does_not_hold_up_the_next() -> None:
+def test_empty_batch_does_not_block_the_next() -> None:
     world = World()
     world.proven()
     empty = Batch("t", 0, 4, world.now_ms)
@@ -236,7 +236,7 @@ def test_a_batch_without_records_does_not_hold_up_the_next() -> None:
     assert world.take().batches == [batch]
 
 
-def test_halves_of_an_overtaken_batch_are_not_stored_behind_later_records() -> None:
+def test_halves_of_an_overtaken_batch_are_not_stored_out_of_order() -> None:
     world = World()
     world.proven()
     whole = world.open(b"a", b"b", b"c", b"d")
@@ -274,7 +274,7 @@ def refuse_dates(world: World, produce: Produce) -> None:
     world.turn()
 
 
-def test_records_at_fault_end_at_once_and_the_others_go_again_as_one() -> None:
+def test_invalid_records_fail_and_the_rest_are_retried_as_one_batch() -> None:
     world = World()
     world.proven()
     mixed, bad, good = dated(world, 1, 0, 9, -1), dated(world, 1, 2, 3, 4), dated(world, 0, 0, 0, 0)
@@ -293,7 +293,7 @@ def test_records_at_fault_end_at_once_and_the_others_go_again_as_one() -> None:
     assert (mixed.done, good.offset_of(0)) == (True, 3)
 
 
-def test_a_batch_that_may_be_stored_whole_is_not_sifted() -> None:
+def test_invalid_records_are_not_split_from_a_batch_in_doubt() -> None:
     world = World()
     world.proven()
     batch = dated(world, 0, 1)
@@ -303,7 +303,7 @@ def test_a_batch_that_may_be_stored_whole_is_not_sifted() -> None:
     assert type(world.error_of(batch)) is DeliveryUnknown
 
 
-def test_a_batch_that_cannot_leave_takes_records_for_a_tenth_of_its_time() -> None:
+def test_blocked_batch_closes_after_a_tenth_of_its_timeout() -> None:
     world = World()
     batch = world.open()
     world.wait(999)
@@ -316,7 +316,7 @@ def test_a_batch_that_cannot_leave_takes_records_for_a_tenth_of_its_time() -> No
     assert len(world.ended) == 1
 
 
-def test_a_batch_ends_at_once_when_all_its_time_has_passed_unseen() -> None:
+def test_batch_expires_at_once_after_a_stall_longer_than_its_timeout() -> None:
     world = World()
     world.open()
     world.now_ms += 10_000

@@ -1,4 +1,4 @@
-"""The producer core where a link has no room."""
+"""Tests for the sender when a broker's send window is full."""
 
 from ringlog.client.network.flow_control import FIRST_BYTES
 from ringlog.client.network.requests import PATIENCE_MS
@@ -7,7 +7,7 @@ from ringlog.client.producer.requests import RECEIPT
 from tests.unit.client.producer_world import LOST, World
 
 FILLING = bytes(FIRST_BYTES)
-"""Takes all the room, and is larger than any request should be."""
+"""A value that fills the send window and exceeds the normal request size."""
 
 
 def leaving(world: World) -> list[Produce]:
@@ -16,21 +16,21 @@ def leaving(world: World) -> list[Produce]:
     return sent
 
 
-def test_what_finds_no_room_is_not_encoded_and_ends_as_not_stored() -> None:
+def test_blocked_batch_is_not_encoded_and_expires_as_not_stored() -> None:
     world = World(enable_idempotence=False)
     first, second = world.open(FILLING), world.open(partition=1)
     assert [one.batches for one in leaving(world)] == [[first], []]
     assert second.body is None
     world.wait(10_000)
-    assert "behind what was on its way to broker 1" in str(world.error_of(second))
+    assert "behind earlier requests to broker 1" in str(world.error_of(second))
     assert "definitely not stored" in str(world.error_of(second))
 
 
-def test_a_batch_that_waits_for_its_commit_keeps_nobody_from_the_link() -> None:
+def test_batch_awaiting_its_commit_does_not_occupy_the_window() -> None:
     world = World()
     world.proven()
     world.open(FILLING)
-    assert len(leaving(world)) == 1, "no receipt while nobody waits"
+    assert len(leaving(world)) == 1, "no probe while no partition waits"
     other = world.open(partition=1)
     world.open(partition=1)
     (receipt,) = leaving(world)
@@ -39,7 +39,7 @@ def test_a_batch_that_waits_for_its_commit_keeps_nobody_from_the_link() -> None:
     assert world.take().batches == [other]
 
 
-def test_a_commit_that_is_late_is_not_held_against_a_slow_link() -> None:
+def test_slow_commit_is_not_mistaken_for_congestion() -> None:
     world = World(linger_ms=0)
     world.proven()
     for _ in range(3):
@@ -52,7 +52,7 @@ def test_a_commit_that_is_late_is_not_held_against_a_slow_link() -> None:
     assert [outlet.is_outrun(one, world.now_ms) for one in (arrived, on_its_way)] == [False, True]
 
 
-def test_partitions_take_turns_on_a_slow_link() -> None:
+def test_partitions_alternate_on_a_slow_connection() -> None:
     world = World(enable_idempotence=False, linger_ms=0)
     world.lead(1, 1, 1)
     for partition in (0, 0, 0, 1, 2):
@@ -66,7 +66,7 @@ def test_partitions_take_turns_on_a_slow_link() -> None:
     assert turns == [0, 0, 1, 2, 0]
 
 
-def test_who_waits_behind_a_broker_that_hangs_goes_to_its_next_leader() -> None:
+def test_partition_blocked_by_a_hung_broker_moves_to_its_new_leader() -> None:
     world = World(enable_idempotence=False)
     world.lead(1, name="u")
     world.open(FILLING)
@@ -79,7 +79,7 @@ def test_who_waits_behind_a_broker_that_hangs_goes_to_its_next_leader() -> None:
     assert [(one.broker_id, one.batches) for one in leaving(world)] == [(2, [held])]
 
 
-def test_what_was_lost_gives_its_room_back_and_goes_again_before_what_is_new() -> None:
+def test_lost_request_frees_the_window_and_is_retried_before_new_batches() -> None:
     world = World(linger_ms=0)
     world.proven()
     first, second = world.open(FILLING), world.open()

@@ -1,4 +1,4 @@
-"""Leaders that move or die: where batches go, in what order, and what does not wait for them."""
+"""Tests for the routing and order of batches when leaders move or fail."""
 
 from ringlog.client.errors import (
     Busy,
@@ -29,14 +29,14 @@ def sequences(produce: Produce) -> list[int]:
 
 
 def several(world: World, count: int) -> tuple[list[Batch], list[Produce]]:
-    """So many full batches under way to partition 0, each in a request of its own."""
+    """Put several full batches in flight to partition 0, each in its own request."""
     batches = [world.open(b"a", b"b", b"c", b"d") for _ in range(count)]
     sent, world.sent = world.sent, []
     assert [one.batches for one in sent] == [[batch] for batch in batches]
     return batches, sent
 
 
-def test_a_refused_batch_goes_to_the_new_leader_at_once() -> None:
+def test_redirected_batch_goes_to_the_new_leader_immediately() -> None:
     world = World()
     world.proven()
     batch = world.open()
@@ -51,13 +51,13 @@ def test_a_refused_batch_goes_to_the_new_leader_at_once() -> None:
     assert world.take().broker_id == 2
 
 
-def test_batches_follow_a_redirect_together_in_order_with_their_sequences() -> None:
+def test_redirected_batches_keep_their_order_and_sequence_numbers() -> None:
     world = World()
     world.proven()
     batches, sent = several(world, 3)
     first = [header(batch).base_sequence for batch in batches]
     world.answer(sent[0], moved())
-    assert world.sent == [], "the others may still be answered by the old leader"
+    assert world.sent == [], "the old leader may still respond to the rest"
     world.answer(sent[1], moved())
     newer = world.open(b"1", b"2", b"3", b"4")
     assert world.sent == []
@@ -68,7 +68,7 @@ def test_batches_follow_a_redirect_together_in_order_with_their_sequences() -> N
     assert world.now_ms == 0
 
 
-def test_batches_refused_together_are_one_hop() -> None:
+def test_batches_rejected_together_count_as_one_redirect() -> None:
     world = World(max_in_flight=5)
     world.proven()
     batches, sent = several(world, 5)
@@ -78,7 +78,7 @@ def test_batches_refused_together_are_one_hop() -> None:
     assert world.now_ms == 0
 
 
-def test_a_batch_whose_answer_got_lost_keeps_its_place_over_the_redirect() -> None:
+def test_batch_with_a_lost_response_keeps_its_sequence_across_a_redirect() -> None:
     world = World()
     world.proven()
     batches, sent = several(world, 2)
@@ -93,7 +93,7 @@ def test_a_batch_whose_answer_got_lost_keeps_its_place_over_the_redirect() -> No
     assert isinstance(world.error_of(batches[0]), DeliveryUnknown)
 
 
-def test_leaders_that_point_at_each_other_are_followed_in_bounded_turns() -> None:
+def test_redirect_loop_backs_off_after_max_hops() -> None:
     world = World()
     world.proven()
     batch = world.open()
@@ -114,7 +114,7 @@ def test_leaders_that_point_at_each_other_are_followed_in_bounded_turns() -> Non
     assert "ask another" in error.cause
 
 
-def test_an_older_redirect_is_not_followed() -> None:
+def test_stale_redirect_is_ignored() -> None:
     world = World()
     world.lead(1, 1, epoch=5)
     world.proven()
@@ -127,7 +127,7 @@ def test_an_older_redirect_is_not_followed() -> None:
     assert world.take().broker_id == 1
 
 
-def test_a_busy_new_leader_is_given_its_pause() -> None:
+def test_busy_new_leader_causes_a_backoff() -> None:
     world = World()
     world.proven()
     world.open()
@@ -138,7 +138,7 @@ def test_a_busy_new_leader_is_given_its_pause() -> None:
     assert world.take().broker_id == 2
 
 
-def test_a_dead_or_silent_leader_holds_up_no_other_partition() -> None:
+def test_dead_or_hung_leader_does_not_block_other_partitions() -> None:
     world = World()
     world.lead(1, 2)
     world.proven()
@@ -159,7 +159,7 @@ def test_a_dead_or_silent_leader_holds_up_no_other_partition() -> None:
     assert not silent.done
 
 
-def test_a_partition_whose_leader_died_says_so_in_the_end() -> None:
+def test_expiry_error_names_the_dead_leader() -> None:
     world = World()
     world.lead(1, 2)
     world.proven()
@@ -175,7 +175,7 @@ def test_a_partition_whose_leader_died_says_so_in_the_end() -> None:
     assert world.sent == []
 
 
-def test_a_leader_that_came_back_gets_what_waited_at_once() -> None:
+def test_waiting_batches_are_sent_as_soon_as_the_leader_returns() -> None:
     world = World()
     world.lead(1, 2)
     world.proven()
@@ -190,8 +190,8 @@ def test_a_leader_that_came_back_gets_what_waited_at_once() -> None:
     assert world.take().batches == [batch]
 
 
-def test_a_lane_without_a_leader_asks_for_metadata_as_long_as_it_waits() -> None:
-    # Its own pauses grow to a second; the election is over at any moment between.
+def test_leaderless_partition_keeps_refreshing_metadata() -> None:
+    # The backoff grows to a second, but the election can finish at any time.
     world = World()
     world.proven()
     world.open()
@@ -205,14 +205,14 @@ def test_a_lane_without_a_leader_asks_for_metadata_as_long_as_it_waits() -> None
         world.lead(1, 1)
         world.core.on_metadata(world.now_ms)
         world.turn()
-        assert world.wants_metadata == before + 1, f"gave up looking in round {round_number}"
+        assert world.wants_metadata == before + 1, f"no refresh in round {round_number}"
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)
     world.turn()
     assert world.take().broker_id == 2
 
 
-def test_a_lane_that_waits_for_room_does_not_ask_for_metadata() -> None:
+def test_busy_error_does_not_refresh_metadata() -> None:
     world = World()
     world.proven()
     world.open()
@@ -223,7 +223,7 @@ def test_a_lane_that_waits_for_room_does_not_ask_for_metadata() -> None:
     assert world.wants_metadata == before
 
 
-def test_pauses_begin_anew_under_a_newer_leader() -> None:
+def test_newer_leader_resets_the_backoff() -> None:
     world = World()
     world.proven()
     batch = world.open()
@@ -240,7 +240,7 @@ def test_pauses_begin_anew_under_a_newer_leader() -> None:
     assert (produce.broker_id, produce.batches) == (2, [batch])
 
 
-def test_a_leader_that_is_known_already_is_gone_to_without_a_pause() -> None:
+def test_already_known_new_leader_is_used_without_backoff() -> None:
     world = World()
     world.proven()
     batches, sent = several(world, 2)
@@ -252,14 +252,14 @@ def test_a_leader_that_is_known_already_is_gone_to_without_a_pause() -> None:
     assert (again.broker_id, again.batches, world.now_ms) == (2, batches, 0)
 
 
-def test_an_answer_of_a_leader_that_was_replaced_is_not_waited_for() -> None:
+def test_overdue_request_to_a_replaced_leader_is_abandoned() -> None:
     world = World(max_in_flight=16)
     world.proven()
     batches, sent = several(world, 16)
     first = [header(batch).base_sequence for batch in batches]
     before = world.wants_metadata
     world.wait(PATIENCE_MS)
-    assert world.wants_metadata == before + 1, "the answers are late: does it still lead?"
+    assert world.wants_metadata == before + 1, "overdue responses trigger a refresh"
     world.core.on_metadata(world.now_ms)
     world.turn()
     assert world.withdrawn == [], "it still leads"
@@ -276,7 +276,7 @@ def test_an_answer_of_a_leader_that_was_replaced_is_not_waited_for() -> None:
     assert [batch.base_offset for batch in batches] == list(range(0, 64, 4))
 
 
-def test_an_answer_that_is_not_late_is_waited_for_though_the_leader_moved() -> None:
+def test_request_that_is_not_overdue_survives_a_leader_change() -> None:
     world = World()
     world.proven()
     world.open()
@@ -287,14 +287,14 @@ def test_an_answer_that_is_not_late_is_waited_for_though_the_leader_moved() -> N
     assert world.withdrawn == []
 
 
-def test_a_leader_that_steps_down_leaves_the_outcome_unknown_and_the_sequence_as_it_is() -> None:
+def test_leader_stepping_down_leaves_the_outcome_unknown_and_keeps_the_sequence() -> None:
     world = World()
     world.proven()
     batches, sent = several(world, 3)
     first = [header(batch).base_sequence for batch in batches]
     for produce in sent:
         world.answer(produce, RequestTimedOut("it has ceased to lead; the outcome is unknown"))
-    assert world.wants_metadata > 0, "who leads now?"
+    assert world.wants_metadata > 0, "the metadata must be refreshed"
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)
     world.turn()
@@ -309,7 +309,7 @@ def test_a_leader_that_steps_down_leaves_the_outcome_unknown_and_the_sequence_as
         assert type(world.error_of(batch)) is DeliveryUnknown, "it may be stored by the old leader"
 
 
-def test_what_was_refused_in_every_attempt_is_definitely_not_stored() -> None:
+def test_batch_rejected_in_every_attempt_is_definitely_not_stored() -> None:
     world = World()
     world.proven()
     batch = world.open()

@@ -1,4 +1,4 @@
-"""The producer core on links that are long, narrow, or both."""
+"""Tests for the sender on connections with high latency, low bandwidth or both."""
 
 import heapq
 
@@ -10,11 +10,11 @@ from tests.unit.client.producer_world import World
 
 STEP_MS = 100
 VALUE = bytes(20_000)
-"""One for each step: 200 kB/s."""
+"""One value is sent per step, which gives 200 kB/s."""
 
 
 class Link:
-    """Carries what a core sends to a broker that takes everything."""
+    """A simulated connection to a broker that accepts every batch."""
 
     def __init__(self, bytes_per_ms: int, trip_ms: int = 0, commit_ms: int = 0) -> None:
         self.bytes_per_ms, self.trip_ms, self.commit_ms = bytes_per_ms, trip_ms, commit_ms
@@ -22,7 +22,7 @@ class Link:
         self.world.lead(1, 1, 1, 1)
         self.world.proven()
         self.queue_ms = 0
-        """Longest wait in front of the link."""
+        """The longest time that a request was queued before transmission."""
         self.carried_bytes = 0
         self._free_ms = self._count = 0
         self._answers: list[tuple[int, int, Produce]] = []
@@ -54,7 +54,7 @@ class Link:
 @pytest.mark.parametrize(
     ("trip_ms", "commit_ms"), [(SPAN_MS, 0), (3_000, 0), (0, 4_000), (2_200, 1_500)]
 )
-def test_a_fast_link_carries_all_when_its_answers_begin_to_take_long(
+def test_fast_connection_keeps_its_throughput_when_latency_rises(
     trip_ms: int, commit_ms: int
 ) -> None:
     link = Link(10_000)
@@ -65,7 +65,7 @@ def test_a_fast_link_carries_all_when_its_answers_begin_to_take_long(
     assert link.carried_bytes >= 200 * (29_000 - trip_ms - commit_ms)
 
 
-def test_a_slow_link_that_was_far_is_not_overfilled_when_it_is_near() -> None:
+def test_slow_connection_is_not_overfilled_when_latency_drops() -> None:
     link = Link(10_000, trip_ms=3_000)
     link.run(8)
     link.bytes_per_ms, link.trip_ms = 100, 0

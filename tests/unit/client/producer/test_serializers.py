@@ -1,4 +1,4 @@
-"""Values, keys and headers to bytes."""
+"""Tests for converting keys, values and headers to bytes."""
 
 import pytest
 
@@ -16,24 +16,24 @@ from ringlog.client.producer.serializers import to_bytes, to_headers
         (memoryview(b"ab"), b"ab"),
     ],
 )
-def test_bytes_text_and_none_need_no_serializer(value: object, raw: bytes | None) -> None:
+def test_bytes_str_and_none_need_no_serializer(value: object, raw: bytes | None) -> None:
     result = to_bytes("value", value, None)
     assert result == raw
     assert result is None or type(result) is bytes
 
 
-def test_anything_else_needs_one() -> None:
-    with pytest.raises(InvalidArgument, match="the key is a dict") as caught:
+def test_other_types_need_a_serializer() -> None:
+    with pytest.raises(InvalidArgument, match="the key has unsupported type dict") as caught:
         to_bytes("key", {}, None)
     assert "key_serializer" in caught.value.hint
 
 
-def test_a_serializer_sees_every_value_none_too() -> None:
+def test_serializer_is_called_for_every_value_including_none() -> None:
     assert to_bytes("value", None, repr) == b"None"
     assert to_bytes("value", 3, lambda _: None) is None
 
 
-def test_what_it_raises_becomes_the_cause() -> None:
+def test_serializer_exception_becomes_the_cause() -> None:
     def bad(_value: object) -> bytes:
         raise KeyError("id")
 
@@ -42,15 +42,15 @@ def test_what_it_raises_becomes_the_cause() -> None:
     assert isinstance(caught.value.__cause__, KeyError)
 
 
-def test_what_it_returns_is_checked() -> None:
+def test_serializer_result_is_validated() -> None:
     with pytest.raises(InvalidArgument):
         to_bytes("value", 3, lambda _: 3)  # type: ignore[arg-type,return-value]  # on purpose
 
 
-def test_text_that_is_no_unicode_is_refused() -> None:
-    with pytest.raises(InvalidArgument, match="no valid Unicode"):
+def test_invalid_unicode_is_rejected() -> None:
+    with pytest.raises(InvalidArgument, match="not valid Unicode"):
         to_bytes("value", "\udc80", None)
-    with pytest.raises(InvalidArgument, match="no valid Unicode"):
+    with pytest.raises(InvalidArgument, match="not valid Unicode"):
         to_headers({"\udc80": b""})
 
 
@@ -64,6 +64,6 @@ def test_headers_from_a_mapping_or_pairs() -> None:
 @pytest.mark.parametrize(
     "bad", [3, [3], [("a", 1)], {b"a": b"b"}, [("a", b"b", b"c")], {"a": 1}, "ab", ["ab", "cd"]]
 )
-def test_bad_headers(bad: object) -> None:
+def test_invalid_headers_are_rejected(bad: object) -> None:
     with pytest.raises(InvalidArgument):
         to_headers(bad)  # type: ignore[arg-type]  # on purpose

@@ -1,4 +1,4 @@
-"""A batch in parts."""
+"""Tests for splitting batches."""
 
 import pytest
 
@@ -40,14 +40,14 @@ def test_the_halves_hold_the_same_records(count: int, compression: str | None) -
     assert [places[0] for places, _ in batch.parts] == [0, count // 2]
 
 
-def test_one_record_is_not_divided() -> None:
+def test_single_record_batch_is_not_split() -> None:
     batch, _ = sealed(1)
     assert split_batch(batch, None) == ()
     assert batch.parts == ()
     assert batch.payload
 
 
-def test_the_bytes_are_held_by_the_halves_alone() -> None:
+def test_split_batch_releases_its_own_payload() -> None:
     batch, _ = sealed(4)
     batch.body = split_batch(sealed(8)[0], None)[0].body
     batch.timestamp = 1000
@@ -56,7 +56,7 @@ def test_the_bytes_are_held_by_the_halves_alone() -> None:
 
 
 @pytest.mark.parametrize(("compression", "at_fault"), [(None, [1, 2]), ("lz4", [1])])
-def test_a_record_is_too_large_only_as_it_would_travel_alone(
+def test_record_is_oversized_only_if_its_own_batch_would_be(
     compression: str | None, at_fault: list[int]
 ) -> None:
     fits = bytes(range(200))

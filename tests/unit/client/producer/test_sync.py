@@ -1,4 +1,4 @@
-"""The façade: what a caller sees. A broker of one thread stands in for a real one."""
+"""Tests for the public API of `BatchProducer`, against a scripted single-threaded broker."""
 
 import logging
 import os
@@ -48,11 +48,13 @@ def producer(broker: ScriptedBroker) -> Iterator[BatchProducer]:
 
 
 def silent(request: RequestHeader, _count: int) -> object:
-    """Never answer a produce request."""
+    """Never respond to a produce request."""
     return "drop" if request.api_key == ApiKey.PRODUCE else None
 
 
-def test_a_record_and_what_became_of_it(broker: ScriptedBroker, producer: BatchProducer) -> None:
+def test_send_returns_a_delivery_with_the_record_metadata(
+    broker: ScriptedBroker, producer: BatchProducer
+) -> None:
     delivery = producer.send("t", b"value", key=b"k", headers={"a": "b"}, timestamp_ms=7)
     meta = delivery.result(timeout=5)
     assert (meta.topic, meta.partition, meta.offset, meta.timestamp) == ("t", 0, 0, 7)
@@ -61,7 +63,7 @@ def test_a_record_and_what_became_of_it(broker: ScriptedBroker, producer: BatchP
     assert record.timestamp == 7
 
 
-def test_fast_and_slow_records_keep_their_order(
+def test_fast_path_and_slow_path_records_stay_in_order(
     broker: ScriptedBroker, producer: BatchProducer
 ) -> None:
     deliveries: list[Delivery] = []
@@ -78,10 +80,10 @@ def test_fast_and_slow_records_keep_their_order(
     assert [int((value or b"").rstrip(b"x")) for value in broker.values("t")] == list(range(3000))
 
 
-def test_a_thread_that_comes_too_late_finds_another_batch(
+def test_late_writer_falls_back_to_another_batch(
     broker: ScriptedBroker, producer: BatchProducer
 ) -> None:
-    """As if it had been stopped, slot in hand, until the batch had left without it."""
+    """Simulate a thread that claims a slot and is suspended until the batch has been sent."""
     for index, key in enumerate((None, b"k")):
         left = producer.send("t", b"x", key=b"k").batch
         assert left.wait(5)
@@ -92,7 +94,7 @@ def test_a_thread_that_comes_too_late_finds_another_batch(
     assert broker.values("t") == [b"x", b"late"] * 2
 
 
-def test_a_record_without_a_timestamp_gets_the_time_its_batch_left(
+def test_default_timestamp_is_the_batch_send_time(
     producer: BatchProducer,
 ) -> None:
     before = time.time_ns() // 1_000_000
@@ -100,7 +102,7 @@ def test_a_record_without_a_timestamp_gets_the_time_its_batch_left(
     assert before <= meta.timestamp <= time.time_ns() // 1_000_000
 
 
-def test_equal_keys_go_to_one_partition_and_a_partition_may_be_named(
+def test_partitioning_by_key_and_by_explicit_number(
     producer: BatchProducer,
 ) -> None:
     keyed = {producer.send("many", b"x", key="k").result(5).partition for _ in range(5)}
@@ -110,7 +112,7 @@ def test_equal_keys_go_to_one_partition_and_a_partition_may_be_named(
     assert len(keyless) > 3
 
 
-def test_text_none_and_serializers(broker: ScriptedBroker) -> None:
+def test_str_none_and_serialized_values(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address, value_serializer=lambda value: repr(value).encode()) as one:
         one.send("t", {"a": 1})
     with BatchProducer(broker.address) as other:
@@ -119,7 +121,7 @@ def test_text_none_and_serializers(broker: ScriptedBroker) -> None:
     assert broker.values("t") == [b"{'a': 1}", b"\xc3\xbc", None]
 
 
-def test_compression_travels(broker: ScriptedBroker) -> None:
+def test_batches_are_sent_compressed(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address, compression="lz4") as producer:
         for _ in range(100):
             producer.send("t", b"x" * 500)
@@ -142,7 +144,7 @@ def test_compression_travels(broker: ScriptedBroker) -> None:
         ("t", {"value": b"x" * (11 << 20)}, RecordTooLarge),
     ],
 )
-def test_a_record_that_cannot_be_sent_is_refused_at_send(
+def test_invalid_record_is_rejected_by_send(
     producer: BatchProducer, topic: str, kwargs: dict[str, object], error: type[Exception]
 ) -> None:
     value = kwargs.pop("value", b"x")
@@ -151,7 +153,7 @@ def test_a_record_that_cannot_be_sent_is_refused_at_send(
     assert not producer._accumulator.live
 
 
-def test_too_large_names_size_limit_and_setting(broker: ScriptedBroker) -> None:
+def test_too_large_error_names_the_size_limit_and_setting(broker: ScriptedBroker) -> None:
     producer = BatchProducer(broker.address, delivery_timeout_ms=2_000)
     with pytest.raises(RecordTooLarge, match=r"1153\d{4} bytes .* at most 10485699") as caught:
         producer.send("t", b"x" * (11 << 20))
@@ -162,7 +164,7 @@ def test_too_large_names_size_limit_and_setting(broker: ScriptedBroker) -> None:
         small.send("t", b"x" * (3 << 20))
 
 
-def test_a_serializer_that_raises_names_itself(broker: ScriptedBroker) -> None:
+def test_serializer_error_names_the_serializer(broker: ScriptedBroker) -> None:
     def bad(_value: object) -> bytes:
         raise KeyError("id")
 
@@ -171,22 +173,22 @@ def test_a_serializer_that_raises_names_itself(broker: ScriptedBroker) -> None:
         producer.send("t", 1)
 
 
-def test_a_partitioner_of_ones_own(broker: ScriptedBroker) -> None:
+def test_custom_partitioner(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address, partitioner=lambda key, n: len(key) % n) as producer:
         assert producer.send("many", b"x", key=b"12345").result(5).partition == 5
     wild = BatchProducer(broker.address, partitioner=lambda _key, n: n)
-    with wild, pytest.raises(UnknownPartition, match="returned 8, the topic has 8"):
+    with wild, pytest.raises(UnknownPartition, match="returned 8, but the topic has 8"):
         wild.send("many", b"x", key=b"k")
 
 
-def test_a_partitioner_is_asked_once_for_each_record(broker: ScriptedBroker) -> None:
+def test_partitioner_is_called_once_per_record(broker: ScriptedBroker) -> None:
     turns = iter(range(100))
     with BatchProducer(broker.address, partitioner=lambda _, n: next(turns) % n) as producer:
         sent = [producer.send("many", b"x", key=b"k") for _ in range(16)]
     assert [one.result(5).partition for one in sent] == [*range(8)] * 2
 
 
-def test_a_partitioner_that_errs_costs_its_own_record_only(broker: ScriptedBroker) -> None:
+def test_partitioner_error_fails_only_its_record(broker: ScriptedBroker) -> None:
     def by_length(key: bytes, _partitions: int) -> int:
         return 1.0 if key == b"bad" else 1  # type: ignore[return-value]  # on purpose
 
@@ -199,7 +201,7 @@ def test_a_partitioner_that_errs_costs_its_own_record_only(broker: ScriptedBroke
         assert [one.result(5).offset for one in deliveries] == [0, 1]
 
 
-def test_no_code_of_the_application_runs_where_records_are_encoded(
+def test_no_application_code_runs_during_encoding(
     broker: ScriptedBroker, producer: BatchProducer
 ) -> None:
     class Bytes(bytes):
@@ -220,7 +222,7 @@ def test_no_code_of_the_application_runs_where_records_are_encoded(
     assert first.headers == (("a", b"b"), ("c", b"d"))
 
 
-def test_bad_settings_are_refused_at_once() -> None:
+def test_constructor_rejects_invalid_settings() -> None:
     for settings in ({"acks": 3}, {"partitioner": "x"}, {"linger_ms": -1}):
         with pytest.raises(InvalidArgument):
             BatchProducer("127.0.0.1:1", **settings)
@@ -228,7 +230,7 @@ def test_bad_settings_are_refused_at_once() -> None:
         BatchProducer("nonsense")
 
 
-def test_result_does_not_sit_through_linger(broker: ScriptedBroker) -> None:
+def test_result_skips_the_linger_time(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address, linger_ms=60_000) as producer:
         began = time.monotonic()
         for _ in range(20):
@@ -239,13 +241,13 @@ def test_result_does_not_sit_through_linger(broker: ScriptedBroker) -> None:
         assert time.monotonic() - began < 5
 
 
-def test_without_a_broker_the_first_send_names_the_reason() -> None:
+def test_first_send_without_a_broker_reports_the_reason() -> None:
     producer = BatchProducer("127.0.0.1:1", bootstrap_timeout_ms=200)
     with producer, pytest.raises(NoBrokerReachable, match="refused"):
         producer.send("t", b"x")
 
 
-def test_room_is_bounded(broker: ScriptedBroker) -> None:
+def test_buffer_memory_is_enforced(broker: ScriptedBroker) -> None:
     broker.script = silent
     settings = {"buffer_memory": 64 << 10, "batch_bytes": 16 << 10, "max_block_ms": 100}
     producer = BatchProducer(broker.address, **settings)  # type: ignore[arg-type]  # by name
@@ -260,13 +262,13 @@ def test_room_is_bounded(broker: ScriptedBroker) -> None:
         producer.close(0)
 
 
-def test_flush_says_how_many_are_open_and_close_gives_them_up(
+def test_flush_counts_pending_deliveries_and_close_aborts_them(
     broker: ScriptedBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker.script = silent
     producer = BatchProducer(broker.address)
     deliveries = [producer.send("t", b"x") for _ in range(3)]
-    with pytest.raises(DeadlineExceeded, match="3 deliveries are still open"):
+    with pytest.raises(DeadlineExceeded, match="3 deliveries are still pending"):
         producer.flush(0.05)
     with caplog.at_level(logging.WARNING, "ringlog.client"), pytest.raises(DeadlineExceeded):
         producer.close(0.05)
@@ -277,7 +279,7 @@ def test_flush_says_how_many_are_open_and_close_gives_them_up(
     assert "record(s) to t-0" in caplog.text
 
 
-def test_after_close_nothing_is_taken(broker: ScriptedBroker) -> None:
+def test_send_after_close_is_rejected(broker: ScriptedBroker) -> None:
     producer = BatchProducer(broker.address)
     producer.send("t", b"x")
     producer.close()
@@ -289,7 +291,7 @@ def test_after_close_nothing_is_taken(broker: ScriptedBroker) -> None:
     assert broker.values("t") == [b"x"]
 
 
-def test_leaving_the_block_by_ctrl_c_does_not_wait_for_two_minutes(
+def test_ctrl_c_in_a_with_block_shortens_the_flush(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.network.shutdown.INTERRUPTED_S", 0.05)
@@ -306,7 +308,7 @@ def test_leaving_the_block_by_ctrl_c_does_not_wait_for_two_minutes(
     assert time.monotonic() - began < 5
 
 
-def test_ctrl_c_ends_a_wait_within_100_ms(broker: ScriptedBroker) -> None:
+def test_ctrl_c_interrupts_a_wait_within_100_ms(broker: ScriptedBroker) -> None:
     broker.script = silent
     producer = BatchProducer(broker.address)
     delivery = producer.send("t", b"x")
@@ -320,13 +322,13 @@ def test_ctrl_c_ends_a_wait_within_100_ms(broker: ScriptedBroker) -> None:
                 delivery.result(30) if name == "result" else producer.flush(30)
             times.append(time.monotonic() - began - 0.02)
             timer.join()
-    # The best of a few: a busy machine may stop us at any time.
+    # Take the best of several runs, because a busy machine can stall any one of them.
     assert max(map(min, waits.values())) < 0.1
     with pytest.raises(DeadlineExceeded):
         producer.close(0)
 
 
-def test_many_threads_send_each_in_its_own_order(broker: ScriptedBroker) -> None:
+def test_concurrent_sends_keep_per_thread_order(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address, batch_size=64) as producer:
 
         def work(number: int) -> None:
@@ -373,7 +375,7 @@ def test_new_partitions_and_a_deleted_topic_are_noticed(broker: ScriptedBroker) 
             producer.send("t", b"x")
 
 
-def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on(
+def test_forked_child_is_rejected_and_the_parent_continues(
     broker: ScriptedBroker,
 ) -> None:
     producer = BatchProducer(broker.address, linger_ms=60_000)
@@ -382,7 +384,7 @@ def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on(
     producer.send("t", b"under way")
     while broker.seen[-1] is not ApiKey.PRODUCE or len(producer._accumulator.live) != 1:
         threading.Event().wait(0.005)
-    # A batch that still takes records: the child must not put any into its copy.
+    # Leave a batch open. The child must not append to its copy of it.
     waiting = producer.send("t", b"lingering")
     child = os.fork()
     if child == 0:
@@ -407,7 +409,7 @@ def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on(
         producer.close(0)
 
 
-def test_the_end_of_the_program_drains(broker: ScriptedBroker) -> None:
+def test_program_exit_flushes_the_producer(broker: ScriptedBroker) -> None:
     program = (
         "import sys; from ringlog.client import BatchProducer\n"
         "producer = BatchProducer(sys.argv[1], linger_ms=60000)\n"
@@ -421,7 +423,7 @@ def test_the_end_of_the_program_drains(broker: ScriptedBroker) -> None:
     assert len(broker.values("t")) == 2500
 
 
-def test_import_is_quick_and_loads_nothing_of_the_command_line() -> None:
+def test_import_is_lazy_and_loads_no_cli_dependencies() -> None:
     program = (
         "import sys; before = set(sys.modules)\n"
         "import ringlog.client\n"
@@ -442,20 +444,20 @@ def test_import_is_quick_and_loads_nothing_of_the_command_line() -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_partition_that_came_since_takes_records_at_once(broker: ScriptedBroker) -> None:
+def test_newly_added_partition_accepts_records_immediately(broker: ScriptedBroker) -> None:
     with BatchProducer(broker.address) as producer:
         producer.send("t", b"x").result(5)
         broker.topics["t"] = 3
         assert producer.send("t", b"x", partition=2).result(5).partition == 2
 
 
-def test_an_error_of_send_has_nothing_of_ours_as_its_context(producer: BatchProducer) -> None:
+def test_send_error_has_no_internal_exception_as_its_context(producer: BatchProducer) -> None:
     with pytest.raises(UnknownTopic) as caught:
         producer.send("none", b"")
     assert caught.value.__context__ is None
 
 
-def test_a_close_amid_another_waits_for_the_records_and_gives_none_up(
+def test_concurrent_close_waits_for_the_records_and_aborts_none(
     broker: ScriptedBroker, producer: BatchProducer
 ) -> None:
     broker.script = silent

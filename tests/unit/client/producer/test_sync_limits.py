@@ -1,4 +1,4 @@
-"""Batches beyond what their topic, or a broker that has come back, takes."""
+"""Tests for batches that exceed a topic's size limit or that of a restarted broker."""
 
 from ringlog.client.errors import BatchTooLarge, DeliveryUnknown, InvalidArgument, RecordTooLarge
 from ringlog.client.network.requests import Answer
@@ -6,7 +6,7 @@ from ringlog.client.protocol.messages import ProduceResponse, ProduceResult
 from tests.unit.client.producer_world import LOST, World, header
 
 
-def test_a_batch_is_divided_for_its_topic_before_it_leaves_and_outlives_a_cut() -> None:
+def test_batch_is_split_to_the_topic_limit_before_sending_and_survives_a_disconnect() -> None:
     world = World()
     world.proven()
     world.lead(1, 1, limit_bytes=1_500)
@@ -19,7 +19,7 @@ def test_a_batch_is_divided_for_its_topic_before_it_leaves_and_outlives_a_cut() 
     assert [batch.offset_of(index) for index in range(4)] == [1, 2, 3, 4]
 
 
-def test_a_record_beyond_the_limit_last_heard_of_is_left_to_the_broker() -> None:
+def test_record_over_the_cached_limit_is_left_for_the_broker_to_check() -> None:
     world = World()
     world.proven()
     world.lead(1, 1, limit_bytes=1_500)
@@ -30,7 +30,7 @@ def test_a_record_beyond_the_limit_last_heard_of_is_left_to_the_broker() -> None
     assert batch.offset_of(1) == 2
 
 
-def test_a_refusal_with_another_limit_has_the_topic_looked_up() -> None:
+def test_rejection_with_a_different_limit_refreshes_metadata() -> None:
     for limit_bytes, questions in ((1_500, 0), (1_200, 1)):
         world = World()
         world.proven()
@@ -43,7 +43,7 @@ def test_a_refusal_with_another_limit_has_the_topic_looked_up() -> None:
 
 
 def keep_back(world: World, limit_bytes: int) -> None:
-    """As the link does with a request that its broker would hang up on."""
+    """Fail the next request unsent, as the connection does if it exceeds the broker's limit."""
     produce = world.take()
     carrier = produce.batches[0].carrier
     assert carrier is not None
@@ -51,7 +51,7 @@ def keep_back(world: World, limit_bytes: int) -> None:
     world.fail(produce, InvalidArgument("too large"), sent=False)
 
 
-def test_what_never_left_is_divided_for_a_broker_that_came_with_a_lower_limit() -> None:
+def test_unsent_batch_is_split_when_the_broker_returns_with_a_lower_limit() -> None:
     world = World()
     world.proven()
     batch = world.open(bytes(1_000), bytes(1_000), bytes(2_000), b"d")
@@ -61,7 +61,7 @@ def test_what_never_left_is_divided_for_a_broker_that_came_with_a_lower_limit() 
     assert type(batch.error_of(2)) is RecordTooLarge
 
 
-def test_what_may_be_stored_and_is_carried_no_more_ends_at_once_with_size_and_limit() -> None:
+def test_batch_in_doubt_over_the_new_limit_fails_with_size_and_limit() -> None:
     world = World()
     world.proven()
     batch = world.open(*[bytes(1_000)] * 4)
@@ -72,4 +72,4 @@ def test_what_may_be_stored_and_is_carried_no_more_ends_at_once_with_size_and_li
     error = world.error_of(batch)
     assert type(error) is DeliveryUnknown
     assert f"{size_bytes} bytes" in error.cause
-    assert "is 1500" in error.cause
+    assert "is now 1500" in error.cause

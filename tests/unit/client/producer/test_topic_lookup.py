@@ -1,4 +1,4 @@
-"""Who asks about a topic, and whom an answer refuses. In a loop, where the order is certain."""
+"""Tests for sharing and caching topic lookups. They use asyncio for a deterministic order."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,9 @@ def broker() -> Iterator[ScriptedBroker]:
 
 
 @looped
-async def test_an_answer_to_an_older_question_refuses_nobody(broker: ScriptedBroker) -> None:
+async def test_error_from_an_earlier_lookup_does_not_fail_a_later_send(
+    broker: ScriptedBroker,
+) -> None:
     def made_since(request: RequestHeader, count: int) -> None:
         if request.api_key == ApiKey.METADATA and count:
             broker.topics["new"] = 1
@@ -32,18 +34,18 @@ async def test_an_answer_to_an_older_question_refuses_nobody(broker: ScriptedBro
 
 
 @looped
-async def test_sends_that_do_not_wait_ask_once(broker: ScriptedBroker) -> None:
+async def test_non_blocking_sends_share_one_lookup(broker: ScriptedBroker) -> None:
     async with AsyncBatchProducer(broker.address, max_block_ms=0) as producer:
         looks = [producer._intake.looks.join("t")[0] for _ in range(20)]
         assert await ended(looks[-1], 20)
         assert len(set(looks)) == 1
         await (await producer.send("t", b"x"))
-    # It is asked again when its answer takes 250 ms.
+    # The request is repeated if its response takes 250 ms.
     assert broker.seen.count(ApiKey.METADATA) < 10
 
 
 @looped
-async def test_only_the_newest_unknown_names_are_kept(
+async def test_only_the_most_recent_unknown_topics_are_cached(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.topic_lookup.MAX_KEPT", 2)
@@ -58,7 +60,7 @@ async def test_only_the_newest_unknown_names_are_kept(
 
 
 @looped
-async def test_a_topic_that_was_found_is_kept_only_while_that_is_fresh(
+async def test_successful_lookup_is_cached_only_while_fresh(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.topic_lookup.FRESH_MS", -1)
@@ -70,7 +72,7 @@ async def test_a_topic_that_was_found_is_kept_only_while_that_is_fresh(
 
 
 @looped
-async def test_no_broker_is_blamed_for_a_topic_that_is_being_made(
+async def test_topic_being_created_is_not_reported_as_a_broker_problem(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def being_made(request: RequestHeader, _count: int) -> object:
