@@ -1,25 +1,20 @@
-"""A broker that stood alone joins a cluster: the order of the steps of an adoption.
+"""Bring a standalone broker's data directory into a cluster.
 
-Owns that order, and what is looked at on the disk before it begins. `registry.adoption` decides
-which topics go and whether they arrived. Must not know sockets or ZooKeeper's client.
+`registry.adoption` decides which topics to publish and verifies them. The steps are:
 
-    1  `registry.json` is read
-    2  refusals: id in use, unfinished topics, names taken, records that the cluster expects and
-       that are not here, a listed partition that is not in the directory
-    3  topics are published in the cluster, with this broker as their only replica
-    4  what the cluster holds is read back and compared
-    5  `broker.json` becomes the cluster's: from here on the broker never stands alone again
-    6  `registry.json` becomes `registry.json.adopted`, which nobody reads
+1. Read `registry.json`.
+2. Check for conflicts: a broker id in use, unfinished topics, topic names already taken, records
+   that the cluster expects but that are not here, or a missing partition directory.
+3. Publish the topics in the cluster, with this broker as their only replica.
+4. Read the topics back and compare them.
+5. Rewrite `broker.json` for the cluster. This is the commit point and cannot be undone.
+6. Rename `registry.json` to `registry.json.adopted`, which is never read.
 
-Partitions stay as they are: their directories name the topic's UUID, and their voter is the
-data directory, whose UUID does not change. So records keep their offsets. What groups have
-committed is kept in topics and comes along with them.
+After a crash at any point, running the same command again completes the adoption.
 
-Invariants:
-    AO1 Until step 5 the directory stands alone, after it it is the cluster's; a crash at any
-        point is finished by the same command. Nothing of a partition is written.
-    AO2 `broker.json` changes only after every topic was read back from the cluster.
-    AO3 Step 3 is not reached when anything was refused.
+No partition file changes, because partitions refer only to the topic UUID and the data directory's
+UUID. Records therefore keep their offsets. Committed group offsets are stored in topics and are
+adopted with them.
 """
 
 import logging
@@ -55,30 +50,30 @@ _log = logging.getLogger(__name__)
 
 
 class AdoptingRegistry(Protocol):
-    """What an adoption needs of a cluster's registry, connected and in step with it."""
+    """The cluster registry operations that an adoption needs. The registry must be in sync."""
 
     def view(self) -> RegistryState:
-        """The topics of the cluster as read last; after `adopt` with what it published."""
+        """Return the last known cluster state, including the topics that `adopt` published."""
 
     def membership(self) -> Membership:
-        """The brokers that are registered."""
+        """Return the registered brokers."""
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
-        """Add topics as they are, online, all or none, and read them back into `view`.
+        """Atomically add the topics as online, and read them back into `view`.
 
         Raises:
-            RegistryError: nothing was added, or (ChangeUnknown) it is not known.
+            RegistryError: Nothing was added or, for ChangeUnknown, the outcome is unknown.
         """
 
 
 def forget_attempt(data: DataDirectory) -> None:
-    """Before the registry is opened: drop what an adoption cut short kept of a cluster.
+    """Delete the registry cache that an interrupted adoption left in a standalone directory.
 
-    A directory that stands alone has served nothing from it, and the next attempt may be made
-    with another cluster. In a directory of a cluster it is left alone.
+    Call this before opening the registry. Nothing was served from that cache, and the next attempt
+    may use another cluster. A directory that belongs to a cluster is left unchanged.
 
     Raises:
-        LogDirFailed: it cannot be removed.
+        LogDirFailed: The file cannot be removed.
     """
     standalone = data.identity.registry is RegistryKind.STANDALONE
     if standalone and data.directory.exists(KEPT_NAME):
@@ -89,31 +84,31 @@ def forget_attempt(data: DataDirectory) -> None:
 def adopt(
     data: DataDirectory, registry: AdoptingRegistry, *, cluster_id: str, broker_id: BrokerId
 ) -> None:
-    """Take an open data directory that stands alone into a cluster; on one of it, do nothing.
+    """Adopt a standalone data directory into a cluster, unless it already belongs to it.
 
-    Blocks on disk and network: call it at start, before anything is served.
+    This blocks on disk and network I/O. Call it at startup, before serving requests.
 
     Args:
-        data: opened with `adopt=True`.
-        registry: of the cluster.
-        cluster_id: what the registry says it is.
-        broker_id: what the broker is in it.
+        data: The data directory, opened with `adopt=True`.
+        registry: The cluster's registry.
+        cluster_id: The cluster's id according to the registry.
+        broker_id: This broker's id in the cluster.
 
     Raises:
-        RegistryRefused: a reason against it; nothing was changed.
-        RegistryError: ZooKeeper is away or failed; start again with --adopt.
-        StorageError: the directory cannot be read or written.
+        RegistryRefused: A conflict prevents the adoption. Nothing was changed.
+        RegistryError: ZooKeeper is unavailable or failed. Restart with --adopt.
+        StorageError: The directory cannot be read or written.
     """
     if data.identity.registry is RegistryKind.ZOOKEEPER:
         _put_away(data.directory)
-        _log.info("adopt: the data directory is the cluster's already, nothing to do")
+        _log.info("adopt: the data directory already belongs to the cluster, nothing to do")
         return
     kept = open_registry_file(data.directory)
     membership = registry.membership()
     if not membership.connected:
         raise RegistryAway(
-            f"an adoption needs the cluster's registry: {membership.trouble or 'it is away'}",
-            hint=membership.hint or "start again with --adopt once ZooKeeper can be reached",
+            f"adoption needs the cluster's registry: {membership.trouble or 'it is unavailable'}",
+            hint=membership.hint or "restart with --adopt once ZooKeeper is reachable",
         )
     check_broker_id(membership.brokers, broker_id, data.identity.directory_id)
     topics = topics_to_publish(kept, registry.view(), broker_id, data.identity.directory_id)
@@ -123,12 +118,16 @@ def adopt(
     there = registry.view()
     check_adopted(kept, there, broker_id)
     for name in deleted_since(kept, there):
-        _log.warning("adopt: the cluster deleted topic %s since; its records here go too", name)
+        _log.warning(
+            "adopt: the cluster has deleted topic %s since the last attempt; its local "
+            "records will be deleted too",
+            name,
+        )
     data.become(cluster_id, broker_id)
     _put_away(data.directory)
     partitions = sum(len(topic.partitions) for topic in kept.topics.values())
     _log.info(
-        "adopted: %d topics with %d partitions are cluster %s's now, as broker %d",
+        "adopted %d topics with %d partitions into cluster %s as broker %d",
         len(kept.topics),
         partitions,
         cluster_id,
@@ -137,7 +136,7 @@ def adopt(
 
 
 def _check_partitions(directory: Directory, kept: RegistryState) -> None:
-    """Whether each listed partition's directory is there and its own. Raises RegistryRefused."""
+    """Raise RegistryRefused unless each on-disk partition has its own, matching directory."""
     for topic in kept.topics.values():
         if topic.config.get("storage") == "memory":
             continue
@@ -148,13 +147,15 @@ def _check_partitions(directory: Directory, kept: RegistryState) -> None:
 def _check_partition(directory: Directory, topic: TopicInfo, number: int) -> None:
     name = str(TopicPartition(topic.name, number))
     hint = (
-        "start the broker without --zookeeper and --adopt, mend what it reports or delete the "
-        "topic, then adopt"
+        "start the broker without --zookeeper and --adopt, fix the problem that it "
+        "reports or delete the topic, then adopt again"
     )
     try:
         found = load_partition_identity(directory.subdirectory(name))
     except (AccessRefused, DamagedState, FileMissing, ReadFailed, WrongDirectory) as error:
-        raise RegistryRefused(f"partition {name} is not whole: {error}", hint=hint) from error
+        raise RegistryRefused(
+            f"partition {name} is missing or damaged: {error}", hint=hint
+        ) from error
     if found.topic_uuid.bytes != topic.topic_uuid or found.partition != number:
         raise RegistryRefused(
             f"directory {name} holds partition {found.partition} of another topic {found.topic} "

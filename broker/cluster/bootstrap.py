@@ -1,14 +1,12 @@
-"""How a broker comes to its data directory and its registry, alone or in a cluster.
+"""Open a broker's data directory and registry at startup.
 
-Owns the order of these first steps. Must not know topics or requests.
+A standalone broker opens the directory and then `registry.json`. A cluster member does this:
 
-    alone     open the directory -> registry.json
-    cluster   whose is the directory? -> the cluster's id (kept, or asked of ZooKeeper) -> open
-              the directory -> register, read topics -> with `adopt`: bring the own ones along
-
-Invariants:
-    JN1 A new directory of a cluster is made only once the cluster's id is known.
-    JN2 Nothing is registered in ZooKeeper before the directory is locked and its own.
+1. Get the cluster id from the directory, or from ZooKeeper if the directory is new. A new directory
+   is not created until the id is known.
+2. Open and lock the directory. Nothing is registered in ZooKeeper before this succeeds.
+3. Register in ZooKeeper and read the topics.
+4. With `--adopt`, publish the directory's standalone topics.
 """
 
 import random
@@ -34,17 +32,17 @@ from ringlog.storage.state.data_directory import (
 from ringlog.storage.types import BrokerId
 
 Stopping = Callable[[], bool]
-"""Whether somebody has asked the broker to stop: waits end early."""
+"""Returns True once shutdown has been requested, which ends blocking waits early."""
 
 
 def open_data(
     config: BrokerConfig, directory: Directory, rng: random.Random, stopping: Stopping
 ) -> DataDirectory:
-    """Lock the data directory, or make it (JN1).
+    """Open and lock the data directory, creating it if necessary.
 
     Raises:
-        StorageError: it is not this broker's, or cannot be used.
-        RegistryError: a new directory's cluster cannot be asked.
+        StorageError: The directory belongs to another broker or cannot be used.
+        RegistryError: The directory is new and ZooKeeper cannot supply the cluster id.
     """
     broker_id = BrokerId(config.broker_id)
     if not config.zookeeper:
@@ -80,11 +78,11 @@ def open_registry(
     rng: random.Random,
     stopping: Stopping,
 ) -> Registry:
-    """The registry that the data directory follows; adopts it first where that is asked for.
+    """Open the standalone or ZooKeeper registry, and run the adoption if it was requested.
 
     Raises:
-        StorageError: what is kept of it in the directory is lost or cannot be written.
-        RegistryError: the cluster refuses this broker, or cannot be asked.
+        StorageError: The registry's local file is lost or cannot be written.
+        RegistryError: The cluster rejects this broker, or is unreachable.
     """
     if not config.zookeeper:
         return StandaloneRegistry.open(data.directory, me)
@@ -92,7 +90,7 @@ def open_registry(
     cluster_id = data.identity.cluster_id
     if data.identity.registry is RegistryKind.STANDALONE:
         forget_attempt(data)
-        # An empty ZooKeeper becomes the cluster of the broker that stood alone.
+        # An empty ZooKeeper takes the standalone broker's cluster id.
         cluster_id = fetch_cluster_id(settings, propose=cluster_id, stopping=stopping)
     registry = ZooKeeperRegistry.open(
         settings,
@@ -113,14 +111,14 @@ def open_registry(
 
 
 def tells_what_it_binds(config: BrokerConfig) -> bool:
-    """Whether others are told just the addresses that this process listens at."""
+    """Return True if the advertised client and peer addresses equal the listen addresses."""
     peers = config.peer_listen_endpoint
     told = config.advertise_endpoint or config.listen_endpoint
     return told == config.listen_endpoint and config.peer_endpoint(peers) == peers
 
 
 def zookeeper_settings(config: BrokerConfig) -> ZooKeeperSettings:
-    """How to reach ZooKeeper. Raises ConfigError: a file of secrets cannot be used."""
+    """Return the ZooKeeper connection settings. Raises ConfigError for an unusable secret file."""
     check_key_file(config.zookeeper_tls_key)
     return ZooKeeperSettings(
         hosts=str(config.zookeeper_address),

@@ -1,7 +1,4 @@
-"""What the server hands to the core: everything a partition or handler may need.
-
-Owns the bundle only. Must not know how any of it is made: `broker.server` makes it once.
-"""
+"""The dependencies that `broker.server` creates once and passes to the broker core."""
 
 import dataclasses
 import random
@@ -18,7 +15,7 @@ from ringlog.storage.types import BrokerId
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Context:
-    """One broker's surroundings. Lives as long as the core."""
+    """A broker's configuration, identity and I/O services."""
 
     config: BrokerConfig
     shell: Shell
@@ -26,20 +23,20 @@ class Context:
     directory: Directory
     """The data directory, locked by this process."""
     marks: DurableMarks
-    """Open; the flusher flushes it with each group."""
+    """The open durable marks file. The flusher flushes it with each group commit."""
     cluster_id: str
     broker_id: BrokerId
     directory_id: str
-    """UUID of the data directory: a voter's name."""
+    """UUID of the data directory, which identifies this broker's replicas in Raft."""
     listen: str
-    """`host:port` that is bound; port 0 is resolved."""
+    """The bound `host:port`, with port 0 resolved to the actual port."""
     advertise: str
-    """`host:port` told to clients."""
+    """The `host:port` advertised to clients."""
     started_ms: int
     rng: random.Random
     boot_id: str
     """UUID of this run of the process."""
     links: Links
-    """The way to other brokers."""
+    """The transport to other brokers."""
     courier: Courier
-    """The same as a client goes it, for coordinators of groups."""
+    """The client that group coordinators use to send ordinary requests to brokers."""

@@ -1,28 +1,23 @@
-"""What the controller of a cluster decides: when a topic is online, when one is forgotten.
+"""The controller's state machine for creating, growing and deleting topics.
 
-Owns the way from a request to a topic that every broker serves, or none. Must not know
-directories: brokers announce what they hold (`broker.cluster.topic_lifecycle`), the registry keeps
-what is
-decided. A broker that stands alone is its own controller.
+Brokers gossip the state of their replicas (`broker.cluster.topic_lifecycle`), and the controller
+records its decisions in the registry. A standalone broker is its own controller.
 
-    | topic             | and brokers announce          | then the controller              |
-    |-------------------|-------------------------------|----------------------------------|
-    | creating          | READY, from every replica     | sets it online                   |
-    | creating          | FAILED, from one              | marks it deleting (takes it back)|
-    | creating          | nothing, and one is not there | takes it back, to be asked again |
-    | online, growing   | READY, from every new replica | sets it online                   |
-    | online, growing   | FAILED, from one              | tells who asked; it goes on      |
-    | deleting          | GONE, from all that are alive | forgets it, remembers the dead   |
-    | gone, some absent | GONE, from one that was dead  | forgets that one                 |
+| Topic            | Brokers report                | The controller                          |
+|------------------|-------------------------------|-----------------------------------------|
+| creating         | READY from every replica      | sets it online                          |
+| creating         | FAILED from one replica       | rolls back by marking it deleting       |
+| creating         | nothing, and a broker is down | rolls back, so that the client retries  |
+| online, growing  | READY from every new replica  | sets the new partitions online          |
+| online, growing  | FAILED from one replica       | fails the request, but keeps trying     |
+| deleting         | GONE from every live broker   | removes it, listing dead ones as pending|
+| removed, pending | GONE from a returned broker   | takes that broker off the pending list  |
 
-Invariants:
-    CT1 Nothing is decided here that the registry does not hold: a new controller goes on from it.
-    CT2 Whoever asked is answered when every broker that can be reached has seen the registry's
-        version, or a moment later (`SEEN_GRACE_MS`): so any broker knows the topic. Who leads it
-        travels from broker to broker, and may be a moment behind.
-    CT3 A create that fails is taken back; only what the registry refused is left alone. So is one
-        that was placed on a broker that died since: whoever asked again gets another broker.
-    CT4 What an absent broker holds never keeps a topic from being deleted, nor is it forgotten.
+All progress is in the registry, so a new controller continues where the old one stopped.
+
+A request is answered once every reachable broker has seen the new registry version, or after
+`PROPAGATION_TIMEOUT_MS`. Any broker then knows the topic, although leader information spreads by
+gossip and may lag briefly.
 """
 
 import logging
@@ -52,7 +47,7 @@ from ringlog.storage.errors import DiskFull, StorageError
 
 R = TypeVar("R")
 Ended = Callable[[TopicInfo | None, Exception | None], None]
-"""Called with the topic as it is now, or with an error."""
+"""Completion callback of an operation. Receives the topic's current state or an error."""
 
 SEEN_GRACE_MS = 2000
 RETRY_MS = 1000
@@ -61,7 +56,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Task:
-    """A topic that is on its way somewhere."""
+    """A topic that is being created, grown or deleted, and the requests that wait for it."""
 
     __slots__ = ("busy", "creates", "deletes", "failure", "grows", "topic")
 
@@ -69,14 +64,14 @@ class _Task:
         self.topic = topic
         self.busy = False
         self.failure: Exception | None = None
-        """Why it is taken back."""
+        """The error that is causing the creation to be rolled back."""
         self.creates: list[Ended] = []
         self.grows: list[Ended] = []
         self.deletes: list[Ended] = []
 
 
 class _Waiter:
-    """An answer that is due once everybody has seen a version (CT2)."""
+    """A response that is delayed until all reachable brokers have seen a registry version."""
 
     __slots__ = ("answer", "due_ms", "topic", "version")
 
@@ -90,7 +85,7 @@ class _Waiter:
 
 
 class Controller:
-    """One per broker, on the reactor thread; idle while another broker is the controller."""
+    """Runs topic operations while this broker is the controller. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -100,14 +95,10 @@ class Controller:
         broker_id: int,
         retry: Callable[[bytes], None],
     ) -> None:
-        """Decide nothing before `follow`.
+        """The controller is idle until `follow` is called.
 
-        Args:
-            shell: workers and timers.
-            registry: keeps what is decided.
-            mesh: what brokers announce.
-            broker_id: this broker.
-            retry: has this broker make again what it could not make of a topic.
+        `retry` takes a topic UUID and makes this broker retry the replicas that it failed to
+        create.
         """
         self._shell = shell
         self._registry = registry
@@ -123,13 +114,13 @@ class Controller:
 
     @property
     def is_active(self) -> bool:
-        """Whether this broker administers the cluster, as far as it knows."""
+        """Whether this broker is the controller and is connected to the registry."""
         return self._members.controller_id == self._broker_id and self._members.connected
 
-    # -- events ----------------------------------------------------------------------------
+    # -- events
 
     def follow(self, view: RegistryState, members: Membership) -> None:
-        """The registry, or who is there, has changed."""
+        """Update the pending operations after a change of the registry or its broker list."""
         self._view, self._members = view, members
         if not self.is_active:
             self._resign()
@@ -148,7 +139,7 @@ class Controller:
         self.look()
 
     def look(self) -> None:
-        """Announcements have changed: see what can go on."""
+        """Advance all pending operations. Call this when gossiped replica states change."""
         if self._stopped:
             return
         if self.is_active:
@@ -159,13 +150,13 @@ class Controller:
         self._answer_seen()
 
     def stop(self) -> None:
-        """Decide nothing more."""
+        """Stop advancing operations."""
         self._stopped = True
 
-    # -- operations ------------------------------------------------------------------------
+    # -- operations
 
     def create(self, topic: TopicInfo, ended: Ended) -> None:
-        """Create a topic in state `creating`; a repeated request id gives the one made first."""
+        """Create a topic. A repeated request id returns the topic that it first created."""
 
         def registered(made: TopicInfo | None, error: Exception | None) -> None:
             if made is None:
@@ -180,7 +171,7 @@ class Controller:
         self._change(lambda: self._registry.create_topic(topic), registered)
 
     def delete(self, name: str, topic_uuid: bytes, ended: Ended) -> None:
-        """Delete a topic: nothing of it can be read or written when `ended` is called."""
+        """Delete a topic. It can no longer be read or written when `ended` is called."""
 
         def marked(topic: TopicInfo | None, error: Exception | None) -> None:
             if topic is None:
@@ -193,7 +184,7 @@ class Controller:
         self._change(lambda: self._registry.mark_deleting(name, topic_uuid), marked)
 
     def alter(self, name: str, changes: Mapping[str, str | None], ended: Ended) -> None:
-        """Put changed settings, checked by the caller, in force."""
+        """Apply setting changes, which the caller must have validated."""
 
         def altered(topic: TopicInfo | None, error: Exception | None) -> None:
             if topic is None:
@@ -206,7 +197,7 @@ class Controller:
     def add_partitions(
         self, name: str, added: Sequence[Assignment], first: int, ended: Ended
     ) -> None:
-        """Grow a topic from partition `first` on; with nothing to add, go on with a growth."""
+        """Add partitions numbered from `first`. If `added` is empty, resume an earlier addition."""
 
         def grown(topic: TopicInfo | None, error: Exception | None) -> None:
             if topic is None:
@@ -226,7 +217,7 @@ class Controller:
                 lambda: self._registry.add_partitions(name, b"", added, first=first), grown
             )
 
-    # -- one topic -------------------------------------------------------------------------
+    # -- one topic
 
     def _task(self, topic: TopicInfo) -> _Task:
         task = self._tasks.get(topic.topic_uuid)
@@ -236,7 +227,7 @@ class Controller:
         return task
 
     def _advance(self, task: _Task) -> None:
-        """Do what is possible now; with nothing left to do, answer whoever asked."""
+        """Take a topic's next step, or answer the waiting requests if it has none left."""
         if task.busy or self._stopped:
             return
         topic = task.topic
@@ -285,7 +276,7 @@ class Controller:
         self._decide(task, forget, lambda: self._forgotten(task))
 
     def _forgotten(self, task: _Task) -> None:
-        """The registry does not list it any more."""
+        """Complete a topic's requests after it has been removed from the registry."""
         topic = task.topic
         self._tasks.pop(topic.topic_uuid, None)
         for ended in task.deletes:
@@ -295,13 +286,13 @@ class Controller:
             ended(None, failure)
 
     def _fail_deletes(self, task: _Task, info: ErrorInfo) -> None:
-        """A broker cannot put it aside now; it tries again by itself."""
+        """Fail the delete requests with a broker's error. That broker keeps retrying."""
         deletes, task.deletes = task.deletes, []
         for ended in deletes:
             ended(None, once_begun(error_from(info)))
 
     def _finish(self, task: _Task) -> None:
-        """It is online and whole."""
+        """Complete the requests for a topic whose partitions are all online."""
         self._tasks.pop(task.topic.topic_uuid, None)
         for ended in [*task.creates, *task.grows]:
             self._end_seen(task.topic, ended)
@@ -323,7 +314,7 @@ class Controller:
 
         self._change(lambda: self._registry.confirm_deleted(topic_uuid, gone), confirmed)
 
-    # -- what is announced -----------------------------------------------------------------
+    # -- gossiped replica states
 
     def _is_ready(self, topic: TopicInfo, number: int, broker: int) -> bool:
         row = self._mesh.rows_of(topic.topic_uuid).get(number, {}).get(broker)
@@ -338,15 +329,15 @@ class Controller:
         return None
 
     def _absence(self, topic: TopicInfo) -> BrokerError | None:
-        """Why a topic cannot be made now: a broker that it was placed on has died since."""
+        """Return an error if a broker died before it created an assigned replica, else None."""
         for number, broker in _growing(topic):
             if not self._is_ready(topic, number, broker) and not self._is_alive(broker):
-                # A growth stays registered, and goes on once that broker is back.
+                # Added partitions stay in the registry, and are created when the broker returns.
                 kind = LeaderNotAvailable if topic.state is TopicState.CREATING else RequestTimedOut
                 return kind(
-                    f"partition {topic.name}-{number} was placed on broker {broker}, which is not "
-                    f"there any more",
-                    hint="try again: it is placed on a broker that is there",
+                    f"partition {topic.name}-{number} was assigned to broker {broker}, "
+                    "which has gone down",
+                    hint="retry to have it assigned to a live broker",
                 )
         return None
 
@@ -354,7 +345,7 @@ class Controller:
         registered = any(row.broker_id == broker for row in self._members.brokers)
         return broker == self._broker_id or registered or self._mesh.is_connected(broker)
 
-    # -- deciding --------------------------------------------------------------------------
+    # -- registry changes
 
     def _decide(
         self,
@@ -362,12 +353,12 @@ class Controller:
         change: Callable[[], TopicInfo],
         then: Callable[[], None] | None = None,
     ) -> None:
-        """Put one step of a topic into the registry; go on from what it then holds."""
+        """Write one step of a topic operation to the registry, then continue from the result."""
 
         def decided(topic: TopicInfo | None, error: Exception | None) -> None:
             task.busy = False
             if topic is None:
-                assert error is not None, "a change gives a topic or an error"
+                assert error is not None, "a change returns a topic or an error"
                 self._not_decided(task, error)
             elif then is not None:
                 then()
@@ -382,10 +373,10 @@ class Controller:
 
     def _not_decided(self, task: _Task, error: Exception) -> None:
         if isinstance(error, (RegistryAway, ChangeUnknown)):
-            self._later()  # and `follow` brings what was decided after all
+            self._later()  # if the change was applied after all, `follow` will see it
             return
         if isinstance(error, Deposed):
-            return  # `follow` comes with the new controller
+            return  # `follow` will be called with the new controller
         if task.failure is None and task.topic.state is TopicState.CREATING:
             task.failure = error
             self._take_back(task)
@@ -405,7 +396,7 @@ class Controller:
     def _change(
         self, fn: Callable[[], R], on_done: Callable[[R | None, Exception | None], None]
     ) -> None:
-        """Run a durable change on a worker. What could not be kept ends the broker."""
+        """Run a registry change on a worker. Storage errors other than a full disk are fatal."""
 
         def changed(result: R | None, error: Exception | None) -> None:
             if isinstance(error, StorageError) and not isinstance(error, DiskFull):
@@ -415,18 +406,18 @@ class Controller:
         self._shell.run(fn, changed)
 
     def _resign(self) -> None:
-        """Another broker decides now, or nobody: whoever waits asks there."""
+        """Fail all pending requests, because this broker is no longer the active controller."""
         tasks, self._tasks = self._tasks, {}
-        error = RequestTimedOut("this broker administers the cluster no more", hint="send it again")
+        error = RequestTimedOut("this broker is no longer the controller", hint="retry the request")
         for task in tasks.values():
             for ended in [*task.creates, *task.grows, *task.deletes]:
                 ended(None, error)
         self._answer_seen()
 
-    # -- being seen ------------------------------------------------------------------------
+    # -- waiting for propagation
 
     def _end_seen(self, topic: TopicInfo, ended: Ended) -> None:
-        """End an operation once every broker that can be reached has followed it (CT2)."""
+        """Call `ended` once every reachable broker has seen the change, or after a timeout."""
         version = self._registry.view().version
         due_ms = self._shell.monotonic_ms() + SEEN_GRACE_MS
         waiter = _Waiter(version, topic, due_ms, partial(ended, topic, None))
@@ -467,7 +458,7 @@ class Controller:
 
 def _note_created(topic: TopicInfo) -> None:
     count, factor = len(topic.partitions), replication_factor_of(topic)
-    _log.info("topic %s created, partitions: %d, replicas of each: %d", topic.name, count, factor)
+    _log.info("topic %s created, partitions: %d, replication factor: %d", topic.name, count, factor)
     if text := fragility(topic):
         _log.warning("%s", text)
 
@@ -477,7 +468,7 @@ def _is_on_its_way(topic: TopicInfo) -> bool:
 
 
 def _growing(topic: TopicInfo) -> Iterator[tuple[int, int]]:
-    """(partition, broker) of each replica that has to be made."""
+    """Yield (partition, broker id) for each replica that is being created."""
     for number, row in enumerate(topic.partitions):
         if row.creating or topic.state is TopicState.CREATING:
             for broker in row.replicas:

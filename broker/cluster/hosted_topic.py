@@ -1,11 +1,4 @@
-"""One topic's partitions on this broker, and what is announced of them.
-
-Owns the shape and the row of each partition. Must not know who opens or announces anything
-(`broker.cluster.topic_lifecycle`).
-
-Invariants:
-    TS1 A row says LEADING only of a replica that leads, in its present term.
-"""
+"""One topic's replicas on this broker, and the states that are gossiped for them."""
 
 from typing import Final
 
@@ -25,15 +18,15 @@ NO_EPOCH: Final = -1
 
 
 class TopicShare:
-    """Owned by `broker.cluster.topic_lifecycle`.
+    """The local state of one topic, managed by `TopicLifecycle`.
 
     Attributes:
-        slots: made or open, or on the way there; served are those of them in `hosted.slots`.
-        failed: partitions that could not be made.
-        leftovers: partitions that were here at the start, and are assigned to others.
-        left: partitions that went to others; the files of a damaged one are still here.
-        unreadable: what is wrong with the topic's settings, as this version reads them.
-        is_missed: whether it was told that the registry does not list it.
+        slots: Replicas that are open or being opened. Only those in `hosted.slots` are served.
+        failed: Partitions that could not be created, with their errors.
+        leftovers: Partitions whose directories are here but that are assigned to other brokers.
+        removed: Partitions that moved to other brokers. A damaged one still has its files here.
+        settings_error: Why this version cannot parse the topic's settings, or None.
+        is_missing_logged: Whether the topic's absence from the registry has been logged.
     """
 
     __slots__ = (
@@ -42,7 +35,7 @@ class TopicShare:
     )  # fmt: skip
 
     def __init__(self, topic: TopicInfo, broker_id: int, voter: str) -> None:
-        """Hold nothing yet. `voter` is the directory UUID of this broker."""
+        """`voter` is the UUID of this broker's data directory."""
         self._broker_id = broker_id
         self._voter = voter
         self.topic = topic
@@ -57,16 +50,16 @@ class TopicShare:
         self.is_missed = False
 
     def numbers(self) -> list[int]:
-        """Partitions that the broker holds, or is to hold."""
+        """Return the partitions assigned to this broker, including those that are moving here."""
         return [n for n, row in enumerate(self.topic.partitions) if self._broker_id in row.holders]
 
     def to_leave(self) -> list[int]:
-        """Partitions that are here, and assigned to others since."""
+        """Return the local partitions that are no longer assigned to this broker."""
         others = (self.slots.keys() | self.leftovers).difference(self.numbers())
         return sorted(number for number in others if not self._knows_better(number))
 
     def _knows_better(self, number: int) -> bool:
-        """Whether an open replica knows a newer assignment than the registry."""
+        """Return True if the open replica knows a newer assignment than the registry does."""
         slot = self.slots.get(number)
         if slot is None or slot.partition is None:
             return False
@@ -74,7 +67,7 @@ class TopicShare:
         return known > self.topic.partitions[number].generation
 
     def follow(self, topic: TopicInfo) -> list[Slot]:
-        """Go by what the registry says now; the slots whose assignment is another."""
+        """Apply the topic's new registry state, and return the slots whose assignment changed."""
         self.topic = topic
         changed = []
         for number, slot in self.slots.items():
@@ -85,23 +78,23 @@ class TopicShare:
         return changed
 
     def is_creating(self, number: int) -> bool:
-        """Whether a missing directory of the partition may be made."""
+        """Return True if the partition is being created, so a missing directory is expected."""
         state = self.topic.state
         return state is TopicState.CREATING or self.topic.partitions[number].creating
 
     def made_slots(self) -> dict[int, Slot]:
-        """Those that the registry does not hold as being made any more."""
+        """Return the slots of the partitions that the registry no longer marks as being created."""
         rows = self.topic.partitions
         return {number: slot for number, slot in self.slots.items() if not rows[number].creating}
 
     def slot(self, number: int) -> Slot:
-        """A fresh slot for a partition."""
+        """Return a new, unopened slot for a partition."""
         return Slot(
             self.identity(number), assignment=self._assignment(number), broker_id=self._broker_id
         )
 
     def identity(self, number: int) -> PartitionIdentity:
-        """Which partition it is."""
+        """Return the identity of a partition of this topic."""
         topic = self.topic
         return identity_of(topic.name, topic.topic_uuid, number, topic.created_ms)
 
@@ -112,9 +105,9 @@ class TopicShare:
         return msgspec.structs.replace(row, directories=(self._voter,))
 
     def row(self, number: int, slot: Slot, loss: BrokerError | None = None) -> Holding:
-        """What is announced of a partition that is made, or was to be opened.
+        """Return the replica state to gossip for a slot.
 
-        `loss`: what cannot be read of it, though it is open.
+        `loss` describes data that the replica cannot read although its log is open.
         """
         error = slot.failure
         info = error.info() if error is not None else None
@@ -134,7 +127,7 @@ class TopicShare:
         return Holding(self.topic.topic_uuid, number, state, epoch, info, news, size_bytes, filling)
 
     def failed_row(self, number: int, error: BrokerError) -> Holding:
-        """What is announced of a partition that could not be made, or whose topic is no use."""
+        """Return the state to gossip after a failed creation or for invalid topic settings."""
         state = HoldingState.FAILED if self.is_creating(number) else HoldingState.DOWN
         return Holding(self.topic.topic_uuid, number, state, NO_EPOCH, error.info())
 
@@ -147,6 +140,6 @@ def _role(partition: Partition) -> tuple[HoldingState, int]:
 
 def _no_vote(topic: str) -> BrokerError:
     return LeaderNotAvailable(
-        "gives no vote before a leader has filled it; if no broker is away, ringlog cluster "
-        f"recover {topic} lets the newest replica lead"
+        "cannot vote until a leader has restored its log; if all brokers are up, "
+        f"ringlog cluster recover {topic} lets the most up-to-date replica lead"
     )

@@ -1,14 +1,12 @@
-"""One broker as a member of its cluster: registry, mesh, hosting and controller, put together.
+"""Wire together the registry, gossip, topic lifecycle and controller of one broker.
 
-Owns who follows a change of the registry, in which order. Must not know requests. A broker that
-stands alone is a cluster of one.
+A standalone broker is a cluster of one.
 
-Invariants:
-    CL1 A change is followed on the reactor thread, once for many changes that come together.
-    CL2 Directories first, then what others are told, then what is decided: nobody hears of a
-        version before this broker goes by it.
-    CL3 Links outlive sessions: a broker is talked to as long as it is registered or holds
-        something, so that a lost session costs no announcement.
+- Registry changes are applied on the reactor thread, and a burst of them is applied once.
+- A change is applied to local replicas first, then gossiped, then passed to the controller. Other
+  brokers therefore never see this broker report a version that it has not applied.
+- Connections outlive ZooKeeper sessions. A broker stays a peer while it is registered or has
+  assigned replicas, so an expired session does not interrupt gossip.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +27,7 @@ from ringlog.registry.model import BrokerInfo, RegistryState
 
 
 class Cluster:
-    """One per broker, on the reactor thread."""
+    """This broker's control plane components. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -38,14 +36,7 @@ class Cluster:
         replica_links: ReplicaLinks,
         on_change: Callable[[], None],
     ) -> None:
-        """Put the parts together; nothing is followed before `start`.
-
-        Args:
-            context: registry, links and identity.
-            partitions: what is hosted.
-            replica_links: where partitions hear the replicas on other brokers.
-            on_change: topics, leaders or brokers have changed.
-        """
+        """`on_change` is called when topics, leaders or brokers change, beginning with `start`."""
         self._registry = context.registry
         self._shell = context.shell
         self._on_change = on_change
@@ -79,7 +70,7 @@ class Cluster:
             at_once=context.config.moves_at_once,
         )
         self.on_wish: Callable[[Sequence[str]], None] = lambda _names: None
-        """What to do when another broker was asked for topics that do not exist."""
+        """Called with the topic names that another broker asks this one to auto-create."""
         self._known: dict[int, BrokerInfo] = {}
         self._following = False
         self._stopped = False
@@ -102,13 +93,13 @@ class Cluster:
         )
 
     def start(self, on_done: Callable[[Exception | None], None]) -> None:
-        """Open what the registry names, then follow it."""
+        """Open the assigned partitions, then start following registry changes."""
         self._hosting.start(self._registry.view(), on_done)
         self._registry.subscribe(self._changed)
         self._changed()
 
     def stop(self, on_idle: Callable[[], None]) -> None:
-        """Follow nothing more; `on_idle` is called once no topic is half opened or closed."""
+        """Stop following the registry. `on_idle` is called once no topic operation is running."""
         self._stopped = True
         self.controller.stop()
         self.mover.stop()
@@ -117,17 +108,17 @@ class Cluster:
 
     @property
     def acquaintances(self) -> Mapping[int, BrokerInfo]:
-        """Brokers that are talked to, by id: who is registered, and who was and holds something."""
+        """The brokers that are registered, or once were and still have replicas, by id."""
         return self._known
 
     def _changed(self) -> None:
-        """Any thread: the registry has changed."""
+        """Schedule `_follow` after a registry change. May be called from any thread."""
         if not self._following:
             self._following = True
             self._shell.post(self._follow)
 
     def _follow(self) -> None:
-        self._following = False  # before the view is read: what comes later posts again
+        self._following = False  # reset before reading, so that a later change posts again
         if self._stopped:
             return
         failure = self._registry.failure()
@@ -147,7 +138,7 @@ class Cluster:
         self._on_change()
 
     def _look(self) -> None:
-        """Announcements have changed."""
+        """Advance the controller and reassignments after gossiped state has changed."""
         if not self._stopped:
             self.controller.look()
             self.mover.look()
@@ -157,7 +148,7 @@ class Cluster:
         self.on_wish(names)
 
     def _meet(self, view: RegistryState, members: Membership) -> None:
-        """Know who is registered, and who was and still holds something (CL3)."""
+        """Add newly registered brokers, and forget unregistered ones that have no replicas."""
         known = self._known
         known.update((broker.broker_id, broker) for broker in members.brokers)
         strangers = known.keys() - {broker.broker_id for broker in members.brokers}

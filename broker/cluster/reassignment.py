@@ -1,31 +1,22 @@
-"""Plans carried out: which partitions move now, and what the registry says once they have.
+"""Execute reassignment plans on the controller.
 
-Owns the way from a plan to assignments, and from what leaders say is committed to what is written.
-Must not know how members change (`broker.replicas.reconfiguration`), or how a plan is made. On the
-controller.
+The controller writes target brokers into a partition's assignment. The partition's leader then
+changes the Raft membership (`broker.replicas.reconfiguration`) and gossips the result.
 
-    | a partition            | and                                      | then written          |
-    |------------------------|------------------------------------------|-----------------------|
-    | is where its plan says | the plan runs, fewer than `at_once` move,| it moves              |
-    |                        | there is room (`broker.cluster.reassignment_status`), and  |
-    |
-    |                        | its topic may be moved (MV4)             |                       |
-    | moves                  | the plan is cancelled                    | it moves, cancelled   |
-    | any                    | its leader: these members, all committed | its brokers are these |
-    | none of the plan moves | all have moved, or it is cancelled       | the plan has ended    |
+- A move starts when its plan is running, fewer than `at_once` moves are active, the targets have
+  disk space, and the topic may be moved.
+- Cancelling a plan marks its active moves as cancelled.
+- An assignment's replicas change only after the leader reports that membership as committed, for
+  the same generation. Brokers that are no longer listed can then safely delete their replicas.
+  Reports count without a plan too, which is how a replaced disk's directory UUID is recorded.
+- A plan ends when no move is active, and either all are done or it is cancelled.
 
-What a leader says counts whether a plan runs or not: so a broker that came back with an empty disk
-is named by its new data directory once that has a vote.
+All progress is in the registry, so a new controller continues where the old one stopped. One plan
+runs at a time, with one registry write in flight. A plan must match the registry completely when it
+starts. After that, a partition that was otherwise changed or deleted counts as done.
 
-Invariants:
-    MV1 An assignment names brokers and directories only after a leader said that they are the
-        members, by committed entries, under this very generation: who is named no more may go.
-    MV2 Everything is in the registry: a new controller goes on from there.
-    MV3 One plan runs at a time, one write is under way.
-    MV4 Topics that may lose what they acknowledged are not moved: with two replicas for a moment,
-        one that lost records could rewrite what the other has committed.
-    MV5 A plan that starts fits whole: from then on a partition that was changed by others, or is
-        gone, counts as done.
+Topics that can lose acknowledged records are never moved. A move briefly gives them two replicas,
+and one that lost records could overwrite what the other has committed.
 """
 
 import logging
@@ -56,28 +47,28 @@ from ringlog.storage.errors import DiskFull, StorageError
 
 R = TypeVar("R")
 Rows = dict[int, tuple[Assignment, Assignment]]
-"""By partition: as it was, as it is to be."""
+"""The old and new assignment, by partition number."""
 
 RETRY_MS = 1000
 
 ROOM_HINT = (
-    "free some space there, lower retention.ms or retention.bytes, or give it a larger disk; "
-    "or take another broker"
+    "free some space on that broker, lower retention.ms or retention.bytes, enlarge "
+    "its disk, or choose another broker"
 )
 
 _log = logging.getLogger(__name__)
 
 
 _SOONER = {
-    PlanState.RUNNING: "wait for it, or end it: ringlog cluster cancel {}",
-    PlanState.CANCELLING: "wait until all has gone back, or make that faster: "
-    "ringlog cluster apply {} --max-bytes-per-second N",
+    PlanState.RUNNING: "wait for it to finish, or cancel it: ringlog cluster cancel {}",
+    PlanState.CANCELLING: "wait for the rollback, or speed it up: ringlog cluster apply {} "
+    "--max-bytes-per-second N",
 }
-"""What to do about a plan that is in the way of another."""
+"""Hints for a plan that is blocked by another, keyed by the other plan's state."""
 
 
 class Mover:
-    """One per broker, on the reactor thread; idle while another broker is the controller."""
+    """Executes plans while this broker is the controller. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -89,7 +80,7 @@ class Mover:
         *,
         at_once: int,
     ) -> None:
-        """Move nothing before `follow`; then at most `at_once` partitions at a time."""
+        """`at_once` limits the number of concurrent moves. Nothing moves before `follow`."""
         self._shell = shell
         self._registry = registry
         self._mesh = mesh
@@ -99,11 +90,11 @@ class Mover:
         self._view = RegistryState()
         self._members = registry.membership()
         self._epoch = -1
-        """Controller epoch in which the plans were read."""
+        """The controller epoch in which the plans were last read."""
         self._plan: Plan | None = None
-        """The one that is under way."""
+        """The plan that is running or being cancelled."""
         self._advanced: tuple[int, Plan] | None = None
-        """Registry version and plan that were looked at last: they tell nothing new."""
+        """The registry version and plan last processed, to avoid processing them again."""
         self._busy = self._stopped = False
         self._retry: Timer | None = None
 
@@ -113,15 +104,15 @@ class Mover:
         is_mine = members.controller_id == self._broker_id and members.connected
         return is_mine and not self._stopped
 
-    # -- events ----------------------------------------------------------------------------
+    # -- events
 
     def follow(self, view: RegistryState, members: Membership) -> None:
-        """The registry, or who is there, has changed."""
+        """Continue after a change of the registry or its broker list."""
         self._view, self._members = view, members
         self.look()
 
     def look(self) -> None:
-        """See what can go on."""
+        """Record completed moves and start new ones, if this broker is the controller."""
         if self._busy or not self._is_active:
             return
         if self._epoch != self._members.controller_epoch:
@@ -130,32 +121,31 @@ class Mover:
             self._advance(self._plan)
 
     def stop(self) -> None:
-        """Decide nothing more."""
+        """Stop executing plans."""
         self._stopped = True
         if self._retry is not None:
             self._retry.cancel()
 
-    # -- what is asked; on a worker --------------------------------------------------------
+    # -- requests, run on a worker
 
     def apply(
         self, plan_id: str, max_bytes_per_second: int, under_way: Mapping[Key, Progress]
     ) -> Plan:
-        """Begin to carry a plan out, or change the speed of one that moves replicas. Waits.
+        """Start a plan, or change the copy rate of an active one. Blocks on the registry.
 
-        Args:
-            plan_id: which one.
-            max_bytes_per_second: how fast each broker fills new replicas.
-            under_way: what moves now: if it cannot go on, that is what another plan has to know.
+        `max_bytes_per_second` limits how fast each broker copies to new replicas. `active_moves` is
+        used to explain why another plan is blocking this one.
 
         Raises:
-            PlanMissing, PlanStale: there is none, or what it starts from has changed.
-            PlanRefused: it has ended, another one runs, a broker that is to take something is away
-                or has no room, or a topic cannot be moved (MV4).
+            PlanMissing: The plan does not exist.
+            PlanStale: The assignments have changed since the plan was created.
+            PlanRefused: The plan has ended, another plan is active, a target broker is down or
+                lacks disk space, or a topic cannot be moved.
         """
         registry = self._registry
         plan = self._kept(plan_id)
         if plan.state is not PlanState.MADE and plan.state not in UNDER_WAY:
-            raise PlanRefused(f"plan {plan_id} is {plan.state}", hint="make a new one")
+            raise PlanRefused(f"plan {plan_id} is {plan.state}", hint="create a new plan")
         if plan.state is PlanState.MADE:
             for other in registry.plans():
                 if other.state in UNDER_WAY:
@@ -172,16 +162,17 @@ class Mover:
         return running
 
     def cancel(self, plan_id: str) -> Plan:
-        """Take back what has not been moved; repeating it is no error. Waits.
+        """Cancel the unfinished moves of a plan. Idempotent. Blocks on the registry.
 
         Raises:
-            PlanMissing: there is no such plan.
-            PlanRefused: it is done.
+            PlanMissing: The plan does not exist.
+            PlanRefused: The plan is already done.
         """
         plan = self._kept(plan_id)
         if plan.state is PlanState.DONE:
             raise PlanRefused(
-                f"plan {plan_id} is done", hint="to take it back, make a plan the other way round"
+                f"plan {plan_id} is done",
+                hint="to undo it, create a plan that moves the replicas back",
             )
         after = {PlanState.MADE: PlanState.CANCELLED, PlanState.RUNNING: PlanState.CANCELLING}
         cancelled = msgspec.structs.replace(plan, state=after.get(plan.state, plan.state))
@@ -190,13 +181,13 @@ class Mover:
         return cancelled
 
     def reread(self) -> None:
-        """A plan was applied or cancelled: see what there is to do."""
+        """Reload the plans after one was applied or cancelled."""
         self._epoch = -1
         self.look()
 
     def _in_the_way(self, plan: Plan, under_way: Mapping[Key, Progress]) -> PlanRefused:
-        """What to tell another plan while this one is carried out, or cannot be."""
-        cause = f"plan {plan.plan_id} is {plan.state}, and one is carried out at a time"
+        """Return the error for starting another plan while `plan` is active."""
+        cause = f"plan {plan.plan_id} is {plan.state}, and only one plan can run at a time"
         hint = _SOONER[plan.state].format(plan.plan_id)
         view = self._registry.view()
         moves = by_state(plan.moves, view)
@@ -204,12 +195,12 @@ class Mover:
             progress = under_way.get((move.topic_uuid, move.partition))
             if progress is not None and progress.obstacle is not None:
                 obstacle = progress.obstacle.of_plan(plan.plan_id)
-                held = f"its move of {move.topic}-{move.partition} does not get on"
+                held = f"its move of {move.topic}-{move.partition} is stuck"
                 return PlanRefused(f"{cause}; {held}: {obstacle.cause}", hint=obstacle.hint)
         if plan.state is PlanState.RUNNING:
             waits_because = next_moves(moves, view, self._room, self._at_once)[1]
             if waits_because:
-                cause = f"{cause}; it waits with the next partition: {waits_because}"
+                cause = f"{cause}; its next move is waiting: {waits_because}"
         return PlanRefused(cause, hint=hint)
 
     def _kept(self, plan_id: str) -> Plan:
@@ -218,10 +209,10 @@ class Mover:
                 return plan
         raise unknown_plan(plan_id)
 
-    # -- what leaders say ------------------------------------------------------------------
+    # -- membership reports from leaders
 
     def _settle(self) -> bool:
-        """Write down members that leaders say are committed; False: there is nothing new (MV1)."""
+        """Write newly committed memberships to the registry. Return False if there are none."""
         news = self._mesh.news()
         if not news:
             return False
@@ -237,12 +228,12 @@ class Mover:
                 found.setdefault(topic_uuid, {})[number] = before, after
         if not found:
             return False
-        topic_uuid, rows = next(iter(found.items()))  # one topic at a time: the rest is seen again
+        topic_uuid, rows = next(iter(found.items()))  # one topic per write; the rest follow later
         self._reassign(topics[topic_uuid], rows)
         return True
 
     def _settled(self, topic: TopicInfo, number: int) -> Assignment | None:
-        """The assignment that follows from what the leader says; None: it says nothing yet."""
+        """Return the assignment that the leader reports as committed, or None."""
         if topic.state is not TopicState.ONLINE:
             return None
         leading = [
@@ -257,10 +248,10 @@ class Mover:
         generation = before.generation + (before.moving is not None)
         return Assignment(news.replicas, generation, directories=news.directories)
 
-    # -- the plan --------------------------------------------------------------------------
+    # -- the active plan
 
     def _advance(self, plan: Plan) -> None:
-        """Begin the next moves, or take back those under way; end the plan when none is left."""
+        """Start the next moves or cancel the active ones, and end the plan when none is left."""
         view = self._view
         if self._advanced == (view.version, plan):
             return
@@ -272,7 +263,7 @@ class Mover:
         changed = [move for move in moves[MoveState.MOVING] if self._is_other(move, aim)]
         begun, why_not = next_moves(moves, view, self._room, self._at_once)
         if why_not:
-            self._advanced = None  # room comes with an announcement, and with no other version
+            self._advanced = None  # disk space changes by gossip, without a new registry version
         if changed or begun:
             self._move(changed or begun, aim)
         elif not moves[MoveState.MOVING] and not moves[MoveState.WAITING]:
@@ -281,11 +272,11 @@ class Mover:
 
     def _is_other(self, move: Move, aim: Moving) -> bool:
         moving = self._view.topics[move.topic].partitions[move.partition].moving
-        assert moving is not None, "it moves"
+        assert moving is not None, "the partition is being moved"
         return msgspec.structs.replace(aim, target=moving.target) != moving
 
     def _move(self, moves: Sequence[Move], aim: Moving) -> None:
-        """Write the aim of those `moves` that are of the first one's topic."""
+        """Write the targets of those `moves` that belong to the first move's topic."""
         topic = self._view.topics[moves[0].topic]
         rows: Rows = {}
         for move in moves:
@@ -307,7 +298,7 @@ class Mover:
 
         self._change(lambda: self._registry.update_plan(plan), ended)
 
-    # -- the registry ----------------------------------------------------------------------
+    # -- the registry
 
     def _read_plans(self) -> None:
         def read(plans: Sequence[Plan] | None, _error: Exception | None) -> None:
@@ -332,7 +323,7 @@ class Mover:
     def _change(
         self, fn: Callable[[], R], on_done: Callable[[R | None, Exception | None], None]
     ) -> None:
-        """Run something on a worker, one at a time; go on with what is then there, or later."""
+        """Run one registry call on a worker, then poll again, after a delay if it failed."""
 
         def done(result: R | None, error: Exception | None) -> None:
             self._busy = False
@@ -342,8 +333,8 @@ class Mover:
             on_done(result, error)
             if error is None:
                 self.look()
-            elif not isinstance(error, NeedsCluster):  # a broker that stands alone has no plans
-                _log.debug("not written: %s", error)
+            elif not isinstance(error, NeedsCluster):  # a standalone broker has no plans
+                _log.debug("registry call failed, retrying: %s", error)
                 self._look_later()
 
         self._busy = True
@@ -352,7 +343,7 @@ class Mover:
     def _look_later(self) -> None:
         def look() -> None:
             self._retry = None
-            self._epoch = -1  # whatever could not be told was perhaps written
+            self._epoch = -1  # reload the plans, since the failed write may have been applied
             self.look()
 
         if self._retry is None and not self._stopped:
@@ -362,17 +353,20 @@ class Mover:
 def next_moves(
     moves: Mapping[MoveState, Sequence[Move]], view: RegistryState, room: MoveRoom, at_once: int
 ) -> tuple[Sequence[Move], str]:
-    """Moves that may begin now, and why the next one may not; empty: for nothing but its turn."""
+    """Return the moves that may start now, and the reason why the next one may not.
+
+    The reason is empty if only the `at_once` limit holds that move back.
+    """
     begun, shortage = room.next_moves(moves, at_once)
     for count, move in enumerate(begun):
-        refusal = _refusal(view.topics[move.topic])  # it may have been altered since the plan began
+        refusal = _refusal(view.topics[move.topic])  # settings may have changed since the start
         if refusal is not None:
             return begun[:count], f"{refusal}; {refusal.hint}"
     return begun, "" if shortage is None else f"{shortage}; {ROOM_HINT}"
 
 
 def _check_topics(plan: Plan, view: RegistryState) -> None:
-    """Refuse a plan that moves topics of weak settings. Raises PlanRefused."""
+    """Raise PlanRefused if the plan moves a topic that can lose acknowledged records."""
     for name in sorted({move.topic for move in plan.moves}):
         refusal = _refusal(view.topics[name])
         if refusal is not None:
@@ -380,37 +374,37 @@ def _check_topics(plan: Plan, view: RegistryState) -> None:
 
 
 def _refusal(topic: TopicInfo) -> PlanRefused | None:
-    """Why a topic is not moved; None: it may be (MV4)."""
+    """Return the reason why the topic's settings forbid a move, or None."""
     settings = settings_of(topic)
     if settings.in_memory:
         return PlanRefused(
-            f"topic {topic.name} has storage=memory, and what is in memory is not moved",
+            f"topic {topic.name} has storage=memory, and in-memory topics cannot be moved",
             hint="delete it, and create it again when the plan is done",
         )
     if settings.is_weak:
         policy = settings.log.flush_policy
         return PlanRefused(
-            f"topic {topic.name} has flush.policy={policy}: a power loss during the move could "
-            f"rewrite what was acknowledged",
-            hint=f"first: ringlog topic alter {topic.name} --config flush.policy=majority",
+            f"topic {topic.name} has flush.policy={policy}: a power loss during the "
+            "move could overwrite acknowledged records",
+            hint=f"first run ringlog topic alter {topic.name} --config flush.policy=majority",
         )
     return None
 
 
 def _check_takers(plan: Plan, members: Membership) -> None:
-    """Refuse a plan that gives something to who is not there. Raises PlanRefused."""
+    """Raise PlanRefused if the plan moves replicas to a broker that is not registered."""
     there = {broker.broker_id for broker in members.brokers}
     takers = {broker for move in plan.moves for broker in set(move.after) - set(move.before)}
     if away := sorted(takers - there):
         names = ", ".join(map(str, away))
         raise PlanRefused(
-            f"plan {plan.plan_id} gives replicas to broker {names}, which is not there",
-            hint="start it, or make another plan",
+            f"plan {plan.plan_id} moves replicas to broker {names}, which is down",
+            hint="start that broker, or create another plan",
         )
 
 
 def check_room(plan: Plan, room: MoveRoom) -> None:
-    """Refuse a plan that gives somebody more than there is room for. Raises PlanRefused."""
+    """Raise PlanRefused if a target broker lacks the disk space for its new replicas."""
     shortage = room.shortage(plan.moves)
     if shortage is not None:
-        raise PlanRefused(f"there is no room for the plan: {shortage}", hint=ROOM_HINT)
+        raise PlanRefused(f"not enough disk space for the plan: {shortage}", hint=ROOM_HINT)

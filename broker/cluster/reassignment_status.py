@@ -1,35 +1,22 @@
-"""Partitions that move to other brokers: how far each is, and why one does not get on.
+"""Report the progress of partition moves, and check that their targets have disk space.
 
-Owns that judgement. Must not know plans or requests, nor change anything. On the reactor thread.
+A stuck move is reported with a cause and a hint. The causes are checked in this order:
 
-    | what holds a move up                               | the way out                            |
-    |----------------------------------------------------|----------------------------------------|
-    | nobody leads the partition, and brokers are away   | they start, or it is recovered by hand |
-    | its leader cannot reach a broker that a step needs | that broker starts, or the plan ends   |
-    | the new replica does not serve, or has no space    | what that broker says                  |
-    | its leader cannot read what is to be copied        | what that broker says                  |
-    | anything else: it comes no nearer to its end       | more speed, or a look at that broker   |
+1. The partition has no leader.
+2. The leader cannot reach a broker that it needs. Only the leader's view counts, since it may be
+   cut off from a broker that all others can reach.
+3. The new replica has an error or a full disk.
+4. The leader cannot read the data to copy.
+5. The copy makes no progress for another reason.
 
-Invariants:
-    MU1 Who cannot be reached is what the leader says, who makes the steps: it may be cut off from
-        a broker that everybody else talks to.
+Space checks use the last gossiped figures. Log sizes are updated every
+`retention_check_interval_ms` and rounded up by at most an eighth. Free space is updated every
+`disk_check_interval_ms` and is at least 80% of the true value. Future writes are ignored, and
+brokers that share a disk each report all of its space.
 
-Whether there is room for replicas where a plan puts them.
-
-Owns the sum. Must not know how sizes and free space are announced (`broker.peers.replica_states`,
-`broker.replicas.disk_reports`), nor what follows where there is none
-(`broker.cluster.reassignment`).
-
-What is known is what brokers announced last: the size of a log once a round of retention
-(`retention_check_interval_ms`), rounded up by at most an eighth; free space once a measurement
-(`disk_check_interval_ms`), at least four fifths of it. What producers will write is not foreseen,
-and brokers that share a disk each announce all of its space.
-
-Invariants:
-    MR1 Moves begin in the order of the plan: where one has no room, those behind it wait too.
-    MR2 A replica that is being filled counts whole: what it holds by now is counted twice, which
-        ends with its move.
-    MR3 Who has announced nothing is taken to have room.
+Moves start in plan order, so one that lacks space also blocks those after it. A replica that is
+being copied counts at its full size, so its copied part counts twice until the move ends. A broker
+that has reported nothing is assumed to have space.
 """
 
 import re
@@ -48,42 +35,41 @@ from ringlog.registry.plan import Move, MoveState
 
 
 class Space(Protocol):
-    """What brokers have announced of their disks."""
+    """The disk space that brokers have gossiped."""
 
     def full(self) -> Mapping[int, ErrorInfo]:
-        """Broker id -> what it says of having no space."""
+        """Return the reported error of each full broker, by broker id."""
 
     def room_bytes(self, broker_id: int) -> int | None:
-        """What is free above the reserve; None: it never said."""
+        """Return a broker's free bytes above its reserve, or None if not reported."""
 
 
 class Obstacle(NamedTuple):
-    """Why a partition does not move on, and the next step."""
+    """The reason why a move is stuck, and a hint for the operator."""
 
     cause: str
     hint: str
 
     def __str__(self) -> str:
-        """For people."""
         return f"{self.cause}; {self.hint}"
 
     def of_plan(self, plan_id: str) -> "Obstacle":
-        """The same from who knows the plan: its commands can be pasted."""
+        """Return a copy with the plan id substituted into the hint's commands."""
         return self._replace(
             hint=re.sub(r"(cluster (?:apply|cancel)) PLAN", rf"\1 {plan_id}", self.hint)
         )
 
 
 class Progress(NamedTuple):
-    """Of one partition that moves."""
+    """The progress of one partition move."""
 
     percent: int
-    """How much of it the new replicas hold, as its leader says."""
+    """Percentage of the log that the new replicas have copied, according to the leader."""
     obstacle: Obstacle | None
 
 
 class MovesUnderWay:
-    """One per broker."""
+    """Derives the progress of active moves from gossip. Runs on the reactor thread."""
 
     def __init__(self, mesh: Mesh, space: Space, routing: Routing) -> None:
         self._mesh = mesh
@@ -91,7 +77,7 @@ class MovesUnderWay:
         self._routing = routing
 
     def look(self, view: RegistryState, members: Membership) -> dict[Key, Progress]:
-        """All that move now."""
+        """Return the progress of each active move, by (topic UUID, partition)."""
         found: dict[Key, Progress] = {}
         for topic in view.topics.values():
             moving = [n for n, row in enumerate(topic.partitions) if row.moving is not None]
@@ -113,7 +99,7 @@ class MovesUnderWay:
         members: Membership,
     ) -> Obstacle | None:
         row = topic.partitions[number]
-        assert row.moving is not None, "it moves"
+        assert row.moving is not None, "the partition is being moved"
         if leader.error is not None:
             away = [one for one in row.holders if not self._routing.is_alive(one, members)]
             way_out = _start_or_recover(topic, row, away) if away else leader.error.hint
@@ -122,12 +108,15 @@ class MovesUnderWay:
         news = None if word is None else word.news
         if news is not None and news.missing:
             missing = _brokers(news.missing)
-            # One that is cancelled and still needs it has no way back: a replica has left.
+            # A cancelled move that still needs this broker cannot roll back, because an old replica
+            # has already left.
             cancel = (
-                "" if row.moving.is_cancelled else ", or end the plan: ringlog cluster cancel PLAN"
+                ""
+                if row.moving.is_cancelled
+                else ", or cancel the plan: ringlog cluster cancel PLAN"
             )
             return Obstacle(
-                f"broker {leader.broker_id}, which leads it, cannot reach {missing}",
+                f"its leader, broker {leader.broker_id}, cannot reach {missing}",
                 f"start {missing}{cancel}",
             )
         full = self._space.full()
@@ -135,30 +124,31 @@ class MovesUnderWay:
             there = rows.get(broker)
             error = (there and there.error) or full.get(broker)
             if error is not None and broker != leader.broker_id:
-                cause = f"the new replica on broker {broker} is not filled: {error.cause}"
+                cause = f"the new replica on broker {broker} cannot copy the log: {error.cause}"
                 return Obstacle(cause, error.hint)
         if word is None or news is None or not news.is_still:
             return None
         if word.error is not None:
             return Obstacle(
-                f"broker {leader.broker_id}, which leads it, cannot read what it has to copy: "
+                f"its leader, broker {leader.broker_id}, cannot read the data to copy: "
                 f"{word.error.cause}",
                 word.error.hint,
             )
         return Obstacle(
-            "it has come no nearer to its end for a minute: producers write faster than it is "
-            "copied, or a broker that is to hold it takes nothing",
-            "ringlog cluster apply PLAN --max-bytes-per-second N gives it more speed; the logs "
-            f"of {_brokers(row.holders)} tell of slow disks",
+            "no progress for a minute: producers write faster than the log is copied, "
+            "or a target broker is not accepting data",
+            "raise the copy rate with ringlog cluster apply PLAN "
+            f"--max-bytes-per-second N, or check the logs of {_brokers(row.holders)} "
+            "for slow disks",
         )
 
 
 def _start_or_recover(topic: TopicInfo, row: Assignment, away: list[int]) -> str:
-    """What helps a partition that nobody leads because brokers are away."""
-    lost = f"ringlog cluster recover {topic.name} goes on from what is left"
+    """Return the hint for a partition that has no leader because brokers are down."""
+    lost = f"ringlog cluster recover {topic.name} continues from the remaining replicas"
     if len(row.replicas) == 1:
-        lost += f"; if nothing is, ringlog topic delete {topic.name} ends the move"
-    return f"start {_brokers(away)}; if what was there is lost for good, {lost}"
+        lost += f"; if there are none, ringlog topic delete {topic.name} ends the move"
+    return f"start {_brokers(away)}; if that data is permanently lost, {lost}"
 
 
 def _brokers(ids: list[int] | tuple[int, ...]) -> str:
@@ -171,29 +161,28 @@ def _percent(rows: Mapping[int, Holding]) -> int:
 
 
 class Shortage(NamedTuple):
-    """A broker that is to get more than it has room for."""
+    """A broker that lacks the disk space for the replicas moving to it."""
 
     broker_id: int
     needed_bytes: int
     free_bytes: int
 
     def __str__(self) -> str:
-        """For people."""
         return (
-            f"broker {self.broker_id} is to get {self.needed_bytes} bytes and has "
+            f"broker {self.broker_id} needs {self.needed_bytes} bytes and has "
             f"{self.free_bytes} free above its disk_reserve_bytes"
         )
 
 
 class MoveRoom:
-    """One per broker. Any thread: it looks single rows up."""
+    """Checks disk space for moves. Safe on any thread, because it only does single lookups."""
 
     def __init__(self, mesh: Mesh, space: Space) -> None:
         self._mesh = mesh
         self._space = space
 
     def shortage(self, moves: Iterable[Move]) -> Shortage | None:
-        """The first broker without room for all that `moves` put there; None: all have it."""
+        """Return the first broker that lacks the space for all of `moves`, or None."""
         needed: Counter[int] = Counter()
         for move in moves:
             for broker_id in set(move.after).difference(move.before):
@@ -207,9 +196,9 @@ class MoveRoom:
     def next_moves(
         self, moves: Mapping[MoveState, Sequence[Move]], at_once: int
     ) -> tuple[Sequence[Move], Shortage | None]:
-        """Those that may begin beside those that move, and why the one behind them may not (MR1).
+        """Return the waiting moves that may start now, and any shortage that blocks the next.
 
-        At most `at_once` move together; that another one waits for its turn is no shortage.
+        At most `at_once` moves run together. Reaching that limit is not a shortage.
         """
         moving = moves[MoveState.MOVING]
         waiting = moves[MoveState.WAITING][: max(0, at_once - len(moving))]
@@ -220,6 +209,6 @@ class MoveRoom:
         return waiting, None
 
     def _size_bytes(self, move: Move) -> int:
-        """Size of a partition's log, as its leader says; 0 while nobody leads."""
+        """Return the log size that the partition's leader reported, or 0 if it has no leader."""
         rows = self._mesh.rows_of(move.topic_uuid).get(move.partition, {})
         return max((row.size_bytes for row in list(rows.values())), default=0)

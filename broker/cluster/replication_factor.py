@@ -1,23 +1,12 @@
-"""How many replicas a topic gets, and what to know about that number.
+"""Choose and validate a topic's replication factor.
 
-Owns the choice and its texts. Must not know where replicas go (`registry.placement.assign`), nor
-what
-requests look like.
-
-| asked for  | settings               | replicas                                             |
-|------------|------------------------|------------------------------------------------------|
-| left out   | the defaults           | 3, or one on each known broker where fewer are;      |
-|            |                        | refused while fewer of them are there                |
-| left out   | weak (`topic_settings`)| 1: only that goes with them                          |
-| 1 or more  | any                    | as asked, or refused; `topic_settings` refuses weak  |
-
-Invariants:
-    RN1 A number that was asked for is taken or refused, never changed.
-    RN2 Only brokers that are registered count: every replica has to be made before a topic is
-        online, and that of a broker that is not there could not be.
-    RN3 Whoever leaves the number out never gets fewer replicas because brokers are away: nobody
-        would add them later. Known are brokers that are registered, and those that hold something.
-    RN4 Who cannot choose the number is not told to ask for another (`check_there`).
+- An explicit factor is used or rejected, never changed.
+- The default is 3, or the number of known brokers if that is lower. It is 1 for `storage=memory`
+  and for flush policies other than `majority`, which allow only one replica.
+- Replicas are assigned only to registered brokers, because a topic goes online only after all of
+  its replicas have been created.
+- Known brokers include those that are down but still have replicas. If too few are up for the
+  default, creation is rejected, since nothing would add the missing replicas later.
 """
 
 from collections.abc import Collection
@@ -32,17 +21,17 @@ DEFAULT_REPLICATION_FACTOR = 3
 SHOWN_BROKERS = 10
 
 MAX_REPLICATION_FACTOR = 1024
-"""As many as the registry's nodes name."""
+"""The most replicas that a registry entry can list."""
 
 
 def choose(asked: int, brokers: int, *, is_weak: bool, away: Collection[int] = ()) -> int:
-    """Replicas of each partition of a new topic in a cluster of `brokers` registered ones.
+    """Return the replication factor for a new topic, given `brokers` registered brokers.
 
-    `away` are the ids of those that hold something and are not registered.
+    `offline` holds the ids of unregistered brokers that still have replicas.
 
     Raises:
-        InvalidReplicationFactor: fewer than one was asked for, or more than can be, or the number
-            was left out and too few of the known brokers are there.
+        InvalidReplicationFactor: The requested factor is out of range, or too few brokers are up
+            for the default.
     """
     if asked == LEFT_OUT:
         usual = 1 if is_weak else usual_factor(brokers + len(away))
@@ -54,86 +43,91 @@ def choose(asked: int, brokers: int, *, is_weak: bool, away: Collection[int] = (
 
 
 def usual_factor(known: int) -> int:
-    """Replicas where the number is left out, with so many known brokers (RN3)."""
+    """Return the default replication factor for a cluster of `known` brokers."""
     return max(1, min(DEFAULT_REPLICATION_FACTOR, known))
 
 
 def check_there(factor: int, brokers: int, away: Collection[int]) -> None:
-    """Refuse a number that is given, of a topic that grows or that the broker makes by itself.
+    """Check that enough brokers are up for a factor that the client cannot choose.
+
+    This applies to added partitions and to topics that the broker creates itself, so the hint does
+    not suggest a lower factor.
 
     Raises:
-        InvalidReplicationFactor: too few brokers are there.
+        InvalidReplicationFactor: Too few brokers are up.
     """
     if factor > max(1, brokers):
         raise InvalidReplicationFactor(
-            f"{factor} replicas need {factor} brokers, and {brokers} "
-            f"{'is' if brokers == 1 else 'are'} there{_named(away)}",
-            hint=f"start {factor - brokers} more; ringlog cluster brokers shows who is there",
+            f"{factor} replicas need {factor} brokers, but only {brokers} "
+            f"{'is' if brokers == 1 else 'are'} up{_named(away)}",
+            hint=f"start {factor - brokers} more; ringlog cluster brokers shows which are up",
         )
 
 
 def _named(away: Collection[int]) -> str:
     named = ", ".join(map(str, sorted(away)[:SHOWN_BROKERS]))
     more = "" if len(away) <= SHOWN_BROKERS else f" and {len(away) - SHOWN_BROKERS} more"
-    return f" (away: {named}{more})" if away else ""
+    return f" (down: {named}{more})" if away else ""
 
 
 def _too_few_are_there(usual: int, brokers: int, away: Collection[int]) -> InvalidReplicationFactor:
     known = brokers + len(away)
     return InvalidReplicationFactor(
-        f"{usual} replicas are usual, and {brokers} of {known} known brokers "
-        f"{'is' if brokers == 1 else 'are'} there{_named(away)}",
-        hint=f"start them, or ask for fewer for good (--replication-factor {brokers})",
+        f"the default replication factor is {usual}, but only {brokers} of {known} "
+        f"known brokers {'is' if brokers == 1 else 'are'} up{_named(away)}",
+        hint="start the others, or accept permanently fewer replicas (--replication-factor "
+        f"{brokers})",
     )
 
 
 def check(asked: int, brokers: int) -> None:
-    """Refuse a number of replicas that cannot be made now.
+    """Check an explicitly requested replication factor.
 
     Raises:
-        InvalidReplicationFactor: naming it, how many can be, and the next step.
+        InvalidReplicationFactor: The factor is out of range or exceeds the number of brokers.
     """
-    cause = f"replication factor {asked} was asked for"
+    cause = f"replication factor {asked} was requested"
     most = max(1, min(brokers, MAX_REPLICATION_FACTOR))
     if asked < 1:
         raise InvalidReplicationFactor(
             f"{cause}; a topic has at least 1 replica",
-            hint=f"ask for 1 to {most}, or leave the replication factor out",
+            hint=f"use 1 to {most}, or omit the replication factor",
         )
     if asked > MAX_REPLICATION_FACTOR:
         raise InvalidReplicationFactor(
             f"{cause}; a partition has at most {MAX_REPLICATION_FACTOR} replicas",
-            hint=f"ask for 1 to {most}, or leave the replication factor out",
+            hint=f"use 1 to {most}, or omit the replication factor",
         )
     if asked > brokers:
         raise InvalidReplicationFactor(
-            f"{cause}; {brokers} broker{'s are' if brokers != 1 else ' is'} registered, and each "
-            f"replica needs a broker of its own",
-            hint=f"start {asked - brokers} more (ringlog cluster brokers shows who is there; one "
-            f"that is just starting takes a moment), or ask for 1 to {most}",
+            f"{cause}; {brokers} broker{'s are' if brokers != 1 else ' is'} registered, "
+            "and each replica needs its own broker",
+            hint=f"start {asked - brokers} more (ringlog cluster brokers shows which are up; "
+            f"a new broker takes a moment to register), or use 1 to {most}",
         )
 
 
 def check_alone(asked: int, broker_id: int) -> None:
-    """Refuse several replicas where there is no cluster. Raises InvalidReplicationFactor."""
+    """Raise InvalidReplicationFactor unless the factor suits a standalone broker."""
     if asked not in {LEFT_OUT, 1}:
         raise InvalidReplicationFactor(
-            f"replication factor {asked} was asked for; broker {broker_id} stands alone and holds "
-            f"1 replica",
-            hint="leave the replication factor out, or start a cluster",
+            f"replication factor {asked} was requested; broker {broker_id} is "
+            "standalone and supports only 1 replica",
+            hint="omit the replication factor, or start a cluster",
         )
 
 
 def fragility(topic: TopicInfo) -> str:
-    """What a number of replicas does not do though it looks so, a sentence; empty: nothing."""
+    """Return a warning if the topic has two replicas, which tolerate no failure, else ""."""
     if replication_factor_of(topic) != 2:
         return ""
     return (
-        f"topic {topic.name}: replication factor 2; with one of the two brokers lost nothing can "
-        f"be written to it, nor read if that one led; 3 replicas go on without one"
+        f"topic {topic.name}: replication factor 2; losing either broker stops writes, "
+        "and losing the leader also stops reads; 3 replicas tolerate the loss of one "
+        "broker"
     )
 
 
 def warnings_of(topic: TopicInfo) -> tuple[str, ...]:
-    """What works and should be known about a topic's settings and replicas, sentences."""
+    """Return the warnings about a topic's durability settings and replication factor."""
     return tuple(text for text in (weakness_of(topic), fragility(topic)) if text)

@@ -1,26 +1,20 @@
-"""Where a partition is served: what Metadata says, and where a request is sent instead.
+"""Determine partition leaders from the registry and gossip, for metadata and redirects.
 
-Owns the judgement over registry and announcements. Must not know requests.
+- A broker is named as leader only if it is reachable from here or is registered. It is always given
+  with its address, even if it has lost its ZooKeeper session.
+- If gossip and the local replica disagree, the higher epoch wins. If the local replica knows a
+  newer epoch but not its leader, the partition has no leader.
+- A sole replica counts as the leader while its broker is alive and reports no error.
+- Without a leader, the error lists the replicas and their conditions. The last known epoch is kept,
+  so that clients do not discard the response as stale.
+- A replica's own error is returned for the partition only if no other replica can lead.
+- The gossiped state of a disconnected broker is not shown, because it may be outdated.
+- A data directory that the assignment does not list is a learner that joined later.
+- A topic is reported as unknown only if the registry is available and the topic is not being
+  created. A producer drops its records for an unknown topic.
 
-Invariants:
-    RO1 A leader is named only if the broker that announced it can be reached from here, or the
-        registry says that it lives.
-    RO2 Where nobody leads, the answer says who holds the partition and why they do not serve.
-    RO3 A leader that is named has an address, also one that lost its session and nothing else.
-    RO4 An answer without a leader keeps the epoch last known, so that it is not taken for old.
-    RO5 A topic is denied only while the registry answers: it may have been made since, and a
-        client that believed in its absence would drop its records. Nor is one that is being made.
-    RO6 The only replica of a partition leads it as long as it lives and is not held back by an
-        error: nobody else can.
-    RO7 Of what brokers have announced and what the replica of this broker knows, the higher epoch
-        is believed. Where that replica knows of a newer epoch and not who leads it, nobody does.
-    RO8 The error of one replica is not that of the partition while another may still lead.
-    RO9 Of a replica to whose broker there is no link nothing is said but that: what it announced
-        may be long past.
-    RO10 A data directory that the assignment does not name came later, as a learner: in this
-        version nobody gives it a vote.
-    RO11 Who leads a topic's partitions is judged anew whenever any of the `Grounds` has changed,
-        and only then: crowds ask for the same topic, and to judge takes 5 us a partition.
+Leaders are cached per topic until one of the `LeaderInputs` changes, because many clients request
+the same topic and the computation takes about 5 microseconds per partition.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -53,15 +47,15 @@ NO_EPOCH = -1
 
 LEADING = "leading"
 FOLLOWING = "following"
-"""Conditions of replicas that are as they should be."""
+"""The conditions of healthy replicas. All condition labels appear in CLI and JSON output."""
 WAITING = "waiting"
-"""It would follow, if somebody led."""
+"""The condition of a healthy replica whose partition has no leader."""
 NO_LINK = "no link"
 NO_VOTE = "learner, does not vote"
 
 
 class Leader(NamedTuple):
-    """Who leads a partition: `broker_id` NOBODY with an `error` that says why."""
+    """A partition's leader. Without one, `broker_id` is NOBODY and `error` gives the reason."""
 
     broker_id: int
     leader_epoch: int
@@ -69,43 +63,44 @@ class Leader(NamedTuple):
 
 
 class Replica(Protocol):
-    """The place of a partition on this broker."""
+    """A partition's replica on this broker."""
 
     @property
     def known_leader(self) -> tuple[str | None, int] | None:
-        """(directory UUID of the leader, if known; its epoch); None: no replica is open."""
+        """The leader's directory UUID (or None) and epoch. None if the replica is not open."""
 
 
 class Grounds(NamedTuple):
-    """Everything that decides who leads the partitions of a topic (RO11), to be compared."""
+    """Everything that determines a topic's leaders. Used to validate the cached result."""
 
     topic: TopicInfo
     members: Membership
     acquaintances: tuple[BrokerInfo, ...]
     linked: tuple[bool, ...]
-    """Of each acquaintance and each member: whether it is."""
+    """Whether each known broker, and then each registered broker, is connected."""
     rows_version: int
     replicas: tuple[tuple[str | None, int] | None, ...]
-    """What the replicas on this broker know."""
+    """The leader and epoch according to each local replica."""
 
 
 class Routing:
-    """One per broker, on the reactor thread."""
+    """This broker's view of the leaders and the controller. Runs on the reactor thread."""
 
     def __init__(self, registry: Registry, mesh: Mesh, broker_id: int) -> None:
         self._registry = registry
         self._mesh = mesh
         self._broker_id = broker_id
         self.is_full: Callable[[int], bool] = lambda _: False
-        """Whether a broker has announced that it has no space (`broker.cluster.member` sets it)."""
+        """Returns True if the given broker reports a full disk. Set by `Cluster`."""
         self.acquaintances: Mapping[int, BrokerInfo] = {}
-        """Who is registered, or was and still holds something (`broker.cluster.member` sets it)."""
+        """The brokers that are registered, or once were and still have replicas. Set by `Cluster`.
+        """
         self.replicas_of: Callable[[bytes], Mapping[int, Replica]] = lambda _topic_uuid: {}
-        """Replicas of a topic on this broker, by partition (`broker.cluster.member` sets it)."""
+        """Returns the local replicas of a topic UUID, by partition. Set by `Cluster`."""
         self._judged: Kept[Grounds, Sequence[Leader]] = Kept()
 
     def brokers(self) -> list[BrokerInfo]:
-        """Whom clients may be sent to: who is registered, or can be reached without being so."""
+        """Return the brokers that clients may use: those that are registered or connected."""
         return self._reachable(self._registry.membership())
 
     def _reachable(self, members: Membership) -> list[BrokerInfo]:
@@ -118,7 +113,7 @@ class Routing:
         return [broker for _, broker in sorted({**listed, **reached}.items())]
 
     def leaders(self, topic: TopicInfo) -> Sequence[Leader]:
-        """The leader of each partition, by number, without those that are still created."""
+        """Return the leader of each partition, in order, except those still being created."""
         members = self._registry.membership()
         grounds = self._grounds(topic, members)
         return self._judged.get(topic.name, grounds, lambda: self._judge(topic, members))
@@ -145,7 +140,7 @@ class Routing:
         ]
 
     def conditions(self, topic: TopicInfo, number: int, leader: int) -> tuple[str, ...]:
-        """What each replica of a partition is doing, as told here; `leader` is who leads it."""
+        """Return the condition label of each replica of a partition led by broker `leader`."""
         rows = self._mesh.rows_of(topic.topic_uuid).get(number, {})
         members = self._registry.membership()
         return tuple(
@@ -154,7 +149,7 @@ class Routing:
         )
 
     def has_vote(self, topic: TopicInfo, number: int, broker_id: int) -> bool:
-        """Whether a replica counts for a majority, as far as its broker is known (RO10)."""
+        """Return False if the broker is known to have a new data directory that cannot vote yet."""
         return self._has_vote(topic, number, broker_id, self._registry.membership())
 
     def _has_vote(self, topic: TopicInfo, number: int, broker_id: int, members: Membership) -> bool:
@@ -166,7 +161,7 @@ class Routing:
         return directory in row.directories
 
     def is_replaced(self, key: TopicPartition, directory: str) -> bool:
-        """Whether the broker that held a partition in a data directory has another one now."""
+        """Return True if the broker assigned with this directory UUID now has a different one."""
         topic = self._registry.view().topics.get(key.topic)
         if topic is None or key.partition >= len(topic.partitions):
             return False
@@ -176,19 +171,19 @@ class Routing:
         return broker is not None and broker.directory_id not in {"", directory}
 
     def elsewhere(self, name: str, topic_uuid: bytes, partition: int) -> BrokerError:
-        """The answer to a request for a partition that is not served by this broker."""
+        """Return the error, possibly a redirect, for a partition that this broker does not lead."""
         topic = self._registry.view().topics.get(name)
         if topic is None or topic.state is not TopicState.ONLINE:
             return self.unknown(name)
         if topic_uuid and topic_uuid != topic.topic_uuid:
             return StaleTopic(
-                f"topic {name!r} was deleted and made again", hint="look the topic up again"
+                f"topic {name!r} was deleted and recreated", hint="refresh the topic's metadata"
             )
         count = sum(not row.creating for row in topic.partitions)
         if not 0 <= partition < count:
             return UnknownPartition(
                 f"topic {name!r} has partitions 0 to {count - 1}, not {partition}",
-                hint="look the topic up again",
+                hint="refresh the topic's metadata",
             )
         rows = self._mesh.rows_of(topic.topic_uuid).get(partition, {})
         members = self._registry.membership()
@@ -203,25 +198,27 @@ class Routing:
         endpoint = self._endpoint(leader.broker_id, members)
         return NotLeader(
             f"partition {name}-{partition} is led by broker {leader.broker_id} at {endpoint}",
-            hint="ask there; clients of ringlog do so by themselves",
+            hint="send the request to that broker; ringlog clients do so automatically",
             broker_id=leader.broker_id,
             endpoint=endpoint,
             leader_epoch=leader.leader_epoch,
         )
 
     def unknown(self, name: str) -> BrokerError:
-        """The answer about a name that no online topic has, as far as this broker knows (RO5)."""
+        """Return the error for a topic that is not online, as far as this broker knows."""
         members = self._registry.membership()
         if members.connected:
             topic = self._registry.view().topics.get(name)
             if topic is None:
                 return unknown_topic(name)
             if topic.state is TopicState.DELETING:
-                return UnknownTopic(f"topic {name!r} is being deleted", hint="make it anew then")
-            hint = "if it stays so, ringlog cluster status names the brokers that are away"
+                return UnknownTopic(
+                    f"topic {name!r} is being deleted", hint="create it again once it is gone"
+                )
+            hint = "if this persists, ringlog cluster status shows which brokers are down"
             if not topic.is_internal:
-                hint += f", and ringlog topic delete {name} gives it up"
-            return LeaderNotAvailable(f"topic {name!r} is still being made", hint=hint)
+                hint += f", and ringlog topic delete {name} cancels the creation"
+            return LeaderNotAvailable(f"topic {name!r} is still being created", hint=hint)
         return RegistryUnavailable(
             f"topic {name!r} is not known to broker {self._broker_id}, which cannot look it up: "
             f"{members.trouble}",
@@ -229,7 +226,7 @@ class Routing:
         )
 
     def administration(self) -> BrokerError | None:
-        """Why topics cannot be changed through this broker; None: they can."""
+        """Return the reason why this broker cannot act as controller, or None if it can."""
         members = self._registry.membership()
         if not members.connected:
             kind = RegistryLost if members.is_lost else RegistryUnavailable
@@ -239,21 +236,21 @@ class Routing:
         endpoint = self._endpoint(members.controller_id, members)
         if members.controller_id == NOBODY:
             return NotController(
-                "the cluster has no controller at this moment", hint="try again in a moment"
+                "the cluster currently has no controller", hint="try again in a moment"
             )
         return NotController(
-            f"broker {members.controller_id} at {endpoint} administers the cluster",
-            hint="ask there; clients of ringlog do so by themselves",
+            f"broker {members.controller_id} at {endpoint} is the controller",
+            hint="send the request to that broker; ringlog clients do so automatically",
             broker_id=members.controller_id,
             endpoint=endpoint,
         )
 
     def is_linked(self, broker_id: int) -> bool:
-        """Whether what a broker announces reaches this one."""
+        """Return True for this broker and for brokers with a gossip connection to it."""
         return broker_id == self._broker_id or self._mesh.is_connected(broker_id)
 
     def is_alive(self, broker_id: int, members: Membership) -> bool:
-        """Whether a broker can be reached from here, or a registry that answers lists it."""
+        """Return True if the broker is connected, or is listed by an available registry."""
         if self.is_linked(broker_id):
             return True
         return members.connected and any(row.broker_id == broker_id for row in members.brokers)
@@ -291,14 +288,14 @@ class Routing:
         if len(errors) == len(replicas):
             return Leader(NOBODY, last_epoch, error_from(errors[0]))
         if len(replicas) == 1 and words and _is_coming(words[0]):
-            # Nobody else can lead it; its word is on the way (RO6).
+            # A sole replica is about to lead, even though its gossip does not say so yet.
             return Leader(replicas[0], last_epoch)
         return Leader(NOBODY, last_epoch, self._nobody_leads(topic, number, rows, members))
 
     def _broker_of(
         self, topic: TopicInfo, number: int, directory: str | None, members: Membership
     ) -> int:
-        """The broker that can be reached and has a data directory; NOBODY: none is known."""
+        """Return the id of the live broker with this directory UUID, or NOBODY."""
         if not directory:
             return NOBODY
         row = topic.partitions[number]
@@ -308,7 +305,7 @@ class Routing:
         return broker if self.is_alive(broker, members) else NOBODY
 
     def _known(self, members: Membership) -> dict[int, BrokerInfo]:
-        """Who is registered, and who was and still holds something, by id."""
+        """Return the brokers that are registered, or once were and still have replicas, by id."""
         listed = {broker.broker_id: broker for broker in members.brokers}
         return {**self.acquaintances, **listed}
 
@@ -325,11 +322,13 @@ class Routing:
             for broker, condition in zip(replicas, conditions, strict=True)
         )
         if full := [one for one in replicas if self.is_linked(one) and self.is_full(one)]:
-            told += f"; {no_space_on(full)}"  # a vote has to be stored
-        back = "that broker is back" if len(replicas) == 1 else "a majority of them can vote"
+            told += f"; {no_space_on(full)}"  # voting needs disk space
+        back = (
+            "that broker is back" if len(replicas) == 1 else "a majority of the replicas can vote"
+        )
         return LeaderNotAvailable(
-            f"nobody leads partition {topic.name}-{number}; it is held by {told}",
-            hint=f"it serves again when {back}; ringlog cluster status shows all",
+            f"partition {topic.name}-{number} has no leader; its replicas are on {told}",
+            hint=f"it is available again when {back}; see ringlog cluster status",
         )
 
     def _condition(

@@ -1,44 +1,28 @@
-"""This broker's share of the topics: from what the registry says to directories that are served.
+"""Create, open and remove this broker's replicas as the registry dictates.
 
-Owns the life of a topic on one broker. Must not know who decides that a topic exists
-(`broker.cluster.controller`), requests, or what is in a log.
+| Registry state          | Action                                  | Gossiped state           |
+|-------------------------|-----------------------------------------|--------------------------|
+| creating                | create the directories durably          | READY or FAILED          |
+| online                  | open and serve the replicas             | LEADING, FOLLOWING, DOWN |
+| online, new partition   | create its directory durably            | READY or FAILED          |
+| online, moved elsewhere | close the replica and drop its log      | none                     |
+| deleting                | close, rename and remove the replicas   | GONE                     |
+| absent after GONE       | forget the topic                        | none                     |
+| absent otherwise        | keep serving                            | unchanged                |
 
-What is done here when the registry says so, for the partitions assigned to this broker:
-
-    | registry        | nothing here yet         | directories here         | then announced   |
-    |-----------------|--------------------------|--------------------------|------------------|
-    | creating        | make them, durably       | wait                     | READY or FAILED  |
-    | online          | open them                | serve those led here     | LEADING,         |
-    |                 |                          |                          | FOLLOWING, DOWN  |
-    | online, a new   | make it, durably         | wait                     | READY or FAILED  |
-    |   partition     |                          |                          |                  |
-    | online, others  | nothing                  | end waits, drop the log  | nothing          |
-    |   hold it now   |                          |                          |                  |
-    | deleting        | put aside what is there  | end waits, put them aside| GONE             |
-    | gone after GONE | nothing                  | forget the topic         | nothing          |
-    | gone otherwise  | nothing                  | go on as it was          | as it was        |
-
-Invariants:
-    HO1 A partition is served only while the registry holds it as online.
-    HO2 What is announced is durable.
-    HO3 One step at a time of all topics that have had a name, for their directories have it too,
-        and one half made does not say whose it is; the next step looks at the registry anew.
-    HO4 A directory is put aside only because the registry said `deleting` for that UUID. That a
-        topic is missing from the registry is no reason.
-        A single partition leaves only because a newer assignment than its log knows names others:
-        that is written once its removal is committed (`broker.cluster.reassignment`).
-    HO5 Settings that this version cannot read cost that topic alone: it is not opened, or goes
-        on with those it had.
-
-Partitions that go from this broker: their topic is deleted, or others hold them now.
-
-Owns the order of letting go. Must not know why somebody goes (`broker.cluster.topic_lifecycle`).
-
-Invariants:
-    DE1 Nobody uses a partition any more when its files are touched.
-    DE2 A replica whose log knows a newer assignment than the registry stays where it is.
-    DE3 Without space a departure is tried again later; any other failure of a disk ends the broker,
-        but for damage, which costs nothing here.
+- A partition is served only once the registry has it online.
+- A state is gossiped only after it is durable.
+- Topics with the same name share directory names, and a half-created directory does not identify
+  its topic. They therefore run one step at a time, each based on the latest registry state.
+- A topic's directories are removed only if the registry says `deleting` for that UUID, never
+  because the topic is missing from the registry.
+- A single replica is removed only if an assignment at least as new as its log excludes this broker.
+  The controller writes that assignment after the removal has committed in Raft.
+- A partition is closed and idle before its files are touched.
+- A removal that fails on a full disk is retried, and damage leaves the files in place. Any other
+  disk failure stops the broker.
+- Settings that this version cannot parse affect only their topic, which is not opened or keeps its
+  previous settings.
 """
 
 import logging
@@ -67,7 +51,7 @@ _log = logging.getLogger(__name__)
 
 
 class Departures:
-    """Of one broker, on the reactor thread."""
+    """Removes the replicas of deleted topics and moved partitions. Runs on the reactor thread."""
 
     def __init__(self, shell: Shell, partitions: Partitions, announcer: Mesh) -> None:
         self._shell = shell
@@ -75,7 +59,7 @@ class Departures:
         self._announcer = announcer
 
     def leave(self, share: TopicShare, numbers: Sequence[int], on_done: Callable[[], None]) -> None:
-        """Drop the logs of partitions that others hold now; without space they stay leftovers."""
+        """Drop the logs of partitions that moved away. On a full disk they remain as leftovers."""
         topic, config = share.topic, share.hosted.settings.log
         slots = [share.slots.pop(number) for number in numbers if number in share.slots]
         share.hosted.slots = {n: s for n, s in share.hosted.slots.items() if n in share.slots}
@@ -97,32 +81,36 @@ class Departures:
                 for number in numbers:
                     self._announcer.release(topic.topic_uuid, number)
                 told = ", ".join(map(str, numbers))
-                _log.info("topic %s: others hold its partitions %s now", topic.name, told)
+                _log.info("topic %s: partitions %s moved to other brokers", topic.name, told)
                 on_done()
 
         error = LeaderNotAvailable(
-            f"the replica of topic {topic.name} on this broker went to another one",
-            hint="look the topic up again; clients of ringlog do so by themselves",
+            f"this broker's replica of topic {topic.name} moved to another broker",
+            hint="refresh the topic's metadata; ringlog clients do so automatically",
         )
         self._partitions.drop(slots, error, lambda: run_in_slices(self._shell, rows, leave, left))
 
     def _leave_files(self, identity: PartitionIdentity, config: LogConfig, generation: int) -> None:
-        """On a worker: drop one log, unless it is damaged or knows better (DE2)."""
+        """Drop one log, unless it is damaged or has a newer assignment. Runs on a worker."""
         key = identity.topic_partition
         try:
             has_left = self._partitions.files.leave(identity, config, generation)
         except DAMAGE as error:
-            _log.warning("partition %s is held by others now; its files stay: %s", key, error)
+            _log.warning(
+                "partition %s moved to other brokers, but its files could not be removed: %s",
+                key,
+                error,
+            )
             return
         if not has_left:
             _log.error(
-                "partition %s knows a newer assignment than the registry, which does not name "
-                "this broker: its files stay",
+                "partition %s is not assigned to this broker, but its log has a newer "
+                "assignment than the registry: keeping its files",
                 key,
             )
 
     def put_aside(self, share: TopicShare, on_done: Callable[[], None]) -> None:
-        """Put everything of a deleted topic aside, and say so; `share.gone` tells whether it is."""
+        """Remove a deleted topic's replicas and gossip GONE. Sets the topic's `gone` on success."""
         topic, files = share.topic, self._partitions.files
         in_memory = share.hosted.settings.in_memory
         numbers = sorted({*share.numbers(), *share.slots, *share.leftovers, *share.left})
@@ -152,7 +140,7 @@ class Departures:
         self._partitions.drop(list(share.slots.values()), error, lambda: for_each(put_aside, done))
 
     def forget(self, share: TopicShare) -> None:
-        """A topic was deleted: what replicas had promised that left this broker goes as well."""
+        """Remove the Raft state that a deleted topic's former replicas left on this broker."""
         files = self._partitions.files
         identities = [share.identity(number) for number in range(len(share.topic.partitions))]
         self._shell.run(lambda: files.forget_left(identities), _note_removal)
@@ -170,11 +158,13 @@ class Departures:
 
 def _note_removal(_result: object, error: Exception | None) -> None:
     if error is not None:
-        _log.warning("a deleted partition's files are still there; a start removes them: %s", error)
+        _log.warning(
+            "could not remove a deleted partition's files; the next start removes them: %s", error
+        )
 
 
 class Hosting:
-    """One per broker, on the reactor thread."""
+    """Keeps this broker's replicas in line with the registry. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -185,15 +175,7 @@ class Hosting:
         broker_id: int,
         voter: str,
     ) -> None:
-        """Host nothing yet.
-
-        Args:
-            shell: workers and timers.
-            partitions: opens, serves and closes.
-            announcer: hears what is held.
-            broker_id: this broker.
-            voter: UUID of its data directory.
-        """
+        """`voter` is the UUID of this broker's data directory."""
         self._shell = shell
         self._partitions = partitions
         self._announcer = announcer
@@ -203,10 +185,10 @@ class Hosting:
         self._seen: dict[bytes, tuple[int, TopicState]] = {}
         self._shares: dict[bytes, TopicShare] = {}
         self._names: dict[str, bytes] = {}
-        """UUID of the topic that has, or last had, directories under a name here."""
+        """For each topic name, the UUID of the topic that has or last had directories here."""
         self._stepping: set[str] = set()
         self._waiting: dict[str, dict[bytes, TopicShare]] = {}
-        """By name: whose step comes when that of another topic has ended."""
+        """For each name, the topics that wait for another topic of that name to finish a step."""
         self._departures = Departures(shell, partitions, announcer)
         self._busy = 0
         self._start_failure: Exception | None = None
@@ -215,10 +197,10 @@ class Hosting:
         partitions.on_status = self._on_status
         partitions.on_news = self._on_news
 
-    # -- life ------------------------------------------------------------------------------
+    # -- start, stop and registry changes
 
     def start(self, view: RegistryState, on_done: Callable[[Exception | None], None]) -> None:
-        """Open what the registry names and finish what a stop cut short."""
+        """Open the assigned partitions, and finish any work that a shutdown interrupted."""
         self._begin()
         files = self._partitions.files
 
@@ -229,8 +211,8 @@ class Hosting:
         def named(strangers: list[str] | None, error: Exception | None) -> None:
             for name in self._take_leftovers(strangers or ()):
                 _log.warning(
-                    "%s holds a partition that the registry does not list: it is left alone, and "
-                    "nobody reads it; put the registry back, or move the directory away",
+                    "%s holds a partition that the registry does not list, so it is "
+                    "ignored; restore the registry, or move the directory away",
                     name,
                 )
             self._start_failure = self._start_failure or error
@@ -242,7 +224,7 @@ class Hosting:
         self._idle = lambda: on_done(self._start_failure)
 
     def when_idle(self, callback: Callable[[], None]) -> None:
-        """Begin nothing more, and call back once nothing is under way, perhaps at once."""
+        """Start no new work, and call `callback` once running work ends, possibly immediately."""
         self._stopping = True
         self._partitions.open_no_more()
 
@@ -255,7 +237,7 @@ class Hosting:
         self._end()
 
     def _take_opened(self) -> None:
-        """A start was cut short: what is open by now is closed like all the others."""
+        """Register the partitions opened by an interrupted startup, so that they close cleanly."""
         for share in self._shares.values():
             name = share.topic.name
             is_online = share.topic.state is TopicState.ONLINE and not share.gone
@@ -264,9 +246,9 @@ class Hosting:
                 self._partitions.topics[name] = share.hosted
 
     def follow(self, view: RegistryState) -> None:
-        """Do what a change of the registry asks of this broker."""
+        """Apply a new registry state to the local replicas."""
         self._view = view
-        # Puts aside first: a name is free only after that.
+        # Handle deletions first, because they free topic names for reuse.
         for row in view.deleted.values():
             if self._broker_id in row.pending:
                 self._look(row.topic)
@@ -277,7 +259,7 @@ class Hosting:
             self._vanished(topic_uuid)
 
     def retry(self, topic_uuid: bytes) -> None:
-        """Make again what could not be made."""
+        """Retry creating the partitions of an online topic that failed earlier."""
         share = self._shares.get(topic_uuid)
         if share is not None and share.failed and share.topic.state is TopicState.ONLINE:
             for number in share.failed:
@@ -286,7 +268,7 @@ class Hosting:
             self._step(share)
 
     def _known(self, view: RegistryState) -> frozenset[str]:
-        """Names of directories that may be here."""
+        """Return the names of the partition directories that are expected on this broker."""
         pending = [row.topic for row in view.deleted.values() if self._broker_id in row.pending]
         return frozenset(
             str(TopicPartition(topic.name, number))
@@ -296,7 +278,7 @@ class Hosting:
         )
 
     def _take_leftovers(self, strangers: Iterable[str]) -> list[str]:
-        """Leave partitions that went to others meanwhile; returns the rest of the names."""
+        """Remove the directories of partitions that moved away, and return the other names."""
         left = set(strangers)
         for topic in self._view.topics.values() if left else ():
             numbers = [
@@ -311,7 +293,7 @@ class Hosting:
                 left.difference_update(str(TopicPartition(topic.name, n)) for n in numbers)
         return sorted(left)
 
-    # -- one topic -------------------------------------------------------------------------
+    # -- one topic
 
     def _look(self, topic: TopicInfo) -> None:
         seen = (topic.version, topic.state)
@@ -341,14 +323,16 @@ class Hosting:
             settings = settings_of(share.topic)
         except BrokerError as error:
             share.unreadable = error
-            _log.error("topic %s has settings of no use here: %s", share.topic.name, error)
+            _log.error(
+                "topic %s has settings that this broker cannot use: %s", share.topic.name, error
+            )
             return
         share.unreadable = None
         if not share.slots:
             share.hosted.settings = settings
 
     def _vanished(self, topic_uuid: bytes) -> None:
-        """The registry does not list it; while it is pending there, it stays seen."""
+        """Handle a topic that the registry no longer lists, unless its deletion is pending here."""
         row = self._view.deleted.get(topic_uuid.hex())
         if row is not None and self._broker_id in row.pending:
             return
@@ -362,13 +346,13 @@ class Hosting:
         elif not share.busy and not share.is_missed:
             share.is_missed = True
             _log.error(
-                "topic %s is here and the registry does not list it: its partitions go on being "
-                "served, nothing is removed",
+                "topic %s exists on this broker but not in the registry: its "
+                "partitions are still served, and nothing is removed",
                 share.topic.name,
             )
 
     def _step(self, share: TopicShare) -> None:
-        """Do the next thing for a topic, or have it wait for its namesakes (HO3)."""
+        """Take a topic's next step, or queue it after another topic with the same name."""
         if share.busy or self._stopping or share.gone:
             return
         is_deleting = share.topic.state is TopicState.DELETING
@@ -390,7 +374,7 @@ class Hosting:
                 self._serve(share)
 
     def _is_name_free(self, share: TopicShare) -> bool:
-        """Whether no other topic's directories stand in the way; theirs are put aside first."""
+        """Claim the topic's name, or return False if another topic's directories still use it."""
         name, topic_uuid = share.topic.name, share.topic.topic_uuid
         other = self._shares.get(self._names.get(name, topic_uuid))
         if other is not None and other is not share and not other.gone:
@@ -398,7 +382,7 @@ class Hosting:
         self._names[name] = topic_uuid
         return True
 
-    # -- opening ---------------------------------------------------------------------------
+    # -- opening
 
     def _open(self, share: TopicShare, numbers: Sequence[int]) -> None:
         made = [n for n in numbers if share.is_creating(n)]
@@ -427,7 +411,7 @@ class Hosting:
             )
 
     def _drop_failed(self, share: TopicShare, made: Iterable[int]) -> None:
-        """Let go of what could not be made: the next attempt opens the directory again."""
+        """Release the slots that could not be created, so that a retry reopens them."""
         failed = [share.slots[n] for n in made if share.slots[n].failure is not None]
         for slot in failed:
             number = slot.identity.partition
@@ -441,11 +425,11 @@ class Hosting:
         reason = failed[0].failure if failed else None
         self._partitions.drop(
             failed,
-            reason or broker_error(UnknownTopic(f"{share.topic.name} is not made")),
+            reason or broker_error(UnknownTopic(f"topic {share.topic.name} could not be created")),
             lambda: self._release(share),
         )
 
-    # -- serving ---------------------------------------------------------------------------
+    # -- serving
 
     def _serve(self, share: TopicShare) -> None:
         topic, hosted = share.topic, share.hosted
@@ -460,7 +444,7 @@ class Hosting:
         self._announce(share)
 
     def _begin_elections(self, numbers: Iterable[int], slots: Mapping[int, Slot]) -> None:
-        """All replicas are there: those that are to be led here need not wait for a timeout."""
+        """Start elections for newly served partitions. Preferred leaders campaign immediately."""
         for number in sorted(numbers):
             slot = slots[number]
             if slot.partition is not None:
@@ -484,13 +468,13 @@ class Hosting:
                 slot.partition.alter(settings)
 
     def _on_status(self, name: str) -> None:
-        """A partition was damaged, or opened late."""
+        """Gossip a topic's replica states after a partition was damaged or opened late."""
         share = self._shares.get(self._names.get(name, b""))
         if share is not None and not share.busy and not share.gone:
             self._announce(share)
 
     def _on_news(self, partition: Partition) -> None:
-        """There may be another thing to say of a partition."""
+        """Gossip the state of a partition that may have changed."""
         share = self._shares.get(partition.topic_uuid)
         number = partition.key.partition
         slot = share.hosted.slots.get(number) if share is not None else None
@@ -504,7 +488,7 @@ class Hosting:
         self._announcer.hold(share.row(number, slot, loss))
 
     def slots_of(self, topic_uuid: bytes) -> Mapping[int, Slot]:
-        """The partitions of a topic that are served here, by number."""
+        """Return the served replicas of a topic, by partition number."""
         share = self._shares.get(topic_uuid)
         return {} if share is None else share.hosted.slots
 
@@ -519,10 +503,10 @@ class Hosting:
         if weak:
             _log.warning("%s", weak)
 
-    # -- letting go ------------------------------------------------------------------------
+    # -- removal
 
     def _leave(self, share: TopicShare, numbers: Sequence[int]) -> None:
-        """Drop replicas that are no members any more (HO4)."""
+        """Remove the replicas that are no longer assigned to this broker."""
         self._occupy(share)
         self._departures.leave(share, numbers, lambda: self._release(share))
 
@@ -530,7 +514,7 @@ class Hosting:
         self._occupy(share)
         self._departures.put_aside(share, lambda: self._release(share))
 
-    # -- being busy ------------------------------------------------------------------------
+    # -- tracking running steps
 
     def _occupy(self, share: TopicShare) -> None:
         share.busy = True
@@ -538,7 +522,7 @@ class Hosting:
         self._begin()
 
     def _release(self, share: TopicShare) -> None:
-        """End a step; whoever waits for the name comes next, deleted topics first."""
+        """Finish a step, then advance all topics with that name, deleted topics first."""
         share.busy = False
         self._stepping.discard(share.topic.name)
         waiting = self._waiting.pop(share.topic.name, {})
@@ -560,20 +544,20 @@ class Hosting:
 
 
 def settings_of(topic: TopicInfo) -> TopicSettings:
-    """Settings in force for a topic of the registry."""
+    """Return a topic's effective settings."""
     return parse_settings(topic.config, replication_factor=replication_factor_of(topic))
 
 
 def weakness_of(topic: TopicInfo) -> str:
-    """What a topic's settings promise less than the defaults, a sentence; empty: nothing."""
+    """Return a warning if the topic's settings are invalid or reduce durability, else ""."""
     try:
         return weakness(topic.name, settings_of(topic))
     except BrokerError as error:
-        return f"topic {topic.name} has settings of no use here: {error.cause}"
+        return f"topic {topic.name} has settings that this broker cannot use: {error.cause}"
 
 
 def replication_factor_of(topic: TopicInfo) -> int:
-    """Replicas of each of its partitions."""
+    """Return the number of replicas per partition."""
     return len(topic.partitions[0].replicas)
 
 

@@ -1,27 +1,10 @@
-"""InitProducerId and DescribeBroker: what is asked of a broker as such.
+"""Handlers for Versions, InitProducerId and DescribeBroker.
 
-Owns the two handlers. Must not know topics beyond their counts.
+None of these requests writes anything, so they work on a full disk or with damaged partitions.
 
-Invariants:
-    BH1 Neither request changes anything that is stored, so both are answered while the disk is
-        full or a partition damaged.
-
-Producer ids: 43 random bits of this start of the broker and a 20-bit counter.
-
-Owns how they are put together. Must not know registry or files: nothing is stored, so a wiped
-or mirrored broker repeats no id (the chance that two starts draw the same 43 bits is 1 in
-8.8e12).
-
-Invariants:
-    I1  An allocator gives no id twice; when the counter is used up it draws new random bits.
-    I2  Ids are positive and fit 63 bits.
-
-The Versions request: the first one on a connection, answered by the shell itself.
-
-Owns the answer's facts. Must not know partitions.
-
-Invariants:
-    HV1 The list names exactly the APIs that dispatch serves, by key.
+A producer id is a non-negative 63-bit integer: 43 random bits drawn at startup, followed by a
+20-bit counter. New random bits are drawn when the counter runs out. Nothing is stored, so a wiped
+or cloned broker does not repeat ids. Two draws collide with a probability of 1 in 8.8e12.
 """
 
 import os
@@ -55,18 +38,18 @@ COUNTER_BITS = 20
 
 
 class ProducerIds:
-    """One per broker, on the reactor thread."""
+    """Allocates producer ids. Runs on the reactor thread."""
 
     __slots__ = ("_counter", "_high", "_rng")
 
     def __init__(self, rng: random.Random) -> None:
-        """Use `rng` (`random.SystemRandom()` in a real broker) for the random bits."""
+        """`rng` supplies the random bits. A real broker passes `random.SystemRandom()`."""
         self._rng = rng
         self._high = rng.getrandbits(RANDOM_BITS)
         self._counter = 0
 
     def allocate(self) -> ProducerId:
-        """Return an id that was not given before."""
+        """Return a new producer id."""
         if self._counter == 1 << COUNTER_BITS:
             self._high = self._rng.getrandbits(RANDOM_BITS)
             self._counter = 0
@@ -76,15 +59,18 @@ class ProducerIds:
 
 
 def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
-    """The handler of Versions; `served` is what dispatch has a row for."""
+    """Return the handler for Versions, the first request on a connection.
+
+    The response lists the APIs in `served`, sorted by key.
+    """
     apis = [
         ApiVersions(int(key), APIS[key].min_version, APIS[key].max_version)
         for key in sorted(served)
     ]
 
     def handle(
-        request: VersionsRequest,  # noqa: ARG001  who asks makes no difference
-        frames: list[memoryview],  # noqa: ARG001  it has none
+        request: VersionsRequest,  # noqa: ARG001  the response is the same for every client
+        frames: list[memoryview],  # noqa: ARG001  the request has no payload
         reply: Reply,
         now_ms: int,
     ) -> None:
@@ -104,11 +90,11 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
 
 
 OPEN_FILES = "/proc/self/fd"
-"""One entry per descriptor of this process (Linux)."""
+"""The Linux directory with one entry per open file descriptor of this process."""
 
 
 class BrokerHandlers:
-    """One method per request. One per broker."""
+    """Handles InitProducerId and DescribeBroker."""
 
     def __init__(self, context: Context, partitions: Partitions, scrubber: Scrubber) -> None:
         self._context = context
@@ -123,7 +109,7 @@ class BrokerHandlers:
         reply: Reply,
         now_ms: int,
     ) -> None:
-        """InitProducerId: nothing is stored, so it cannot fail."""
+        """Handle InitProducerId. It stores nothing, so it cannot fail."""
         del request, frames, now_ms
         reply.send(InitProducerIdResponse(self._producer_ids.allocate(), 0))
 
@@ -134,7 +120,7 @@ class BrokerHandlers:
         reply: Reply,
         now_ms: int,
     ) -> None:
-        """DescribeBroker: facts, judged by `ringlog doctor`."""
+        """Handle DescribeBroker, which returns the facts that `ringlog doctor` checks."""
         del request, frames
         context, partitions = self._context, self._partitions
         warnings = [weakness(topic.name, topic.settings) for topic in partitions.topics.values()]

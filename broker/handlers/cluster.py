@@ -1,14 +1,12 @@
-"""The cluster as one broker sees it, and putting a lost registry right.
+"""Handlers for DescribeCluster and Republish.
 
-Owns DescribeCluster and Republish. Must not know what follows from it.
+DescribeCluster also works while the registry is unavailable. It then reports this broker's last
+known state and says so. A partition is listed as a problem (`troubles` in the response) if:
 
-Invariants:
-    HC2 DescribeCluster is answered with the registry away too, from what this broker knows, and
-        says so.
-    HC3 A partition whose leader this broker has no link to is a trouble: it may have died.
-    HC4 So is one that takes no records, because a broker that its majority needs has no space.
-    HC5 So is one of `__groups` whose leader could not replay it, or has no room for commands,
-        itself or in its majority: its groups stand still.
+- It has no leader, or this broker has no connection to the leader, which may have died.
+- It rejects records because a broker needed for a majority has a full disk.
+- It belongs to `__groups`, and its leader could not replay it or lacks the disk space to commit to
+  it. Its consumer groups are then blocked.
 """
 
 from collections import Counter
@@ -40,13 +38,13 @@ MAX_TROUBLES = 1000
 MAX_MOVES = 1000
 MAX_WARNINGS = 100
 FEATURE_LEVEL = 1
-"""What may be written by every broker of a cluster; see the design's rolling upgrades."""
+"""The format level that every broker in the cluster supports, for rolling upgrades."""
 
 STANDALONE = "standalone"
 
 
 class ClusterHandlers:
-    """One method per request. One per broker, on the reactor thread."""
+    """Handles DescribeCluster and Republish on the reactor thread."""
 
     def __init__(self, context: Context, cluster: Cluster) -> None:
         self._context = context
@@ -55,7 +53,7 @@ class ClusterHandlers:
         self._routing = cluster.routing
         self._mesh = cluster.mesh
 
-    # -- DescribeCluster -------------------------------------------------------------------
+    # -- DescribeCluster
 
     def describe(
         self,
@@ -64,7 +62,7 @@ class ClusterHandlers:
         reply: Reply,
         now_ms: int,
     ) -> None:
-        """DescribeCluster: who is there, who holds how much, and what is wrong."""
+        """Handle DescribeCluster: report the brokers, their replica counts and any problems."""
         del request, frames, now_ms
         view, members = self._registry.view(), self._registry.membership()
         leaders = {
@@ -108,7 +106,7 @@ class ClusterHandlers:
         )
 
     def _moves(self, view: RegistryState, members: Membership) -> Iterator[PlanMove]:
-        """What moves now: told by the assignments, which are known without the registry too."""
+        """Yield the active moves from the cached assignments, which need no registry access."""
         under_way = self._cluster.moves.look(view, members)
         for topic in view.topics.values():
             for number, row in enumerate(topic.partitions):
@@ -127,7 +125,7 @@ class ClusterHandlers:
                     )
 
     def _missing(self, view: RegistryState, members: Membership) -> list[str]:
-        """Who is not there and holds replicas of partitions that go on without it."""
+        """Return a warning for each down broker that leaves partitions under-replicated."""
         held = Counter(
             broker
             for topic in view.topics.values()
@@ -137,17 +135,17 @@ class ClusterHandlers:
             for broker in row.replicas
         )
         return [
-            f"broker {broker} is not there: {count} partition{'s have' if count > 1 else ' has'} "
-            f"a replica less than they should"
+            f"broker {broker} is down: {count} "
+            f"partition{'s are' if count > 1 else ' is'} under-replicated"
             for broker, count in sorted(held.items())
             if not self._routing.is_alive(broker, members)
         ]
 
     def _without_space(self, members: Membership) -> list[str]:
-        """Who refuses records, and leads only what nobody else can."""
+        """Return a warning for each live broker with a full disk."""
         full = self._cluster.space.full()
         has_others = any(row.broker_id not in full for row in members.brokers)
-        others = "what it holds goes on where a majority has space; " if has_others else ""
+        others = "its partitions continue where a majority has space; " if has_others else ""
         return [
             f"{error.cause}; {others}{error.hint}"
             for broker, error in full.items()
@@ -155,21 +153,22 @@ class ClusterHandlers:
         ]
 
     def _out(self, view: RegistryState, members: Membership) -> list[str]:
-        """Who is there and has replicas that stay out of partitions that go on without them."""
+        """Return a warning for each live broker with failed replicas that need an operator."""
         out: dict[int, list[tuple[str, ErrorInfo]]] = {}
         for topic in view.topics.values():
             if topic.state is TopicState.ONLINE:
                 for broker, key, error in _down(topic, self._mesh.rows_of(topic.topic_uuid)):
                     out.setdefault(broker, []).append((key, error))
         return [
-            f"broker {broker} is out of {_partitions(len(rows))}, where a replica is missing "
-            f"until somebody acts, {rows[0][0]} for one: {rows[0][1].cause}; {rows[0][1].hint}"
+            f"broker {broker} has a failed replica that needs an operator in "
+            f"{_partitions(len(rows))}, for example {rows[0][0]}: {rows[0][1].cause}; "
+            f"{rows[0][1].hint}"
             for broker, rows in sorted(out.items())
             if self._routing.is_alive(broker, members)
         ]
 
     def _without_vote(self, view: RegistryState, members: Membership) -> list[str]:
-        """Who came back with an empty disk: it keeps a copy, and counts for no majority."""
+        """Return a warning for each broker whose new data directory has non-voting replicas."""
         names: dict[int, list[str]] = {}
         stopped: Counter[int] = Counter()
         for topic in view.topics.values():
@@ -179,15 +178,15 @@ class ClusterHandlers:
                     names.setdefault(broker, []).append(f"{topic.name}-{number}")
                     stopped[broker] += len(voters) - 1 <= len(row.directories) // 2
         return [
-            f"broker {broker} holds {_partitions(len(held))} without a vote, {held[0]} for one: "
-            f"its data directory is a new one, which is being filled; until it holds all records "
-            f"{_stopping(len(held), stopped[broker])}"
+            f"broker {broker} cannot vote in {_partitions(len(held))}, for example "
+            f"{held[0]}: its data directory is new and is still catching up; until it "
+            f"has all records, {_stopping(len(held), stopped[broker])}"
             for broker, held in sorted(names.items())
             if self._routing.is_alive(broker, members)
         ]
 
     def _fetched_anew(self, view: RegistryState) -> list[str]:
-        """Who has lost logs, and does not hold all of them again yet."""
+        """Return a warning for each broker that is re-replicating lost logs."""
         names: dict[int, list[str]] = {}
         for topic in view.topics.values():
             rows = self._mesh.rows_of(topic.topic_uuid)
@@ -196,9 +195,9 @@ class ClusterHandlers:
                     if row.is_being_filled and broker in assignment.replicas:
                         names.setdefault(broker, []).append(f"{topic.name}-{number}")
         return [
-            f"broker {broker} fetches {_partitions(len(held))} anew, {held[0]} for one: until it "
-            "holds all records there is a copy less, and the loss of another broker may stop "
-            f"{'it' if len(held) == 1 else 'them'}"
+            f"broker {broker} is re-replicating {_partitions(len(held))}, for example "
+            f"{held[0]}: until it has all records there is one copy fewer, and losing "
+            f"another broker may stop {'it' if len(held) == 1 else 'them'}"
             for broker, held in sorted(names.items())
             if self._routing.is_linked(broker)
         ]
@@ -206,7 +205,7 @@ class ClusterHandlers:
     def _unreadable(
         self, view: RegistryState, leaders: Mapping[str, Sequence[Leader]]
     ) -> Iterator[str]:
-        """Partitions that are served but for what their leaders have lost."""
+        """Yield a warning for each partition whose leader cannot read part of its log."""
         for name, rows in leaders.items():
             for number, leader in enumerate(rows):
                 loss = self._loss(view.topics[name], number, leader)
@@ -217,7 +216,7 @@ class ClusterHandlers:
                     )
 
     def _loss(self, topic: TopicInfo, number: int, leader: Leader) -> BrokerError | None:
-        """What a leader says that it cannot do."""
+        """Return the error that a partition's leader gossips while it still leads, or None."""
         word = self._mesh.rows_of(topic.topic_uuid).get(number, {}).get(leader.broker_id)
         if word and word.state is HoldingState.LEADING and word.error is not None:
             return error_from(word.error)
@@ -235,15 +234,15 @@ class ClusterHandlers:
                     yield TopicTrouble(topic.name, number, trouble)
             for number, row in enumerate(topic.partitions):
                 if row.creating and is_online:
-                    yield TopicTrouble(topic.name, number, "is creating")
+                    yield TopicTrouble(topic.name, number, "is being created")
 
     def _trouble(self, topic: TopicInfo, number: int, leader: Leader) -> str:
-        """What keeps a partition from taking records (HC3 to HC5); empty: nothing."""
+        """Return the reason why a partition may not accept records, or "" if there is none."""
         if leader.error is not None:
             return leader.error.cause
         if not self._routing.is_linked(leader.broker_id):
             me = self._context.broker_id
-            return f"led by broker {leader.broker_id}, to which broker {me} has no link"
+            return f"led by broker {leader.broker_id}, to which broker {me} has no connection"
         loss = self._loss(topic, number, leader) if topic.is_internal else None
         if isinstance(loss, CoordinatorNotReady):
             return (
@@ -257,17 +256,18 @@ class ClusterHandlers:
             return ""
         there = [b for b in replicas if routing.is_linked(b) and routing.has_vote(topic, number, b)]
         full = [broker for broker in there if is_full(broker)]
-        # A coordinator stays where the others are in their reserves.
+        # A full coordinator cannot transfer leadership if the others are below their reserves too,
+        # so it counts as a problem by itself.
         is_stranded = topic.is_internal and leader.broker_id in full
         if not is_stranded and (not full or len(there) - len(full) > len(replicas) // 2):
-            return ""  # one that has space leads it, or is about to
-        what = "the commits and joins of its groups" if topic.is_internal else "records"
-        return f"refuses {what}: {no_space_on(full)}"
+            return ""  # a broker with space leads the partition, or soon will
+        what = "commits and joins of its groups" if topic.is_internal else "records"
+        return f"rejects {what}: {no_space_on(full)}"
 
     def _brokers(
         self, view: RegistryState, members: Membership, leading: "Counter[int]"
     ) -> list[BrokerStatus]:
-        """Registered brokers, and those that hold replicas without being there."""
+        """Return the status of each broker that is registered or has assigned replicas."""
         assignments = [row for topic in view.topics.values() for row in topic.partitions]
         replicas = Counter(broker for row in assignments for broker in row.replicas)
         preferred = Counter(row.replicas[0] for row in assignments)
@@ -297,12 +297,12 @@ class ClusterHandlers:
             *counts,
         )
 
-    # -- republishing ----------------------------------------------------------------------
+    # -- Republish
 
     def republish(
         self, request: RepublishRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Republish: the registry gets what this broker knows."""
+        """Handle Republish: restore a lost registry from this broker's cached copy."""
         del frames, now_ms
 
         def work() -> Done:
@@ -315,7 +315,7 @@ class ClusterHandlers:
 def _down(
     topic: TopicInfo, rows: Mapping[int, Mapping[int, Holding]]
 ) -> Iterator[tuple[int, str, ErrorInfo]]:
-    """Replicas (broker, partition, error) that do not come back by themselves."""
+    """Yield (broker id, partition name, error) for failed replicas that need an operator."""
     for number, assignment in enumerate(topic.partitions):
         for broker, row in rows.get(number, {}).items():
             if row.state is not HoldingState.DOWN or row.error is None:
@@ -334,19 +334,22 @@ def _partitions(count: int) -> str:
 
 
 def _stopping(without_vote: int, stopped_by_one: int) -> str:
-    """What the loss of another broker does to partitions with a replica that has no vote."""
+    """Describe the effect of another broker failure on partitions with a non-voting replica."""
     if stopped_by_one == 0:
-        return f"{'it stands' if without_vote == 1 else 'they stand'} the loss of one broker less"
+        return (
+            f"{'it tolerates' if without_vote == 1 else 'they tolerate'} one broker failure fewer"
+        )
     some = "them" if stopped_by_one == without_vote else f"{stopped_by_one} of them"
-    return f"the loss of another broker stops {'it' if without_vote == 1 else some}"
+    return f"losing another broker stops {'it' if without_vote == 1 else some}"
 
 
 def _told(warnings: list[str], troubles: int, moves: int) -> list[str]:
-    """The warnings that an answer holds, and behind them what it leaves out."""
+    """Truncate the warnings, and append a note for each list in the response that was truncated."""
     counts = (
         ("warnings", MAX_WARNINGS, len(warnings)),
         ("troubles", MAX_TROUBLES, troubles),
         ("moves", MAX_MOVES, moves),
     )
+    # Keep this wording: `ringlog cluster recover` matches " troubles are told".
     cuts = [f"{most} of {count} {what} are told" for what, most, count in counts if count > most]
     return warnings[:MAX_WARNINGS] + cuts

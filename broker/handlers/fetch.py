@@ -1,24 +1,22 @@
-"""Fetch: one answer over many partitions, at once or when enough has come.
+"""The Fetch handler: read several partitions, and wait if they have too few bytes.
 
-Owns the life of one request: what is read, when it is answered. Must not know how a log reads.
+- All returned records are below the high watermark stated in their result.
+- A response holds at most the requested bytes, except that its first batch is always included.
+- A fetch waits only while it has no error and too few bytes, and never past its deadline. It does
+  not wait if a size limit cut a read short, and it wakes if a partition becomes unavailable.
+- The reactor never blocks on the disk. Data outside the page cache is read on a worker.
+- If the client sends the epoch of its last record and this log has diverged, the fetch fails
+  instead of returning later records. With `flush.policy=majority`, committed records do not diverge
+  in normal operation.
+- An offset beyond the log end is reported as out of range only after a majority has confirmed this
+  leader, because a newer leader might have that record. The error carries the high watermark at
+  that time.
+- A fetch holds no records while it waits for data or for a worker, and reads none while the
+  outbound buffers are full.
+- Fetches that wake together get a limited share of each event-loop iteration.
 
-Invariants:
-    G1  Each result's bytes lie below the high watermark that the result states.
-    G2  One answer holds at most the bytes asked for, except that its first batch always fits.
-    G3  A fetch waits only while it has neither an error nor enough bytes, and never beyond its
-        deadline; a partition that goes away ends the wait. One that has more than it may give
-        counts as enough: no wait would bring that.
-    G4  The reactor never waits for a disk: what is not in memory is read on a worker.
-    G5  Whoever says of which epoch the records before its offset were is told when this log has
-        others there, and is never given what follows those. With flushes on a majority it cannot
-        be: what is read was committed, and stays.
-    G6  That an offset lies behind the end is said only once a majority has confirmed this leader:
-        its successor may have the record. It comes with the end of that moment.
-    G7  A fetch that waits, for records or for its turn at the workers, holds no records, and none
-        gets any while there is no room for replies.
-    G8  Fetches that wake together get a share of each turn, as requests do (decision 0061).
-
-Source: Kafka's delayed fetch (KIP-74: max bytes over all partitions), KIP-320 (G5).
+Based on Kafka's delayed fetch, KIP-74 (a size limit across partitions) and KIP-320 (detecting
+truncation).
 """
 
 from collections import deque
@@ -55,11 +53,11 @@ from ringlog.storage.types import LeaderEpoch, Offset
 MAX_PARTITIONS = 4_096
 WOKEN_MS_PER_TURN = 100
 MAX_REPLANS = 3
-"""A log that changes under a read is asked again this often, then answers nothing for now."""
+"""Retries of a read that raced with a log change. After that, the fetch returns what it has."""
 
 
 class _Read:
-    """One partition of one attempt."""
+    """The read of one partition in one fetch attempt."""
 
     __slots__ = ("data", "error", "failed_at", "is_cut", "partition", "plan")
 
@@ -67,28 +65,28 @@ class _Read:
         self.partition: Partition | None = None
         self.error: BrokerError | None = None
         self.failed_at: int | None = None
-        """The high watermark that `error` was judged by."""
+        """The high watermark at the time of `error`."""
         self.plan: ReadPlan | None = None
         self.data = b""
         self.is_cut = False
-        """Whether more could be read behind `data`."""
+        """Whether a size limit ended the read although more records were available."""
 
 
 _Outcomes = list[tuple[_Read, ReadResult | Exception | None]]
 
 
 class _Confirmation(NamedTuple):
-    """`broker.replicas.partition.Wait`."""
+    """Adapts a callback to `broker.replicas.partition.Wait`, for a leadership confirmation."""
 
     then: Callable[[BrokerError | None], None]
 
     def ended(self, error: BrokerError | None) -> None:
-        """Without an error it leads."""
+        """Pass the result to the callback. None means that leadership is confirmed."""
         self.then(error)
 
 
 class FetchHandler:
-    """`handle` is the handler. One per broker."""
+    """Handles Fetch requests."""
 
     def __init__(
         self,
@@ -108,10 +106,10 @@ class FetchHandler:
         self._max_wait_ms = max_wait_ms
         self._woken: deque[Callable[[], None]] = deque()
         self._spent_ms = 0
-        """On those, since the reactor had a turn for others."""
+        """Time spent on woken fetches in this event-loop iteration."""
 
     def resume(self, attempt: Callable[[], None]) -> None:
-        """Go on with a fetch that has waited: at once, unless many have been before it (G8)."""
+        """Resume a woken fetch, deferring it if this event-loop iteration's budget is spent."""
         self._woken.append(attempt)
         self._go_on()
 
@@ -131,15 +129,18 @@ class FetchHandler:
     def handle(
         self, request: FetchRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Read what there is; wait for more when it is too little."""
+        """Validate a fetch request and start its first read attempt."""
         del now_ms
         if frames:
-            raise InvalidRequest("a fetch has no payload frames", hint="send the header alone")
+            raise InvalidRequest(
+                "a fetch request must not have payload frames", hint="send only the header"
+            )
         if not request.partitions:
-            raise InvalidRequest("a fetch names at least one partition")
+            raise InvalidRequest("a fetch request must name at least one partition")
         if len(request.partitions) > MAX_PARTITIONS:
             raise InvalidRequest(
-                f"a fetch names {MAX_PARTITIONS} partitions at most", hint="send several"
+                f"a fetch request may name at most {MAX_PARTITIONS} partitions",
+                hint="split it into several requests",
             )
         self.partitions.metrics.fetch_requests += 1
         wait_ms = min(max(request.max_wait_ms, 0), self._max_wait_ms)
@@ -149,7 +150,7 @@ class FetchHandler:
 
 
 class _Fetch:
-    """One request under way (`broker.replicas.manager.Sleeper`)."""
+    """One fetch request in progress. Implements `WaitingFetch`."""
 
     __slots__ = ("_deadline_ms", "_doubted", "_entry", "_handler", "_max_bytes", "_min_bytes",
                  "_reads", "_replans", "_reply", "_request", "_sure", "_timer", "_was_cold",
@@ -176,14 +177,14 @@ class _Fetch:
         self._reads: list[_Read] = []
         self._doubted: list[Partition] = []
         self._sure: dict[Partition, bool] = {}
-        """Of those that were asked whether they still lead."""
+        """The result of the leadership confirmation, for each partition that needed one."""
         self._entry: ByteWait[Partition, Sleeper] | None = None
         self._timer: Timer | None = None
 
-    # -- reading ---------------------------------------------------------------------------
+    # -- reading
 
     def attempt(self) -> None:
-        """Read every partition from memory; send the rest to a worker."""
+        """Read each partition from the page cache, and send the cache misses to a worker."""
         cold, left = self._plan(reads_memory=True)
         self._was_cold = bool(cold)
         if self._doubted:
@@ -192,7 +193,7 @@ class _Fetch:
             self._handler.partitions.metrics.cold_reads += 1
             turns = self._handler.turns
             if turns.must_wait(self._reply):
-                self._reads = []  # G7
+                self._reads = []  # hold no records while waiting for a worker
                 turns.run(self._reply, self._plan_for_worker, self._cold_done)
             else:
                 turns.run(self._reply, lambda: partial(_run_cold, cold, left), self._cold_done)
@@ -200,17 +201,18 @@ class _Fetch:
             self._conclude()
 
     def _plan_for_worker(self) -> Callable[[], _Outcomes]:
-        """Its turn has come: the worker reads what is in memory, too."""
+        """Plan the reads again once a worker is free. The worker also reads the cached data."""
         return partial(_run_cold, *self._plan(reads_memory=False))
 
     def _plan(self, *, reads_memory: bool) -> tuple[list[_Read], int]:
-        """Begin anew; gives what is left to a worker, and how many bytes that may be."""
+        """Start a new attempt. Return the reads left for a worker and the remaining byte budget."""
         self._reads = [_Read() for _ in self._request.partitions]
         self._doubted = []
         cold: list[_Read] = []
         left = min(self._max_bytes, self._reply.room_bytes)
         for target, read in zip(self._request.partitions, self._reads, strict=True):
-            # With nothing left errors are still told, so that nobody waits for what is gone.
+            # Check for errors even with no budget left, so the fetch never waits on a missing
+            # partition.
             self._read_one(target, read, left, reads_memory=reads_memory)
             if isinstance(read.error, OffsetOutOfRange):
                 self._doubt(target, read)
@@ -220,7 +222,7 @@ class _Fetch:
         return cold, left
 
     def _doubt(self, target: FetchPartition, read: _Read) -> None:
-        """Note who says that the offset is behind its end, and was not asked (G6)."""
+        """Require a leadership confirmation before reporting an offset beyond the log end."""
         partition = read.partition
         if partition is None or target.offset <= partition.log.end.offset:
             return
@@ -232,7 +234,7 @@ class _Fetch:
             )
 
     def _confirm(self, doubted: dict[Partition, None]) -> None:
-        """Read again once each of them knows whether it leads."""
+        """Confirm leadership of the given partitions, then attempt the fetch again."""
 
         def ended(partition: Partition, error: BrokerError | None) -> None:
             self._sure[partition] = error is None
@@ -287,7 +289,7 @@ class _Fetch:
 
     def _cold_done(self, outcomes: _Outcomes | None, error: Exception | None) -> None:
         if outcomes is None:
-            assert error is not None, "a worker gives a result or an error"
+            assert error is not None, "a worker returns a result or an error"
             self._fail(broker_error(error))
             return
         stale = False
@@ -306,7 +308,7 @@ class _Fetch:
         else:
             self._conclude()
 
-    # -- answering or waiting --------------------------------------------------------------
+    # -- responding or waiting
 
     def _conclude(self) -> None:
         total = sum(len(read.data) for read in self._reads)
@@ -314,14 +316,20 @@ class _Fetch:
             total >= self._min_bytes
             or (self._woken and total > 0)
             or any(read.is_cut for read in self._reads)
-            # What came while a worker read would not wake this request: do not wait for it.
+            # Records that arrived during a worker's read would not wake this request, so do not
+            # wait.
             or self._was_cold
             or any(read.error is not None for read in self._reads)
             or self._handler.shell.monotonic_ms() >= self._deadline_ms
         )
         if not total and self._reply.room_bytes <= 0:
-            hint = "fetch again; stop clients that do not read, or raise max_outbound_bytes"
-            self._fail(Busy("too many bytes of replies are not read", hint=hint))
+            hint = (
+                "retry; if this persists, stop the clients that do not read their "
+                "responses, or raise max_outbound_bytes"
+            )
+            self._fail(
+                Busy("too many response bytes are waiting for clients to read them", hint=hint)
+            )
         elif is_final:
             self._answer()
         else:
@@ -355,13 +363,13 @@ class _Fetch:
             self._fail(too_many_wait(self._handler.max_waiting))
             return
         keys = [read.partition for read in self._reads if read.partition is not None]
-        self._reads = []  # G7
+        self._reads = []  # hold no records while waiting
         self._entry = readers.add(keys, missing_bytes, self)
         if self._timer is None:
             self._timer = self._handler.shell.call_at(self._deadline_ms, self._expired)
 
     def wake(self) -> None:
-        """Enough has come, or a partition has gone."""
+        """Resume the fetch, because enough bytes have arrived or a partition is unavailable."""
         self._entry = None
         self._woken = True
         self._handler.resume(self.attempt)
@@ -374,18 +382,18 @@ class _Fetch:
 
 
 def _check_epoch(partition: Partition, target: FetchPartition) -> None:
-    """See that what was read before `target.offset` is what this log has there (G5).
+    """Check that this log has the client's leader epoch just before `target.offset`.
 
-    Above the high watermark nothing can be said: this log may be the one that is cut.
+    Offsets above the high watermark are not checked, since this log may yet be truncated there.
     """
     epoch, offset, log = target.leader_epoch, Offset(target.offset), partition.log
     if epoch < 0:
         return
     if epoch > partition.leader_epoch:
         raise NotLeader(
-            f"records of epoch {epoch} of partition {partition.key} were read, this broker leads "
-            f"in epoch {partition.leader_epoch} and was replaced without knowing",
-            hint="look the leader up again",
+            f"the client has read epoch {epoch} of partition {partition.key}, so this "
+            f"broker, the leader of epoch {partition.leader_epoch}, has been replaced",
+            hint="refresh the metadata to find the leader",
         )
     if not log.base.offset < offset <= partition.high_watermark:
         return
@@ -393,30 +401,31 @@ def _check_epoch(partition: Partition, target: FetchPartition) -> None:
     if present != epoch:
         end = log.raft_log.end_of_epoch(LeaderEpoch(epoch))
         part = offset if end is None else min(end, offset)
-        raise _diverged(partition, target, part, f"offset {offset - 1} is of epoch {present} now")
+        raise _diverged(partition, target, part, f"offset {offset - 1} now has epoch {present}")
 
 
 def _check_shorter(partition: Partition, target: FetchPartition) -> None:
-    """See that no new records stand below an offset that lies behind the end (G5).
+    """Raise LogDiverged if an offset beyond the log end follows records that were replaced.
 
-    Told only that it is out of range, a reader would go on at the end, behind them.
+    With only an out-of-range error, the client would resume at the end and skip the new records.
     """
     log = partition.log
     if target.leader_epoch < 0 or target.offset <= log.end.offset or not partition.is_ready:
         return
     part = log.raft_log.end_of_epoch(LeaderEpoch(target.leader_epoch))
     if part is not None and part < partition.high_watermark:
-        raise _diverged(partition, target, part, f"it ends at offset {log.end.offset} now")
+        raise _diverged(partition, target, part, f"it now ends at offset {log.end.offset}")
 
 
 def _diverged(partition: Partition, target: FetchPartition, part: int, found: str) -> LogDiverged:
+    # Clients match "seek" in this hint.
     return LogDiverged(
-        f"partition {partition.key} was read up to offset {target.offset} (exclusive) with records "
-        f"of epoch {target.leader_epoch}; {found}: records from offset {part} on that were read "
-        "are gone, others have their offsets",
-        hint=f"seek to offset {part} to read on; a group goes back by itself; this is possible "
-        "after ringlog cluster recover, a repair, or a crash where flush.policy is not majority, "
-        "else it is a bug: report it",
+        f"partition {partition.key} was read up to offset {target.offset} (exclusive) "
+        f"in epoch {target.leader_epoch}, but {found}: the records read from offset "
+        f"{part} onwards are gone, and their offsets were reused",
+        hint=f"seek to offset {part} to continue; a group rewinds automatically; this can "
+        "happen after ringlog cluster recover, a repair, or a crash with a "
+        "flush.policy other than majority; otherwise please report it as a bug",
     )
 
 
@@ -430,7 +439,7 @@ def _result(read: _Read, frame: int) -> FetchResult:
 
 
 def _run_cold(cold: list[_Read], max_bytes: int) -> _Outcomes:
-    """Read on a worker until `max_bytes` have come; each read gets its own outcome."""
+    """Run reads on a worker until `max_bytes` are read. Return each read's result or error."""
     outcomes: _Outcomes = []
     for read in cold:
         if max_bytes <= 0:

@@ -1,23 +1,13 @@
-"""Metadata and DescribeTopic: which topics there are, and who serves their partitions.
+"""Handlers for Metadata and DescribeTopic, and automatic topic creation.
 
-Owns both answers, from any broker of a cluster. Must not know how topics come about; unknown
-topics may be created on the way (`auto_create_topics`), but none that belongs to a group.
+Any broker can answer both requests for all partitions, but only a partition's leader reports its
+offsets and size. A Metadata request with `for_use` fails with a retriable error while one of its
+topics is being created, since the client may just have received `TopicExists` for it.
 
-Invariants:
-    MD1 Metadata names every partition of a topic, whoever serves it; numbers of a log are told
-        only by the broker that serves it.
-    MD2 A request that creates topics ends within `AUTO_CREATE_MS`, with or without them.
-    MD3 Who asks `for_use` is refused while one of its topics is being made, and so asks again: it
-        may have been told `TopicExists` a moment ago.
-
-Topics that clients ask for before anybody made them (`auto_create_topics`).
-
-Owns where such a topic is created: here when this broker administers the cluster, else at the
-broker that does, which hears of it over the peer mesh. Must not know requests.
-
-Invariants:
-    AC1 What another broker wishes for is created only with this broker's own `auto_create_topics`.
-    AC2 Who asked for a topic that is not made hears that it was tried, and why.
+With `auto_create_topics`, Metadata creates unknown topics, except those that belong to a consumer
+group. A broker that is not the controller forwards the names by gossip, and the controller creates
+them only if its own setting allows it. The request is answered within `AUTO_CREATE_MS`, with the
+reason for each topic that was not created.
 """
 
 import logging
@@ -56,23 +46,23 @@ _log = logging.getLogger(__name__)
 
 
 MAX_AUTO_CREATED = 16
-"""Unknown topics that one Metadata request may create."""
+"""Maximum number of topics that one Metadata request may create."""
 
 AUTO_CREATE_MS = 5000
 MAX_NAMES = 20_000
 
 
 class Creator(Protocol):
-    """Who creates topics that are asked for by name: here, or at the controller."""
+    """Creates topics on first use, locally or through the controller."""
 
     def auto_create(
         self, names: list[str], on_failed: Callable[[str, Exception], None], now_ms: int
     ) -> None:
-        """See that the topics are created; what is refused is told to `on_failed`."""
+        """Start creating the topics. `on_failed` receives the name and error of each failure."""
 
 
 class MetadataHandlers:
-    """One method per request. One per broker, on the reactor thread."""
+    """Handles Metadata and DescribeTopic on the reactor thread."""
 
     def __init__(
         self, context: Context, partitions: Partitions, routing: Routing, creator: Creator
@@ -85,20 +75,23 @@ class MetadataHandlers:
         self._told: Kept[tuple[TopicInfo, Sequence[Leader]], TopicMetadata] = Kept()
 
     def on_change(self) -> None:
-        """Topics or leaders have changed: see whether somebody's topics are there now."""
+        """Recheck the requests that wait for auto-created topics, after a cluster change."""
         for wait in list(self._waiting):
             wait.look()
 
-    # -- Metadata --------------------------------------------------------------------------
+    # -- Metadata
 
     def metadata(
         self, request: MetadataRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Metadata; with `auto_create_topics` unknown topics asked for by name are created."""
+        """Handle Metadata. With `auto_create_topics`, first create the unknown topics it names."""
         del frames
         names = request.topics and list(dict.fromkeys(request.topics))
         if names is not None and len(names) > MAX_NAMES:
-            raise InvalidRequest(f"{len(names)} topics at once", hint=f"at most {MAX_NAMES}")
+            raise InvalidRequest(
+                f"the request names {len(names)} topics",
+                hint=f"request at most {MAX_NAMES} at a time",
+            )
         request = MetadataRequest(names, request.for_use)
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
@@ -109,7 +102,7 @@ class MetadataHandlers:
         self.send(request, {}, reply)
 
     def send(self, request: MetadataRequest, errors: dict[str, BrokerError], reply: Reply) -> None:
-        """Answer with what there is now; `errors` are of unknown topics."""
+        """Send the current metadata. `errors` holds the auto-creation failures by topic name."""
         topics = self._context.registry.view().topics
         members = self._context.registry.membership()
         names = request.topics
@@ -132,7 +125,7 @@ class MetadataHandlers:
         )
 
     def is_served(self, name: str) -> bool:
-        """Whether a topic is online and somebody leads each partition."""
+        """Return True if the topic is online and every partition has a leader."""
         topic = self._context.registry.view().topics.get(name)
         if topic is None or topic.state is not TopicState.ONLINE:
             return False
@@ -155,12 +148,12 @@ class MetadataHandlers:
         leaders = self._routing.leaders(topic)
         return self._told.get(name, (topic, leaders), lambda: _metadata(topic, leaders))
 
-    # -- DescribeTopic ---------------------------------------------------------------------
+    # -- DescribeTopic
 
     def describe(
         self, request: DescribeTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """DescribeTopic: numbers of the partitions served here, leaders of the others."""
+        """Handle DescribeTopic. Offsets and sizes are included only for locally led partitions."""
         del frames, now_ms
         topic = self._context.registry.view().topics.get(request.name)
         if topic is None:
@@ -221,7 +214,7 @@ class MetadataHandlers:
 
 
 class _Wait:
-    """A Metadata request whose unknown topics are being created (MD2)."""
+    """A Metadata request that waits for its topics to be auto-created."""
 
     __slots__ = ("_errors", "_handlers", "_left", "_open", "_reply", "_request", "timer")
 
@@ -243,19 +236,19 @@ class _Wait:
         self.timer: Timer | None = None
 
     def failed(self, name: str, error: Exception) -> None:
-        """It will not be created."""
+        """Record that a topic could not be created."""
         self._errors[name] = broker_error(error)
         self._left.discard(name)
         self.look()
 
     def look(self) -> None:
-        """End it when every topic is there, or refused."""
+        """Respond if every topic is now served or has failed."""
         self._left = {name for name in self._left if not self._handlers.is_served(name)}
         if not self._left:
             self.end()
 
     def end(self) -> None:
-        """Answer with what there is."""
+        """Respond with the current metadata, unless the request was already answered."""
         if self not in self._open:
             return
         self._open.discard(self)
@@ -274,19 +267,22 @@ def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
 def _partition(number: int, leader: Leader, topic: TopicInfo) -> PartitionMetadata:
     info = leader.error.info() if leader.error is not None else None
     replicas = list(topic.partitions[number].replicas)
-    assert info is None or leader.broker_id == NOBODY, "an error means that nobody leads"
+    assert info is None or leader.broker_id == NOBODY, "a partition with an error has no leader"
     return PartitionMetadata(number, leader.broker_id, leader.leader_epoch, replicas, info)
 
 
 WISH_MS = AUTO_CREATE_MS - 100
-"""Wishes get no answer. One counts as passed over just before whoever asked is answered."""
+"""Timeout of a creation forwarded to the controller, which sends no response.
+
+It expires just before the Metadata request does, so that the response can give the reason.
+"""
 
 Create = Callable[[str, Ended, int], None]
-"""(name, ended, now_ms): see `handle_topics.TopicHandlers.auto_create`."""
+"""The signature of `TopicHandlers.auto_create`: (name, completion callback, now_ms)."""
 
 
 class AutoCreate:
-    """One per broker, on the reactor thread."""
+    """Creates topics on first use, or forwards their names to the controller."""
 
     def __init__(
         self, shell: Shell, routing: Routing, wishes: Mesh, create: Create, *, allowed: bool
@@ -300,7 +296,7 @@ class AutoCreate:
     def auto_create(
         self, names: list[str], on_failed: Callable[[str, Exception], None], now_ms: int
     ) -> None:
-        """See that the topics are created; what is refused is told to `on_failed`."""
+        """Start creating the topics. `on_failed` receives the name and error of each failure."""
         error = self._routing.administration()
         if isinstance(error, NotController) and error.broker_id != NOBODY:
             self._wishes.wish(error.broker_id, names)
@@ -314,9 +310,11 @@ class AutoCreate:
                 self._create(name, _told(name, on_failed), now_ms)
 
     def on_wish(self, names: Sequence[str]) -> None:
-        """Another broker was asked for these."""
+        """Create the topics that another broker forwarded, if `auto_create_topics` is on here."""
         if not self._allowed:
-            _log.info("auto_create_topics is off here: another broker's wish is passed over")
+            _log.info(
+                "ignoring another broker's request to create topics: auto_create_topics is off here"
+            )
             return
         for name in names:
             self._create(name, _told(name, _note_refusal), self._shell.now_ms())
@@ -325,7 +323,7 @@ class AutoCreate:
 def _told(name: str, on_failed: Callable[[str, Exception], None]) -> Ended:
     def ended(_topic: object, error: Exception | None) -> None:
         if error is not None:
-            about = f"topic {name!r} is to be made on first use (auto_create_topics)"
+            about = f"could not create topic {name!r} on first use (auto_create_topics)"
             on_failed(name, reworded(broker_error(error), about=about))
 
     return ended
@@ -334,14 +332,14 @@ def _told(name: str, on_failed: Callable[[str, Exception], None]) -> Ended:
 def _passed_over(
     names: list[str], controller_id: int, on_failed: Callable[[str, Exception], None]
 ) -> None:
-    """Of those that are there by now nobody hears this."""
+    """Report a timeout for each forwarded topic. It is ignored for topics that exist by now."""
     for name in names:
         error = UnknownTopic(
-            f"broker {controller_id}, the controller, was asked and has not made it",
-            hint=f"ringlog topic create {name} makes it, or says why not",
+            f"the controller, broker {controller_id}, did not create it in time",
+            hint=f"run ringlog topic create {name} to create it or to see the reason",
         )
         _told(name, on_failed)(None, error)
 
 
 def _note_refusal(_name: str, error: Exception) -> None:
-    _log.info("another broker's wish is refused: %s", error)
+    _log.info("rejected another broker's request to create a topic: %s", error)

@@ -1,22 +1,18 @@
-"""ListOffsets and DeleteRecords: where a partition begins and ends, and moving its begin.
+"""Handlers for ListOffsets and DeleteRecords.
 
-Owns the two handlers. Must not know how a log looks a time up, or how a leader is confirmed.
+- LATEST is the high watermark when the request arrived, so it covers every record acknowledged by
+  then. A deposed leader could return a stale value, so leadership is confirmed with a majority
+  first (Raft's read index).
+- EARLIEST and timestamp lookups need no confirmation, because they return committed offsets. A
+  deposed leader's answer was true a moment ago. Timestamps are searched up to the same high
+  watermark that LATEST returns in that request.
+- A leader rejects both requests until its term-start entry is committed.
+- DeleteRecords is answered once the new log start offset is committed, applied and durable. If full
+  disks delay it, the client gets an error but the deletion continues. It cannot be rejected in
+  advance, because caught-up followers can store it even when they are full.
+- A request occupies a worker for at most `SEARCHES_PER_JOB` timestamp lookups at a time.
 
-Invariants:
-    Q1  LATEST is the high watermark as of the question: nothing uncommitted is ever named, and
-        everything that anybody had acknowledged by then lies below it. A leader that was
-        replaced without knowing would break that, so a majority is asked first (read-index).
-    Q2  EARLIEST and times need no such word: what they name was committed and stays. A leader
-        that was replaced names a begin, or the end of what it knows, that was true a moment ago.
-        In one request LATEST is never the later one: what is behind it no time was looked up in.
-    Q3  A leader whose opening is not committed answers and deletes nothing: it does not know yet
-        what is.
-    Q4  A delete of records is answered after its move of the log start is committed, applied
-        and durable. One that lasts while a majority lacks room is told so, and goes on: followers
-        that have all records store it even then, so it cannot be refused beforehand.
-    Q5  A request has a worker for `SEARCHES_PER_JOB` searches at a time, however many it names.
-
-Source: KIP-207 (OFFSET_NOT_AVAILABLE); Raft section 8, and read-index of its thesis, 6.4.
+See KIP-207 (OFFSET_NOT_AVAILABLE), section 8 of the Raft paper and section 6.4 of the Raft thesis.
 """
 
 from collections import Counter
@@ -48,11 +44,14 @@ MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
 
 CONFIRM_TIMEOUT_MS = 2_000
-"""The longest election timeout: a leader that finds no majority for this long leads no more."""
+"""Timeout of a leadership confirmation.
+
+It equals the longest election timeout, after which a leader without a majority steps down.
+"""
 
 
 class ListOffsetsHandler:
-    """`handle` is the handler. One per broker."""
+    """Handles ListOffsets requests."""
 
     def __init__(self, shell: Shell, partitions: Partitions, turns: WorkerTurns) -> None:
         self._shell = shell
@@ -62,14 +61,14 @@ class ListOffsetsHandler:
     def handle(
         self, request: ListOffsetsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Answer from memory where possible; look times up on a worker, and LATEST confirmed."""
+        """Answer EARLIEST at once, LATEST after a leadership check, and timestamps on a worker."""
         del frames, now_ms
         searched = Counter(
             (row.topic, row.partition) for row in request.partitions if row.timestamp_ms >= 0
         )
         if max(searched.values(), default=0) > MAX_SEARCHES:
             raise InvalidRequest(
-                f"more than {MAX_SEARCHES} times of one partition at once",
+                f"the request has more than {MAX_SEARCHES} timestamps for one partition",
                 hint="send several requests",
             )
         under_way = _Look(self._partitions, reply, len(request.partitions))
@@ -88,7 +87,7 @@ class ListOffsetsHandler:
             else:
                 end = partition.high_watermark
                 lookups.append(_Lookup(place, partition, target.timestamp_ms, end))
-        # One question for all rows of a partition.
+        # All LATEST entries of a partition share one confirmation.
         for partition, places in latest.items():
             under_way.confirm(partition, places)
         for first in range(0, len(lookups), SEARCHES_PER_JOB):
@@ -107,13 +106,14 @@ class ListOffsetsHandler:
         if target.timestamp_ms < 0 and target.timestamp_ms not in {EARLIEST, LATEST}:
             raise InvalidRequest(
                 f"timestamp_ms is {target.timestamp_ms}",
-                hint="use milliseconds since 1970, -1 for the end or -2 for the begin",
+                hint="use milliseconds since the Unix epoch, -1 for the latest offset or -2 "
+                "for the earliest",
             )
         return partition
 
 
 class _Lookup(NamedTuple):
-    """A time to look up in what was committed below `end` (exclusive)."""
+    """A timestamp to look up among the committed records below offset `end`."""
 
     place: int
     partition: Partition
@@ -122,7 +122,7 @@ class _Lookup(NamedTuple):
 
 
 class _Look:
-    """One request under way: its results so far, and how many are open."""
+    """Collects the results of one ListOffsets request."""
 
     __slots__ = ("_partitions", "_reply", "_results", "_timer", "_unconfirmed", "open")
 
@@ -132,26 +132,26 @@ class _Look:
         self._results: list[ListOffsetsResult | None] = [None] * count
         self._timer: Timer | None = None
         self._unconfirmed: dict[int, Partition] = {}
-        # One more, for the handler itself: nothing is answered before it has seen all rows.
+        # The extra count is the handler's. It delays the response until all entries are dispatched.
         self.open = count + 1
 
     def put(self, place: int, result: ListOffsetsResult) -> None:
-        """One row is known; what comes behind the deadline is dropped."""
+        """Set the result of one entry, unless it already has one, for example after a timeout."""
         if self._results[place] is None:
             self._results[place] = result
             self.close_one()
 
     def close_one(self) -> None:
-        """Answer if nothing is open any more."""
+        """Decrement the pending count, and send the response when it reaches zero."""
         self.open -= 1
         if self.open == 0 and not self._reply.done:
             if self._timer is not None:
                 self._timer.cancel()
-            # The one place where None cannot be: every row was put.
+            # Every result is set by now. The filter only narrows the type.
             self._reply.send(ListOffsetsResponse([row for row in self._results if row]))
 
     def confirm(self, partition: Partition, places: list[int]) -> None:
-        """Put the end of `partition`, as it is now, once it is sure that this broker leads."""
+        """Set the current high watermark as the result, once leadership is confirmed."""
         end = partition.high_watermark
         self._unconfirmed.update(dict.fromkeys(places, partition))
         try:
@@ -160,7 +160,7 @@ class _Look:
             self.confirmed(places, _failed(error))
 
     def ended(self, partition: Partition, places: list[int], end: Offset | None) -> None:
-        """It is sure that `end` was the end, or with None it is not."""
+        """Set the results after a leadership confirmation. `end` is None if it failed."""
         if end is None:
             self.confirmed(places, self._not_confirmed(partition))
         else:
@@ -168,7 +168,7 @@ class _Look:
             self.confirmed(places, result)
 
     def confirmed(self, places: list[int], result: ListOffsetsResult) -> None:
-        """The question whether this broker leads has ended."""
+        """Set `result` for entries that were waiting for a leadership confirmation."""
         for place in places:
             self._unconfirmed.pop(place, None)
             self.put(place, result)
@@ -178,9 +178,9 @@ class _Look:
         found: list[tuple[_Lookup, ListOffsetsResult | Exception]] | None,
         error: Exception | None,
     ) -> None:
-        """A worker has looked some times up."""
+        """Set the results of a worker's timestamp lookups."""
         if found is None:
-            assert error is not None, "a worker gives a result or an error"
+            assert error is not None, "a worker returns a result or an error"
             if not self._reply.done:
                 self._reply.fail(broker_error(error))
             return
@@ -191,7 +191,7 @@ class _Look:
                 self.put(lookup.place, outcome)
 
     def expire_at(self, shell: Shell, deadline_ms: int) -> None:
-        """Confirmations that have not come by `deadline_ms` count as failed."""
+        """Fail the leadership confirmations that are still pending at `deadline_ms`."""
         if self._unconfirmed:
             self._timer = shell.call_at(deadline_ms, self._expired)
 
@@ -200,7 +200,7 @@ class _Look:
             self.confirmed([place], self._not_confirmed(partition))
 
     def _not_confirmed(self, partition: Partition) -> ListOffsetsResult:
-        """Where to ask instead, if that is known."""
+        """Return the result for a failed confirmation, with a redirect if the leader is known."""
         try:
             key = partition.key
             self._partitions.find(key.topic, partition.topic_uuid, key.partition)
@@ -215,7 +215,7 @@ class _Look:
 
 
 class _Confirmation:
-    """Rows that wait until it is sure who leads (`broker.replicas.partition.Wait`)."""
+    """The LATEST entries that wait for one partition's leadership confirmation."""
 
     __slots__ = ("_end", "_look", "_partition", "_places")
 
@@ -226,12 +226,12 @@ class _Confirmation:
         self._end = end
 
     def ended(self, error: BrokerError | None) -> None:
-        """This broker led when it was asked, or cannot tell."""
+        """Report the high watermark if leadership was confirmed, and a failure otherwise."""
         self._look.ended(self._partition, self._places, self._end if error is None else None)
 
 
 class DeleteRecordsHandler:
-    """`handle` is the handler. One per broker."""
+    """Handles DeleteRecords requests."""
 
     def __init__(self, shell: Shell, partitions: Partitions) -> None:
         self._shell = shell
@@ -240,7 +240,7 @@ class DeleteRecordsHandler:
     def handle(
         self, request: DeleteRecordsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Move the log start up, then answer."""
+        """Advance the log start offset, and respond once the change is durable."""
         del frames, now_ms
         if request.timeout_ms < 0:
             raise InvalidRequest(f"timeout_ms is {request.timeout_ms}", hint="use 0 or more")
@@ -259,7 +259,7 @@ class DeleteRecordsHandler:
 
 
 class _DeleteWait:
-    """A request that waits for its log start (`broker.replicas.partition.Wait`)."""
+    """A DeleteRecords request that waits for the new log start offset to become durable."""
 
     __slots__ = ("_end_ms", "_partition", "_reply", "_shell", "_timer")
 
@@ -271,7 +271,7 @@ class _DeleteWait:
         self._timer: Timer | None = None
 
     def ended(self, error: BrokerError | None) -> None:
-        """The move is durable, or never will be known to be."""
+        """Respond with the new log start offset, or with `error`."""
         if self._timer is not None:
             self._timer.cancel()
         if self._reply.done:
@@ -282,25 +282,26 @@ class _DeleteWait:
             self._reply.send(DeleteRecordsResponse(self._partition.log.log_start))
 
     def look_later(self) -> None:
-        """Look in a while for what it waits: a client whose own deadline comes names no disk."""
+        """Schedule a check for full disks, which a client-side timeout would not reveal."""
         due_ms = min(self._end_ms, self._shell.monotonic_ms() + DISK_FULL_TOLD_MS)
         self._timer = self._shell.call_at(due_ms, self._look)
 
     def _look(self) -> None:
-        """Whatever is answered, the move goes on."""
+        """Fail the request if full disks block it or it has timed out. The deletion continues."""
         if lack := self._partition.group.lack_of_room():
-            # With the cure: a client that has tried for long tells the cause, and its own hint.
+            # The cause includes the remedy, because a client that times out replaces the hint with
+            # its own.
             cause = (
-                f"the delete waits, as partition {self._partition.key} {lack}. Retention waits "
-                "too: for room, remove other programs' files, delete a topic, or lower "
-                "disk_reserve_bytes there"
+                f"the deletion is blocked because partition {self._partition.key} "
+                f"{lack}. Retention is blocked too: to make space, remove other "
+                "programs' files, delete a topic, or lower disk_reserve_bytes there"
             )
         elif self._shell.monotonic_ms() >= self._end_ms:
-            cause = "the log start did not move in time; it may still move"
+            cause = "timed out waiting for the log start offset to advance; it may still do so"
         else:
             self.look_later()
             return
-        self._reply.fail(RequestTimedOut(cause, hint="send the request again: it is the same move"))
+        self._reply.fail(RequestTimedOut(cause, hint="it is safe to retry the request"))
 
 
 def _look_up_all(lookups: list[_Lookup]) -> list[tuple[_Lookup, ListOffsetsResult | Exception]]:
@@ -308,17 +309,20 @@ def _look_up_all(lookups: list[_Lookup]) -> list[tuple[_Lookup, ListOffsetsResul
 
 
 def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
-    """On a worker."""
+    """Find the first record at or after a timestamp. Runs on a worker."""
     log = lookup.partition.log
     changes, searched = log.changes, log.plan_search(end=lookup.end)
     try:
         found = searched.search(lookup.timestamp_ms)
     except StorageError as error:
-        # What was removed meanwhile is not damaged (L5 of `storage.log.partition_log`).
+        # If the log changed during the search, the error may be due to a deleted segment: retry.
         return (lookup, error) if log.changes == changes else _look_up(lookup)
     if found is None and searched.end < lookup.end:
-        # Followers have committed what is not written here: it may be among that (Q2).
-        cause = f"the leader of partition {lookup.partition.key} has not written its last records"
+        # The record may be among those that followers have committed but this leader has not
+        # written.
+        cause = (
+            f"the leader of partition {lookup.partition.key} has not written its latest records yet"
+        )
         return lookup, _failed(OffsetNotAvailable(cause, hint="try again in a moment"))
     if found is None:
         return lookup, ListOffsetsResult(-1, NO_TIMESTAMP)

@@ -1,14 +1,11 @@
-"""Plans: made, listed, carried out, cancelled, when asked.
+"""Handlers for the reassignment requests: MakePlan, ListPlans, ApplyPlan and CancelPlan.
 
-Owns MakePlan, ListPlans, ApplyPlan and CancelPlan, and how a request waits for a worker. Must not
-know how a plan is computed (`registry.placement.planner`), kept, or carried out
-(`broker.cluster.reassignment`).
+`registry.placement.planner` computes plans, and `broker.cluster.reassignment` executes them.
 
-Invariants:
-    HP1 Making a plan changes nothing but the list of plans.
-    HP2 One plan is begun or ended at a time: two that are asked for together would both start.
-    HP3 Only the controller changes a plan; any broker of a cluster lists them.
-    HP4 What others have moved is no progress of a plan that never ran: it makes it stale.
+- Creating a plan only stores it, and moves nothing.
+- Only the controller changes plans, but any broker in a cluster can list them.
+- Only one apply or cancel runs at a time. Otherwise two concurrent requests could both start plans.
+- If a plan never ran, moves made by other plans do not count as its progress. They make it stale.
 """
 
 from collections.abc import Callable, Mapping
@@ -42,7 +39,7 @@ STALE = "stale"
 
 
 class PlanHandlers:
-    """One method per request. One per broker, on the reactor thread."""
+    """Handles the reassignment plan requests on the reactor thread."""
 
     def __init__(self, context: Context, cluster: Cluster) -> None:
         self._context = context
@@ -53,7 +50,7 @@ class PlanHandlers:
     def make(
         self, request: MakePlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """MakePlan: computed from the stored assignments, kept, and shown."""
+        """Handle MakePlan: compute a plan from the current assignments, store it and return it."""
         del frames
         self._check_controller()
         try:
@@ -61,7 +58,7 @@ class PlanHandlers:
         except ValueError:
             kinds = ", ".join(PlanKind)
             raise InvalidRequest(
-                f"there is no plan of kind {request.kind!r}", hint=f"use one of {kinds}"
+                f"unknown plan kind {request.kind!r}", hint=f"use one of {kinds}"
             ) from None
         registry, rng = self._registry, self._context.rng
 
@@ -80,12 +77,12 @@ class PlanHandlers:
             registry.store_plan(plan)
             return self._described(plan, {})
 
-        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "plan")
+        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "creating the plan")
 
     def list_all(
         self, request: ListPlansRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """ListPlans: the newest first."""
+        """Handle ListPlans: return all plans, newest first."""
         del frames, now_ms
         under_way = self._under_way()
 
@@ -93,18 +90,18 @@ class PlanHandlers:
             plans = self._registry.plans()
             return ListPlansResponse([self._described(plan, under_way) for plan in plans])
 
-        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "list of plans")
+        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "listing the plans")
 
     def apply(
         self, request: ApplyPlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """ApplyPlan: answered once it is kept that the plan runs."""
+        """Handle ApplyPlan: respond once the plan is stored as running."""
         del frames, now_ms
         speed = request.max_bytes_per_second
         if speed and speed < MIN_COPY_BYTES_PER_SECOND:
             raise InvalidRequest(
                 f"max_bytes_per_second is {speed}",
-                hint=f"give {MIN_COPY_BYTES_PER_SECOND} or more; 0 takes the setting of the broker",
+                hint=f"use {MIN_COPY_BYTES_PER_SECOND} or more, or 0 for the broker's setting",
             )
         speed = speed or self._context.config.replica_copy_bytes_per_second
         mover, under_way = self._cluster.mover, self._under_way()
@@ -115,12 +112,12 @@ class PlanHandlers:
     def cancel(
         self, request: CancelPlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """CancelPlan: answered once it is kept that the plan is to end."""
+        """Handle CancelPlan: respond once the cancellation is stored."""
         del frames, now_ms
         mover = self._cluster.mover
         self._change(lambda: mover.cancel(request.plan_id), reply, request.timeout_ms)
 
-    # -- inside ----------------------------------------------------------------------------
+    # -- internals
 
     def _check_controller(self) -> None:
         refusal = self._cluster.routing.administration()
@@ -133,7 +130,7 @@ class PlanHandlers:
     def _change(self, change: Callable[[], Plan], reply: Reply, timeout_ms: int) -> None:
         self._check_controller()
         if self._is_changing:
-            raise Busy("another plan is just being begun or ended", hint="try again in a moment")
+            raise Busy("another plan is being applied or cancelled", hint="try again in a moment")
         self._is_changing = True
         under_way = self._under_way()
 
@@ -147,7 +144,7 @@ class PlanHandlers:
             finally:
                 self._context.shell.post(ended)
 
-        answer_by_worker(self._context.shell, work, reply, timeout_ms, "change of the plan")
+        answer_by_worker(self._context.shell, work, reply, timeout_ms, "changing the plan")
 
     def _described(self, plan: Plan, under_way: Mapping[Key, Progress]) -> PlanDescription:
         view = self._registry.view()
@@ -184,7 +181,7 @@ class PlanHandlers:
 def plan_move(
     row: Move, state: MoveState, under_way: Mapping[Key, Progress], plan_id: str = "PLAN"
 ) -> PlanMove:
-    """A move as it is told, with what is known of it while it is under way."""
+    """Convert a move to its wire form, with its progress and any obstacle."""
     percent, obstacle = (100 if state is MoveState.DONE else 0), None
     if state is MoveState.MOVING:
         percent, obstacle = under_way.get((row.topic_uuid, row.partition), (0, None))
@@ -201,7 +198,7 @@ def plan_move(
 
 
 def _state(plan: Plan, view: RegistryState) -> str:
-    """As it is kept, or that it can no longer be carried out."""
+    """Return the plan's stored state, or "stale" if it can no longer be applied."""
     if plan.state is PlanState.MADE:
         try:
             check_fits(plan, view)
@@ -213,7 +210,7 @@ def _state(plan: Plan, view: RegistryState) -> str:
 def answer_by_worker(
     shell: Shell, work: Callable[[], Message], reply: Reply, timeout_ms: int, what: str
 ) -> None:
-    """Answer with what `work` gives on a worker, or that its deadline has passed."""
+    """Run `work` on a worker, and respond with its result or with a timeout error."""
     timer: Timer
 
     def done(body: Message | None, error: Exception | None) -> None:
@@ -223,15 +220,15 @@ def answer_by_worker(
         if body is not None:
             reply.send(body)
         else:
-            assert error is not None, "a worker gives a result or an error"
+            assert error is not None, "a worker returns a result or an error"
             reply.fail(broker_error(error))
 
     def expired() -> None:
         if not reply.done:
             reply.fail(
                 RequestTimedOut(
-                    f"the {what} did not end in time; the outcome is unknown",
-                    hint="look with ringlog cluster status, then ask again",
+                    f"{what} timed out; the outcome is unknown",
+                    hint="check ringlog cluster status, then retry",
                 )
             )
 

@@ -1,24 +1,20 @@
-"""Produce: batches in, offsets out, answered when all of them have committed or failed.
+"""The Produce handler: append batches, and respond once each has succeeded or failed.
 
-Owns the life of one request: which batches are appended, when it is answered. Must not know
-how a partition stores or replicates anything.
+| acks | A batch succeeds when it is                       | A duplicate             |
+|------|---------------------------------------------------|-------------------------|
+| -1   | committed: flushed on a majority of the voters    | waits for its original  |
+| 1    | stored on the leader, according to `flush.policy` | waits for its original  |
+| 0    | appended in memory; no offset is returned         | succeeds immediately    |
 
-    acks    answered when                                     a duplicate
-    -1      committed: durable on a majority of voters        waits for its original
-    1       stored on this replica, as its policy says        as soon as its original is
-    0       appended in memory: at once, without an offset    at once
-
-Invariants:
-    R1  No result says success before its partition has ended the wait that its acks ask for.
-    R2  Once a batch was refused for a passing reason, later batches of its partition in the same
-        request are refused too: what is stored stays in the order sent.
-    R3  What is refused was not appended. What was appended and ends badly, by a deadline, a new
-        leader or a stop, is said to have an unknown outcome: another replica may hold it and lead.
-    R4  A refusal that one record can cause, by its timestamp or its size, names the limit: records
-        are not opened here, so it is the producer that finds which.
-    R5  A batch is refused while full followers are needed for a majority: what frees space would
-        wait behind it. They announce it at the reserve and store down to half of it, so what was
-        appended before still commits.
+- After a batch is rejected with a retriable error, later batches for that partition in the same
+  request are rejected too. This preserves their order.
+- A rejected batch was not appended. If an appended batch fails because of a timeout, a leader
+  change or a shutdown, its outcome is reported as unknown, since the next leader may have it.
+- A rejection for a timestamp or size includes the limit. The broker does not decode records, so the
+  producer uses the limit to find the offending one.
+- A batch is rejected if a majority would need a follower with a full disk, because deletions that
+  free space would queue behind it. Followers keep storing down to half of their reserve, so batches
+  appended earlier still commit.
 """
 
 from ringlog.broker.groups.internal_topics import refuse_internal
@@ -49,30 +45,34 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
 
 MAX_COMMIT_WAITS = 10_000
-"""Batches of one partition that may wait for their commit."""
+"""Maximum number of batches per partition that may wait for a commit."""
 
 MAX_TIMEOUT_MS = 600_000
 
 MEMORY_SLACK_BYTES = 64 << 10
-"""Room in memory kept for what stands beside the batches: indexes, seals, own entries."""
+"""Memory of in-memory topics that is reserved for indexes, seals and control entries."""
 
 MEMORY_SLACK_SHARE = 64
-"""And one part in so many: an index, 1/256 of its segment, is written before that can go."""
+"""A further 1/64 of the limit is reserved, because a segment's index (1/256 of its size) must be
+written before the segment can be deleted.
+"""
 
 
 _TELLS_OF_APPENDED = (RequestTimedOut, StorageFailed, UnknownTopic)
-"""Errors that are true of an appended batch: unknown, or gone with its topic for good."""
+"""Errors that are accurate for an appended batch: its outcome is unknown, or its topic is deleted.
+"""
 
 
 def _unknown(cause: str, hint: str = "") -> RequestTimedOut:
     return RequestTimedOut(
-        f"{cause}; the batch was appended, the outcome is unknown",
-        hint=hint or "send it again with the same sequence, or look before sending it again",
+        f"{cause}; the batch was appended, but the outcome is unknown",
+        hint=hint
+        or "retry with the same sequence number, or check whether it was stored before resending",
     )
 
 
 class _Request:
-    """One request under way: its results so far, and how many are open."""
+    """Collects the results of one Produce request."""
 
     __slots__ = ("_metrics", "_reply", "_timer", "open", "results")
 
@@ -81,30 +81,30 @@ class _Request:
         self._metrics = metrics
         self._timer: Timer | None = None
         self.results: list[ProduceResult | None] = [None] * count
-        # One more, for the handler itself: nothing is answered before it has seen all batches.
+        # The extra count is the handler's. It delays the response until all batches are dispatched.
         self.open = count + 1
 
     def put(self, place: int, result: ProduceResult) -> None:
-        """One batch has ended; a result that comes behind the deadline is dropped."""
+        """Set the result of one batch, unless it already has one, for example after a timeout."""
         if self.results[place] is None:
             self.results[place] = result
             self.close_one()
 
     def close_one(self) -> None:
-        """Answer if nothing is open any more."""
+        """Decrement the pending count, and send the response when it reaches zero."""
         self.open -= 1
         if self.open == 0:
             if self._timer is not None:
                 self._timer.cancel()
-            # The one place where None cannot be: every result was put.
+            # Every result is set by now. The filter only narrows the type.
             self._reply.send(ProduceResponse([result for result in self.results if result]))
 
     def expire_at(self, shell: Shell, deadline_ms: int) -> None:
-        """Answer at `deadline_ms` with what is known then."""
+        """Respond at `deadline_ms`, with an unknown outcome for the batches still pending."""
         self._timer = shell.call_at(deadline_ms, self._expired)
 
     def _expired(self) -> None:
-        error = _unknown("it was not acknowledged in time").info()
+        error = _unknown("timed out waiting for the acknowledgement").info()
         self._metrics.produce_timeouts += 1
         for place, result in enumerate(self.results):
             if result is None:
@@ -112,7 +112,7 @@ class _Request:
 
 
 class _BatchWait:
-    """One batch that waits for what its acks ask for (`broker.replicas.partition.Wait`)."""
+    """A batch that waits to be stored or committed, depending on `acks`."""
 
     __slots__ = ("_base_offset", "_partition", "_place", "_request")
 
@@ -125,7 +125,7 @@ class _BatchWait:
         self._base_offset = base_offset
 
     def ended(self, error: BrokerError | None) -> None:
-        """What it waits for has come, or never will be known to have."""
+        """Set the batch's result: its offset, or an error that is true of an appended batch."""
         log_start = self._partition.log.log_start
         if error is None:
             result = ProduceResult(self._base_offset, log_start)
@@ -137,7 +137,7 @@ class _BatchWait:
 
 
 class ProduceHandler:
-    """`handle` is the handler. One per broker."""
+    """Handles Produce requests."""
 
     def __init__(
         self, shell: Shell, partitions: Partitions, *, max_unstored_bytes: int, memory_bytes: int
@@ -151,7 +151,7 @@ class ProduceHandler:
     def handle(
         self, request: ProduceRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Append what can be, then answer as its acks ask for."""
+        """Append the request's batches, and respond when `acks` is satisfied."""
         _check(request, frames)
         self._metrics.produce_requests += 1
         under_way = _Request(reply, len(frames), self._metrics)
@@ -176,7 +176,7 @@ class ProduceHandler:
                 continue
             touched[partition] = None
             if request.acks == 0:
-                # The offset may yet go to another record.
+                # Return no offset, since an uncommitted offset may yet go to another record.
                 under_way.put(place, ProduceResult(-1, partition.log.log_start))
             else:
                 wait = _BatchWait(under_way, place, partition, produced.base_offset)
@@ -208,17 +208,18 @@ class ProduceHandler:
 
     def _check_room(self, partition: Partition, size_bytes: int) -> None:
         unstored = self._metrics.unstored_bytes_now
-        # A batch larger than the limit gets in when it is alone.
+        # A batch larger than the limit is accepted if no other bytes are unstored.
         if unstored and unstored + size_bytes > self._max_unstored_bytes:
             raise Busy(
-                f"{unstored} bytes wait to be flushed, max_unflushed_bytes is "
-                f"{self._max_unstored_bytes}",
-                hint="send again in a moment; if it lasts, the disk is too slow",
+                f"{unstored} bytes are waiting to be flushed, and max_unflushed_bytes "
+                f"is {self._max_unstored_bytes}",
+                hint="try again in a moment; if this persists, the disk is too slow",
             )
         if partition.commit_waits >= MAX_COMMIT_WAITS:
             raise Busy(
-                f"{MAX_COMMIT_WAITS} batches of partition {partition.key} wait for their commit",
-                hint="send again in a moment",
+                f"{MAX_COMMIT_WAITS} batches of partition {partition.key} are waiting "
+                "to be committed",
+                hint="try again in a moment",
             )
         try:
             self._check_space(partition, size_bytes)
@@ -228,14 +229,15 @@ class ProduceHandler:
 
     def _check_space(self, partition: Partition, size_bytes: int) -> None:
         if partition.settings.in_memory:
-            # What was appended and not yet written has taken no room so far.
+            # The free bytes do not yet account for batches that are appended but unwritten.
             free_bytes = self._partitions.files.memory_free_bytes()
             if self._metrics.unstored_bytes_now + size_bytes + self._slack_bytes > free_bytes:
                 raise DiskFull(
-                    f"{free_bytes} bytes are left of max_memory_topic_bytes, and "
-                    f"{self._slack_bytes} of them are kept for indexes",
-                    hint="raise it, or delete records or lower retention.bytes of topics with "
-                    "storage=memory; only whole segments go, and with 0 all do",
+                    f"{free_bytes} bytes of max_memory_topic_bytes are left, and "
+                    f"{self._slack_bytes} of them are reserved for indexes",
+                    hint="raise max_memory_topic_bytes, or delete records or lower "
+                    "retention.bytes in topics with storage=memory; only whole "
+                    "segments are removed, and retention.bytes=0 removes all",
                 )
         else:
             try:
@@ -246,8 +248,8 @@ class ProduceHandler:
             if lack := partition.group.lack_of_room():
                 raise DiskFull(
                     f"partition {partition.key} {lack}",
-                    hint="ringlog cluster status shows all; records are taken again once there "
-                    "has been room for a while",
+                    hint="see ringlog cluster status; records are accepted again once there "
+                    "has been enough free space for a while",
                 )
 
 
@@ -256,15 +258,15 @@ def _check(request: ProduceRequest, frames: list[memoryview]) -> None:
         raise InvalidRequest(f"acks is {request.acks}", hint="use -1 (all), 1 or 0")
     if len(request.partitions) != len(frames):
         raise InvalidRequest(
-            f"{len(request.partitions)} partitions are named, {len(frames)} batches came",
-            hint="send one payload frame per partition named",
+            f"the request names {len(request.partitions)} partitions but has {len(frames)} batches",
+            hint="send one payload frame per partition",
         )
     if request.timeout_ms < 0:
         raise InvalidRequest(f"timeout_ms is {request.timeout_ms}", hint="use 0 or more")
 
 
 def _limit(failure: BrokerError, partition: Partition | None, now_ms: int) -> int:
-    """What a batch went beyond (R4); -1: it was refused for something else."""
+    """Return the timestamp or size limit that a rejected batch exceeded, or -1 for other errors."""
     if isinstance(failure, InvalidTimestamp):
         return now_ms + DEFAULT_MAX_FUTURE_MS
     if isinstance(failure, BatchTooLarge) and partition is not None:

@@ -1,40 +1,27 @@
-"""ForceReplica: a partition whose majority is lost for good goes on from one replica, held here.
+"""Handlers that inspect or recover one replica: DigestReplica, RefetchReplica and ForceReplica.
 
-Owns what is looked at before, and the record of it. Must not know which replica is the best to go
-on from: whoever asks has compared them, and a person has agreed.
+DigestReplica returns a checksum of part of this broker's replica, for the client to compare.
 
-Invariants:
-    HF1 It is refused while the partition has a leader, or gets one within `WATCH_MS`.
-    HF2 It is refused for another log than the one that was looked at.
-    HF3 What is about to be done is in a file of the data directory, flushed, before it is done.
-    HF4 It is said to be done once the replica leads alone, durably.
+- Only records that are committed and present locally are included, since replicas may differ beyond
+  that point.
+- A request reads at most `MAX_BYTES` plus one chunk, on a worker. Each chunk either makes progress
+  or is the last.
+- Damage is handled as if a fetch had found it.
+- If the replica cannot be read, the error is not retriable, even if other replicas are available.
 
-DigestReplica: what one broker's own replica of a partition holds, whoever leads it.
+RefetchReplica asks the leader to make a follower discard and re-replicate its log.
 
-Owns how much of a log one request reads. Must not know what other replicas hold: whoever asks
-compares.
+- It is allowed only while a majority has all acknowledged records without that follower. All
+  requests go through the leader, so a second one is evaluated as if the first replica were gone.
+- It succeeds only after the follower has discarded its log.
+- It fails immediately if the follower is down, has an error or is already re-replicating.
 
-Invariants:
-    DG1 Nothing is digested that is not committed: replicas may differ there. A replica that has
-        heard of a commit before it has the records, as one that is fetched anew, tells the less.
-    DG2 A request reads `MAX_BYTES` and a piece at most, on a worker, piece by piece. Each piece
-        brings it further or is the last, whatever the log holds.
-    DG3 Damage met has the consequences of damage that a reader met.
-    DG4 That others serve a partition is no reason to ask this one again: whoever wants to know of
-        its replica is told at once that there is none to be read.
+ForceReplica runs an unsafe recovery from this broker's replica, which the operator has chosen.
 
-RefetchReplica: a replica is given up on demand, and fetched anew from its leader, who decides.
-
-Owns who may be named, and how long is waited. Must not know what replicas hold: that is judged by
-`replication.leader`.
-
-Invariants:
-    RU1 A replica is given up only while a majority holds, without it, all that was acknowledged.
-        Of two requests, through whichever brokers, the second is judged as if the first replica
-        were gone: both end at the leader.
-    RU2 It is answered well once the replica has been given up, and not before.
-    RU3 What no patience of a request changes is refused at once, with the broker's number and its
-        cause: one that is away, that does not serve, or that is being filled already.
+- It is rejected if the partition has a leader or gets one within `LEADER_WAIT_MS`, or if the log
+  has changed since the client inspected it.
+- An audit file is written to the data directory and flushed before the recovery starts.
+- It succeeds only once the replica durably leads as the sole voter.
 """
 
 import json
@@ -80,7 +67,7 @@ PIECE_BYTES = 1 << 20
 
 
 class DigestHandlers:
-    """One method per request. One per broker, on the reactor thread."""
+    """Handles DigestReplica requests on the reactor thread."""
 
     def __init__(self, turns: WorkerTurns, partitions: Partitions, broker_id: int) -> None:
         self._turns = turns
@@ -90,7 +77,7 @@ class DigestHandlers:
     def digest(
         self, request: DigestReplicaRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """DigestReplica."""
+        """Handle DigestReplica: return a checksum of the requested range of the local replica."""
         del frames, now_ms
         found = replica_here(self._partitions, self._broker_id, request)
         offset = Offset(max(request.offset, 0))
@@ -100,12 +87,13 @@ class DigestHandlers:
     def _read_on(
         self, partition: Partition, end: int, digest: RangeDigest, max_bytes: int, reply: Reply
     ) -> None:
-        """Read another piece, or answer."""
+        """Add the next chunk to the digest, or respond if the range is finished."""
         partition.check_open()
         log, held_end = partition.log, partition.readable_end
         left, stop = max_bytes - digest.size_bytes, Offset(min(end, held_end))
         plan = None
-        # What was deleted meanwhile is no error: the answer names the log start.
+        # Records deleted during the request are not an error: the response has the log start
+        # offset.
         if left > 0 and log.base.offset <= digest.next_offset < stop:
             plan = log.plan_read(
                 digest.next_offset, min(left, PIECE_BYTES), end=stop, from_base=True
@@ -130,7 +118,7 @@ class DigestHandlers:
                     raise self._partitions.damage(partition, error)
                 if error is not None:
                     raise partition.closed_by or broker_error(error)
-                # Nothing: the next batch reaches over the end.
+                # An empty read means that the next batch extends past the end of the range.
                 self._read_on(partition, end, digest, 0 if size_bytes == 0 else max_bytes, reply)
             except (BrokerError, StorageError) as failure:
                 reply.fail(_told_of_it(broker_error(failure)))
@@ -142,7 +130,7 @@ Named = DigestReplicaRequest | ForceReplicaRequest
 
 
 def replica_here(partitions: Partitions, broker_id: int, request: Named) -> Partition:
-    """The replica that a request names, of this broker. Raises BrokerError."""
+    """Return the open local replica that the request names. Raises BrokerError."""
     slot = slot_here(partitions, broker_id, request)
     if slot.partition is None or slot.failure is not None:
         raise _told_of_it(slot.failure or slot.error)
@@ -150,14 +138,14 @@ def replica_here(partitions: Partitions, broker_id: int, request: Named) -> Part
 
 
 def _told_of_it(error: BrokerError) -> BrokerError:
-    """What a client hears that has asked for this replica, and no other (DG4)."""
+    """Make LeaderNotAvailable non-retriable, because the client asked for this specific replica."""
     if not isinstance(error, LeaderNotAvailable):
         return error
-    return InvalidRequest(error.cause, hint="ringlog topic describe shows its replicas")
+    return InvalidRequest(error.cause, hint="ringlog topic describe shows the partition's replicas")
 
 
 def slot_here(partitions: Partitions, broker_id: int, request: Named) -> Slot:
-    """Its place, also where it cannot be used. Raises BrokerError."""
+    """Return the slot that the request names, even if it is not open. Raises BrokerError."""
     topic = partitions.topics.get(request.topic)
     slot = None
     if topic is not None and request.topic_uuid in {b"", topic.topic_uuid}:
@@ -165,22 +153,25 @@ def slot_here(partitions: Partitions, broker_id: int, request: Named) -> Slot:
     if slot is None:
         raise InvalidRequest(
             f"broker {broker_id} holds no replica of partition {request.topic}-{request.partition}",
-            hint="ringlog topic describe shows who does",
+            hint="ringlog topic describe shows which brokers do",
         )
     return slot
 
 
 FEWEST_REPLICAS = 3
-"""With fewer there is no majority without one of them."""
+"""Minimum replication factor for a refetch. With fewer, the other replicas are not a majority."""
 
 PATIENCE_MS = 3_000
-"""The others have to be heard of first, and while records come one is always a little behind."""
+"""Timeout of a refetch.
+
+The leader must first hear from the other replicas, and under load one of them always lags slightly.
+"""
 
 REFETCH_POLL_MS = 5
 
 
 class RefetchHandler:
-    """`handle` is the handler. One per broker, on the reactor thread."""
+    """Handles RefetchReplica requests on the reactor thread."""
 
     def __init__(self, context: Context, partitions: Partitions, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -191,7 +182,7 @@ class RefetchHandler:
     def handle(
         self, request: RefetchReplicaRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Have it given up as soon as it can be spared, and answer once it was."""
+        """Order the discard as soon as it is safe, and respond once the follower has done it."""
         del frames, now_ms
         directory = self._directory(request)
         asked_ms = self._shell.monotonic_ms()
@@ -215,9 +206,9 @@ class RefetchHandler:
                 reply.send(Done())
             elif self._shell.monotonic_ms() >= end_ms:
                 raise RequestTimedOut(
-                    f"broker {request.broker_id} was told to fetch partition {request.topic}-"
-                    f"{request.partition} anew, and has not answered yet",
-                    hint="ringlog topic describe shows whether it does",
+                    f"broker {request.broker_id} was asked to re-replicate partition "
+                    f"{request.topic}-{request.partition} and has not responded yet",
+                    hint="check its progress with ringlog topic describe",
                 )
             else:
                 self._later(watch, reply)
@@ -234,39 +225,42 @@ class RefetchHandler:
         self._shell.call_at(self._shell.monotonic_ms() + REFETCH_POLL_MS, due)
 
     def _group(self, request: RefetchReplicaRequest) -> ReplicaGroup:
-        """Raises BrokerError where it is not led here: the client goes on to who leads."""
+        """Return the partition's Raft group. Raises BrokerError unless this broker leads it."""
         return self._partitions.find(request.topic, request.topic_uuid, request.partition).group
 
     def _directory(self, request: RefetchReplicaRequest) -> str:
-        """UUID of the data directory that holds the replica. Raises BrokerError."""
+        """Validate the target broker and return its directory UUID. Raises BrokerError."""
         self._group(request)
         slot = self._partitions.topics[request.topic].slots[request.partition]
         key, broker_id = slot.identity.topic_partition, request.broker_id
-        held_by = f"partition {key} is held by brokers {', '.join(map(str, slot.replicas))}"
+        held_by = f"partition {key} has replicas on brokers {', '.join(map(str, slot.replicas))}"
         if broker_id not in slot.replicas:
             raise InvalidRequest(
-                f"broker {broker_id} holds no replica: {held_by}", hint="name one of them"
+                f"broker {broker_id} holds no replica: {held_by}",
+                hint="choose one of those brokers",
             )
         if len(slot.replicas) < FEWEST_REPLICAS:
             raise InvalidRequest(
-                f"{held_by}: without broker {broker_id} no majority would hold its records",
-                hint="ringlog cluster plan replace fills another broker before this one lets go",
+                f"{held_by}: without broker {broker_id}, no majority would have its records",
+                hint="use ringlog cluster plan replace, which copies to another broker "
+                "before removing this replica",
             )
         if broker_id == self._broker_id:
             raise InvalidRequest(
-                f"broker {broker_id} leads partition {key}, and others fetch from it",
-                hint="hand over first: ringlog topic transfer",
+                f"broker {broker_id} leads partition {key}, and only a follower can be "
+                "re-replicated",
+                hint="first move leadership with ringlog topic transfer",
             )
         self._check_serves(request, slot)
         return slot.directories[slot.replicas.index(broker_id)]
 
     def _check_serves(self, request: RefetchReplicaRequest, slot: Slot) -> None:
-        """Raise BrokerError unless the broker is there, and its replica has a log to give up."""
+        """Raise BrokerError unless the target broker is up and has a log to discard."""
         key, broker_id = slot.identity.topic_partition, request.broker_id
         there = {row.broker_id: row.directory_id for row in self._cluster.routing.brokers()}
         if broker_id not in there:
             raise InvalidRequest(
-                f"broker {broker_id}, which is to fetch partition {key} anew, is not there",
+                f"broker {broker_id} is down and cannot re-replicate partition {key}",
                 hint="start it; ringlog cluster status shows all brokers",
             )
         rows = self._cluster.mesh.rows_of(slot.identity.topic_uuid.bytes).get(key.partition, {})
@@ -274,24 +268,27 @@ class RefetchHandler:
         if row is not None and row.error is not None:
             why = error_from(row.error)
             kind = InvalidRequest if why.retriable else type(why)
-            text = f"broker {broker_id} cannot fetch partition {key} anew now: {why.cause}"
+            text = f"broker {broker_id} cannot re-replicate partition {key} now: {why.cause}"
             raise kind(text, hint=why.hint)
         if there[broker_id] and there[broker_id] not in slot.directories:
             raise self._is_filled(request)
 
     def _is_filled(self, request: RefetchReplicaRequest) -> InvalidRequest:
         return InvalidRequest(
-            f"broker {request.broker_id} fetches partition {request.topic}-{request.partition} "
-            "anew already",
-            hint="ringlog topic describe shows when it follows",
+            f"broker {request.broker_id} is already re-replicating partition "
+            f"{request.topic}-{request.partition}",
+            hint="ringlog topic describe shows it as following once it has caught up",
         )
 
 
 WATCH_MS = 4_000
-"""Twice the longest election timeout: a majority that lives has elected somebody by then."""
+"""Twice the longest election timeout. A live majority would have elected a leader by then."""
 
 DURABLE_MS = 5_000
-"""So long the disk has for it; with `WATCH_MS` less than `ringlog cluster recover` waits."""
+"""Timeout for flushing a recovery.
+
+Added to `LEADER_WAIT_MS`, it must stay below the timeout of `ringlog cluster recover`.
+"""
 
 RECOVERY_POLL_MS = 200
 RECORD_PREFIX = "recovered-"
@@ -300,7 +297,7 @@ RECORD_PREFIX = "recovered-"
 def replica_handlers(
     context: Context, partitions: Partitions, cluster: Cluster, turns: WorkerTurns
 ) -> Mapping[ApiKey, Handler]:
-    """Handlers of all requests that go to one broker's own replica."""
+    """Return the handlers for DigestReplica, RefetchReplica and ForceReplica."""
     digests = DigestHandlers(turns, partitions, context.broker_id)
     return {
         ApiKey.DIGEST_REPLICA: digests.digest,
@@ -310,7 +307,7 @@ def replica_handlers(
 
 
 class RecoveryHandler:
-    """`handle` is the handler. One per broker, on the reactor thread."""
+    """Handles ForceReplica requests on the reactor thread."""
 
     def __init__(self, context: Context, partitions: Partitions) -> None:
         self._context = context
@@ -320,7 +317,7 @@ class RecoveryHandler:
     def handle(
         self, request: ForceReplicaRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Watch, write down, do it."""
+        """Wait to see that no leader is elected, write the audit file, then force the recovery."""
         del frames, now_ms
         end_ms = self._shell.monotonic_ms() + WATCH_MS
         self._check(request)
@@ -344,18 +341,18 @@ class RecoveryHandler:
         self._shell.call_at(self._shell.monotonic_ms() + RECOVERY_POLL_MS, due)
 
     def _check(self, request: ForceReplicaRequest) -> Partition:
-        """The replica, if it may be gone on from (HF1, HF2). Raises BrokerError."""
+        """Return the replica if it has no leader and its log is unchanged. Raises BrokerError."""
         found = replica_here(self._partitions, self._context.broker_id, request)
         if found.group.leader is not None:
             raise InvalidRequest(
-                f"partition {found.key} has a leader, and needs no recovery",
-                hint="ringlog topic describe shows who leads",
+                f"partition {found.key} has a leader and needs no recovery",
+                hint="ringlog topic describe shows the leader",
             )
         log = found.log
         if (log.raft_log.last_term, log.end.offset) != (request.last_epoch, request.log_end):
             raise InvalidRequest(
-                f"the replica of partition {found.key} has changed since it was looked at",
-                hint="look again",
+                f"the replica of partition {found.key} has changed since it was inspected",
+                hint="run ringlog cluster recover again",
             )
         return found
 
@@ -397,7 +394,7 @@ class RecoveryHandler:
         self._shell.run(write, written)
 
     def _answer_when_durable(self, found: Partition, voters: list[str], reply: Reply) -> None:
-        """HF4."""
+        """Respond once the recovery is flushed and the partition has a leader, or on timeout."""
         end_ms = self._shell.monotonic_ms() + DURABLE_MS
         forced = found.log.end
 
@@ -410,7 +407,7 @@ class RecoveryHandler:
                 raise RequestTimedOut(
                     f"the recovery of partition {found.key} is not on disk yet; the outcome is "
                     "unknown",
-                    hint="ringlog cluster recover tells whether it has a leader by now",
+                    hint="run ringlog cluster recover to see whether it has a leader now",
                 )
 
         self._look_later(look, reply)
@@ -418,8 +415,9 @@ class RecoveryHandler:
     def _force(self, request: ForceReplicaRequest, voters: list[str]) -> None:
         found = self._check(request)
         _log.warning(
-            "partition %s is recovered by force from offset %d on, by this replica alone (%s); its "
-            "voters were %s; what only they held is given up",
+            "partition %s: unsafe recovery from this replica alone, continuing at "
+            "offset %d (%s); the previous voters were %s; records that only they had "
+            "are lost",
             found.key,
             request.log_end,
             request.reason,

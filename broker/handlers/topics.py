@@ -1,15 +1,14 @@
-"""Create, delete, alter and grow topics, those of consumer groups too.
+"""Handlers that create, delete, alter and grow topics, including those of consumer groups.
 
-Owns what a request may ask for: names, counts, settings, caps, and where partitions are placed.
-Must not know directories: the steps are those of `broker.cluster.controller`.
+These handlers validate requests and assign replicas, and `broker.cluster.controller` executes the
+operations. The registry validates topic names and partition counts.
 
-Invariants:
-    U1  What is refused here changed nothing. Names and counts are the registry's to refuse.
-    U2  An answer that comes behind its deadline says that the outcome is unknown; the operation
-        goes on, and the same request id succeeds once.
-    U3  A broker that cannot administer the cluster says at once who does, or why nobody can.
-    U4  Too few brokers for the replicas wanted is believed only of a registry asked just then: a
-        broker that has just started may not be known here yet.
+- A request that is rejected here has changed nothing.
+- After a timeout the outcome is unknown and the operation continues. Retrying a creation with the
+  same request id succeeds without creating a second topic.
+- A broker that is not the controller immediately names the controller, or says why there is none.
+- The broker list is refreshed before a request is rejected for too few brokers, because a broker
+  that has just started may not be known here yet.
 """
 
 import random
@@ -62,7 +61,7 @@ REQUEST_ID_BYTES = 16
 
 
 class TopicHandlers:
-    """One method per request. One per broker."""
+    """Handles the topic administration requests."""
 
     def __init__(
         self, context: Context, partitions: Partitions, controller: Controller, routing: Routing
@@ -76,16 +75,16 @@ class TopicHandlers:
         self._answers: set[_Answer] = set()
 
     def abandon(self, error: BrokerError) -> None:
-        """Answer everything under way with `error` at once."""
+        """Fail all pending requests with `error`."""
         for answer in list(self._answers):
             answer.fail(error)
 
-    # -- create ----------------------------------------------------------------------------
+    # -- create
 
     def create(
         self, request: CreateTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """CreateTopic: answered once the topic is online."""
+        """Handle CreateTopic: respond once the topic is online."""
         del frames
         self._refuse_elsewhere()
         refuse_unknown(request.config)
@@ -93,7 +92,7 @@ class TopicHandlers:
             raise InvalidRequest(
                 f"request_id has {len(request.request_id)} bytes", hint="use 16 random bytes"
             )
-        ended = self._answer(reply, request.timeout_ms, "create").ended(_created)
+        ended = self._answer(reply, request.timeout_ms, "creating").ended(_created)
 
         def create() -> None:
             info = self.new_topic(
@@ -109,7 +108,7 @@ class TopicHandlers:
         self._knowing(request.replication_factor, create, ended)
 
     def auto_create(self, name: str, ended: Ended, now_ms: int) -> None:
-        """Create a topic that somebody asked for by name, with the defaults of this broker."""
+        """Create a topic on first use, with this broker's defaults."""
 
         def create() -> None:
             self._refuse_elsewhere()
@@ -128,11 +127,11 @@ class TopicHandlers:
         request_id: bytes,
         now_ms: int,
     ) -> TopicInfo:
-        """The topic that a request asks for, placed. Raises what refuses it."""
+        """Validate a new topic, assign its replicas and return it. Raises if it is not allowed."""
         refuse_internal(name)
         present = self._context.registry.view().topics.get(name)
         if present is not None and request_id and present.request_id == request_id:
-            # It is there: what could be refused now was taken then.
+            # This is a retry. The topic passed the checks when it was created.
             assignments = present.partitions
         else:
             factor = self._factor(replication_factor, config)
@@ -161,7 +160,7 @@ class TopicHandlers:
         )
 
     def _factor(self, asked: int, config: Mapping[str, str]) -> int:
-        """Replicas of a new topic with these settings. Raises what refuses either."""
+        """Validate a new topic's settings and replication factor, and return the factor."""
         registry = self._context.registry
         there = {broker.broker_id for broker in registry.membership().brokers}
         if len(there) == 1 and not self._config.zookeeper:
@@ -173,7 +172,10 @@ class TopicHandlers:
         return factor
 
     def _given_factor(self, factor: int) -> int:
-        """Replicas where whoever is answered has no choice. Raises what refuses them."""
+        """Return a replication factor that the client cannot choose.
+
+        Raises if too few brokers are up.
+        """
         registry = self._context.registry
         there = {broker.broker_id for broker in registry.membership().brokers}
         away = registry.view().holders() - there
@@ -185,9 +187,9 @@ class TopicHandlers:
     def _placed(
         self, name: str, count: int, factor: int, existing: Sequence[Assignment] = ()
     ) -> tuple[Assignment, ...]:
-        """Assignments of `count` partitions behind the existing ones."""
+        """Return the assignments for `count` partitions that follow the `existing` ones."""
         if count < 1:
-            return ()  # the registry refuses it, by its name
+            return ()  # the registry rejects this count with a specific error
         brokers = self._context.registry.membership().brokers
         rows = place(name, count, factor, brokers, existing)
         return with_directories(rows, brokers)
@@ -197,9 +199,8 @@ class TopicHandlers:
         largest = self._config.max_message_bytes
         if asked is not None and int(asked) > largest:
             raise InvalidConfig(
-                f"max.message.bytes={asked} does not fit a frame: max_message_bytes of the broker "
-                f"is {largest}",
-                hint="raise max_message_bytes of the broker first",
+                f"max.message.bytes={asked} exceeds the broker's max_message_bytes of {largest}",
+                hint="raise the broker's max_message_bytes first",
             )
 
     def _check_caps(self, new_replicas: int, *, new_topic: bool) -> None:
@@ -216,22 +217,22 @@ class TopicHandlers:
         )
         if total > config.max_partitions * brokers:
             raise LimitExceeded(
-                f"there would be {total} partitions, each replica counted, on {brokers} broker"
-                f"{'s' if brokers > 1 else ''}, and max_partitions is {config.max_partitions} "
-                f"for each",
-                hint="delete topics or raise max_partitions; or use fewer, where you choose them",
+                f"there would be {total} partition replicas on {brokers} "
+                f"broker{'s' if brokers > 1 else ''}, and max_partitions is "
+                f"{config.max_partitions} per broker",
+                hint="delete topics, raise max_partitions, or request fewer partitions if you can",
             )
 
-    # -- delete, alter, grow ---------------------------------------------------------------
+    # -- delete, alter, add partitions
 
     def delete(
         self, request: DeleteTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """DeleteTopic: answered once nothing of it can be read or written."""
+        """Handle DeleteTopic: respond once the topic can no longer be read or written."""
         del frames, now_ms
         self._refuse_elsewhere()
         refuse_internal(request.name)
-        answer = self._answer(reply, request.timeout_ms, "delete")
+        answer = self._answer(reply, request.timeout_ms, "deleting")
         self._controller.delete(
             request.name, request.topic_uuid, answer.ended(lambda _topic: Done())
         )
@@ -239,21 +240,21 @@ class TopicHandlers:
     def alter(
         self, request: AlterTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """AlterTopic: answered once the settings are durable and in force."""
+        """Handle AlterTopic: respond once the new settings are durable and applied."""
         del frames, now_ms
         self._refuse_elsewhere()
         refuse_internal(request.name)
         topic = self._online(request.name)
-        most = max(len(row.holders) for row in topic.partitions)  # during a move as well
+        most = max(len(row.holders) for row in topic.partitions)  # includes replicas being added
         check_alteration(topic.config, request.config, replication_factor=most)
         self._check_batch_size(request.config)
-        answer = self._answer(reply, request.timeout_ms, "alteration")
+        answer = self._answer(reply, request.timeout_ms, "altering")
         self._controller.alter(request.name, request.config, answer.ended(lambda _topic: Done()))
 
     def add_partitions(
         self, request: AddPartitionsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """AddPartitions: answered once the new ones are online."""
+        """Handle AddPartitions: respond once the new partitions are online."""
         del frames, now_ms
         self._refuse_elsewhere()
         refuse_internal(request.name)
@@ -262,13 +263,14 @@ class TopicHandlers:
         grows = any(assignment.creating for assignment in topic.partitions)
         if request.total < count or (request.total == count and not grows):
             raise InvalidPartitions(
-                f"topic {request.name!r} has {count} partitions{', some being made' * grows}, "
-                f"{request.total} is not more",
-                hint="partitions can be added, never taken away",
+                f"topic {request.name!r} has {count} "
+                f"partitions{', some still being created' * grows}, and the new total "
+                f"of {request.total} is not higher",
+                hint="partitions can be added but not removed",
             )
-        more = request.total - count  # 0: it goes on with what was begun
+        more = request.total - count  # 0 resumes an earlier addition
         factor = replication_factor_of(topic)
-        ended = self._answer(reply, request.timeout_ms, "growth").ended(lambda _topic: Done())
+        ended = self._answer(reply, request.timeout_ms, "growing").ended(lambda _topic: Done())
 
         def grow() -> None:
             if more:
@@ -280,17 +282,17 @@ class TopicHandlers:
 
         self._knowing(factor, grow, ended)
 
-    # -- groups ----------------------------------------------------------------------------
+    # -- consumer groups
 
     def prepare_group(
         self, request: PrepareGroupRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """PrepareGroup: answered once all topics that the group needs are served."""
+        """Handle PrepareGroup: respond once all topics that the group needs are served."""
         del frames
         self._refuse_elsewhere()
         topics = self._context.registry.view().topics
         needs, names = wanted(request, topics, max_batch_bytes=self._config.max_message_bytes)
-        answer = self._answer(reply, request.timeout_ms, "preparation")
+        answer = self._answer(reply, request.timeout_ms, "preparing")
         ended = answer.ended(lambda _topic: PrepareGroupResponse(names))
         left = len(needs)
 
@@ -304,7 +306,7 @@ class TopicHandlers:
             self._make(need, one_made, now_ms)
 
     def _make(self, need: Wanted, ended: Ended, now_ms: int) -> None:
-        """See that a topic is there, and has as many partitions as are wanted."""
+        """Create or grow a group's topic until it has the required number of partitions."""
 
         def make() -> None:
             present = self._context.registry.view().topics.get(need.name)
@@ -324,7 +326,7 @@ class TopicHandlers:
                 rows = self._placed(need.name, more, factor, present.partitions)
                 self._controller.add_partitions(need.name, rows, first, ended)
             else:
-                # The request id says that it is the same one: the answer comes once it is served.
+                # The request id marks this as a retry, which is answered once the topic is served.
                 same = self._info(
                     need.name, need.config, present.partitions, need.request_id, now_ms
                 )
@@ -332,12 +334,12 @@ class TopicHandlers:
 
         self._knowing(need.replication_factor, make, ended)
 
-    # -- shared ----------------------------------------------------------------------------
+    # -- helpers
 
     def _knowing(self, replicas: int, step: Callable[[], None], ended: Ended) -> None:
-        """Take a step once enough brokers are known for `replicas`, or were asked for (U4).
+        """Run `step`, first refreshing the broker list if it is too short for `replicas`.
 
-        What the step raises goes to `ended`.
+        Errors raised by `step` are passed to `ended`.
         """
         context = self._context
         known = len(context.registry.membership().brokers)
@@ -385,12 +387,12 @@ class TopicHandlers:
 
 
 class _Answer:
-    """The answer to one operation: its result, or that its deadline has passed (U2)."""
+    """The pending response to one topic operation, with its timeout."""
 
     __slots__ = ("_open", "_reply", "_what", "timer")
 
     def __init__(self, reply: Reply, what: str, open_answers: "set[_Answer]") -> None:
-        """Be one of `open_answers` until it is given."""
+        """The response stays in the given set of pending responses until it is sent."""
         self._reply = reply
         self._what = what
         self._open = open_answers
@@ -398,13 +400,13 @@ class _Answer:
         self.timer: Timer | None = None
 
     def ended(self, body: Callable[[TopicInfo], Message]) -> Ended:
-        """Return what the operation calls; `body` makes the answer from the topic."""
+        """Return the operation's completion callback. `body` builds the response from the topic."""
 
         def end(topic: TopicInfo | None, error: Exception | None) -> None:
             if self not in self._open:
                 return
             if topic is None:
-                assert error is not None, "an operation gives a topic or an error"
+                assert error is not None, "an operation returns a topic or an error"
                 self.fail(broker_error(error))
             else:
                 self._close()
@@ -413,16 +415,16 @@ class _Answer:
         return end
 
     def expired(self) -> None:
-        """The deadline has come; the operation goes on."""
+        """Respond with a timeout error. The operation continues."""
         self.fail(
             RequestTimedOut(
-                f"the {self._what} of the topic did not end in time; the outcome is unknown",
-                hint="send the request again, a create with the same request_id",
+                f"{self._what} the topic timed out; the outcome is unknown",
+                hint="retry the request; when creating a topic, use the same request_id",
             )
         )
 
     def fail(self, error: BrokerError) -> None:
-        """Answer with an error."""
+        """Respond with an error."""
         self._close()
         self._reply.fail(error)
 

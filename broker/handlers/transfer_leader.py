@@ -1,15 +1,11 @@
-"""TransferLeader: leadership of a partition is handed to another of its replicas, when asked.
+"""The TransferLeader handler: move a partition's leadership to another replica on request.
 
-Owns the handler and how long a hand-over is waited for. Must not know how one is done.
-
-Invariants:
-    HR1 It is answered well only by the broker that is to lead, once it does. Whoever led until
-        then sends the client there.
-    HR2 Only brokers that hold a replica are handed anything, and none that has no space: it would
-        refuse every batch, and hand it on.
-    HR3 Why a broker cannot take over is said at once, with its number, by an error that no client
-        waits for: what has to happen first takes a person, or longer than a request.
-    HR4 Who was asked to take over may do so later: that is unknown, and never called refused.
+- Only the target broker reports success, once it leads. The old leader redirects the client there.
+- The target must have a replica and free disk space. A full broker would reject every batch and
+  pass leadership on.
+- If the target cannot lead, the request fails immediately with a non-retriable error, because the
+  remedy needs an operator or takes longer than a request.
+- After a timeout the target may still take over, so the outcome is reported as unknown.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -31,10 +27,10 @@ from ringlog.client.protocol.messages import Done, TransferLeaderRequest
 from ringlog.registry.model import BrokerInfo, TopicInfo
 
 LOOK_MS = 5
-"""Between two looks at whether it has been handed over."""
+"""Interval between checks for the end of a transfer."""
 
 GIVE_UP_MS = 3_000
-"""After that a hand-over is taken to have failed, if the replica has not given it up before."""
+"""Longest wait for a transfer, unless Raft aborts it earlier."""
 
 
 class LedPartition(Protocol):
@@ -42,21 +38,21 @@ class LedPartition(Protocol):
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether leadership is on its way."""
+        """Whether a leadership transfer is in progress."""
 
     def transfer(self, directory: str) -> None:
-        """Begin to hand leadership to the replica in a data directory. Raises BrokerError."""
+        """Start a transfer to the replica with the given directory UUID. Raises BrokerError."""
 
     def records_missing_in(self, directory: str) -> int:
-        """How many records that replica lacks, as far as is known here."""
+        """Return the lag, in records, of the replica with the given directory UUID."""
 
 
 Find = Callable[[str, bytes, int], LedPartition]
-"""(topic, UUID, partition) -> the partition; raises BrokerError where it is not led here."""
+"""Looks up (topic, topic UUID, partition). Raises BrokerError if this broker is not the leader."""
 
 
 class TransferLeaderHandler:
-    """`handle` is the handler. One per broker."""
+    """Handles TransferLeader requests."""
 
     def __init__(
         self,
@@ -69,16 +65,10 @@ class TransferLeaderHandler:
         full: Callable[[], Mapping[int, ErrorInfo]],
         rows_of: Callable[[bytes], Mapping[int, Mapping[int, Holding]]],
     ) -> None:
-        """Hand nothing over yet.
+        """The keyword arguments are functions that return current cluster state.
 
-        Args:
-            shell: timers.
-            broker_id: this broker.
-            find: partitions that are led here.
-            topics: those of the registry.
-            brokers: all that may be sent to.
-            full: brokers without space, with what they say of it.
-            rows_of: what brokers say of their replicas of a topic, by partition.
+        They return the registry's topics, the live brokers, the error of each full broker, and a
+        topic's gossiped replica states by partition and broker.
         """
         self.shell = shell
         self.find = find
@@ -91,7 +81,7 @@ class TransferLeaderHandler:
     def handle(
         self, request: TransferLeaderRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Hand over, then send the client to whoever leads."""
+        """Start the transfer, then redirect the client to the new leader."""
         del frames, now_ms
         partition = self.find(request.topic, request.topic_uuid, request.partition)
         if request.broker_id == self._broker_id:
@@ -106,25 +96,25 @@ class TransferLeaderHandler:
         _HandOver(self, request, directory, reply, give_up_ms).look_later()
 
     def _directory(self, request: TransferLeaderRequest) -> str:
-        """UUID of the data directory that is to lead. Raises BrokerError."""
+        """Validate the target broker and return its directory UUID. Raises BrokerError."""
         key = f"{request.topic}-{request.partition}"
         topic = self._topics()[request.topic]
         replicas = topic.partitions[request.partition].replicas
         if request.broker_id not in replicas:
             raise InvalidRequest(
                 f"broker {request.broker_id} holds no replica of partition {key}",
-                hint=f"it is held by brokers {', '.join(map(str, replicas))}",
+                hint=f"its replicas are on brokers {', '.join(map(str, replicas))}",
             )
         full = self._full().get(request.broker_id)
         if full is not None:
             raise DiskFull(
-                f"partition {key} is not handed over: {full.cause}",
-                hint=f"{full.hint}; or name another of brokers {', '.join(map(str, replicas))}",
+                f"cannot transfer leadership of partition {key}: {full.cause}",
+                hint=f"{full.hint}; or choose another of brokers {', '.join(map(str, replicas))}",
             )
         there = {broker.broker_id: broker.directory_id for broker in self._brokers()}
         if request.broker_id not in there:
             hint = "start it; ringlog cluster status shows all brokers"
-            raise cannot_lead(request, Busy("it is not there", hint=hint))
+            raise cannot_lead(request, Busy("it is down", hint=hint))
         rows = self._rows_of(topic.topic_uuid).get(request.partition, {})
         row = rows.get(request.broker_id)
         if row is not None and row.error is not None:
@@ -133,7 +123,7 @@ class TransferLeaderHandler:
 
 
 def cannot_lead(request: TransferLeaderRequest, why: BrokerError) -> BrokerError:
-    """The answer about a broker that cannot take over (HR3)."""
+    """Return a non-retriable error that says why the target broker cannot lead."""
     kind = InvalidRequest if why.retriable else type(why)
     key = f"{request.topic}-{request.partition}"
     return kind(
@@ -142,7 +132,7 @@ def cannot_lead(request: TransferLeaderRequest, why: BrokerError) -> BrokerError
 
 
 class _HandOver:
-    """One that is under way."""
+    """A leadership transfer that a request is waiting for."""
 
     __slots__ = ("_directory", "_give_up_ms", "_handler", "_missing", "_reply", "_request")
 
@@ -160,10 +150,10 @@ class _HandOver:
         self._reply = reply
         self._give_up_ms = give_up_ms
         self._missing = 0
-        """Records that the next leader lacked at the last look."""
+        """The target's lag in records at the last check."""
 
     def look_later(self) -> None:
-        """Look again in a moment."""
+        """Schedule the next check."""
         shell = self._handler.shell
         shell.call_at(shell.monotonic_ms() + LOOK_MS, self._look)
 
@@ -171,21 +161,21 @@ class _HandOver:
         request = self._request
         is_under_way = True
         error: BrokerError = RequestTimedOut(
-            f"broker {request.broker_id} was asked to lead partition {request.topic}-"
-            f"{request.partition} and has not in time; it may yet",
-            hint="look with ringlog topic describe",
+            f"broker {request.broker_id} did not take over partition "
+            f"{request.topic}-{request.partition} in time; it may still do so",
+            hint="check with ringlog topic describe",
         )
         try:
             led = self._handler.find(request.topic, request.topic_uuid, request.partition)
             is_under_way = led.is_handing_over
-            if is_under_way:  # nothing is added meanwhile
+            if is_under_way:  # the leader appends nothing during a transfer
                 self._missing = led.records_missing_in(self._directory)
             elif self._missing:
-                behind = f"it still lacked {self._missing} records when its time was up"
-                error = cannot_lead(request, Busy(behind, hint="try again when it has them"))
+                behind = f"it was still {self._missing} records behind when the transfer timed out"
+                error = cannot_lead(request, Busy(behind, hint="retry when it has caught up"))
         except BrokerError as elsewhere:
             error = elsewhere
-        # Neither is it led by somebody else, nor can it be said that nobody will.
+        # Keep waiting while there is no new leader and the transfer has not been aborted.
         is_to_come = is_under_way and isinstance(error, Busy | RequestTimedOut)
         if is_to_come and self._handler.shell.monotonic_ms() < self._give_up_ms:
             self.look_later()

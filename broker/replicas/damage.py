@@ -1,27 +1,31 @@
-"""Replicas that have lost flushed bytes: what that costs, and when one is given up.
+"""Decide how to handle a replica that has lost flushed data.
 
-Owns the order: a log is mended, and dropped only where that cannot be. Must not know who met the
-damage, how bytes come back (`broker.replicas.repair`), nor how a log is made blank
-(`broker.replicas.loader`).
+A damaged log is repaired in place if possible (`broker.replicas.repair`). Otherwise it is discarded
+and re-replicated (`broker.replicas.loader`). The cases are:
 
-    held by nobody else       it answers with its damage, and its files stay
-    open                      it is mended with what others hold, now or when they are back; until
-                              then only reads of what is lost fail, and clients try them again
-    open, lost on all         whoever reads it is told which offsets are lost, and goes on by hand
-    open, below the log start others may have removed it, and begin behind it: a leader that cannot
-                              fill a replica past it lets one of them lead
-    open, and nobody has it   it was never committed. A leader is closed as soon as the others can
-                              elect one of themselves, for they cannot get it either
-    closed, another leads     what does not open of it is dropped, and fetched anew
+- No other replica exists: requests fail with `PartitionDamaged`, and the files are kept.
+- The log is open: it is repaired from the other replicas once they are reachable. Until then only
+  reads of the damaged range fail, and clients retry them.
+- The batches are damaged on every replica: readers are told which offsets are lost, and must skip
+  them explicitly.
+- The damage is below the log start offset: other replicas may have deleted those batches. A leader
+  that therefore cannot bring a follower up to date transfers leadership.
+- The batches are uncommitted and no other replica has them: the leader closes its log as soon as
+  the others can elect a leader without it.
+- The log does not open: the damaged part is discarded and re-replicated.
 
-Invariants:
-    DO1 No log is dropped before another replica leads: a majority has elected that one, so that it
-        holds what was acknowledged. Where all replicas are damaged, each keeps what it has.
-    DO2 A partition that has lost bytes gets no clean mark.
-    DO3 What a read cannot give costs no log, if it was committed: others may be damaged too, in
-        other places, and together they still have everything. A job that meets damage does cost
-        it: a log that cannot be written to cannot go on.
-    DO4 A file that somebody removed costs nothing while it is open, whoever holds the partition.
+These rules apply:
+
+- No log is discarded until another replica leads. That replica was elected by a majority, so it has
+  every acknowledged record. If all replicas are damaged, each keeps its data.
+- A damaged partition is never marked as cleanly shut down.
+- A failed read of committed data never causes a discard. The other replicas may be damaged in
+  different places, and together they may still have every batch. Damage found by a write job does
+  cause a discard, because the log can no longer be written.
+- A segment file that is deleted externally is restored from its open file descriptor, even if there
+  is no other replica.
+
+See "Discarding and re-replicating a log" in docs/replication.md.
 """
 
 import logging
@@ -57,40 +61,49 @@ from ringlog.storage.errors import (
 from ringlog.storage.types import Offset, TopicPartition
 
 LOOK_MS = 200
-"""Between two looks at whether somebody else leads. Mending is tried again after as long, doubled
-each time up to `TRIES`."""
+"""Interval between checks for a new leader.
+
+Also the first repair backoff, which doubles up to `REPAIR_ATTEMPTS` times.
+"""
 
 TRIES = 3
-"""After so many a leader that holds up its group leaves it, and what no replica has is lost."""
+"""Repair retries after which damage counts as persistent.
+
+A leader that blocks commits then closes its log, and batches that no replica has are reported as
+lost.
+"""
 
 LOST_LOOK_MS = 60_000
-"""Between two tries to mend what no replica has: a disk may read again what it could not."""
+"""Interval between attempts to repair lost batches. A disk's read errors may be temporary."""
 
-DAMAGED_HINT = "ringlog log verify DATA_DIR shows the extent; restore the files from a backup"
+DAMAGED_HINT = (
+    "run ringlog log verify DATA_DIR to see the damage, then restore the files from a backup"
+)
 LOST_REPLICA_HINT = (
-    "this replica cannot know what it has promised, the others go on: stop the broker, move its "
-    "data directory away and start it; it is filled again, and votes when it holds all records: "
-    "until then the loss of another broker may stop the partition"
+    "this replica lost its Raft state and stays offline; the others continue: stop the "
+    "broker, move its data directory away and start it; it votes again once it has "
+    "copied all records, and until then losing another broker may stop the partition"
 )
 LOST_COPY_HINT = (
-    "a plan was filling it to be the only replica: while ringlog topic describe names another "
-    "leader, cancel the plan and make it anew"
+    "a plan was copying the only replica to this broker: if ringlog topic describe "
+    "shows another broker as leader, cancel the plan and create a new one"
 )
 LOST_GROUPS_HINT = (
-    "the state of its groups cannot be read past them: stop the brokers, ringlog log verify "
-    "DATA_DIR --repair --replicated on each, and go on as docs/damage.md says for __groups"
+    "group state cannot be read past these records: stop the brokers, run ringlog log "
+    "verify DATA_DIR --repair --replicated on each, and follow the steps for __groups "
+    "in docs/damage.md"
 )
 HOLDS_UP_HINT = (
-    "start the brokers of all its replicas; if it stays so, stop this broker until another leads; "
-    "where none comes to lead, ringlog cluster recover {0.topic} --partition {0.partition} says "
-    "what is left to go on from"
+    "start the brokers of all its replicas; if that does not help, stop this broker "
+    "until another one leads; if none does, ringlog cluster recover {0.topic} "
+    "--partition {0.partition} shows the remaining replicas"
 )
 
 _log = logging.getLogger(__name__)
 
 
 class Host(Protocol):
-    """Who keeps the partitions: `broker.replicas.manager`."""
+    """The part of `PartitionManager` that `DamageHandler` uses."""
 
     topics: dict[str, HostedTopic]
     closing: BrokerError | None
@@ -99,32 +112,32 @@ class Host(Protocol):
     on_news: Callable[[Partition], None]
 
     def end(self, partition: Partition, error: BrokerError) -> None:
-        """Close a partition; whoever waits for it to serve need not."""
+        """Close a damaged partition, and stop waiting for it to become ready."""
 
 
 class _Loss:
-    """What an open partition cannot read, from one damaged batch on."""
+    """An unreadable range of an open log, starting at a damaged batch."""
 
     def __init__(self, partition: Partition, error: Exception) -> None:
         self.partition = partition
         self.error = error
         self.missing: Offset | None = None
-        """An offset of that segment which no replica has any more; None: somebody may have all."""
+        """An offset in the segment that no replica can read, or None if none is known."""
         self.stays = False
-        """Whether mending was tried `TRIES` times in vain."""
+        """Whether repair has still failed after `REPAIR_ATTEMPTS` retries."""
         self._truncations = partition.log.truncations
         self._hand_overs = self._hand_over_ms = 0
 
     @property
     def place(self) -> tuple[Partition, str, int]:
-        """Partition, segment and first offset, as far as they are known."""
+        """The partition, segment path and first offset. The last two are "" and 0 if unknown."""
         error = self.error
         known = (error.path, error.first_offset) if isinstance(error, DamagedLog) else ("", 0)
         return (self.partition, *known)
 
     @property
     def is_over(self) -> bool:
-        """Whether nobody wants to read it any more: the partition was closed, or it was removed."""
+        """Whether the partition was closed, or the range was deleted or truncated."""
         partition, error = self.partition, self.error
         if partition.closed_by is not None:
             return True
@@ -134,19 +147,23 @@ class _Loss:
 
     @property
     def is_committed(self) -> bool:
-        """Whether what is lost is known to be."""
+        """Whether the first damaged offset is known to be committed."""
         error = self.error
         return isinstance(error, DamagedLog) and error.first_offset < self.partition.high_watermark
 
     def _was_cut_off(self, error: DamagedLog) -> bool:
-        """Other records may have its offsets by now. What is still there is met anew."""
+        """Return True if a truncation may have replaced the damaged records.
+
+        Any damage that survived the truncation is detected again by a later read.
+        """
         log = self.partition.log
         return log.truncations != self._truncations and not log.closed_segment(error.first_offset)
 
     def make_way(self, now_ms: int) -> None:
-        """Let another lead if a replica waits for deleted records that cannot be read here.
+        """Transfer leadership if a follower is stuck on damage below the log start offset.
 
-        Where the others begin is not known: each gets its turn, one in `LOST_LOOK_MS`.
+        Another replica's log may begin after the damage. This leader does not know which, so it
+        tries them in rotation, at most once per `LOST_RETRY_MS`.
         """
         log, group, error = self.partition.log, self.partition.group, self.error
         if self.is_over or not isinstance(error, DamagedLog) or now_ms < self._hand_over_ms:
@@ -163,29 +180,32 @@ class _Loss:
             group.transfer(heirs[self._hand_overs % len(heirs)])
 
     def told(self) -> PartitionDamaged:
-        """What to tell who looks after the broker."""
+        """Return the error that describes this damage to an operator."""
         answer, key = self.answer(), self.partition.key
         if answer is None or self.missing is None:
-            hint = "the brokers of its other replicas may have them: start them"
+            hint = "start the brokers of the other replicas, which may have these records"
             if self.partition.is_leader and not self.is_committed:
                 hint = HOLDS_UP_HINT.format(key)
             return PartitionDamaged(f"partition {key}: {self.error}", hint=hint)
         closed = self.partition.log.closed_segment(self.missing)
         if closed is None or not self.partition.is_leader or key.topic == GROUPS_TOPIC:
             return answer
-        # What a leader keeps begins with a segment of its own: others have other edges.
+        # Segment boundaries differ between replicas, and deletion goes by the leader's.
         delete = (
             f"ringlog topic delete-records {key.topic} --partition {key.partition} "
             f"--before-offset {closed.segment.next_offset}"
         )
         if self.missing < self.partition.log.log_start:
-            hint = f"{answer.hint}; only if each says this, at the cost of valid records: {delete}"
+            hint = (
+                f"{answer.hint}; only if every replica reports this, also delete valid "
+                f"records with: {delete}"
+            )
         else:
-            hint = f"no replica can be filled past them before {delete}; {answer.hint}"
+            hint = f"no replica can copy past these records until you run {delete}; {answer.hint}"
         return PartitionDamaged(answer.cause, hint=hint)
 
     def answer(self) -> PartitionDamaged | None:
-        """What to tell who wants to read it; None: it may come back by itself."""
+        """Return the error for readers, or None if automatic repair may still succeed."""
         error, key = self.error, self.partition.key
         if self.missing is None or not isinstance(error, DamagedLog):
             return None
@@ -193,40 +213,44 @@ class _Loss:
         if self.missing < self.partition.log.log_start:
             name = f"{key.topic} {key.partition}"
             return PartitionDamaged(
-                f"offsets {begin} to {end} (exclusive) of partition {key} are damaged on this "
-                f"broker, and are not mended: that takes offset {self.missing}, which is below the "
-                "log start, and which no other replica has any more",
-                hint=f"others may have all that is valid: ringlog topic transfer {name} OTHER, "
-                f"then ringlog cluster refetch {name} BROKER",
+                f"offsets {begin} to {end} (exclusive) of partition {key} are damaged "
+                "on this broker and cannot be repaired: the repair needs offset "
+                f"{self.missing}, which is below the log start offset and which no "
+                "other replica still has",
+                hint="other replicas may have all valid records: run ringlog topic transfer "
+                f"{name} OTHER, then ringlog cluster refetch {name} BROKER",
             )
         if isinstance(error, UnprovenLog):
             return PartitionDamaged(
-                f"nothing proves that offsets {begin} to {end} (exclusive) of partition {key} are "
-                "its own: all replicas have lost the seal and the index of that segment, or more",
-                hint="stop one broker and look at them (ringlog log dump); ringlog log verify "
-                "DATA_DIR --repair --replicated takes them as they are",
+                f"cannot verify that offsets {begin} to {end} (exclusive) belong to "
+                f"partition {key}: every replica has lost at least the .seal and .index "
+                "files of that segment",
+                hint="stop one broker and inspect the records with ringlog log dump; "
+                "ringlog log verify DATA_DIR --repair --replicated accepts them "
+                "unchanged",
             )
         if begin <= self.missing < end:
+            # Clients match "seek" and "ringlog group reset GROUP " in this hint.
             hint = (
-                f"seek to offset {end} to go on behind them; for a group: ringlog group reset "
+                f"seek to offset {end} to skip them; for a group: ringlog group reset "
                 f"GROUP {key.topic} --offset {key.partition}={end} --force"
             )
             return PartitionDamaged(
                 f"records of partition {key} are lost, within offsets {begin} to {end} "
-                f"(exclusive): no replica can read offset {self.missing} any more",
+                f"(exclusive): no replica can read offset {self.missing}",
                 hint=LOST_GROUPS_HINT if key.topic == GROUPS_TOPIC else hint,
             )
         return PartitionDamaged(
-            f"offsets {begin} to {end} (exclusive) of partition {key} are damaged on this broker, "
-            "and do not come back: nothing proves what others have of that segment, since no "
-            f"replica can read offset {self.missing} of it any more",
-            hint="another broker may read them: ringlog topic transfer "
+            f"offsets {begin} to {end} (exclusive) of partition {key} are damaged on "
+            "this broker and cannot be repaired: other copies of the segment cannot be "
+            f"verified, because no replica can read offset {self.missing}",
+            hint="another broker may be able to read them: ringlog topic transfer "
             f"{key.topic} {key.partition} BROKER",
         )
 
 
 class DamagedLogs:
-    """Of one broker, on the reactor thread."""
+    """Tracks damage in this broker's replicas and starts repairs. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -236,7 +260,7 @@ class DamagedLogs:
         metrics: CoreMetrics,
         notes: DamageNotes,
     ) -> None:
-        """`renew` gives up the log of a slot that is closed, and opens it blank."""
+        """`discard_log` discards the damaged log of a closed replica and reopens it."""
         self.mender = Mender(shell, self.met)
         self._shell = shell
         self._host = host
@@ -247,32 +271,32 @@ class DamagedLogs:
         self._places: dict[Partition, tuple[HostedTopic, Slot]] = {}
 
     def adopt(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
-        """A partition is about to start; it may meet damage long before its topic is served."""
+        """Track a partition before it starts, since damage can appear before it serves requests."""
         self._places[partition] = topic, slot
         self.mender.adopt(partition)
 
     def drop(self, partition: Partition) -> None:
-        """It was closed."""
+        """Stop tracking a closed partition."""
         self._places.pop(partition, None)
 
     def lacking(self) -> list[tuple[TopicPartition, BrokerError]]:
-        """Open partitions that have lost bytes which nobody could bring back so far."""
+        """Return the unrepaired damage in open partitions, as errors for operators."""
         return [(one.partition.key, one.told()) for one in self._losses if not one.is_over]
 
     def loss_of(self, partition: Partition | None) -> BrokerError | None:
-        """The first thing that an open partition has lost, if it has."""
+        """Return the first unrepaired damage in an open partition, or None."""
         losses = (one for one in self._losses if one.partition is partition and not one.is_over)
         return next((one.told() for one in losses), None)
 
     def refusals(self, partition: Partition) -> list[tuple[Exception, BrokerError]]:
-        """Damage of an open partition that does not mend by itself, with what readers are told."""
+        """Return (storage error, error for readers) for each range that cannot be repaired."""
         losses = (one for one in self._losses if one.partition is partition and not one.is_over)
         return [(one.error, answer) for one in losses if (answer := one.answer())]
 
-    # -- open ones ---------------------------------------------------------------------------
+    # -- open logs
 
     def met(self, partition: Partition, error: Exception) -> BrokerError:
-        """A read found damage. Returns what to answer to whoever has asked."""
+        """Handle damage found by a read, and return the error for the client."""
         if partition.closed_by is not None:
             return partition.closed_by
         if isinstance(error, RemovedFile):
@@ -281,23 +305,23 @@ class DamagedLogs:
             return self.end(partition, error)
         new = _Loss(partition, error)
         loss = next((one for one in self._losses if one.place == new.place), new)
-        loss.error = error  # of a closed segment it is known where the damage ends
+        loss.error = error  # once the segment is closed, the error also says where the damage ends
         if loss is new:
             self._note(partition.key, error)
             self._losses.append(loss)
             self._mend(loss)
         if loss.stays:
-            # A read for a replica that waits meets it again and again.
+            # Reads for a stuck follower hit the damage repeatedly, which triggers this check.
             due_ms = self._shell.monotonic_ms() + LOOK_MS
             self._shell.call_at(due_ms, partial(loss.make_way, due_ms))
         return loss.answer() or LeaderNotAvailable(
-            f"what was asked for of partition {partition.key} is damaged on this broker, and comes "
-            "back from others",
+            f"the requested records of partition {partition.key} are damaged on this "
+            "broker and are being repaired from other replicas",
             hint="try again in a moment",
         )
 
     def _put_back(self, partition: Partition, error: RemovedFile) -> BrokerError:
-        """Write a file that somebody removed anew, from what is still open here (DO4)."""
+        """Rewrite an externally deleted segment file from its open file descriptor."""
         key, closed = partition.key, partition.log.closed_segment(error.first_offset)
 
         def done(_none: None, failure: Exception | None) -> None:
@@ -306,21 +330,21 @@ class DamagedLogs:
             elif isinstance(failure, LogDirFailed):
                 self._shell.fatal(failure)
             elif failure is not None:
-                _log.error("partition %s: it could not be put back: %s", key, failure)
+                _log.error("partition %s: could not restore the deleted file: %s", key, failure)
             else:
-                _log.warning("partition %s: the file that was removed is there again", key)
+                _log.warning("partition %s: restored the deleted file", key)
 
         self._notes.add(key, error)
         _log.error("partition %s: %s", key, error)
         if closed is not None:
             self._shell.run(partial(closed.segment.put_back, closed.place), done)
         return LeaderNotAvailable(
-            f"a file of partition {key} was removed on this broker, and is written anew",
+            f"a file of partition {key} was deleted on this broker and is being restored",
             hint="try again in a moment",
         )
 
     def opened_without(self, partition: Partition, lost: Sequence[Exception]) -> None:
-        """Others hold what closed segments of a partition have lost, which is open without it."""
+        """Start repairing the closed segments that recovery found damaged."""
         for error in lost:
             self._lose(partition, error)
 
@@ -334,7 +358,7 @@ class DamagedLogs:
         return known or loss
 
     def _mend(self, loss: _Loss, tries: int = 0) -> None:
-        """Get back what was lost, as soon as somebody can bring it."""
+        """Repair a damaged range, retrying with backoff until it is repaired or obsolete."""
         if loss not in self._losses:
             return
         if loss.is_over:
@@ -364,26 +388,29 @@ class DamagedLogs:
         self.mender.mend(loss.partition, loss.error, mended)
 
     def _holds_up(self, loss: _Loss) -> bool:
-        """Whether a leader cannot read for its followers what was never committed.
+        """Return True if this leader should step aside because of uncommitted damage.
 
-        The others lack it too, and can elect one of themselves.
+        The followers cannot get those batches from this leader, but can elect a leader without it.
         """
         return not loss.is_committed and loss.partition.group.is_dispensable
 
     def _is_mended(self, loss: _Loss, lost_bytes: int) -> None:
-        """A segment is whole: nothing of it is lost any more."""
+        """Forget all damage in a segment that has been fully repaired."""
         self._losses = [one for one in self._losses if one.place[:2] != loss.place[:2]]
         _find_producers(loss.partition)
         self._host.on_news(loss.partition)
         self._metrics.mended_segments += 1
         _log.warning(
-            "partition %s: %d bytes that were damaged are as they were: other brokers had them",
+            "partition %s: repaired %d damaged bytes from other replicas",
             loss.partition.key,
             lost_bytes,
         )
 
     def end(self, partition: Partition, error: Exception) -> BrokerError:
-        """A damaged partition cannot go on, or need not."""
+        """Close a damaged partition, and re-replicate its log if other replicas exist.
+
+        Return the error that requests for the partition get from now on.
+        """
         if partition.closed_by is not None:
             return partition.closed_by
         key, place = partition.key, self._place(partition, error)
@@ -402,13 +429,13 @@ class DamagedLogs:
         return answer
 
     def _place(self, partition: Partition, error: Exception) -> tuple[HostedTopic, Slot] | None:
-        """Whose place it is, if others can make good what it has lost."""
+        """Return the partition's topic and slot if other replicas can restore it, else None."""
         topic, slot = self._places[partition]
         can_be = slot.is_replicated and isinstance(error, LOST) and self._host.closing is None
         return (topic, slot) if can_be else None
 
     def _idle(self, topic: HostedTopic, slot: Slot, error: Exception, *, is_led: bool) -> None:
-        """The disk is done with a partition that was closed."""
+        """Discard a closed partition's log, or wait for a leader first. Its I/O has finished."""
         if slot.is_dropped or self._host.closing is not None:
             return
         if slot.partition is not None:
@@ -419,10 +446,10 @@ class DamagedLogs:
         else:
             self._await_leader(topic, slot, error)
 
-    # -- closed ones -------------------------------------------------------------------------
+    # -- closed logs
 
     def not_opened(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
-        """Others hold a partition whose log cannot be opened."""
+        """Schedule re-replication of a replicated partition whose log does not open."""
         key = slot.identity.topic_partition
         self._note(key, error)
         slot.error = _given_up(key)
@@ -431,10 +458,10 @@ class DamagedLogs:
     def _await_leader(
         self, topic: HostedTopic, slot: Slot, error: Exception, *, was_served: bool = False
     ) -> None:
-        """Give a log up as soon as another broker leads (DO1)."""
+        """Poll until another broker leads the partition, then discard the local log."""
         host, number = self._host, slot.identity.partition
         hosted = host.topics.get(topic.name)
-        # While the broker starts the topic is not served yet.
+        # During broker startup the topic is not served yet.
         is_served = hosted is topic and topic.slots.get(number) is slot
         where = host.elsewhere(topic.name, topic.topic_uuid, number)
         is_gone = isinstance(where, UnknownTopic | StaleTopic | UnknownPartition)
@@ -447,18 +474,18 @@ class DamagedLogs:
         self._shell.call_at(self._shell.monotonic_ms() + LOOK_MS, again)
 
     def given_up(self, slot: Slot, error: Exception, kept: Offset) -> None:
-        """A log was given up from offset `kept` on, and waits for its leader."""
+        """Count and log that a log was discarded from offset `kept` onwards."""
         self._metrics.renewed_replicas += 1
         _log.error(
-            "partition %s: %s; this replica is given up and fetched anew from the leader, "
-            "from offset %d on",
+            "partition %s: %s; discarded this replica's log from offset %d and "
+            "re-replicating it from the leader",
             slot.identity.topic_partition,
             error,
             kept,
         )
 
     def lost(self, slot: Slot, error: Exception) -> None:
-        """What a slot holds can neither be opened nor given up."""
+        """Mark a replica as damaged when its log can be neither opened nor re-replicated."""
         hint = LOST_COPY_HINT if slot.is_joining else ""
         if slot.is_replicated:
             hint = LOST_REPLICA_HINT
@@ -466,11 +493,11 @@ class DamagedLogs:
 
     def _note(self, key: TopicPartition, error: Exception) -> None:
         if isinstance(error, GivenUp):
-            return  # no damage: `given_up` says it
+            return  # a requested discard is not damage, and `on_discarded` logs it
         self._metrics.damaged_partitions += 1
         self._notes.add(key, error)
         _log.error(
-            "partition %s is damaged: %s; other brokers hold it, and what is lost comes from them",
+            "partition %s is damaged: %s; the lost data will be copied from other replicas",
             key,
             error,
         )
@@ -479,12 +506,12 @@ class DamagedLogs:
         self._metrics.damaged_partitions += 1
         self._notes.add(key, error)
         hint = hint or getattr(error, "hint", "") or DAMAGED_HINT
-        _log.error("partition %s is damaged and answers nothing: %s; %s", key, error, hint)
+        _log.error("partition %s is damaged and offline: %s; %s", key, error, hint)
         return PartitionDamaged(f"partition {key} is damaged: {error}", hint=hint)
 
 
 def _find_producers(partition: Partition, *, is_past_damage: bool = False) -> None:
-    """Lost batches are back, or never will be: who has sent what may have to be read from them."""
+    """Rebuild the producer state, if damage prevented that, after a repair ends or fails."""
     if partition.closed_by is None and not partition.log.knows_producers:
         partition.log.find_producers(is_past_damage=is_past_damage)
         partition.pump()
@@ -492,7 +519,8 @@ def _find_producers(partition: Partition, *, is_past_damage: bool = False) -> No
 
 def _given_up(key: TopicPartition) -> LeaderNotAvailable:
     return LeaderNotAvailable(
-        f"the replica of partition {key} on this broker is damaged; it is fetched anew once "
-        "another broker leads",
-        hint="clients find the leader by themselves; ringlog topic describe shows who it is",
+        f"the replica of partition {key} on this broker is damaged; it will be "
+        "re-replicated once another broker leads",
+        hint="clients find the leader automatically; ringlog topic describe shows which "
+        "broker leads",
     )

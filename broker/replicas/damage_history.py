@@ -1,11 +1,7 @@
-"""The damage that this broker has met in the last month, also that which others have made good.
+"""A persistent record of the damage that this broker found in the last 30 days.
 
-Owns what is kept of it, over restarts too. Must not know what damage costs
-(`broker.replicas.damage`).
-
-Invariants:
-    DN1 A disk that errs again and again is seen by who asks, not only by who reads logs.
-    DN2 What is kept is a convenience: lost, it begins anew. Of very many only the newest are kept.
+Repaired damage is included, so that `ringlog doctor` can reveal a disk that fails repeatedly. Only
+the newest entries are kept. The file is not essential: if it is lost, the history starts empty.
 """
 
 import logging
@@ -34,23 +30,23 @@ class _Notes(msgspec.Struct, frozen=True):
 
 
 class DamageNotes:
-    """One per broker, on the reactor thread."""
+    """The damage history of one broker. Runs on the reactor thread."""
 
     def __init__(self, shell: Shell, directory: Directory) -> None:
-        """Know of nothing before `start`; `directory` is the data directory."""
+        """The history is empty until `start`. `directory` is the data directory."""
         self._shell = shell
         self._directory = directory
         self._rows: tuple[DamageMet, ...] = ()
         self._is_loaded = self._is_keeping = self._is_changed = False
 
     def start(self) -> None:
-        """Remember what earlier runs have met."""
+        """Load the history saved by earlier runs."""
 
         def loaded(notes: _Notes | None, error: Exception | None) -> None:
             if notes is not None:
                 self._rows = notes.rows + self._rows
             elif not isinstance(error, FileMissing):
-                _log.warning("what damage was met before is forgotten: %s", error)
+                _log.warning("could not load the damage history; starting a new one: %s", error)
             self._is_loaded = True
             self._keep()
 
@@ -60,19 +56,19 @@ class DamageNotes:
         self._shell.run(load, loaded)
 
     def rows(self) -> tuple[DamageMet, ...]:
-        """What was met within `KEPT_MS`, the oldest first."""
+        """Return the entries of the last `MAX_AGE_MS`, oldest first."""
         since_ms = self._shell.now_ms() - KEPT_MS
         return tuple(row for row in self._rows if row.time_ms >= since_ms)
 
     def add(self, key: TopicPartition, error: Exception) -> None:
-        """Damage was met just now."""
+        """Record damage that was just found."""
         met = DamageMet(self._shell.now_ms(), str(key), str(error)[:MAX_TEXT])
         self._rows = (*self.rows(), met)[-KEPT:]
         self._is_changed = True
         self._keep()
 
     def _keep(self) -> None:
-        """Write down what is new, one time after the other."""
+        """Save the history if it has changed. Only one write runs at a time."""
         if not self._is_loaded or self._is_keeping or not self._is_changed:
             return
         self._is_keeping, self._is_changed = True, False
@@ -82,7 +78,7 @@ class DamageNotes:
             self._is_keeping = False
             if isinstance(error, LogDirFailed):
                 self._shell.fatal(error)
-            else:  # without space it is not kept (DN2)
+            else:  # a write that failed on a full disk is not retried
                 self._keep()
 
         self._shell.run(

@@ -1,20 +1,16 @@
-"""What is done to partition directories on a worker: make, open, put aside, remove.
+"""Create, open, rename and remove partition directories. Runs on worker threads.
 
-Owns the names below the data directory and the order in which they change. Must not know the
-registry, the reactor or open logs.
-
-Invariants:
-    F1  Creating may be repeated: what an unfinished attempt left is taken over or removed, but
-        never the partition of another topic, which is neither overwritten nor removed.
-    F2  A deleted partition is renamed, durably, before any of it is removed, so that half of it
-        never passes for a partition.
-    F3  A log is given up only after its vote state was read: without it nobody could tell to whom
-        this replica has promised what.
-    F4  What a replica has promised, its term and its vote, outlives its leaving: the directory goes
-        to a name of its own, without its log, and is taken up again if the replica comes back. Were
-        it forgotten, a leader of long ago could commit, or be elected, with the new one's help.
-    F5  Of a partition in memory the data directory holds a mark alone, its offset ceiling: it is
-        made anew there, and never gives an offset out twice.
+- Creation can be repeated. Leftovers of an unfinished attempt are reused or removed, but another
+  topic's partition is never overwritten or removed.
+- A deleted partition is durably renamed to `*.deleted` before any of its files are removed, so a
+  half-removed directory is never mistaken for a partition.
+- A log is discarded only if its Raft state can be read. Otherwise the replica would not know how it
+  has voted.
+- When a replica leaves its Raft group, its log is dropped but its term and vote are kept in a
+  `*.left` directory, which is reused if the replica returns. Without them, the returning replica
+  could help a stale leader to commit or to be elected.
+- For a `storage=memory` partition, the data directory holds only a durable mark with the offset
+  ceiling. The partition is recreated at that offset, so no offset is ever reused.
 """
 
 from collections.abc import Iterable, Sequence
@@ -56,26 +52,23 @@ LEFT_SUFFIX = ".left"
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """A partition after recovery."""
+    """A partition's log and Raft state after recovery."""
 
     log: PartitionLog
     state: RaftState
     directory: Directory
     report: RecoveryReport
     is_new: bool = False
-    """Whether it was made just now, by this process."""
+    """Whether this process has just created the partition."""
 
 
 class Files:
-    """The data directory, `root`, and what all its partitions share. Any thread may call."""
+    """The partition directories in the data directory and in memory. Thread-safe."""
 
     def __init__(self, root: Directory, marks: DurableMarks, *, memory_bytes: int) -> None:
-        """Share `root`.
+        """`root` is the data directory, and `marks` are its durable marks.
 
-        Args:
-            root: the data directory.
-            marks: of the data directory.
-            memory_bytes: most that all partitions in memory take together.
+        `memory_bytes` limits the total size of all in-memory partitions.
         """
         self.root = root
         self._marks = marks
@@ -89,16 +82,17 @@ class Files:
         return self.root.path
 
     def prepare(self, identities: Iterable[PartitionIdentity], *, in_memory: bool) -> None:
-        """Make the directories and first marks of partitions that `create` is about to make.
+        """Create the directories and initial durable marks of many partitions at once.
 
-        That takes a few flushes for thousands of them. May be repeated, as `create` may.
+        Call this before `create`. It needs only a few flushes for thousands of partitions, and can
+        be repeated.
         """
         root, marks = self._place(in_memory=in_memory)
         wanted = list(identities)
         for identity in wanted:
             root.make_directory(str(identity.topic_partition))
         root.sync()
-        for each in {marks, self._marks}:  # F5
+        for each in {marks, self._marks}:  # in-memory partitions also have a mark on disk
             each.begin(identity.mark_key for identity in wanted)
 
     def create(
@@ -110,15 +104,16 @@ class Files:
         in_memory: bool,
         now_ms: int,
     ) -> Opened:
-        """Make a partition durably and open it (F1).
+        """Create a partition durably and open it.
 
-        `voters` are the directory UUIDs of the first replicas, the preferred leader first: it has
-        the first vote of each. None for a replica that comes later: it is blank and waits.
+        `voters` are the directory UUIDs of the initial replicas. The first is the preferred leader,
+        which gets every replica's first vote. Pass None for a replica that joins later: it starts
+        empty and waits for the leader.
 
         Raises:
-            WrongDirectory: the directory holds another topic's partition, which stays as it is.
-            DamagedState: it is in memory, and its offset ceiling is lost.
-            DiskFull, LogDirFailed: as the file seam.
+            WrongDirectory: The directory holds another topic's partition, which is left unchanged.
+            DamagedState: The offset ceiling of an in-memory partition is lost.
+            DiskFull, LogDirFailed: A write failed.
         """
         root, marks = self._place(in_memory=in_memory)
         name = str(identity.topic_partition)
@@ -138,7 +133,7 @@ class Files:
         return self.open(identity, config, in_memory=in_memory, now_ms=now_ms, is_new=is_new)
 
     def is_untouched(self, identity: PartitionIdentity) -> bool:
-        """Whether no replica of this data directory has ever stored anything of a partition."""
+        """Return True if the partition never stored data here, or its replica left the group."""
         mark = self._marks.get(identity.mark_key)
         has_left = self.root.exists(_aside(identity, LEFT_SUFFIX))
         return mark is None or has_left or (mark.clean and mark.position == LOG_BEGIN)
@@ -153,11 +148,11 @@ class Files:
         is_new: bool = False,
         others_have: bool = False,
     ) -> Opened:
-        """Recover a partition that exists; `is_new`, `others_have` as in `open_partition_log`.
+        """Recover and open an existing partition. The flags are passed to `open_partition_log`.
 
         Raises:
-            DamagedLog, DamagedState, FileMissing, ReadFailed: flushed bytes are lost.
-            WrongDirectory: it is another topic's, or of a newer version.
+            DamagedLog, DamagedState, FileMissing, ReadFailed: Flushed data is lost.
+            WrongDirectory: The directory belongs to another topic or to a newer ringlog version.
         """
         root, marks = self._place(in_memory=in_memory)
         directory = root.subdirectory(str(identity.topic_partition))
@@ -177,14 +172,14 @@ class Files:
         cause: Exception,
         now_ms: int,
     ) -> Opened:
-        """Give up what a replica has lost, which others hold too, and open it with the rest.
+        """Discard the damaged part of a replicated log, and open what remains.
 
-        If its `cause` is GivenUp all of it goes, whatever could be kept; `end`: as for
-        `quarantine_partition`.
+        If `cause` says that the leader ordered the discard, the whole log is discarded. `end` is
+        the log's end position before the discard, if known.
 
         Raises:
-            DamagedState, FileMissing, WrongDirectory: what says which partition it is, or how
-                it voted, is lost: nothing was changed.
+            DamagedState, FileMissing, WrongDirectory: The partition's identity or Raft state is
+                lost. Nothing was changed.
         """
         directory = self.root.subdirectory(str(identity.topic_partition))
         load_partition_identity(directory)
@@ -200,15 +195,16 @@ class Files:
         return reopen()
 
     def leave(self, identity: PartitionIdentity, config: LogConfig, generation: int) -> bool:
-        """Drop the log of a replica that is no member any more; what it promised stays (F4).
+        """Drop the log of a replica that has left its Raft group, keeping its term and vote.
 
-        `generation` is that of the assignment that does not name this broker. False: the log knows
-        a newer one, and stays. May be repeated after a crash; no error when there is nothing.
+        `generation` is that of the assignment that no longer includes this broker. If the log
+        contains a newer generation, keep it and return False. The call can be repeated after a
+        crash, and does nothing if the directory is missing.
 
         Raises:
-            DamagedState, FileMissing: what it promised is lost: nothing was changed.
+            DamagedState, FileMissing: The Raft state is lost. Nothing was changed.
         """
-        root, marks = self.root, self._marks  # what is in memory is never moved
+        root, marks = self.root, self._marks  # in-memory partitions are never reassigned
         name = str(identity.topic_partition)
         directory = root.subdirectory(name)
         if not root.exists(name) or not _may_be(directory, identity):
@@ -221,17 +217,17 @@ class Files:
         return True
 
     def put_aside(self, identity: PartitionIdentity, *, in_memory: bool) -> None:
-        """Rename a closed partition, durably, and drop its mark (F2). No error when absent."""
+        """Durably rename a closed partition to `*.deleted`, if it exists, and drop its mark."""
         root, marks = self._place(in_memory=in_memory)
         name = str(identity.topic_partition)
         if root.exists(name) and _may_be(root.subdirectory(name), identity):
             root.rename(name, deleted_name(identity.topic_partition, identity.topic_uuid))
             root.sync()
-        for each in {marks, self._marks}:  # F5
+        for each in {marks, self._marks}:  # in-memory partitions also have a mark on disk
             each.forget(identity.mark_key)
 
     def forget_left(self, identities: Iterable[PartitionIdentity]) -> None:
-        """Forget what replicas that left had promised: their topic is deleted (F2)."""
+        """Remove the `*.left` directories of a deleted topic."""
         root, names = self.root, set(self.root.names())
         left = [one for one in identities if _aside(one, LEFT_SUFFIX) in names]
         if not left:
@@ -244,18 +240,18 @@ class Files:
             root.remove_tree(_aside(identity, DELETED_SUFFIX))
 
     def remove_aside(self, identity: PartitionIdentity, *, in_memory: bool) -> None:
-        """Remove what was put aside. No error when absent."""
+        """Remove a partition's `*.deleted` directory, if it exists."""
         root, _marks = self._place(in_memory=in_memory)
         root.remove_tree(deleted_name(identity.topic_partition, identity.topic_uuid))
 
     def remove_deleted(self) -> None:
-        """Remove what a stop in the middle of a delete left behind."""
+        """Remove all `*.deleted` directories, which an interrupted deletion may have left."""
         for name in self.root.names():
             if name.endswith(DELETED_SUFFIX):
                 self.root.remove_tree(name)
 
     def strangers(self, known: frozenset[str]) -> list[str]:
-        """Directories of partitions whose names are not `known`, without those put aside."""
+        """Return the partition directories not in `known`, except `*.deleted` and `*.left`."""
         return [
             name
             for name in self.root.names()
@@ -265,11 +261,11 @@ class Files:
         ]
 
     def space(self) -> tuple[int, Inodes | None]:
-        """Free bytes of the data directory, and its inodes."""
+        """Return the free bytes and the inode counts of the data directory."""
         return self.root.free_bytes(), self.root.inodes()
 
     def memory_free_bytes(self) -> int:
-        """Room left for partitions in memory. Never waits."""
+        """Return the bytes still available to in-memory partitions. Does not block."""
         return self._memory_root.free_bytes()
 
     def _ceiling(self, identity: PartitionIdentity, *, in_memory: bool) -> OffsetCeiling | None:
@@ -285,15 +281,15 @@ def _may_hold_partition(directory: Directory) -> bool:
     try:
         return directory.exists(PARTITION_IDENTITY_NAME)
     except AccessRefused:
-        return True  # it cannot be told: better named than passed over
+        return True  # report a directory that cannot be inspected instead of skipping it
 
 
 def _may_be(directory: Directory, identity: PartitionIdentity) -> bool:
-    """Whether a directory holds this partition: only another topic's identity says that not."""
+    """Return False only if the directory's identity file names another topic."""
     try:
         found = load_partition_identity(directory)
     except (FileMissing, DamagedState):
-        # Half made, or damaged: it stands where this partition belongs.
+        # A half-created or damaged directory with this name is assumed to be this partition.
         return True
     return found.topic_uuid == identity.topic_uuid
 
@@ -301,11 +297,11 @@ def _may_be(directory: Directory, identity: PartitionIdentity) -> bool:
 def _generation_of(
     directory: Directory, marks: DurableMarks, identity: PartitionIdentity, config: LogConfig
 ) -> int:
-    """Of the newest assignment that the log of a closed replica knows; 0: it tells of none."""
+    """Return the newest assignment generation in a closed replica's log, or 0 if it has none."""
     try:
         log = open_partition_log(directory, marks, identity, config, now_ms=0).log
     except (DamagedLog, DamagedState, FileMissing, ReadFailed):
-        return 0  # nobody can read it any more, and nobody has to
+        return 0  # the log is unreadable, so there is no reason to keep it
     start, told = log.start_state, log.raft_log.last_of(EntryKind.CONFIGURATION)
     log.close()
     if told is not None:
@@ -314,12 +310,12 @@ def _generation_of(
 
 
 def deleted_name(key: TopicPartition, topic_uuid: UUID) -> str:
-    """Name of a partition put aside; a long topic name is cut, the UUID keeps it unique."""
+    """Return a partition's `*.deleted` name. The UUID keeps a truncated topic name unique."""
     return _aside_name(key, topic_uuid, DELETED_SUFFIX)
 
 
 def left_name(key: TopicPartition, topic_uuid: UUID) -> str:
-    """Name of what a replica that left has promised; cut likewise."""
+    """Return the name of the `*.left` directory that keeps a removed replica's term and vote."""
     return _aside_name(key, topic_uuid, LEFT_SUFFIX)
 
 

@@ -1,9 +1,6 @@
-"""What the driver of one partition asks of the disk, done by the threads of the shell.
+"""Run the disk I/O of a partition's Raft driver on the flusher and worker threads.
 
-Owns nothing but the hand-over. Must not know what a job writes, nor when one is due.
-
-Invariants:
-    SD1 Each call is answered once, by the shell, and never inside the call itself.
+Each call invokes its callback exactly once, and never before the call returns.
 """
 
 from collections.abc import Callable
@@ -22,7 +19,7 @@ def _let(_size_bytes: int, then: Callable[[], None]) -> None:
 
 
 class ShellDisk:
-    """`replication.driver.Disk` of one partition, by the shell's threads."""
+    """Implements `replication.driver.Disk` for one partition."""
 
     __slots__ = ("_directory", "_key", "_let", "_seed", "_shell")
 
@@ -33,7 +30,7 @@ class ShellDisk:
         directory: Directory,
         let: Callable[[int, Callable[[], None]], None] = _let,
     ) -> None:
-        """`let` calls back when so many bytes for a new replica may leave."""
+        """`throttle(size, callback)` calls back when that many bytes may go to a new replica."""
         self._shell = shell
         self._key = identity.topic_partition
         self._seed = identity.checksum_seed
@@ -43,11 +40,11 @@ class ShellDisk:
     def store(
         self, job: LogJob, on_done: Callable[[LogJob, Exception | None], None], *, sync: bool
     ) -> None:
-        """Write the job, and with `sync` flush and mark it."""
+        """Write the job. With `sync`, also flush it and advance the durable mark."""
         self._shell.flush(self._key, job, on_done, sync=sync)
 
     def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:
-        """Make `raft-state` durable."""
+        """Write and flush `raft-state`."""
         directory, seed = self._directory, self._seed
         self._shell.run(
             lambda: save_raft_state(directory, state, seed=seed),
@@ -61,7 +58,7 @@ class ShellDisk:
         *,
         is_filling: bool,
     ) -> None:
-        """Read from the disk, for a follower that lags, or with `is_filling` for a new one."""
+        """Read batches from disk for a lagging follower. Reads for a new replica are throttled."""
 
         def read(result: ReadResult | None, error: Exception | None) -> None:
             if is_filling and result is not None:

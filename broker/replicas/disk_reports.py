@@ -1,23 +1,14 @@
-"""How much space brokers have for records: announcing it of this one, and knowing it of others.
+"""Gossip this broker's free disk space, and look up that of other brokers.
 
-Owns the rows that say so. Must not know how space is measured (`broker.replicas.disk_space`), nor
-what
-follows from it: who leads (`broker.replicas.leadership`), who may be asked to lead, what is warned
-of,
-what may move where (`broker.cluster.reassignment_status`).
+Space is reported per broker, because all of a broker's replicas run out of it together. A report is
+an ordinary replica state under a reserved topic UUID, so gossip spreads and resynchronizes it like
+any other. It stays valid until the broker replaces it or gossip forgets the broker.
 
-One row per broker, not one per replica: a thousand replicas have no space at the same moment. It
-is about a topic UUID that no topic has, so that it travels, and is made good when it was lost, as
-any row.
-
-Invariants:
-    BS1 The row has an error exactly while this broker has no space; its text is that of the moment
-        when space was gone, and says so.
-    BS2 What another broker last announced holds until it announces something else, or is
-        forgotten by the mesh.
-    BS3 A broker announces no more than is free, and at least four fifths of it: what is written and
-        removed moves the row seldom, and never to and fro.
-    BS4 A second row has an error while there is no space even for the commands of groups.
+- The main report carries an error exactly while the broker is full. The error's figures are those
+  from when the disk became full.
+- Otherwise it carries the free space above the reserve, rounded down to between 80% and 100% of the
+  true value. Small changes therefore do not cause new reports.
+- A second report carries an error while there is no space even for consumer group logs.
 """
 
 from collections.abc import Collection, Mapping
@@ -29,28 +20,27 @@ from ringlog.broker.replicas.disk_space import DiskSpace
 from ringlog.client.errors import DiskFull, ErrorInfo
 
 NO_TOPIC: Final = bytes(16)
-"""UUID that no topic has: those are drawn with a version in them."""
+"""Topic UUID of the disk reports. Real topic UUIDs are random, so none is all zeros."""
 COMMANDS: Final = 0
-"""In the place of a partition: the row of BS4."""
+"""Partition number of the report about space for consumer group logs."""
 
 
 def no_space_on(brokers: Collection[int]) -> str:
-    """Name brokers that have none."""
+    """Return a phrase such as "no disk space on brokers 1, 2"."""
     names = ", ".join(map(str, sorted(brokers)))
     return f"no disk space on broker{'s' if len(brokers) > 1 else ''} {names}"
 
 
 class SpaceNews:
-    """One per broker, on the reactor thread."""
+    """The disk space reports of all brokers. Runs on the reactor thread."""
 
     def __init__(self, mesh: Mesh, space: DiskSpace, broker_id: int) -> None:
-        """Announce nothing yet."""
         self._mesh = mesh
         self._space = space
         self._broker_id = broker_id
 
     def look(self) -> bool:
-        """Announce what has changed; gives whether this broker has no space (BS1)."""
+        """Gossip any change in this broker's disk space, and return True if the disk is full."""
         is_full = self._space.is_full
         if is_full != self.is_full(self._broker_id) or not (is_full or self._is_told()):
             self._mesh.hold(self._full_row() if is_full else self._room_row())
@@ -61,22 +51,22 @@ class SpaceNews:
         return is_full
 
     def takes_no_commands(self, broker_id: int) -> bool:
-        """Whether a broker, perhaps this one, has announced that (BS4)."""
+        """Return True if the broker reports that it has no space for consumer group logs."""
         row = self._mesh.rows_of(NO_TOPIC).get(COMMANDS, {}).get(broker_id)
         return row is not None and row.error is not None
 
     def is_full(self, broker_id: int) -> bool:
-        """Whether a broker, perhaps this one, has announced that it has no space."""
+        """Return True if the broker reports that it has no space for records."""
         row = self._rows().get(broker_id)
         return row is not None and row.error is not None
 
     def full(self) -> Mapping[int, ErrorInfo]:
-        """Broker id -> what it says of having no space; in order of ids."""
+        """Return the reported error of each full broker, ordered by broker id."""
         rows = sorted(self._rows().items())
         return {broker_id: row.error for broker_id, row in rows if row.error is not None}
 
     def room_bytes(self, broker_id: int) -> int | None:
-        """What is free above the reserve of a broker, 0 where it is full; None: it never said."""
+        """Return a broker's free bytes above its reserve: 0 if full, None if not reported."""
         row = self._rows().get(broker_id)
         return None if row is None else row.size_bytes
 
@@ -84,7 +74,7 @@ class SpaceNews:
         return self._mesh.rows_of(NO_TOPIC).get(WHOLE_TOPIC, {})
 
     def _is_told(self) -> bool:
-        """Whether what was announced last is near enough (BS3)."""
+        """Return True if the last reported free space is 80% to 100% of the current value."""
         told_bytes, room_bytes = self.room_bytes(self._broker_id), self._space.room_bytes
         return told_bytes is not None and told_bytes <= room_bytes <= told_bytes * 5 // 4
 
@@ -94,14 +84,15 @@ class SpaceNews:
 
     def _full_row(self) -> Holding:
         space = self._space
-        inodes = f"; of inodes {space.free_inodes}, and it keeps {space.reserve_inodes}"
+        inodes = f"; {space.free_inodes} inodes were free, with {space.reserve_inodes} reserved"
         error = DiskFull(
-            f"broker {self._broker_id} has no space for records: when that began, about "
-            f"{space.free_bytes} bytes were free in its data directory, and disk_reserve_bytes "
-            f"keeps {space.reserve_bytes}" + ("" if space.free_inodes is None else inodes),
-            hint="free some space there (ringlog doctor tells what is free now): remove other "
-            "programs' files, delete a topic, or enlarge the disk; retention and delete-records "
-            "free nothing on a disk that is quite full, nor where a majority needs a replica there "
-            "that is behind",
+            f"broker {self._broker_id} has no space for records: about "
+            f"{space.free_bytes} bytes were free in its data directory when it became "
+            f"full, and disk_reserve_bytes is {space.reserve_bytes}"
+            + ("" if space.free_inodes is None else inodes),
+            hint="free some space there (ringlog doctor shows the current figure): remove "
+            "other programs' files, delete a topic, or enlarge the disk; retention and "
+            "delete-records free nothing if the disk is completely full, or if a "
+            "majority needs a lagging replica on it",
         )
         return Holding(NO_TOPIC, WHOLE_TOPIC, HoldingState.DOWN, error=error.info())

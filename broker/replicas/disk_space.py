@@ -1,20 +1,18 @@
-"""Whether there is room for users' batches: the reserve of free space.
+"""Estimate free disk space between measurements, and enforce `disk_reserve_bytes`.
 
-Owns the estimate between two measurements. Must not know files: measurements come in.
-
-Invariants:
-    V1  The estimate errs low: bytes appended since a measurement *began*, and those that were
-        not written when it began, are taken off it.
-    V2  A disk is full from the moment when something was refused, or less than the reserve was
-        measured; it is full no more once `CALM_MEASUREMENTS` in a row found room for what was
-        refused and an eighth of the reserve besides: leadership is not to come and go with it.
-    V3  Leaders refuse batches at the reserve, followers take none below half of it. So a producer
-        hears of it first; what is in a log is written, and so is what frees space behind it.
-    V4  All of this holds for inodes, where a file system has a limit on them: deleting makes files
-        too. Their reserve follows from that of bytes, but is an eighth of all at most.
-    V5  The logs of groups may use the reserve, for consumers go on where producers are refused. But
-        not its last part: they grow without any record, and nothing could be deleted any more.
-        As in V3 leaders refuse first, also for a majority; followers store down to a quarter of it.
+- The estimate is conservative. It subtracts the bytes appended since the last measurement began,
+  and those that were still unwritten at that time.
+- The disk counts as full once a write is rejected or a measurement is below the reserve. To keep
+  leadership from flapping, it stays full until `RECOVERY_MEASUREMENTS` consecutive measurements
+  find space for the rejected batch plus an eighth of the reserve.
+- Leaders reject batches at the reserve, but followers accept them down to half of it. Producers
+  therefore get an error first, while batches already in a log can still be stored, and so can later
+  entries that free space.
+- The same rules apply to inodes if the file system limits them, since even deleting records creates
+  files. The inode reserve is derived from the byte reserve, up to an eighth of all inodes.
+- Consumer group logs may use the reserve, so that consumers continue while producers are rejected.
+  They may not use its last part, because they grow even without new records and would leave no
+  space for deletions. Leaders stop at that last part, and followers at a quarter of it.
 """
 
 from ringlog.client.errors import DiskFull
@@ -22,32 +20,33 @@ from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.fs.interface import Inodes
 
 WARN_EVERY_MS = 30_000
-"""How often a full disk is logged, however many requests it costs."""
+"""Minimum interval between log warnings about a full disk."""
 
 CALM_MEASUREMENTS = 10
-"""Measurements in a row that find room before a disk that was full is full no more."""
+"""Consecutive measurements with enough free space before a disk stops counting as full."""
 
 LAST_BYTES = 16 << 20
-"""Of the reserve, a quarter at most: what only deleting may use (V5)."""
+"""The last part of the reserve, which only deletions may use. Capped at a quarter of the reserve.
+"""
 
 NEW_PARTITION_BYTES = 64 * 1024
-"""Space that the files of one new partition take, with room for its first job."""
+"""Disk space for a new partition's files and its first write."""
 
 NEW_PARTITION_INODES = 10
 SEGMENT_INODES = 4
-"""The log, two indexes and the seal."""
+"""Inodes per segment: the log file, two indexes and the seal."""
 
 BYTES_PER_INODE = 16 * 1024
-"""For so much of the reserve one inode is kept: ext4 is made with as many."""
+"""One inode is reserved per this many reserved bytes, which is ext4's default ratio."""
 
 INODES_HINT = (
-    "remove files there (df -i counts them), delete topics or records, lower retention.ms or "
-    "retention.bytes, or raise segment.bytes"
+    "remove files there (df -i shows inode usage), delete topics or records, lower "
+    "retention.ms or retention.bytes, or raise segment.bytes"
 )
 
 
 class DiskSpace:
-    """One per data directory. Sizes in bytes."""
+    """The free space estimate for one data directory."""
 
     __slots__ = ("_appended_bytes", "_calm", "_free_bytes", "_inodes", "_is_full",
                  "_refused_bytes", "_taken_inodes", "_warn_from_ms", "reserve_bytes")  # fmt: skip
@@ -58,7 +57,7 @@ class DiskSpace:
         self._appended_bytes = 0
         self._inodes: Inodes | None = None
         self._taken_inodes = 0.0
-        """What `_appended_bytes` may take of them, and what was promised."""
+        """Estimated inodes used by `_appended_bytes`, plus those claimed for new partitions."""
         self._warn_from_ms = 0
         self._is_full = False
         self._refused_bytes = 0
@@ -66,13 +65,13 @@ class DiskSpace:
 
     @property
     def is_full(self) -> bool:
-        """Whether there is no space for records, and others should lead (V2)."""
+        """Whether the disk has no space for records, so that other brokers should lead."""
         return self._is_full
 
     def is_warning_due(self, now_ms: int) -> bool:
-        """Whether a full disk should be logged now; True at most every `WARN_EVERY_MS`.
+        """Return True if a full disk should be logged now, at most once per `WARN_EVERY_MS`.
 
-        `now_ms` is monotonic.
+        `now_ms` is monotonic time.
         """
         if now_ms < self._warn_from_ms:
             return False
@@ -81,22 +80,22 @@ class DiskSpace:
 
     @property
     def free_bytes(self) -> int:
-        """Free space by estimate; 0 before the first measurement."""
+        """Estimated free bytes, or 0 before the first measurement."""
         return max(0, (self._free_bytes or 0) - self._appended_bytes)
 
     @property
     def room_bytes(self) -> int:
-        """What of it is above the reserve."""
+        """Estimated free bytes above the reserve."""
         return max(0, self.free_bytes - self.reserve_bytes)
 
     @property
     def free_inodes(self) -> int | None:
-        """By estimate; None: there is no limit, or none is known."""
+        """Estimated free inodes, or None if the file system has no known limit."""
         return None if self._inodes is None else max(0, self._inodes.free - int(self._taken_inodes))
 
     @property
     def reserve_inodes(self) -> int:
-        """How many are kept (V4)."""
+        """Number of inodes kept in reserve."""
         total = 0 if self._inodes is None else self._inodes.total
         return min(self.reserve_bytes // BYTES_PER_INODE, total // 8)
 
@@ -105,16 +104,16 @@ class DiskSpace:
         return free is not None and free < count
 
     def begin_measurement(self, unstored_bytes: int) -> int:
-        """Note that a measurement begins; returns the token that `measured` takes.
+        """Start a measurement, and return the token to pass to `measured`.
 
-        `unstored_bytes` have been appended and may not have been written yet.
+        `unstored_bytes` have been appended but may not have been written yet.
         """
         return self._appended_bytes - unstored_bytes
 
     def measured(self, free_bytes: int, token: int, inodes: Inodes | None = None) -> None:
-        """A measurement that began with `token` found `free_bytes` and `inodes`."""
+        """Update the estimate with the result of the measurement that `token` identifies."""
         self._free_bytes, self._inodes = free_bytes, inodes
-        # Bytes that still count keep their share.
+        # Keep the inode estimate for the bytes that this measurement does not cover.
         counted = max(1, self._appended_bytes)
         self._taken_inodes *= min(1, max(0, self._appended_bytes - token) / counted)
         self._appended_bytes -= token
@@ -133,49 +132,50 @@ class DiskSpace:
             self._calm = 0
 
     def refused(self, size_bytes: int) -> None:
-        """There was no space for a batch of `size_bytes`, or for what was to be written (0)."""
+        """Mark the disk as full after a batch was rejected. Pass 0 for a failed write."""
         self._is_full = True
         self._refused_bytes = max(self._refused_bytes, size_bytes)
         self._calm = 0
 
     def check(self, size_bytes: int, inodes: int = 0) -> None:
-        """Let pass what takes `size_bytes` and `inodes`. Raises DiskFull; unknown space passes."""
+        """Raise DiskFull if this much would cut into the reserve. Passes if never measured."""
         if self._free_bytes is None:
             return
         left = self._free_bytes - self._appended_bytes - size_bytes
         if left < self.reserve_bytes:
             raise DiskFull(
-                f"about {self.free_bytes} bytes are free in the broker's data directory, and "
-                f"disk_reserve_bytes keeps {self.reserve_bytes} of them",
-                hint="free some space, lower retention.ms or retention.bytes, delete records "
-                "(only whole segments go), or lower disk_reserve_bytes",
+                f"about {self.free_bytes} bytes are free in the broker's data "
+                f"directory, and disk_reserve_bytes is {self.reserve_bytes}",
+                hint="free some space, lower retention.ms or retention.bytes, delete "
+                "records (only whole segments are removed), or lower disk_reserve_bytes",
             )
         if self._lacks_inodes(self.reserve_inodes + inodes):
             raise DiskFull(
-                f"about {self.free_inodes} inodes are free in the broker's data directory, and "
-                f"disk_reserve_bytes keeps {self.reserve_inodes} of them"
-                + (f"; {inodes} are needed" if inodes else ""),
+                f"about {self.free_inodes} inodes are free in the broker's data "
+                f"directory, and disk_reserve_bytes reserves {self.reserve_inodes} of "
+                "them" + (f"; {inodes} are needed" if inodes else ""),
                 hint=INODES_HINT,
             )
 
     def why_no_commands(self, *, as_follower: bool = False) -> DiskFull | None:
-        """What keeps the logs of groups from growing; None: nothing (V5)."""
+        """Return an error if there is no space for consumer group logs, else None."""
         last_bytes = min(LAST_BYTES, self.reserve_bytes // 4) // (4 if as_follower else 1)
         if self._free_bytes is None or self.free_bytes >= last_bytes:
             return None
         return DiskFull(
-            f"about {self.free_bytes} bytes are free in the broker's data directory: groups store "
-            f"nothing in the last {last_bytes} of disk_reserve_bytes",
+            f"about {self.free_bytes} bytes are free in the broker's data directory: "
+            f"consumer groups may not use the last {last_bytes} bytes of "
+            "disk_reserve_bytes",
             hint="free some space, delete topics or records, or lower retention.ms or "
             "retention.bytes",
         )
 
     def why_not_stored(self) -> StorageFull | None:
-        """What keeps a replica from storing batches that a leader took; None: nothing (V3)."""
+        """Return an error if a follower has no space for its leader's batches, else None."""
         if self._lacks_inodes(self.reserve_inodes // 2):
             return StorageFull(
                 f"about {self.free_inodes} inodes are free, less than half of the "
-                f"{self.reserve_inodes} that disk_reserve_bytes keeps",
+                f"{self.reserve_inodes} that disk_reserve_bytes reserves",
                 hint=INODES_HINT,
             )
         if self._free_bytes is None or 2 * self.free_bytes >= self.reserve_bytes:
@@ -185,11 +185,12 @@ class DiskSpace:
         )
 
     def appended(self, size_bytes: int, segment_bytes: int) -> None:
-        """A batch of `size_bytes` was appended to a log with segments of `segment_bytes`."""
+        """Account for a batch appended to a log whose segment size is `segment_bytes`."""
         self._appended_bytes += size_bytes
-        # A batch begins one segment at most, and two in a row hold more than `segment_bytes`.
+        # A batch starts at most one segment, and any two consecutive segments together exceed
+        # `segment_bytes`.
         self._taken_inodes += SEGMENT_INODES * min(1, 2 * size_bytes / segment_bytes)
 
     def promised(self, inodes: int) -> None:
-        """Files are about to be made: they count until the next measurement."""
+        """Count inodes for files about to be created as used until the next measurement."""
         self._taken_inodes += inodes

@@ -1,26 +1,21 @@
-"""What a leader does for its group unasked: missing replicas, the preferred leader, hand-overs.
+"""Background work of partition leaders: membership changes and leadership transfers.
 
-Owns when. Must not know how members change or leadership moves (`replication`), or who decided
-which brokers hold a partition (the registry, by way of the slot).
+A leader acts in these situations:
 
-    the members are not those that the registry wants                  the next step there
-                                                                        (`broker.replicas.reconfiguration`)
-    the preferred broker can be reached, votes, has caught up and room  leadership goes there
-    this broker has no space for records                                leadership goes to whoever
-                                                                        has space and has caught up
-    this broker stops                                                   leadership goes anywhere
+- The Raft membership differs from the assignment: it takes the next step
+  (`broker.replicas.reconfiguration`).
+- The preferred leader is a reachable, caught-up voter with disk space: it transfers leadership
+  there.
+- This broker's disk is full: it transfers leadership to a caught-up replica with disk space.
+- This broker is shutting down: it transfers leadership to any suitable replica, for at most
+  `SHUTDOWN_TIMEOUT_MS`. Only in this case may a full broker be chosen, as a last resort.
 
-Invariants:
-    RC1 Only a leader that knows its commit position asks for anything, one thing at a time.
-    RC2 Nothing here scans all partitions but the stop, and a look once a second while there is no
-        space: each partition that wants something has one timer of its own, jittered.
-    RC3 A hand-over ends after `HAND_OVER_MS`, whoever answers.
-    RC4 Unasked nothing goes to a broker that has announced that it has no space, but at a stop
-        where there is no other.
-    RC5 A group lacks room only if a majority of its voters can be reached, and is none without the
-        other brokers that have announced that they have no space.
+A leader changes the membership only once it knows its commit position, one step at a time. Each
+partition with pending work has its own jittered timer. All partitions are scanned only at shutdown,
+and at each disk check while the disk is full.
 
-Source: Kafka's preferred leader election and controlled shutdown; Raft thesis section 3.10.
+Based on Kafka's preferred leader election and controlled shutdown, and on section 3.10 of the Raft
+thesis.
 """
 
 import logging
@@ -39,25 +34,33 @@ from ringlog.registry.model import INTERNAL_PREFIX
 
 SOON_MS = 500
 STEP_MS = 100
-"""Between two looks at a partition that moves; few do at a time."""
+"""Check interval for a partition that is being reassigned. Only a few are at any time."""
 FILL_MS = 1000
-"""Between two looks at one that gets a replica back on the same broker: that may be all of them."""
+"""Check interval for a partition that is restoring a replica on the same broker.
+
+After a disk loss that can be every partition, so the interval is longer.
+"""
 HAND_AWAY_MS = 3_000
-"""Between two tries of a leader that is to leave: while one is under way it takes no records."""
+"""Interval between transfer attempts by a leader that is being removed from its Raft group.
+
+The partition accepts no records during an attempt.
+"""
 HAND_OVER_MS = 10_000
 HAND_OVER_PAUSE_MS = 20
 HAND_OVERS_AT_ONCE = 64
 HAND_OVERS_EACH = 2
 MAKE_WAY_PAUSE_MS = 200
 HAND_OVER_REST_MS = 250
-"""After the last hand-over the broker stays so long: clients that ask meanwhile are told who leads
-now. Those that find a broken connection in its place wait for their turn to ask others."""
+"""How long a stopping broker stays up after its last leadership transfer, to redirect clients to
+the new leaders. A client that finds the connection closed has to wait before it asks another
+broker.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class ReplicaCare:
-    """One per broker, on the reactor thread."""
+    """Schedules transfers and membership changes for local leaders, on the reactor thread."""
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class ReplicaCare:
         broker_id: int,
         interval_ms: int,
     ) -> None:
-        """Care for nothing yet; `interval_ms` passes between two looks at a partition."""
+        """`interval_ms` is the interval between attempts to restore the preferred leader."""
         self._shell = shell
         self._links = links
         self._rng = rng
@@ -77,38 +80,39 @@ class ReplicaCare:
         self._reshaper = Reshaper(links, self._hand_away, shell.monotonic_ms)
         self._slots: dict[Partition, Slot] = {}
         self._timers: dict[Partition, Timer] = {}
-        # When leadership may be offered again: to the preferred broker, by one that is to leave.
+        # Earliest time of the next transfer attempt: to the preferred leader, and away from a
+        # leader that is being removed.
         self._drift_ms: dict[Partition, int] = {}
         self._leave_ms: dict[Partition, int] = {}
         self._making_way: Timer | None = None
         self._stopped = False
         self.is_full: Callable[[int], bool] = lambda _broker_id: False
-        """Whether a broker, perhaps this one, has no space for records (`broker.core` sets it)."""
+        """Returns True if the given broker has no space for records. Set by `broker.core`."""
         self.takes_no_commands: Callable[[int], bool] = lambda _broker_id: False
-        """The same for the logs of groups, which may use most of the reserve."""
+        """Like `is_full`, but for consumer group logs, which may use most of the reserve."""
         self.on_news: Callable[[Partition], None] = lambda _partition: None
-        """What there is to say of members has changed (`broker.replicas.manager` sets it)."""
+        """Called when a partition's membership report changes. Set by `PartitionManager`."""
 
     def adopt(self, slot: Slot, partition: Partition) -> None:
-        """Care for a partition that is about to start, whenever it is led here."""
+        """Start managing a partition. Call before the partition starts."""
         self._slots[partition] = slot
         partition.group.on_peer_up = partial(self._on_peer_up, slot, partition)
         partition.group.lack_of_room = partial(self._lack_of_room, partition)
 
     def reassigned(self, slot: Slot) -> None:
-        """The registry names other brokers for a partition, or other directories."""
+        """Schedule a check after the partition's assignment changed in the registry."""
         partition = slot.partition
         if partition in self._slots and partition.is_leader:
             self._look_in(slot, partition, STEP_MS)
 
     def drop(self, partition: Partition) -> None:
-        """Care for it no more."""
+        """Stop managing a partition."""
         for by_partition in (self._slots, self._drift_ms, self._leave_ms):
             by_partition.pop(partition, None)
         self._forget(partition)
 
     def on_leader(self, partition: Partition) -> None:
-        """Who leads a partition has changed."""
+        """Start or cancel a partition's periodic check after a leader change."""
         slot = self._slots.get(partition)
         if slot is not None and partition.is_leader and len(slot.assignment.holders) > 1:
             drifts_in_ms = self._rng.randint(self._interval_ms // 2, self._interval_ms)
@@ -118,7 +122,7 @@ class ReplicaCare:
             self._forget(partition)
 
     def stop(self) -> None:
-        """Care for nothing more."""
+        """Cancel all timers and schedule no more checks."""
         self._stopped = True
         for timer in self._timers.values():
             timer.cancel()
@@ -127,10 +131,10 @@ class ReplicaCare:
             self._making_way.cancel()
             self._making_way = None
 
-    # -- one partition -----------------------------------------------------------------------
+    # -- one partition
 
     def _on_peer_up(self, slot: Slot, partition: Partition, directory: str) -> None:
-        """A broker has come: it may be missing in the group, or be the one that is to lead."""
+        """Check soon if a reconnected broker is the preferred leader or is not a member yet."""
         broker_id = self._links.broker_of(directory)
         if not partition.is_leader or broker_id not in slot.assignment.holders:
             return
@@ -155,7 +159,7 @@ class ReplicaCare:
             timer.cancel()
 
     def _look(self, slot: Slot, partition: Partition) -> None:
-        """See what a partition that is led here wants (RC1)."""
+        """Advance a local leader's membership change, and try to restore the preferred leader."""
         del self._timers[partition]
         group = partition.group
         if not partition.is_leader:
@@ -178,10 +182,10 @@ class ReplicaCare:
         return otherwise_ms if slot.assignment.moving is None else STEP_MS
 
     def _pass_on(self, preferred: int, partition: Partition) -> None:
-        """Hand leadership to the preferred broker if it can take it."""
+        """Transfer leadership to the preferred leader if it is caught up and has disk space."""
         now_ms = self._shell.monotonic_ms()
         directory = self._links.directory_of(preferred)
-        # One that had a single replica when it was elected has no such moment yet.
+        # A partition that had a single replica when it was elected has no entry yet.
         if now_ms < self._drift_ms.setdefault(partition, now_ms):
             return
         self._drift_ms[partition] = now_ms + self._interval_ms
@@ -191,18 +195,18 @@ class ReplicaCare:
             _hand_to(partition, directory)
 
     def _hand_away(self, partition: Partition, directory: str) -> None:
-        """Hand leadership on to a broker that stays; not again at once if it does not take it."""
+        """Transfer leadership away from a replica that is being removed, with a rate limit."""
         now_ms = self._shell.monotonic_ms()
         if now_ms >= self._leave_ms.get(partition, now_ms):
             self._leave_ms[partition] = now_ms + HAND_AWAY_MS
             _hand_to(partition, directory)
 
-    # -- no space ----------------------------------------------------------------------------
+    # -- full disk
 
     def make_way(self) -> None:
-        """This broker has no space: let those lead that have some, a few at a time (RC4).
+        """Transfer leaderships to brokers with disk space, a few at a time.
 
-        To be called again as long as there is none: somebody may come, or catch up.
+        Call this repeatedly while the disk is full, since another replica may return or catch up.
         """
         if self._stopped or self._making_way is not None:
             return
@@ -223,7 +227,7 @@ class ReplicaCare:
             self.make_way()
 
     def _heir(self, slot: Slot, partition: Partition) -> str | None:
-        """Directory of the first replica that has space, votes and has caught up."""
+        """Return the directory UUID of the first caught-up voter with disk space, or None."""
         group = partition.group
         if group.is_handing_over:
             return None
@@ -236,7 +240,11 @@ class ReplicaCare:
         return None
 
     def _lack_of_room(self, partition: Partition) -> str | None:
-        """RC5. Of its own disk a leader knows better than what it has announced."""
+        """Explain why full disks prevent a majority from storing records, or return None.
+
+        Disks are blamed only if a majority of the voters is reachable, but not without the full
+        brokers. The leader's own report is ignored, because it checks its disk directly.
+        """
         group = partition.group
         voters = group.configuration.voters
         there = [self._links.broker_of(voter) for voter in voters if group.is_up(voter)]
@@ -245,16 +253,17 @@ class ReplicaCare:
         full = [n for n in there if n is not None and n != self._broker_id and is_full(n)]
         if not len(there) - len(full) <= len(voters) // 2 < len(there):
             return None
-        away = ", or bring back a broker that is away" if len(there) < len(voters) else ""
-        return f"lacks a majority with room: {no_space_on(full)}; free some there{away}"
+        away = ", or restart a broker that is down" if len(there) < len(voters) else ""
+        return f"lacks a majority with free space: {no_space_on(full)}; free some there{away}"
 
-    # -- the end -----------------------------------------------------------------------------
+    # -- shutdown
 
     def hand_over(self, slots: Iterable[Slot], on_done: Callable[[], None]) -> None:
-        """Hand on whatever is led here and others hold too, then call back (RC3)."""
+        """Transfer all leaderships, and call `on_done` within `SHUTDOWN_TIMEOUT_MS`."""
         self.stop()
         end_ms = self._shell.monotonic_ms() + HAND_OVER_MS
-        # Epochs in which each was led here: the others may be stopping too, and hand it back.
+        # The epochs in which this broker led each partition. They limit the attempts, because other
+        # brokers may be stopping too and transfer leadership back.
         epochs: dict[Partition, set[int]] = {
             slot.partition: set() for slot in slots if slot.partition is not None
         }

@@ -1,29 +1,18 @@
-"""How a partition comes to serve: its files are made, opened or given up, then it joins its group.
+"""Create or recover a partition's files, then start its Raft replica.
 
-Owns the steps from a slot to an open partition, and the second attempts. Must not know requests.
+A new partition is created durably with its initial voters, or empty if the replica joins an
+existing group. An existing partition is recovered, and damage is passed to
+`broker.replicas.damage`. A sole voter is ready once its term-start entry is committed. Other
+replicas are ready as soon as they start.
 
-    made      its directory is durable: with the first voters, or blank where it comes later
-    opened    recovered; where flushed bytes are lost, blank once `broker.replicas.damage` says so
-    started   Raft runs. A sole voter is ready once its opening is committed, others at once
-
-Invariants:
-    OP1 A log is given up only where other replicas hold the partition, and only with its vote
-        state intact: who cannot know its votes and acks takes no part.
-    OP2 A directory that is missing is made blank only for a replica that never acked in it, as its
-        durable mark tells, of a data directory that the assignment does not name.
-    OP3 What could not be opened for lack of space is opened later; the others do not wait.
-    OP4 A broker that stops begins to open or make no partition; the next start goes on.
-    OP5 Nothing begins in a slot that was dropped, and who drops one waits for its worker.
-    OP6 Topics take turns at the workers, and leave room for other work
-    (`broker.runtime.topic_tasks`).
-
-What the log tells operators about partitions: recoveries, lost votes, moves of the log start.
-
-Owns which of it is worth a line. Must not know partitions or how anything comes about.
-
-Invariants:
-    PN1 Nothing here writes a line per partition, unless something of that partition was cut: a
-        kill and a round of retention touch them all.
+- A log is discarded only if other replicas exist and its Raft state is intact. A replica that does
+  not know how it voted stays out of the group.
+- A missing directory is created empty only if the assignment does not list this data directory and
+  the durable mark shows that the replica never acknowledged anything.
+- A partition that cannot be opened on a full disk is retried later. Others do not wait for it.
+- A stopping broker does not begin to open or create partitions. The next start continues.
+- No work starts on a dropped slot, and dropping a slot waits for its running worker.
+- Topics share the workers fairly and leave some free for other work (`broker.runtime.topic_tasks`).
 """
 
 import logging
@@ -65,7 +54,11 @@ _log = logging.getLogger(__name__)
 
 
 class PartitionNews:
-    """One per broker, on the reactor thread."""
+    """Logs recoveries, non-voting replicas and log start changes for operators.
+
+    A crash or a retention pass affects every partition, so messages are summarized or rate-limited.
+    Only a truncation always gets its own line.
+    """
 
     def __init__(self, monotonic_ms: Callable[[], int]) -> None:
         self._monotonic_ms = monotonic_ms
@@ -74,7 +67,7 @@ class PartitionNews:
         self._without_vote: list[TopicPartition] = []
 
     def opened(self, key: TopicPartition, report: RecoveryReport) -> None:
-        """A partition was opened; say at once what was cut of it."""
+        """Log a truncation during recovery at once, and count other unclean shutdowns."""
         if report.is_cut:
             _log.warning("partition %s: %s", key, report.cut_note())
         elif not report.clean:
@@ -83,31 +76,31 @@ class PartitionNews:
             _log.debug("partition %s: %s", key, note)
 
     def without_vote(self, key: TopicPartition) -> None:
-        """A partition was opened in a data directory that came later than the others."""
+        """Count a replica that cannot vote yet because this data directory is new."""
         self._without_vote.append(key)
 
     def started(self) -> None:
-        """All are open: say in one line how many were recovered whole, and have no vote."""
+        """Log the startup summary of non-voting and recovered replicas."""
         if self._without_vote:
             _log.warning(
-                "replicas without a vote: %d, %s for one: this data directory is a new one; each "
-                "gets its vote when it holds all records; until then the loss of another broker "
-                "may stop its partition",
+                "non-voting replicas: %d (for example %s): this data directory is new; "
+                "each replica votes once it has copied all records, and until then "
+                "losing another broker may stop its partition",
                 len(self._without_vote),
                 self._without_vote[0],
             )
             self._without_vote.clear()
         if self._recovered:
             _log.info(
-                "partitions that were not closed in order: %d; nothing of them had to be cut",
+                "partitions recovered after an unclean shutdown: %d; none had to be truncated",
                 self._recovered,
             )
             self._recovered = 0
 
     def log_start_moved(self, key: TopicPartition, log_start: Offset, *, cause: str) -> None:
-        """Records below `log_start` went; `cause` is who removed them."""
+        """Log that the records below `log_start` were deleted. `cause` names the trigger."""
         self._limited.log(
-            "moves of the log start",
+            "log start offset changes",
             logging.INFO,
             self._monotonic_ms(),
             "partition %s: %s removed the records below offset %d",
@@ -120,49 +113,49 @@ class PartitionNews:
 REOPEN_MS = 5000
 
 LOST = (DamagedLog, DamagedState, FileMissing, ReadFailed)
-"""Damage that other replicas can make good: not that of a directory which is another's."""
+"""Errors that other replicas can repair. A directory of the wrong partition is not among them."""
 
 OnDone = Callable[[Exception | None], None]
 
 
 class DamagedLogs(Protocol):
-    """Who knows what damage costs: `broker.replicas.damage`."""
+    """Receives the damage found while opening logs (`broker.replicas.damage`)."""
 
     def not_opened(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
-        """Others hold a partition whose log cannot be opened."""
+        """Handle a replicated partition whose log does not open."""
 
     def opened_without(self, partition: Partition, lost: Sequence[Exception]) -> None:
-        """Others hold what closed segments of an open partition have lost."""
+        """Handle a replicated partition that opened with damaged closed segments."""
 
     def given_up(self, slot: Slot, error: Exception, kept: Offset) -> None:
-        """A log was given up from `kept` on because of `error`, and waits for its leader."""
+        """Record that `error` caused a log to be discarded from offset `kept` onwards."""
 
     def lost(self, slot: Slot, error: Exception) -> None:
-        """What a slot holds can neither be opened nor given up."""
+        """Handle a replica whose log can be neither opened nor re-replicated."""
 
 
 class Host(Listener, Protocol):
-    """Who keeps the slots: `broker.replicas.manager`."""
+    """The part of `PartitionManager` that the loader uses."""
 
     @property
     def damaged_logs(self) -> DamagedLogs:
-        """Who knows what damage costs."""
+        """The handler for damaged logs."""
 
     def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
-        """A partition that was opened is about to start."""
+        """Register an opened partition before it starts."""
 
     def has_room(self, *, is_internal: bool) -> bool:
-        """Whether replicas may take batches of their leaders."""
+        """Return True if followers have disk space for their leaders' batches."""
 
     def shut(self, partition: Partition, error: Exception) -> None:
-        """End a partition that does not get to serve."""
+        """Close a partition that failed to start."""
 
     def opened_late(self, topic: str) -> None:
-        """A second attempt has ended."""
+        """Report that a delayed attempt to open a partition of the topic has finished."""
 
 
 class Opener:
-    """Opens for one broker, on the reactor thread."""
+    """Opens and creates the partitions of one broker. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -189,16 +182,16 @@ class Opener:
         self._tail_budget = TailBudget()
         self._when_ready: dict[Partition, OnDone] = {}
         self._working: dict[Slot, list[Callable[[], None]]] = {}
-        """Slots whose files a worker has or will have, with who waits for it."""
+        """Slots with a queued or running worker task, and the callbacks that wait for it."""
         self.is_stopping = False
-        """Set by the reactor, read by workers (OP4)."""
+        """Set by the reactor at shutdown. Workers check it before they open a partition."""
 
-    # -- from a slot to files ----------------------------------------------------------------
+    # -- opening the files
 
     def make(self, topic: HostedTopic, slots: Sequence[Slot], on_done: OnDone) -> None:
-        """Make slots from nothing; `on_done` is called for each, as by `open`.
+        """Create the partitions of `slots`, calling `on_done` once for each.
 
-        What can be made durable for all of them at once comes first.
+        Their directories are created together first, to save flushes.
         """
         first = [slot.identity for slot in slots if self._voter in slot.directories]
 
@@ -216,12 +209,13 @@ class Opener:
         self._turns.run(topic.name, prepare, prepared)
 
     def open(self, topic: HostedTopic, slot: Slot, *, create: bool, on_done: OnDone) -> None:
-        """Open a slot, or with `create` make it from nothing (see `make`).
+        """Open a slot's partition, or create it if `create` is set.
 
-        `on_done` gets an error that is not the damage of this one partition.
+        `on_done` receives any error except damage that is confined to this partition.
         """
         now_ms = self._shell.now_ms()
-        # Nothing in memory survives a stop: opening it means making it, behind its old offsets.
+        # An in-memory partition does not survive a restart. It is recreated, and continues after
+        # its old offsets.
         is_new = create or topic.settings.in_memory
 
         def work() -> Opened:
@@ -239,7 +233,7 @@ class Opener:
                 self._host.damaged_logs.lost(slot, error)
                 on_done(None)
             else:
-                assert error is not None, "a worker gives a result or an error"
+                assert error is not None, "a worker returns a result or an error"
                 self._failed(topic, slot, error, create=create, on_done=on_done)
 
         self._run(slot, work, opened)
@@ -250,7 +244,7 @@ class Opener:
         work: Callable[[], Opened],
         opened: Callable[[Opened | None, Exception | None], None],
     ) -> None:
-        """Have a worker open the files of a slot, unless it is dropped, now or meanwhile (OP5)."""
+        """Run `work` on a worker, and discard the result if the slot is dropped before it ends."""
 
         def done(result: Opened | None, error: Exception | None) -> None:
             waiting = self._working.pop(slot)
@@ -266,7 +260,7 @@ class Opener:
             self._turns.run(slot.identity.topic, work, done)
 
     def when_idle(self, slot: Slot, callback: Callable[[], None]) -> None:
-        """Call back once no worker opens the files of a slot, perhaps at once."""
+        """Call `callback` once no worker is opening the slot's files, possibly immediately."""
         if slot in self._working:
             self._working[slot].append(callback)
         else:
@@ -274,17 +268,19 @@ class Opener:
 
     def _check_not_stopping(self) -> None:
         if self.is_stopping:
-            raise BrokerStopping("the broker is shutting down", hint="its next start goes on")
+            raise BrokerStopping(
+                "the broker is shutting down", hint="the work continues after a restart"
+            )
 
     def _make(self, settings: TopicSettings, slot: Slot, now_ms: int) -> Opened:
-        """Make it from nothing. On a worker."""
+        """Create the partition's files. Runs on a worker."""
         voters = slot.directories if self._voter in slot.directories else None
         return self._files.create(
             slot.identity, settings.log, voters, in_memory=settings.in_memory, now_ms=now_ms
         )
 
     def _recover(self, settings: TopicSettings, slot: Slot, now_ms: int) -> Opened:
-        """Open what is there, or a blank one where there never was any (OP2). On a worker."""
+        """Open the partition, or create an empty replica if it is new here. Runs on a worker."""
         files, identity, config = self._files, slot.identity, settings.log
         try:
             return files.open(
@@ -298,7 +294,7 @@ class Opener:
             return files.create(identity, config, None, in_memory=False, now_ms=now_ms)
 
     def renew(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
-        """Give up the replica of a slot that is closed, and open it blank."""
+        """Discard the damaged log of a closed replica, and reopen it for re-replication."""
         settings, now_ms = topic.settings, self._shell.now_ms()
         end, slot.given_up_end = slot.given_up_end, None
 
@@ -310,7 +306,7 @@ class Opener:
                 self._host.damaged_logs.lost(slot, failure)
                 done(None)
             else:
-                assert failure is not None, "a worker gives a result or an error"
+                assert failure is not None, "a worker returns a result or an error"
                 self._failed(topic, slot, failure, create=False, on_done=done)
 
         def done(_error: Exception | None) -> None:
@@ -328,7 +324,7 @@ class Opener:
         if isinstance(error, LogDirFailed):
             self._shell.fatal(error)
         if isinstance(error, StorageFull) and not create:
-            # Its records are safe: the others serve, and this one when there is space (OP3).
+            # The records are safe. Let the other partitions start, and retry this one later.
             self._reopen_later(topic, slot)
             on_done(None)
         else:
@@ -343,7 +339,7 @@ class Opener:
         _log.warning("partition %s: %s", slot.identity.topic_partition, slot.error)
         self._shell.call_at(self._shell.monotonic_ms() + REOPEN_MS, reopen)
 
-    # -- from files to a member of the group -------------------------------------------------
+    # -- starting the Raft replica
 
     def _begin(
         self,
@@ -355,7 +351,7 @@ class Opener:
         is_told: bool,
         on_done: OnDone,
     ) -> None:
-        """`is_told`: there is nothing to tell operators of what was found, or it was told."""
+        """Start an opened partition. `skip_report` suppresses logging of the recovery report."""
         if not is_told:
             self._news.opened(slot.identity.topic_partition, opened.report)
         is_away = slot.is_replicated and not slot.is_joining
@@ -365,7 +361,7 @@ class Opener:
         self._host.joins(topic, slot, partition)
 
         def ready(error: Exception | None) -> None:
-            """It serves, or found no space for its first entry."""
+            """Finish opening: the partition is ready, or had no space for its first entry."""
             if error is not None and create:
                 self._host.shut(partition, error)
                 on_done(error)
@@ -415,11 +411,11 @@ class Opener:
         )
 
     def is_awaited(self, partition: Partition) -> bool:
-        """Whether somebody waits for it to become ready."""
+        """Return True if the loader is waiting for the partition to become ready."""
         return partition in self._when_ready
 
     def ready(self, partition: Partition, error: Exception | None) -> bool:
-        """It has become ready, or never will; False: nobody waited for that."""
+        """Report that a partition is ready or has failed. Return False if it was not awaited."""
         when_ready = self._when_ready.pop(partition, None)
         if when_ready is None:
             return False

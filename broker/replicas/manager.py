@@ -1,16 +1,12 @@
-"""Every partition of this broker: which are open, which are not and why.
+"""The partitions on this broker: lookup, opening and closing, and their events.
 
-Owns the map from names to partitions, what partitions tell, and the timers of weak flush
-policies. Must not know requests, how a partition is opened (`broker.replicas.loader`), nor who
-decides that a topic exists: `broker.cluster.topic_lifecycle` tells it.
+`broker.cluster.topic_lifecycle` decides which partitions exist. This module also runs the timers of
+`flush.policy=interval`.
 
-Invariants:
-    H1  A partition is handed out only while its topic is served here under that UUID, and only
-        when it is open and leads.
-    H2  A damaged partition answers with its damage, or is given up where other replicas hold
-        it; the others go on.
-    H3  After a failed write or flush the broker stops: `fatal` is called and nothing is retried.
-    H4  Nothing here scans all partitions on a request, a commit or a timer's tick.
+- `find` returns a partition only if the topic UUID matches and the replica is open and leads.
+- Damage affects only its own partition, which fails requests or is restored from other replicas.
+- A failed write or flush stops the broker and is never retried, unless the disk was full.
+- No request, commit or timer scans all partitions.
 """
 
 import logging
@@ -50,20 +46,20 @@ from ringlog.storage.types import Offset, TopicPartition
 
 DISK_FULL_RETRY_MS = 500
 DISK_FULL_TOLD_MS = 750
-"""Producers hear of it when the first retry has found no space either."""
+"""Delay before waiting producers get a disk-full error. It allows for one retry of the write."""
 
 _log = logging.getLogger(__name__)
 
 
 class Sleeper(Protocol):
-    """A request that waits for something to read."""
+    """A fetch request that waits for records."""
 
     def wake(self) -> None:
-        """Look again: there is something, or a partition has gone."""
+        """Retry the fetch, because records have arrived or a partition is no longer available."""
 
 
 class Partitions:
-    """The host. On the reactor thread. It is the `Host` of every partition."""
+    """Owns this broker's partitions and receives their events. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -84,20 +80,20 @@ class Partitions:
         self.metrics = metrics
         self.topics: dict[str, HostedTopic] = {}
         self.elsewhere: Callable[[str, bytes, int], BrokerError] = _not_here
-        """What to answer for (topic, UUID, partition) that is not served here."""
+        """Returns the error for a (topic, topic UUID, partition) that this broker does not lead."""
         self.on_status: Callable[[str], None] = _pass_over
-        """Called with a topic's name when a partition of it was damaged, or opened late."""
+        """Called with the topic name when a partition is damaged or opens after a retry."""
         self.on_news: Callable[[Partition], None] = _pass_over_partition
-        """Called when who leads a partition may be another, or its members, size or losses."""
+        """Called when a partition's leader, membership, size or damage may have changed."""
         self.on_term: Callable[[Partition], None] = _pass_over_partition
-        """Called when somebody else leads it, or it was shut: who counts on it lets go."""
+        """Called when a partition's leader changes or the partition is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
-        """Partitions of `__groups` that are led here and could not be replayed, and why."""
+        """Locally led `__groups` partitions that could not be replayed, with their errors."""
         self.readers: ByteWaits[Partition, Sleeper] = ByteWaits()
         self._care = care
         care.on_news = self._on_news
         self.closing: BrokerError | None = None
-        """Why no batch gets in any more, once the broker closes its logs."""
+        """The error for new batches once the broker has begun to close its logs, else None."""
         self._flush_timers: set[Partition] = set()
         self.news = PartitionNews(shell.monotonic_ms)
         self.damage_notes = DamageNotes(shell, files.root)
@@ -108,15 +104,15 @@ class Partitions:
             links=links, voter=voter, rng=rng, pace=pace, threads=config.worker_threads,
         )  # fmt: skip
 
-    # -- look-up ---------------------------------------------------------------------------
+    # -- lookup
 
     def find(self, topic: str, topic_uuid: bytes, partition: int) -> Partition:
-        """Return a partition that serves requests. An empty UUID takes any.
+        """Return a partition that this broker leads. An empty `topic_uuid` matches any UUID.
 
         Raises:
-            PartitionDamaged, Busy: it is not open, and no other replica can serve.
-            UnknownTopic, StaleTopic, UnknownPartition, NotLeader, LeaderNotAvailable: it is not
-                here, or not led here; see `elsewhere`.
+            PartitionDamaged, Busy: The log is not open, and no other replica can serve it.
+            UnknownTopic, StaleTopic, UnknownPartition, NotLeader, LeaderNotAvailable: This broker
+                does not host or does not lead the partition.
         """
         hosted = self.topics.get(topic)
         if hosted is None or (topic_uuid and topic_uuid != hosted.topic_uuid):
@@ -135,16 +131,16 @@ class Partitions:
         return found
 
     def slots(self) -> Iterator[Slot]:
-        """Every slot."""
+        """Yield the slot of every hosted partition."""
         for topic in self.topics.values():
             yield from topic.slots.values()
 
     def count(self) -> int:
-        """Number of partitions, damaged ones too."""
+        """Return the number of hosted partitions, including damaged ones."""
         return sum(len(topic.slots) for topic in self.topics.values())
 
     def damaged(self) -> list[tuple[TopicPartition, BrokerError]]:
-        """Partitions that cannot be used, with their damage."""
+        """Return the partitions that are offline or partly unreadable, with their errors."""
         found: list[tuple[TopicPartition, BrokerError]] = []
         for slot in self.slots():
             error = slot.failure
@@ -152,7 +148,7 @@ class Partitions:
                 found.append((slot.identity.topic_partition, error))
         return found + self.damaged_logs.lacking()
 
-    # -- opening and closing ---------------------------------------------------------------
+    # -- opening and closing
 
     def open(
         self,
@@ -162,9 +158,9 @@ class Partitions:
         create: bool,
         on_done: Callable[[Exception | None], None],
     ) -> None:
-        """Open `slots` of `topic`, or with `create` make them from nothing.
+        """Open the partitions of `slots`, or create them if `create` is set.
 
-        `on_done` gets the first error that is not the damage of one partition.
+        `on_done` is called once, with the first error that is not damage to a single partition.
         """
         left = len(slots)
         failure: Exception | None = None
@@ -186,21 +182,22 @@ class Partitions:
             self._opener.open(topic, slot, create=False, on_done=one_done)
 
     def open_no_more(self) -> None:
-        """The broker stops: what `open` has not begun yet fails at once."""
+        """Make all opens that have not started yet fail, because the broker is stopping."""
         self._opener.is_stopping = True
 
     def _renew(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
         self._opener.renew(topic, slot, error)
 
     def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
-        """A partition that was opened is about to start."""
+        """Register an opened partition before it starts."""
         slot.partition = partition
         self._care.adopt(slot, partition)
         self.damaged_logs.adopt(topic, slot, partition)
         partition.group.on_filling = partial(self._on_filling, partition)
 
     def _on_filling(self, partition: Partition) -> None:
-        # A sole voter that hears of a recovery never gets ready: no start waits for it.
+        # A sole voter that learns that it missed an unsafe recovery never becomes ready, so startup
+        # must not wait for it.
         self._opener.ready(partition, None)
         self.on_news(partition)
 
@@ -208,11 +205,11 @@ class Partitions:
         self.on_news(partition)
 
     def reassigned(self, slot: Slot) -> None:
-        """The registry names other brokers for a partition that is here."""
+        """React to a change of a local partition's assignment in the registry."""
         self._care.reassigned(slot)
 
     def drop(self, slots: Sequence[Slot], error: BrokerError, on_done: Callable[[], None]) -> None:
-        """Let go of `slots` for good; `on_done` is called once the disk is done with all."""
+        """Close `slots` permanently, and call `on_done` once their disk I/O has finished."""
         left = len(slots)
 
         def idle() -> None:
@@ -233,14 +230,14 @@ class Partitions:
             on_done()
 
     def hand_over(self, on_done: Callable[[], None]) -> None:
-        """Let other brokers lead what they hold too, then call back, within bounded time."""
+        """Transfer all leaderships to other brokers, and call `on_done` within a bounded time."""
         self._care.hand_over(self.slots(), on_done)
 
     def close_all(self, error: BrokerError, on_done: Callable[[], None]) -> None:
-        """Graceful stop: flush everything, end every wait, close each log with a clean mark.
+        """Shut down gracefully: flush each log, fail its waiting requests and mark it clean.
 
-        A damaged one gets none, so that the next start looks at it closely; nor does one for
-        which there is no space: that costs the next start a read, never a record.
+        A damaged log is not marked clean, so that the next start checks it. Neither is a log on a
+        full disk, which costs a scan at the next start but loses no records.
         """
         self.closing = error
         parts = [slot.partition for slot in self.slots() if slot.partition is not None]
@@ -263,7 +260,7 @@ class Partitions:
     def _close(self, partition: Partition, error: BrokerError, on_done: Callable[[], None]) -> None:
         def closed(_job: LogJob, failure: Exception | None) -> None:
             if isinstance(failure, StorageFull):
-                _log.warning("a log is closed without a clean mark: %s", failure)
+                _log.warning("could not mark a log as cleanly closed: %s", failure)
             elif failure is not None:
                 self.shell.fatal(failure)
                 return
@@ -278,13 +275,13 @@ class Partitions:
         self.shell.flush(partition.key, partition.close_job(), closed)
 
     def abandon(self, error: BrokerError) -> None:
-        """End every wait with `error` at once."""
+        """Close all partitions immediately, and fail their waiting requests with `error`."""
         for slot in self.slots():
             if slot.partition is not None:
                 self._shut(slot.partition, error)
 
     def shut(self, partition: Partition, error: Exception) -> None:
-        """End a partition that does not get to serve."""
+        """Close a partition that failed to start."""
         self._shut(partition, broker_error(error))
 
     def _shut(self, partition: Partition, error: BrokerError) -> None:
@@ -298,16 +295,16 @@ class Partitions:
         for reader in self.readers.gone(partition):
             reader.wake()
 
-    # -- told by partitions ----------------------------------------------------------------
+    # -- partition events
 
     def on_taken(self, partition: Partition, size_bytes: int) -> None:
-        """A leader's batch takes room until it is stored."""
+        """Count a batch received from the leader against the memory and disk space limits."""
         self.metrics.unstored_bytes_now += size_bytes
         if not partition.settings.in_memory:
             self.space.appended(size_bytes, partition.settings.log.segment_size_bytes)
 
     def on_leader(self, partition: Partition) -> None:
-        """Tell others, and let readers go where the new leader is, once one is known."""
+        """Announce a leader change, and wake waiting fetches once the new leader is known."""
         if partition.group.leader is not None:
             self._wake_readers(partition)
         self._care.on_leader(partition)
@@ -315,11 +312,11 @@ class Partitions:
         self.on_term(partition)
 
     def on_released(self, size_bytes: int) -> None:
-        """There is room again."""
+        """Subtract stored or dropped batches from the count of unstored bytes."""
         self.metrics.unstored_bytes_now -= size_bytes
 
     def on_readable(self, partition: Partition, size_bytes: int) -> None:
-        """Wake who waits for bytes, and who waits for the partition to be ready."""
+        """Report that the partition is ready, and wake the fetches that now have enough bytes."""
         if partition.is_ready:
             self._opener.ready(partition, None)
         if size_bytes:
@@ -327,15 +324,16 @@ class Partitions:
                 reader.wake()
 
     def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
-        """Tell who waits there, and operators, unless it is the broker's own housekeeping."""
+        """Wake waiting fetches and log the new log start offset, except for internal topics."""
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
             self._wake_readers(partition)
             self.news.log_start_moved(partition.key, log_start, cause=cause)
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:
-        """Try again in a while; meanwhile measurements refuse new batches."""
+        """Mark the disk as full, so that new batches are rejected, and schedule a retry."""
         if self._opener.is_awaited(partition) and not partition.group.is_leader:
-            # A sole voter without room for its vote is opened anew; till then it answers with why.
+            # A sole voter could not store its vote. It is reopened later, and until then requests
+            # fail with this error.
             self._warn_full(f"partition {partition.key}: {error}")
             self._shut(partition, broker_error(error))
             partition.abandon()
@@ -344,8 +342,8 @@ class Partitions:
         self.metrics.disk_full_retries += 1
         if not partition.settings.in_memory:
             self.space.refused(0)
-        self._warn_full(f"partition {partition.key}: {error}; it is tried again")
-        # Whoever creates it hears of it; a start goes on with the others.
+        self._warn_full(f"partition {partition.key}: {error}; retrying")
+        # Fail a pending creation, or let startup continue with the other partitions.
         self._opener.ready(partition, error)
         if self.closing is not None:
             self._give_up(partition)
@@ -353,83 +351,86 @@ class Partitions:
         now_ms = self.shell.monotonic_ms()
         self.shell.call_at(now_ms + DISK_FULL_RETRY_MS, partition.retry)
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
-            # What waits in a log of groups is this broker itself.
+            # Only the broker itself waits on a consumer group log, so there is no producer to
+            # notify.
             self.shell.call_at(now_ms + DISK_FULL_TOLD_MS, lambda: _tell_full(partition, error))
 
     def on_storage_failed(self, partition: Partition, error: Exception) -> None:
-        """Damage costs the partition; anything else ends the broker (H3)."""
+        """Close the partition if the error is damage. Any other failure stops the broker."""
         if isinstance(error, DAMAGE):
             self.damaged_logs.end(partition, error)
         else:
             self.shell.fatal(error)
 
     def check_space(self, size_bytes: int, inodes: int = 0) -> None:
-        """Let a request that needs so much pass. Raises DiskFull, logged now and then."""
+        """Raise DiskFull, with a rate-limited warning, unless this much space is available."""
         try:
             self.space.check(size_bytes, inodes)
         except DiskFull as error:
-            self._warn_full(f"requests are refused: {error.cause}")
+            self._warn_full(f"rejecting requests: {error.cause}")
             raise
 
     def check_space_for(self, count: int) -> None:
-        """As `check_space`, for `count` new partitions, which count from now on."""
+        """Check that there is disk space for `count` new partitions, and claim their inodes."""
         self.check_space(count * NEW_PARTITION_BYTES, count * NEW_PARTITION_INODES)
         self.space.promised(count * NEW_PARTITION_INODES)
 
     def why_no_commands(self) -> DiskFull | None:
-        """What keeps the log of a group from growing, logged now and then; None: nothing."""
+        """Return an error, with a rate-limited warning, if consumer group logs have no space."""
         if (full := self.space.why_no_commands()) is not None:
-            self._warn_full(f"requests are refused: {full.cause}")
+            self._warn_full(f"rejecting requests: {full.cause}")
         return full
 
     def has_room(self, *, is_internal: bool) -> bool:
-        """Whether replicas may take batches of their leaders; why not is logged now and then."""
+        """Return True if followers have disk space for new batches. Otherwise log a warning."""
         space = self.space
         full = space.why_no_commands(as_follower=True) if is_internal else space.why_not_stored()
         if full is not None:
-            self._warn_full(f"replicas here take no records, and fall behind: {full}")
+            self._warn_full(
+                f"followers on this broker cannot store records and are falling behind: {full}"
+            )
         return full is None
 
     def _warn_full(self, text: str) -> None:
         if self.space.is_warning_due(self.shell.monotonic_ms()):
             _log.warning(
-                "%s (free some space in %s: below disk_reserve_bytes records are refused, and "
-                "with nothing free deleting is too)",
+                "%s (free some space in %s: records are rejected below "
+                "disk_reserve_bytes, and deletions also fail on a completely full disk)",
                 text,
                 self.files.path,
             )
 
     def _give_up(self, partition: Partition) -> None:
         _log.warning(
-            "partition %s stops without a clean mark, because there is no space; the next start "
-            "reads it, and nothing acknowledged is lost",
+            "partition %s cannot be closed cleanly because the disk is full; the next "
+            "start recovers it, and no acknowledged record is lost",
             partition.key,
         )
         partition.abandon()
 
-    # -- damage ----------------------------------------------------------------------------
+    # -- damage
 
     def on_damaged(self, partition: Partition, error: Exception) -> BrokerError:
-        """As `damage`."""
+        """Handle damage that a partition reports, and return the error for the client."""
         return self.damage(partition, error)
 
     def damage(self, partition: Partition, error: Exception) -> BrokerError:
-        """A read found damage (`broker.replicas.damage`). Returns what to answer."""
+        """Handle damage found by a read, and return the error for the client."""
         return self.damaged_logs.met(partition, error)
 
     def end(self, partition: Partition, error: BrokerError) -> None:
-        """Close a partition that is damaged; whoever waits for it to serve need not."""
+        """Close a damaged partition, and stop waiting for it to become ready."""
         self._shut(partition, error)
         self._opener.ready(partition, None)
 
     def opened_late(self, topic: str) -> None:
-        """A second attempt to open a partition has ended."""
+        """Announce the topic's state after a delayed attempt to open a partition."""
         self.on_status(topic)
 
-    # -- flush policies --------------------------------------------------------------------
+    # -- flush policies
 
     def note_appended(self, partition: Partition, size_bytes: int) -> None:
-        """A batch was appended: count it, and see that a weak policy flushes in time."""
+        """Account for an appended batch, and schedule a flush if `flush.policy=interval`."""
         self.metrics.unstored_bytes_now += size_bytes
         if not partition.settings.in_memory:
             self.space.appended(size_bytes, partition.settings.log.segment_size_bytes)
@@ -453,24 +454,27 @@ def _not_here(topic: str, topic_uuid: bytes, partition: int) -> BrokerError:
 
 
 def _tell_full(partition: Partition, error: Exception) -> None:
-    """Let producers know for what they wait, if they still do: their deadlines name no disk."""
+    """Fail requests still blocked by a full disk, since a timeout would not name the cause."""
     if partition.waits_for_space:
         partition.end_waits(broker_error(error))
 
 
 def _pass_over(_topic: str) -> None:
-    """Nobody wants to know."""
+    """Do nothing. The default for `on_status`."""
 
 
 def _pass_over_partition(_partition: Partition) -> None:
-    """Nobody wants to know."""
+    """Do nothing. The default for the partition callbacks."""
 
 
 def unknown_topic(name: str) -> UnknownTopic:
-    """The error for a name that no topic has."""
-    hint = f"ringlog topic create {name}; or set auto_create_topics of the broker"
+    """Return the error for a topic that does not exist."""
+    hint = f"run ringlog topic create {name}, or enable auto_create_topics on the broker"
     if name.endswith(DEAD_LETTER_SUFFIX):
-        hint = "a group's first dead letter makes it: try again then; one made by hand takes none"
+        hint = (
+            "it is created with the group's first dead letter: retry then; a manually "
+            "created topic receives no dead letters"
+        )
     elif name == GROUPS_TOPIC:
-        hint = "brokers make it when a member joins a group: try again then"
+        hint = "it is created when the first member joins a group: retry then"
     return UnknownTopic(f"topic {name!r} does not exist", hint=hint)

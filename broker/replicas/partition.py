@@ -1,23 +1,21 @@
-"""One open partition as the handlers see it: produce, fetch readiness, log start, waiters.
+"""One open partition: produce, read checks, log start changes and waiting requests.
 
-Owns the rules between a request and the log: what is appended, when an answer may go out, what
-may be read. Must not know sockets, requests or disks: `replication.driver` stores and commits,
-and a wait is any object with `ended`.
+`replication.driver` stores and commits the batches. This module decides what is appended, what may
+be read and when a request may be answered.
 
-Invariants:
-    P1  A wait for a commit ends well only when the commit position has reached its end, of this
-        replica's own time as leader; a duplicate waits for its original just the same.
-    P2  Nothing at or above the high watermark is readable.
-    P3  Once `closed_by` is set no request gets in, and every wait has ended.
-    P4  A delete of records ends well only when its move of the log start is committed, applied
-        and durable. One that is repeated on a full disk does not wait for `start-state`.
-    P5  When this replica ceases to lead every wait ends: the outcome is unknown.
-    P6  A confirmation ends well only if this replica led after it was asked for.
-    P7  Who waits for records hears of them once they are committed and written here, whichever
-        comes last: a majority can be faster than this disk.
+- A commit wait succeeds only if its position is committed during the same leadership. A duplicate
+  batch waits for its original in the same way.
+- Nothing at or above the high watermark is readable.
+- Waiting fetches are notified once records are both committed and written locally. A majority of
+  followers can be faster than the local disk.
+- Deleting records succeeds only once the new log start offset is committed, applied and durable. A
+  request that is repeated on a full disk does not wait for `start-state`.
+- A leadership confirmation succeeds only if this replica led after it was requested.
+- When leadership is lost, all waits fail with an unknown outcome.
+- Once `closed_by` is set, all waits have ended and no request is accepted.
 
-Source: Kafka's `Partition` and `DelayedProduce`; KIP-107 (delete records); KIP-207 (a leader
-that does not know its high watermark); Raft section 8 (reads of a leader).
+Based on Kafka's `Partition` and `DelayedProduce`, KIP-107 (deleting records), KIP-207 (a leader
+that does not know its high watermark) and section 8 of the Raft paper.
 """
 
 from collections import deque
@@ -47,56 +45,56 @@ MAX_TIME_MS = 1 << 62
 
 
 class Wait(Protocol):
-    """Somebody waits for a commit or a log start."""
+    """A request that waits for a commit, a flush, a log start change or a confirmation."""
 
     def ended(self, error: BrokerError | None) -> None:
-        """What was waited for has come, or with `error` never will. Called once."""
+        """Complete the wait, successfully if `error` is None. Called exactly once."""
 
 
 class Listener(Protocol):
-    """Who is told about every partition: the host."""
+    """Receives the events of all partitions. Implemented by `PartitionManager`."""
 
     def on_released(self, size_bytes: int) -> None:
-        """Batches of `size_bytes` together are stored, or given up."""
+        """Batches totalling `size_bytes` were stored or dropped."""
 
     def on_readable(self, partition: "Partition", size_bytes: int) -> None:
-        """Batches of `size_bytes` together can be read now."""
+        """Batches totalling `size_bytes` became readable."""
 
     def on_log_start(self, partition: "Partition", log_start: Offset, *, cause: str) -> None:
-        """The log start moved; `cause` is who moved it, as far as this replica knows."""
+        """The log start offset advanced. `cause` names the trigger, as far as it is known."""
 
     def on_disk_full(self, partition: "Partition", error: Exception) -> None:
-        """A job found no space: call `Partition.retry` when there may be some."""
+        """A write failed on a full disk. The listener should call `Partition.retry` later."""
 
     def on_storage_failed(self, partition: "Partition", error: Exception) -> None:
         """A write or flush failed."""
 
     def on_taken(self, partition: "Partition", size_bytes: int) -> None:
-        """A batch of a leader was appended here and waits to be stored."""
+        """A batch from the leader was appended to this follower and is not stored yet."""
 
     def on_leader(self, partition: "Partition") -> None:
-        """Who leads has changed, as far as is known here."""
+        """This replica learned of a leader change."""
 
     def on_damaged(self, partition: "Partition", error: Exception) -> BrokerError:
-        """Bytes that were flushed cannot be read. Returns what to answer."""
+        """Handle flushed data that cannot be read, and return the error for the client."""
 
 
 class Produced(NamedTuple):
-    """A batch that is in the log, or was already. It is not committed yet."""
+    """The location of a produced batch, or of its original. It may not be committed yet."""
 
     base_offset: Offset
     end: Position
-    """Commit position from which on it may be answered."""
+    """Position that must be committed before the batch is acknowledged."""
     is_duplicate: bool
 
 
 class Partition:
-    """Owned by `broker.replicas.manager`, on the reactor thread. It is the `Owner` of its driver.
+    """An open partition replica. Used only on the reactor thread.
 
     Attributes:
-        closed_by: why no request gets in any more, or None.
-        group: its replica among the others.
-        is_abandoned: whether it stores nothing more; such a log gets no clean mark.
+        closed_by: The error for all requests once the partition is closed, else None.
+        group: This replica's view of its Raft group.
+        is_abandoned: Whether writing has stopped. An abandoned log is not marked as cleanly closed.
     """
 
     __slots__ = (
@@ -132,76 +130,78 @@ class Partition:
         self._tickets = 0
         self._log_start_waits: CommitWaits[Wait] = CommitWaits()
         self._proposed_log_start = log.log_start
-        self._retained_from: Offset | None = None  # the log start that retention here wanted last
-        # (end offset, bytes) of batches that cannot be read yet, to tell waiting fetches.
+        self._retained_from: Offset | None = (
+            None  # the last log start that local retention proposed
+        )
+        # (end offset, size) of each batch that is not readable yet, used to wake waiting fetches.
         self._unreadable: deque[tuple[Offset, int]] = deque()
         driver.attach(self)
         group.attach(driver, self)
 
     @property
     def high_watermark(self) -> Offset:
-        """First offset not committed (exclusive end of what may be read)."""
+        """The first uncommitted offset."""
         return self._driver.committed.offset
 
     @property
     def readable_end(self) -> Offset:
-        """First offset that cannot be read here: not committed, or not written yet."""
+        """The first offset that is uncommitted or not yet written locally."""
         return min(self.high_watermark, self.log.written.offset)
 
     @property
     def commit_waits(self) -> int:
-        """Number of waits for a commit, or for a flush."""
+        """Number of batches that wait for a commit or a local flush."""
         return len(self._commit_waits) + len(self._stored_waits)
 
     @property
     def leader_epoch(self) -> int:
-        """Term this replica is in."""
+        """This replica's current Raft term."""
         return self._driver.term
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica leads, so that requests are for it."""
+        """Whether this replica is the leader."""
         return self.group.is_leader
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether it leads, and leadership is on its way to another replica."""
+        """Whether this replica is the leader and is transferring leadership."""
         return self.group.is_handing_over
 
     @property
     def is_ready(self) -> bool:
-        """Whether it leads and knows its high watermark."""
+        """Whether this replica is the leader and knows its high watermark."""
         return self._driver.knows_commit
 
     def start(self) -> None:
-        """Begin to replicate."""
+        """Start Raft replication."""
         self.group.start()
 
     def check_open(self) -> None:
-        """Raise what closed it, if something did."""
+        """Raise `closed_by` if the partition is closed."""
         if self.closed_by is not None:
             raise self.closed_by
 
-    # -- produce ---------------------------------------------------------------------------
+    # -- produce
 
     def produce(self, batch: Buffer, now_ms: int) -> Produced:
-        """Check one batch and append it; nothing is stored before `pump`.
+        """Validate one batch and append it in memory. Call `pump` to store it.
 
         Args:
-            batch: exactly one record batch.
-            now_ms: wall clock, milliseconds since 1970.
+            batch: Exactly one record batch.
+            now_ms: Wall-clock time in milliseconds since the Unix epoch.
 
         Raises:
-            CorruptBatch, TooLarge, BadTimestamp: it fails a check.
-            SequenceError, ProducerFenced: it is out of its producer's sequence.
-            NotLeader: no leader yet, or another one.
-            BrokerError: the partition is closed.
+            CorruptBatch, TooLarge, BadTimestamp: The batch is invalid.
+            SequenceError, ProducerFenced: The sequence number or producer epoch is wrong.
+            NotLeader: This replica is not the leader, or cannot accept records yet.
+            BrokerError: The partition is closed.
         """
         self._check_leads()
         log = self.log
         if not log.knows_producers:
             raise NotLeader(
-                f"this broker still reads who has sent what to partition {self.key}",
+                f"this broker is still loading the producer state of partition {self.key}",
                 hint="try again in a moment",
             )
         header = self._checked(batch, now_ms)
@@ -215,10 +215,10 @@ class Partition:
         return Produced(base_offset, Position(end, 0), is_duplicate=False)
 
     def _checked(self, batch: Buffer, now_ms: int) -> BatchHeader:
-        """The header of a batch that passes all checks, or that was stored when it did.
+        """Validate a batch and return its header.
 
-        A retry hears of its original even if size or clock are judged otherwise by now: a refusal
-        would say for certain that it is not stored.
+        A duplicate passes even if it now violates the size or timestamp limit, because a rejection
+        would wrongly tell the producer that the batch was not stored.
         """
         max_bytes = self.settings.log.max_batch_bytes
         try:
@@ -231,44 +231,44 @@ class Partition:
             raise
         except CorruptBatch as error:
             raise CorruptBatch(
-                f"a batch for partition {self.key} is not whole: {error}",
+                f"a batch for partition {self.key} is corrupt: {error}",
                 hint=error.hint
-                or "it came as it was sent, so it was damaged before: send the "
-                "records anew, and look at that machine's memory if it happens again",
+                or "it was corrupted before it was sent: produce the records again, and "
+                "check the memory of the producer's machine if this recurs",
             ) from error
 
     def pump(self, *, sync: bool = False) -> None:
-        """Send what was appended to the disk. `sync`: flush it whatever the policy."""
+        """Start writing the appended batches. `sync` forces a flush whatever the flush policy."""
         self._driver.pump(sync=sync)
 
     def await_commit(self, end: Position, wait: Wait) -> None:
-        """End `wait` once `end`, of a batch produced here, is committed; perhaps at once."""
+        """Complete `wait` once position `end` is committed, possibly immediately."""
         self._commit_waits.add(end, wait)
         if end <= self._driver.committed:
-            # A duplicate of a batch that is committed already.
+            # A duplicate of a batch that is already committed.
             _end_well(self._commit_waits.release(self._driver.committed))
 
     def await_stored(self, end: Position, wait: Wait) -> None:
-        """End `wait` once `end`, of a batch produced here, is stored on this replica."""
+        """Complete `wait` once position `end` is stored on this replica, possibly immediately."""
         self._stored_waits.add(end, wait)
         if end <= self._driver.stored:
             _end_well(self._stored_waits.release(self._driver.stored))
 
-    # -- read ------------------------------------------------------------------------------
+    # -- read
 
     def readable_from(self, offset: Offset) -> bool:
-        """Whether something at `offset` may be read now; False: it may come.
+        """Return True if the record at `offset` is committed, or False if a fetch must wait.
 
         Raises:
-            OffsetOutOfRange: below the log start, or above the log end.
-            OffsetNotAvailable: the high watermark is not known yet.
-            BrokerError: the partition is closed.
+            OffsetOutOfRange: The offset is below the log start or above the log end.
+            OffsetNotAvailable: The high watermark is not known yet.
+            BrokerError: The partition is closed.
         """
         self.check_open()
         high_watermark = self.high_watermark
         log_start = self.log.log_start
         if not self._driver.knows_commit or high_watermark < log_start:
-            # After a restart committed offsets exist, but this replica does not know which.
+            # After a restart, this replica does not yet know which offsets are committed.
             raise self.group.not_available()
         if log_start <= offset < high_watermark:
             return True
@@ -277,9 +277,9 @@ class Partition:
         return False
 
     def confirm(self, wait: Wait) -> None:
-        """End `wait` once it is sure that this replica leads and knows what is committed.
+        """Complete `wait` once this replica has confirmed its leadership and commit position.
 
-        It ends with OffsetNotAvailable when that cannot be told; perhaps at once.
+        The wait fails with OffsetNotAvailable if that is not possible. It may end immediately.
         """
         self.check_open()
         self._tickets += 1
@@ -287,19 +287,19 @@ class Partition:
         self.group.confirm(self._tickets)
 
     def transfer(self, directory: str) -> None:
-        """Begin to hand leadership to the replica in a data directory.
+        """Start a leadership transfer to the replica with the given directory UUID.
 
         Raises:
-            NotLeader: no leader yet, or another one.
-            PartitionDamaged: the log of that replica was lost, and it may not lead yet.
-            Busy: that replica cannot take over now.
-            BrokerError: the partition is closed.
+            NotLeader: This replica is not the leader.
+            PartitionDamaged: The target lost its log and may not lead yet.
+            Busy: The target cannot take over now.
+            BrokerError: The partition is closed.
         """
         self.check_open()
         self.group.transfer(directory)
 
     def records_missing_in(self, directory: str) -> int:
-        """How many records the replica in a data directory lacks, as this leader knows."""
+        """Return the lag, in records, of the replica with the given directory UUID."""
         return self.log.end.offset - self.group.match_of(directory).offset
 
     def _check_leads(self) -> None:
@@ -308,27 +308,27 @@ class Partition:
             return
         if self.is_leader and not self.is_handing_over:
             raise NotLeader(
-                f"this broker leads partition {self.key} and does not reach its other replica, "
-                "which every record needs",
-                hint="it takes records again once that one is back; ringlog cluster status "
-                "shows all",
+                f"this broker leads partition {self.key} but cannot reach the other "
+                "replica, which must acknowledge every record",
+                hint="records are accepted again once that replica is back; see ringlog "
+                "cluster status",
             )
-        handing = "is handing over" if self.is_leader else "does not lead"
+        handing = "is transferring leadership of" if self.is_leader else "does not lead"
         raise NotLeader(f"this broker {handing} partition {self.key}", hint="try again in a moment")
 
-    # -- log start -------------------------------------------------------------------------
+    # -- log start offset
 
     def delete_records(self, before_offset: Offset, wait: Wait) -> None:
-        """Move the log start up to `before_offset`, then end `wait`; perhaps at once.
+        """Advance the log start to `before_offset`, then complete `wait`, possibly immediately.
 
         Raises:
-            OffsetOutOfRange: above the high watermark.
-            NotLeader: no leader yet, or another one.
-            BrokerError: the partition is closed.
+            OffsetOutOfRange: The offset is negative or above the high watermark.
+            NotLeader: This replica is not the leader, or cannot append now.
+            BrokerError: The partition is closed.
         """
         self._check_leads()
         if not 0 <= before_offset <= self.high_watermark:
-            hint = "give an offset in that range, or -1 to delete all that is committed"
+            hint = "use an offset in that range, or -1 to delete all committed records"
             raise OffsetOutOfRange(
                 before_offset, self.log.log_start, self.high_watermark, of=str(self.key), hint=hint
             )
@@ -340,9 +340,9 @@ class Partition:
         self.pump()
 
     def retain(self, now_ms: int) -> None:
-        """Close a segment that is due, and propose to drop those that retention lets go.
+        """Roll the active segment if it is due, and propose deleting the expired segments.
 
-        `now_ms` is the wall clock.
+        `now_ms` is wall-clock time.
         """
         if self.closed_by is not None or not (self.is_ready and self._driver.leads):
             return
@@ -354,7 +354,7 @@ class Partition:
         self.pump()
 
     def close_segment(self, now_ms: int) -> None:
-        """Let what is appended from now on go into a new segment; `now_ms` is the wall clock."""
+        """Roll the active segment. `now_ms` is wall-clock time."""
         self.log.roll(now_ms)
         self.pump()
 
@@ -363,26 +363,26 @@ class Partition:
             self._proposed_log_start = offset
             self._driver.propose_log_start(offset)
 
-    # -- settings and end ------------------------------------------------------------------
+    # -- settings and closing
 
     def alter(self, settings: TopicSettings) -> None:
-        """Put changed settings in force."""
+        """Apply changed topic settings."""
         self.settings = settings
         self.log.config = settings.log
         self._driver.flushed = settings.log.flush_policy == "majority"
 
     def retry(self) -> None:
-        """Store once more what found no space."""
+        """Retry the write that failed on a full disk."""
         self._driver.retry()
 
     def close(self, error: BrokerError) -> None:
-        """Let nobody in any more, leave the group, and end every wait with `error`."""
+        """Reject new requests, stop Raft, and fail all waits with `error`."""
         self.closed_by = error
         self.group.leave()
         self.end_waits(error)
 
     def end_waits(self, error: BrokerError) -> None:
-        """End every wait with `error`. What was appended stays, and may yet be stored."""
+        """Fail all waits with `error`. Batches already appended may still be stored."""
         waits = self._commit_waits.drain() + self._stored_waits.drain()
         waits += self._log_start_waits.drain()
         confirms, self._confirm_waits = self._confirm_waits, {}
@@ -390,105 +390,107 @@ class Partition:
             wait.ended(error)
 
     def abandon(self) -> None:
-        """Store nothing more, not even what was appended."""
+        """Stop writing, even the batches that are already appended."""
         self.is_abandoned = True
         self._driver.abandon()
 
     @property
     def waits_for_space(self) -> bool:
-        """Whether it found no space for what it has to store."""
+        """Whether a write failed on a full disk and awaits a retry."""
         return self._driver.waits_for_space
 
     def when_idle(self, callback: Callable[[], None]) -> None:
-        """Call back once the disk is done with this partition, perhaps at once."""
+        """Call `callback` once no disk I/O is pending, possibly immediately."""
         self._driver.when_idle(callback)
 
     def close_job(self) -> LogJob:
-        """Return the job that closes the log with a clean mark. Call when idle; nothing follows."""
+        """Return the final write job, which marks the log as cleanly closed. Call when idle."""
         return self._driver.close_job()
 
-    # -- told by the driver ----------------------------------------------------------------
+    # -- driver events
 
     def on_released(self, size_bytes: int) -> None:
-        """Pass on that there is room again for that many unstored bytes."""
+        """Notify the listener that batches totalling `size_bytes` were stored or dropped."""
         self._listener.on_released(size_bytes)
 
     def on_taken(self, size_bytes: int) -> None:
-        """Pass on that a leader's batch takes room until it is stored."""
+        """Notify the listener that a batch from the leader was appended and is not stored yet."""
         self._listener.on_taken(self, size_bytes)
 
     def on_stored(self, position: Position) -> None:
-        """End the waits that have waited for it; others may have committed it before."""
+        """Complete the waits for a local write, and wake fetches if it was already committed."""
         _end_well(self._stored_waits.release(position))
         size_bytes = self._new_bytes()
         if size_bytes:
             self._listener.on_readable(self, size_bytes)
 
     def on_committed(self, position: Position) -> None:
-        """End the waits that have waited for it, then tell who reads."""
+        """Complete the waits up to the new commit position, then wake fetches."""
         _end_well(self._commit_waits.release(position))
         self._listener.on_readable(self, self._new_bytes())
 
     def _new_bytes(self) -> int:
-        """Size of the batches that have become readable since this was last asked."""
+        """Return the size of the batches that became readable since the last call."""
         size_bytes, end, unreadable = 0, self.readable_end, self._unreadable
         while unreadable and unreadable[0][0] <= end:
             size_bytes += unreadable.popleft()[1]
         return size_bytes
 
     def on_log_start(self, log_start: Offset, *, by_reset: bool) -> None:
-        """End the waits of `delete_records` up to `log_start`, and pass it on unless `by_reset`.
+        """Complete the `delete_records` waits up to `log_start`, and notify the listener.
 
-        Then nothing was removed: this replica was behind, and begins where its leader does.
+        A reset is not reported, because it deletes no records: a lagging replica merely restarts
+        its log where the leader's begins.
         """
         waits = self._log_start_waits.release(Position(log_start, 0))
         if not by_reset:
-            # The entry does not say why: only who proposed it knows.
+            # The control entry carries no reason, so only the replica that proposed it knows.
             unasked = "retention" if log_start == self._retained_from else "retention or a request"
             self._listener.on_log_start(self, log_start, cause="a request" if waits else unasked)
         for wait in waits:
             wait.ended(None)
 
     def on_disk_full(self, error: Exception) -> None:
-        """Pass it on: what was appended waits. A move of the log start goes on unwatched."""
+        """Notify the listener, and fail the `delete_records` waits. They may still take effect."""
         for wait in self._log_start_waits.drain():
             wait.ended(broker_error(error))
         self._listener.on_disk_full(self, error)
 
     def on_storage_failed(self, error: Exception) -> None:
-        """Pass it on: the broker stops."""
+        """Notify the listener that a write or flush failed."""
         self._listener.on_storage_failed(self, error)
 
-    # -- told by the group
+    # -- Raft group events
 
     def on_leader(self) -> None:
-        """End what waits for a time as leader that is over (P5), and pass it on."""
+        """Fail all waits if this replica was the leader, then notify the listener."""
         if self._was_leader:
             self.end_waits(
                 RequestTimedOut(
-                    f"broker has ceased to lead partition {self.key}; the outcome is unknown",
-                    hint="send it again with the same sequence; the next leader knows",
+                    f"this broker lost leadership of partition {self.key}; the outcome is unknown",
+                    hint="retry with the same sequence number; the next leader detects duplicates",
                 )
             )
         self._was_leader = self.is_leader
         self._proposed_log_start = self.log.log_start
-        # What an earlier leader appended commits with the opening: nobody waits for it before.
+        # An earlier leader's batches commit with the term-start entry, and no fetch can wait for
+        # them before that.
         self._unreadable.clear()
         self._listener.on_leader(self)
 
     def on_cut(self, end: Position) -> None:
-        """Forget the batches behind `end`: nobody will read them."""
+        """Stop tracking the batches after `end`, which were truncated."""
         while self._unreadable and self._unreadable[-1][0] > end.offset:
             self._unreadable.pop()
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
-        """End the wait of a confirmation."""
+        """Complete the wait for a leadership confirmation."""
         wait = self._confirm_waits.pop(ticket, None)
         if wait is not None:
             wait.ended(None if ok else self.group.not_available())
 
     def on_damaged(self, error: Exception) -> BrokerError:
-        """Pass it on: others may have what was lost. Returns what to answer."""
+        """Report unreadable data to the listener, and return the error for the client."""
         return self._listener.on_damaged(self, error)
 
 

@@ -1,17 +1,11 @@
-"""Requests that wait: for a position to commit, or for bytes to read.
+"""Containers for requests that wait for a commit position or for readable bytes.
 
-Owns two pure structures; handlers put waits in and partitions release them. Must not know
-requests, sockets, deadlines or logs: a wait is any object, and its deadline is a timer of the
-shell.
+Handlers add waits and partitions release them. Each wait leaves its container exactly once. A
+commit touches only the waits that it releases, and new bytes touch only the fetches for that
+partition.
 
-Invariants:
-    Y1  A wait leaves exactly once: released, drained or removed.
-    Y2  `CommitWaits` releases a wait at the first commit position at or above its own, in the
-        order of positions, then of arrival.
-    Y3  Work is bounded by what ends, not by what waits: a commit touches the waits of one
-        partition that it releases; a fetch wait is touched by the partitions it names.
-
-Source: Kafka's purgatory (delayed produce and fetch), without its timing wheel.
+Based on Kafka's purgatory (delayed produce and fetch), without the timing wheel. Callers use their
+own timers for deadlines.
 """
 
 import heapq
@@ -26,7 +20,7 @@ K = TypeVar("K", bound=Hashable)
 
 
 class CommitWaits(Generic[W]):
-    """The waits of one partition for its commit position."""
+    """The waits for log positions of one partition, ordered by position and then by arrival."""
 
     __slots__ = ("_arrival", "_heap")
 
@@ -38,11 +32,11 @@ class CommitWaits(Generic[W]):
         return len(self._heap)
 
     def add(self, position: Position, wait: W) -> None:
-        """Wait until the commit position is at or above `position`."""
+        """Add a wait that is released once the commit position reaches `position`."""
         heapq.heappush(self._heap, (position, next(self._arrival), wait))
 
     def release(self, committed: Position) -> list[W]:
-        """Take out what has waited for `committed` or less, in order (Y2)."""
+        """Remove and return the waits at or below `committed`, in order."""
         released = []
         heap = self._heap
         while heap and heap[0][0] <= committed:
@@ -50,14 +44,14 @@ class CommitWaits(Generic[W]):
         return released
 
     def drain(self) -> list[W]:
-        """Take out everything, in order."""
+        """Remove and return all waits, in order."""
         drained = [entry[2] for entry in sorted(self._heap, key=lambda entry: entry[:2])]
         self._heap.clear()
         return drained
 
 
 class ByteWait(Generic[K, W]):
-    """One wait for bytes over many partitions. Made by `ByteWaits.add`."""
+    """A wait for bytes from several partitions, as returned by `ByteWaits.add`."""
 
     __slots__ = ("keys", "missing_bytes", "wait")
 
@@ -68,12 +62,12 @@ class ByteWait(Generic[K, W]):
 
 
 class ByteWaits(Generic[K, W]):
-    """Long polls: each waits until enough bytes have come over all the partitions it names."""
+    """Long polls that each wait for a minimum number of bytes across their partitions."""
 
     __slots__ = ("_by_key", "_count")
 
     def __init__(self) -> None:
-        # Dicts as ordered sets: waits of a partition end in the order they came.
+        # The inner dicts are ordered sets, so a partition's waits end in order of arrival.
         self._by_key: dict[K, dict[ByteWait[K, W], None]] = {}
         self._count = 0
 
@@ -81,28 +75,28 @@ class ByteWaits(Generic[K, W]):
         return self._count
 
     def add(self, keys: Iterable[K], missing_bytes: int, wait: W) -> ByteWait[K, W]:
-        """Wait until `missing_bytes` (> 0) more came to `keys`, counted from now on.
+        """Add a wait that is released once `missing_bytes` more bytes arrive across `keys`.
 
-        `keys` has at least one.
+        `missing_bytes` must be positive, and `keys` must not be empty.
         """
-        assert missing_bytes > 0, "nothing is missing"
+        assert missing_bytes > 0, "missing_bytes must be positive"
         entry = ByteWait(wait, tuple(dict.fromkeys(keys)), missing_bytes)
-        assert entry.keys, "a wait names what it waits for"
+        assert entry.keys, "a wait needs at least one key"
         for key in entry.keys:
             self._by_key.setdefault(key, {})[entry] = None
         self._count += 1
         return entry
 
     def arrived(self, key: K, size_bytes: int) -> list[W]:
-        """`size_bytes` more can be read at `key`; take out the waits that now have enough."""
+        """Count new bytes for `key`, and remove and return the waits that now have enough."""
         return self._take(key, lambda entry: self._subtract(entry, size_bytes))
 
     def gone(self, key: K) -> list[W]:
-        """Take out every wait that names `key`, enough or not."""
+        """Remove and return all waits on `key`, even those without enough bytes."""
         return self._take(key, lambda _: True)
 
     def remove(self, entry: ByteWait[K, W]) -> None:
-        """Take one wait out; no error when it is out already."""
+        """Remove a wait, if it is still present."""
         if entry not in self._by_key.get(entry.keys[0], ()):
             return
         for key in entry.keys:

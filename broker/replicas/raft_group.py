@@ -1,14 +1,11 @@
-"""One replica as a member of its partition's group: messages, deadlines, hand-overs.
+"""Connect one replica's Raft state machine to the network, timers and its partition.
 
-Owns the joints between one Raft object and the outside: what comes on links goes in, what it
-says goes out, its deadline becomes a timer. Must not know requests, or what the log holds.
+- Every Raft event runs to completion through the driver, on the reactor thread. No events are
+  processed after `leave`.
+- A single timer tracks the Raft deadline. It may fire early, but never late.
+- Damage found while processing an event closes the replica and does not stop the broker.
 
-Invariants:
-    GR1 Every event of Raft goes through its driver, in this thread, whole; none after `leave`.
-    GR2 One timer stands for the deadline of the replica. It may be early, never late.
-    GR3 Damage met inside an event ends the replica, never the broker.
-
-Source: Raft section 5; etcd raft's loop around `Ready`.
+Modelled on the `Ready` loop of etcd's raft library.
 """
 
 from collections.abc import Callable, Container
@@ -29,44 +26,44 @@ from ringlog.storage.types import LeaderEpoch, Position
 
 
 class Links(Protocol):
-    """What carries messages: `broker.peers.raft_transport`."""
+    """The transport for Raft messages (`broker.peers.raft_transport`)."""
 
     def join(self, topic_uuid: bytes, partition: int, replica: Replica) -> None:
-        """Hand everything about a partition to `replica`."""
+        """Deliver the partition's incoming messages to `replica`."""
 
     def leave(self, topic_uuid: bytes, partition: int) -> None:
-        """Hand it nothing more."""
+        """Stop delivering the partition's messages."""
 
     def send(
         self, to: str, topic_uuid: bytes, partition: int, message: Message, payload: Payload
     ) -> None:
-        """Say something to the replica in directory `to`; it may be lost."""
+        """Send a message to the replica with directory UUID `to`. Delivery is not guaranteed."""
 
     def is_up(self, directory: str) -> bool:
-        """Whether the broker that has a directory can be reached."""
+        """Return True if the broker with this directory UUID is reachable."""
 
 
 class Member(Protocol):
-    """Who is told what becomes of the replica: the partition."""
+    """Receives the events of a Raft replica. Implemented by `Partition`."""
 
     def on_leader(self) -> None:
-        """Who leads has changed, as far as is known here."""
+        """This replica learned of a leader change."""
 
     def on_cut(self, end: Position) -> None:
-        """What was behind `end` in the log is gone."""
+        """The log was truncated at `end`."""
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
-        """This replica led after `confirm` was called, or it cannot tell."""
+        """A leadership confirmation succeeded or failed."""
 
     def on_damaged(self, error: Exception) -> object:
-        """Bytes that were flushed cannot be read for another replica."""
+        """Flushed data could not be read for another replica."""
 
     def on_storage_failed(self, error: Exception) -> None:
-        """This replica cannot go on."""
+        """A storage error prevents this replica from continuing."""
 
 
 class ReplicaGroup:
-    """Of one open partition (`replication.driver.Group`, `broker.peers.raft_transport.Replica`)."""
+    """One replica's view of its Raft group. Members are identified by directory UUID."""
 
     __slots__ = ("_driver", "_joined", "_key", "_left", "_links", "_member", "_raft", "_shell",
                  "_timer", "_timer_ms", "_topic_uuid", "is_being_filled", "lack_of_room",
@@ -86,23 +83,23 @@ class ReplicaGroup:
         self._timer_ms = 0
         self._joined = self._left = False
         self.is_being_filled = raft.is_being_filled
-        """Whether the log is fetched anew, as of the last message or change of leaders."""
+        """Whether the log is being re-replicated, as of the last message or leader change."""
         self.on_filling: Callable[[], None] | None = None
-        """Told when that has changed."""
+        """Called when re-replication starts or ends."""
         self.on_peer_up: Callable[[str], None] | None = None
-        """Told of each directory whose broker can be reached, and has become reachable."""
+        """Called with a directory UUID when its broker becomes reachable."""
         self.on_batches: Callable[[str, AboutBatches, Payload], None] | None = None
-        """Told what other replicas want of this log, or give to it (`broker.replicas.repair`)."""
+        """Called for repair requests and responses (`broker.replicas.repair`)."""
         self.lack_of_room: Callable[[], str | None] = lambda: None
-        """Whose full disks keep a majority from taking records, and the cure; None: nobody's."""
+        """Explains why full disks prevent a majority from storing records, or returns None."""
 
     def attach(self, driver: Driver, member: Member) -> None:
-        """Name who drives and who is told; once, before `start`."""
+        """Set the driver and the event listener. Call once, before `start`."""
         self._driver = driver
         self._member = member
 
     def start(self) -> None:
-        """Begin: the driver starts Raft, then links may bring messages."""
+        """Start Raft, then start receiving messages."""
         assert self._driver is not None
         self._driver.start(self._shell.monotonic_ms())
         if not self._left:
@@ -110,7 +107,7 @@ class ReplicaGroup:
             self._links.join(self._topic_uuid, self._key.partition, self)
 
     def leave(self) -> None:
-        """Hear and say nothing more. Idempotent."""
+        """Stop sending and receiving messages. Idempotent."""
         self._left = True
         if self._joined:
             self._joined = False
@@ -119,7 +116,7 @@ class ReplicaGroup:
             self._timer.cancel()
             self._timer = None
 
-    # -- facts
+    # -- state
 
     @property
     def me(self) -> str:
@@ -128,153 +125,163 @@ class ReplicaGroup:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica leads, perhaps about to hand over."""
+        """Whether this replica is the leader, even if it is transferring leadership."""
         return self._raft.role is RoleName.LEADER
 
     @property
     def leader(self) -> str | None:
-        """Directory UUID of whoever leads the present term, if that is known."""
+        """Directory UUID of the current term's leader, or None if unknown."""
         return self._raft.leader
 
     @property
     def known_leader(self) -> tuple[str | None, LeaderEpoch]:
-        """`leader`, and the present term."""
+        """The leader's directory UUID (None if unknown) and the current term."""
         return self._raft.known_leader
 
     @property
     def holds_up_election(self) -> bool:
-        """Whether nobody is known to lead, and this replica helps nobody to."""
+        """Whether no leader is known and this replica cannot vote because it lost its log."""
         return self._raft.leader is None and self._raft.gives_no_vote
 
     @property
     def configuration(self) -> Configuration:
-        """Members in force."""
+        """The current Raft membership."""
         return self._raft.configuration
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other replica is needed for anything.
+        """Whether this replica is the sole voter.
 
-        Not so while it is filled: its log may end in a time when it was alone.
+        False during re-replication, because the partial log may end at an old membership in which
+        it was the sole voter.
         """
         raft = self._raft
         return raft.configuration.voters == (raft.me,) and not raft.is_being_filled
 
     @property
     def knows_commit(self) -> bool:
-        """Whether this replica leads and knows what is committed."""
+        """Whether this replica is the leader and knows the commit position."""
         return self._raft.knows_commit
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether this replica leads and leadership is on its way to another."""
+        """Whether this replica is the leader and is transferring leadership."""
         return self._raft.is_handing_over
 
     @property
     def is_changing(self) -> bool:
-        """Whether the members in force are not known to be committed."""
+        """Whether the current membership is not yet known to be committed."""
         return self._raft.is_changing
 
     @property
     def is_lonely(self) -> bool:
-        """Whether this replica leads one other voter and has not heard of it for long."""
+        """Whether this replica leads a group of two voters and has lost contact with the other."""
         return self._raft.is_lonely
 
     def is_up(self, member: str) -> bool:
-        """Whether the broker of a replica can be reached."""
+        """Return True if the member's broker is reachable."""
         return self._links.is_up(member)
 
     def may_promote(self, learner: str) -> bool:
-        """Whether a learner has caught up."""
+        """Return True if the learner has caught up and may become a voter."""
         return self._raft.may_promote(learner, self._shell.monotonic_ms())
 
     @property
     def is_dispensable(self) -> bool:
-        """Whether this replica leads, and the others can elect one of themselves."""
+        """Whether this replica leads and the others could elect a leader without it."""
         return self._raft.can_leave(self._shell.monotonic_ms())
 
     def match_of(self, member: str) -> Position:
-        """What another replica holds flushed, as this leader knows."""
+        """Return the position up to which this leader knows that the member has flushed."""
         return self._raft.match_of(member)
 
     def has_caught_up(self, member: str) -> bool:
-        """Whether another voter, which can be reached and may lead, holds all that is committed."""
+        """Return True if another voter is reachable, may lead and has all committed entries."""
         match = self._raft.heir_match(member)
         return match is not None and match >= self._raft.committed and self._links.is_up(member)
 
     def not_available(self) -> OffsetNotAvailable:
-        """What to answer while this replica is not sure what is committed."""
-        cause = f"partition {self._key} is being taken over"
+        """Return the error for requests while this replica does not know its commit position."""
+        cause = f"the leader of partition {self._key} is not confirmed yet"
         if not self.knows_commit and (lack := self.lack_of_room()):
-            # With the cure: a client that has tried for long tells the cause, and its own hint.
-            return OffsetNotAvailable(f"{cause}, and {lack}", hint="try again then")
+            # The cause includes the remedy, because a client that times out replaces the hint with
+            # its own.
+            return OffsetNotAvailable(
+                f"{cause}, and the partition {lack}", hint="retry after freeing space"
+            )
         return OffsetNotAvailable(cause, hint="try again in a moment")
 
-    # -- what is asked of it
+    # -- operations
 
     def call_no_election(self) -> None:
-        """Have the others made first; `begin_elections` follows."""
+        """Suspend the election timer until `begin_elections`, while other replicas are created."""
         self._raft.call_no_election()
 
     def begin_elections(self, *, is_first: bool) -> None:
-        """All replicas are there: campaign at once if `is_first`, where nobody is known to lead."""
+        """Start the election timer if no leader is known. With `is_first`, campaign at once."""
         self._perform(lambda now_ms: self._raft.begin_elections(now_ms, is_first=is_first))
 
     def force(self) -> None:
-        """Go on alone: the others are lost for good. Raises ChangeRefused."""
+        """Run an unsafe recovery that makes this replica the sole voter. Raises ChangeRefused."""
         self._perform(self._raft.force)
 
     def confirm(self, ticket: int) -> None:
-        """Find out whether this replica still leads; `Member.on_confirmed` follows."""
+        """Start confirming leadership. The listener's `on_confirmed` receives the result."""
         self._perform(lambda now_ms: self._raft.confirm(ticket, now_ms))
 
     def change(self, step: Callable[[Configuration], Configuration]) -> None:
-        """Change the members by one `step`. Raises ChangeRefused."""
+        """Apply one membership change. Raises ChangeRefused."""
         self._perform(lambda now_ms: self._raft.change(step, now_ms))
 
     def transfer(self, target: str) -> None:
-        """Begin to hand leadership to the replica in directory `target`.
+        """Start a leadership transfer to the replica with directory UUID `target`.
 
         Raises:
-            NotLeader: this replica does not lead.
-            PartitionDamaged: the log of `target`, "it", was lost, and it may not vote yet.
-            Busy: it is no other voter, or cannot be reached.
+            NotLeader: This replica is not the leader.
+            PartitionDamaged: The target lost its log and may not lead yet.
+            Busy: The target is unreachable or is not another voter.
         """
         if not self.is_leader:
-            raise NotLeader(f"this broker does not lead partition {self._key}", hint="look it up")
+            raise NotLeader(
+                f"this broker does not lead partition {self._key}",
+                hint="refresh the metadata to find the leader",
+            )
         if not self._links.is_up(target):
             raise Busy(
-                "it cannot be reached from the broker that leads",
-                hint="ringlog cluster status shows all brokers; try again when it is back",
+                "the current leader cannot reach it",
+                hint="check ringlog cluster status, and retry when the broker is back",
             )
         try:
             self._perform(lambda now_ms: self._raft.transfer(target, now_ms))
         except MayNotVote as error:
             raise PartitionDamaged(
-                "its replica was damaged, and may not lead before it has all records again",
-                hint="ringlog topic describe shows how it is; or name another broker",
+                "its replica was damaged and cannot lead until it has caught up",
+                hint="check the replica with ringlog topic describe, or choose another broker",
             ) from error
         except ChangeRefused as error:
             raise Busy(
-                "its replica has no vote before it holds all records",
-                hint="ringlog topic describe shows how it is; or name another broker",
+                "its replica cannot vote until it has caught up",
+                hint="check the replica with ringlog topic describe, or choose another broker",
             ) from error
 
     def give_up(self, target: str, asked_ms: int) -> None:
-        """Let the replica in directory `target` give its log up, and fetch it anew.
+        """Order the replica with directory UUID `target` to discard and re-replicate its log.
 
-        `asked_ms`: monotonic time of the request; the others have to be heard of since.
+        The other replicas must have responded after `asked_ms`, the monotonic time of the request.
 
         Raises:
-            NotLeader: this replica does not lead.
-            Busy: `target` cannot be reached, or the others do not hold all that it does.
+            NotLeader: This replica is not the leader.
+            Busy: The target is unreachable, or no majority has all committed entries without it.
         """
         if not self.is_leader:
-            raise NotLeader(f"this broker does not lead partition {self._key}", hint="look it up")
+            raise NotLeader(
+                f"this broker does not lead partition {self._key}",
+                hint="refresh the metadata to find the leader",
+            )
         if not self._links.is_up(target):
             raise Busy(
-                f"the broker that is to fetch partition {self._key} anew cannot be reached",
-                hint="ringlog cluster status shows all brokers; try again when it is back",
+                f"the broker that should re-replicate partition {self._key} is unreachable",
+                hint="check ringlog cluster status, and retry when the broker is back",
             )
         try:
             self._perform(lambda now_ms: self._raft.give_up(target, now_ms, asked_ms=asked_ms))
@@ -282,17 +289,17 @@ class ReplicaGroup:
             raise Busy(f"partition {self._key}: {error}", hint=error.hint) from error
 
     def may_vote(self, voter: str) -> bool:
-        """Whether another voter has its log, as this leader knows: not while it gets it anew."""
+        """Return True if this leader knows that another voter is not being re-replicated."""
         return self._raft.heir_match(voter) is not None
 
     def is_given_up(self, member: str) -> bool:
-        """Whether another replica was told to give its log up, and has not yet."""
+        """Return True if the member was ordered to discard its log and has not yet done so."""
         return self._raft.is_given_up(member)
 
     def successor(self, passed_over: Container[str] = ()) -> str | None:
-        """The other voter that can be reached, may lead and is furthest; None: there is none.
+        """Return the most up-to-date other voter that is reachable and may lead, or None.
 
-        Directories in `passed_over` are taken only if there is no other.
+        The directories in `avoid` are chosen only as a last resort.
         """
         best: tuple[bool, Position, str] | None = None
         for voter in self.configuration.voters:
@@ -302,13 +309,13 @@ class ReplicaGroup:
                 best = max(best or this, this)
         return best[2] if best is not None else None
 
-    # -- told by links
+    # -- transport events
 
     def on_message(self, sender: str, message: Message, payload: Payload) -> None:
-        """A message of another replica has come. Raises BadMessage."""
+        """Process a message from another replica. Raises BadMessage."""
         if self._left:
             return
-        if type(message) is Wanted or type(message) is Held:  # far quicker than an `isinstance`
+        if type(message) is Wanted or type(message) is Held:  # much faster than `isinstance`
             if self.on_batches is not None:
                 self.on_batches(sender, message, payload)
             return
@@ -322,38 +329,38 @@ class ReplicaGroup:
         self._note_filling()
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
-        """The broker of a directory can be reached again, or is gone."""
+        """Notify Raft that a member's broker became reachable or unreachable."""
         self._perform(lambda now_ms: self._raft.on_peer(peer, now_ms, is_up=is_up))
         if is_up and self.on_peer_up is not None and not self._left:
             self.on_peer_up(peer)
 
-    # -- told by the driver
+    # -- driver events
 
     def send(self, to: str, message: Message, payload: Payload) -> None:
-        """Say something to another replica."""
+        """Send a message to another replica."""
         if not self._left:
             self._links.send(to, self._topic_uuid, self._key.partition, message, payload)
 
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
-        """Pass it on."""
+        """Notify the partition of a leader change."""
         del leader, term
         self._told().on_leader()
         self._note_filling()
 
     def on_cut(self, end: Position) -> None:
-        """Pass it on."""
+        """Notify the partition that the log was truncated at `end`."""
         self._told().on_cut(end)
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
-        """Pass it on."""
+        """Pass the result of a leadership confirmation to the partition."""
         self._told().on_confirmed(ticket, ok=ok)
 
     def on_damaged(self, error: Exception) -> None:
-        """Pass it on; the partition is shut and leaves."""
+        """Notify the partition that flushed data could not be read."""
         self._told().on_damaged(error)
 
     def on_deadline(self, deadline_ms: int | None) -> None:
-        """The deadline of the replica has moved: see that a timer comes in time (GR2)."""
+        """Make sure that the timer fires no later than the new Raft deadline."""
         if deadline_ms is None or self._left:
             return
         if self._timer is not None:
@@ -363,7 +370,7 @@ class ReplicaGroup:
         self._timer_ms = deadline_ms
         self._timer = self._shell.call_at(deadline_ms, self._tick)
 
-    # -- inside
+    # -- internals
 
     def _note_filling(self) -> None:
         if self._raft.is_being_filled != self.is_being_filled:
@@ -391,5 +398,5 @@ class ReplicaGroup:
             self._told().on_storage_failed(error)
 
     def _told(self) -> Member:
-        assert self._member is not None, "attach comes before start"
+        assert self._member is not None, "attach must be called before start"
         return self._member

@@ -1,29 +1,19 @@
-"""Bringing the members of groups led here to what the registry wants, a step at a time.
+"""Move the Raft membership of locally led partitions towards their assignments.
 
-Owns who is wanted, and what is said of it to the controller. Must not know the order of steps
-(`replication.reconfiguration`), when to look again (`broker.replicas.leadership`), or who decides
-where a
-partition is to be (`broker.cluster.reassignment`).
+`replication.reconfiguration` chooses each step. This module picks the target members and reports
+progress to the controller. The targets are the current data directories of the assigned brokers, so
+a replaced disk is handled like a reassignment.
 
-Wanted are the data directories that the brokers of the assignment have now. So a broker that came
-back with an empty disk and a move to other brokers are one thing.
+The target brokers are normally `replicas`, and `target` during a reassignment. A cancelled
+reassignment returns to `replicas`, unless it is too far along: a departing replica has lost its
+vote, and an incoming one is a voter or a reachable learner.
 
-    | assignment             | wanted are the brokers of                                         |
-    |------------------------|-------------------------------------------------------------------|
-    | stands                 | `replicas`                                                        |
-    | moves                  | `target`                                                          |
-    | moves, was cancelled   | `replicas`; `target` once one that was to leave has no vote, and  |
-    |                        | one that was to come has, or learns and can be reached            |
-
-Invariants:
-    RH1 What is said to be committed is: the members in force, by their own entry, and nobody else
-        but those of RH5.
-    RH2 A leader goes by no older assignment than the members in force were asked for by.
-    RH3 Where the directory of a wanted broker is not known, nothing changes.
-    RH4 The others are told of brokers that cannot be reached and hold a move up, and of a move that
-        comes no nearer to its end.
-    RH5 A broker of the assignment that has no vote and cannot be reached, as after a recovery by
-        force, holds nothing up: it stays named as it was, and joins when it is back.
+- A membership is reported as complete only when its own log entry is committed.
+- A leader never reports completion for an assignment that is older than its membership.
+- Nothing changes while the directory of a target broker is unknown.
+- Reports name the unreachable brokers that block a reassignment, and flag a stalled one.
+- An assigned broker that is unreachable and has no vote, for example after an unsafe recovery,
+  blocks nothing. It keeps its entry in the assignment and rejoins when it returns.
 """
 
 import logging
@@ -39,17 +29,20 @@ from ringlog.replication.configuration import ChangeRefused, Configuration
 from ringlog.replication.reconfiguration import Deed, Step, next_step
 
 PERCENT_STEP = 5
-"""So much more has to be there before others are told."""
+"""Granularity of the reported progress, which limits how often it is gossiped."""
 
 STILL_MS = 60_000
-"""Members that come no nearer to what is wanted for so long stand still. Copies take turns, which
-may be many seconds apart at the least speed (`broker.peers.throttle`)."""
+"""Time without progress after which a reassignment counts as stalled.
+
+At the lowest copy rate, one partition's transfers can be many seconds apart
+(`broker.peers.throttle`).
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class Reshaper:
-    """Of one broker, on the reactor thread."""
+    """Changes the Raft membership of locally led partitions. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -57,14 +50,14 @@ class Reshaper:
         hand_to: Callable[[Partition, str], None],
         monotonic_ms: Callable[[], int],
     ) -> None:
-        """`hand_to` begins to hand leadership of a partition to a data directory."""
+        """`transfer` starts a partition's leadership transfer to the given directory UUID."""
         self._links = links
         self._hand_to = hand_to
         self._monotonic_ms = monotonic_ms
         self._limited = LimitedLog(_log)
 
     def wanted(self, slot: Slot, partition: Partition) -> tuple[int, ...]:
-        """Brokers that are to hold a partition led here, the preferred leader first."""
+        """Return the brokers that should hold the partition, with the preferred leader first."""
         assignment = slot.assignment
         moving = assignment.moving
         if moving is None:
@@ -75,14 +68,15 @@ class Reshaper:
         voters, learners = group.configuration.voters, group.configuration.learners
         leaving = [broker for broker in assignment.replicas if broker not in moving.target]
         have_left = [broker for broker in leaving if not self._votes(assignment, broker, voters)]
-        # By members alone: the directory of a broker that is away may not be known.
+        # Derived from the membership, because the directory of a broker that is down may be
+        # unknown.
         have_come = {*voters, *filter(group.is_up, learners)}.difference(
             assignment.directories, map(self._links.directory_of, assignment.replicas)
         )
         return moving.target if have_left and have_come else assignment.replicas
 
     def look(self, slot: Slot, partition: Partition) -> bool:
-        """Make the next step, if there is one; False: the members are as the registry says."""
+        """Take the next membership step, if any. Return True if another check is needed."""
         wanted = self.wanted(slot, partition)
         brokers = tuple(one for one in wanted if not self._is_left_out(slot, partition, one))
         found = [self._directory(slot.assignment, broker) for broker in brokers]
@@ -102,7 +96,7 @@ class Reshaper:
         return slot.news is not None or brokers != wanted
 
     def _is_left_out(self, slot: Slot, partition: Partition, broker_id: int) -> bool:
-        """RH5."""
+        """Return True for an assigned broker that has no vote and is unreachable."""
         assignment, group = slot.assignment, partition.group
         return (
             bool(_named(assignment, broker_id))
@@ -129,7 +123,7 @@ class Reshaper:
             _log.debug("partition %s: %s", partition.key, refusal)
         else:
             broker = self._links.broker_of(step.member)
-            whose = "that is nowhere any more" if broker is None else f"of broker {broker}"
+            whose = "in an unknown data directory" if broker is None else f"on broker {broker}"
             self._limited.log(
                 step.deed.value,
                 logging.INFO,
@@ -147,7 +141,10 @@ class Reshaper:
         brokers: tuple[int, ...],
         taking_part: Mapping[int, str],
     ) -> MembersNews | None:
-        """`taking_part`: the directories of those of `brokers` that are not left out."""
+        """Return the report for the controller, or None if the membership matches the assignment.
+
+        `active` maps each target broker that is not skipped to its directory UUID.
+        """
         group, assignment = partition.group, slot.assignment
         members = group.configuration
         directories = tuple(taking_part.values())
@@ -167,7 +164,7 @@ class Reshaper:
         )
 
     def _is_still(self, slot: Slot, partition: Partition, lacking: int) -> bool:
-        """Whether the new replicas have come no nearer to the end for `STILL_MS`."""
+        """Return True if the lag of the new replicas has not decreased for `STALL_MS`."""
         now_ms, nearest = self._monotonic_ms(), slot.nearest
         aim = partition.leader_epoch, slot.assignment.generation
         if nearest is None or nearest.aim != aim or lacking < nearest.records:
@@ -175,7 +172,7 @@ class Reshaper:
         return now_ms - nearest.since_ms >= STILL_MS
 
     def _missing(self, slot: Slot, partition: Partition, brokers: Sequence[int]) -> tuple[int, ...]:
-        """Wanted brokers that cannot be reached and have no vote yet, or one of two (RH4)."""
+        """Return the unreachable brokers that block progress: non-voters, or one of two voters."""
         group = partition.group
         voters = group.configuration.voters
 
@@ -187,7 +184,7 @@ class Reshaper:
         return tuple(filter(is_missing, brokers))
 
     def _directory(self, assignment: Assignment, broker_id: int) -> str:
-        """The data directory that a broker has now, or had when the registry named it; or empty."""
+        """Return the broker's current directory UUID, else the assigned one, else ""."""
         return self._links.directory_of(broker_id) or _named(assignment, broker_id)
 
     def _votes(self, assignment: Assignment, broker_id: int, voters: Collection[str]) -> bool:
@@ -197,13 +194,13 @@ class Reshaper:
 
 
 def _named(assignment: Assignment, broker_id: int) -> str:
-    """The data directory that the registry names for a broker; or empty."""
+    """Return the directory UUID that the assignment lists for a broker, or ""."""
     named = dict(zip(assignment.replicas, assignment.directories, strict=False))
     return named.get(broker_id, "")
 
 
 def _lacking(partition: Partition, directories: Sequence[str]) -> int:
-    """How many records the emptiest of the wanted replicas without a vote lacks."""
+    """Return the largest lag, in records, among the target replicas that are not voters yet."""
     group, log = partition.group, partition.log
     new = set(directories).difference(group.configuration.voters)
     return max(
@@ -212,7 +209,7 @@ def _lacking(partition: Partition, directories: Sequence[str]) -> int:
 
 
 def _percent(partition: Partition, lacking: int) -> int:
-    """How much the emptiest of them holds, in steps."""
+    """Return the percentage copied by the slowest new replica, rounded down to a step."""
     records = partition.log.end.offset - partition.log.log_start
     percent = 100 * (records - lacking) // records if records else 0
     return min(percent, 99) // PERCENT_STEP * PERCENT_STEP

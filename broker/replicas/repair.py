@@ -1,21 +1,17 @@
-"""Closed segments that lost bytes, mended with what other replicas of the partition hold.
+"""Repair damaged closed segments with batches fetched from other replicas.
 
-Owns whom to ask for which batches, and the answers to others that ask. Must not know what is
-written (`storage.integrity.replica_repair`), nor what follows where it does not help
-(`broker.replicas.damage`).
+A repair scans the segment for the first missing batch, requests it from a replica, writes it in
+place and continues (`storage.integrity.replica_repair`). If that replica does not have the batch or
+does not respond, the next one is tried. This module also serves the repair requests of other
+replicas.
 
-    walk ──▶ first batch that is missing ──▶ ask a replica ──▶ write what it holds ──▶ walk on
-                                              next one, when it is silent or damaged there too
-
-Invariants:
-    MN1 Only segments are mended of which all records are committed: every replica has the same. One
-        that is still written to is closed first, and mended when it is asked for again.
-    MN2 A replica that is silent is asked no more for this segment. It ends when none of the others
-        has what is missing; that nobody has it is said only when every replica has answered, but
-        for one in a data directory that its broker has no more.
-    MN3 One segment of a partition at a time. Each call of `mend` is answered once, later.
-    MN4 A file that cannot be opened, as with a directory in its place, stays lost until it can. A
-        write or flush that has failed stops the broker.
+- Only fully committed segments are repaired, because their batches are identical on all replicas. A
+  damaged active segment is rolled first and repaired on the next attempt.
+- A replica that times out is not asked again during the same attempt. A batch is reported as lost
+  only if every replica has responded, except those whose data directory was replaced.
+- Each partition repairs one segment at a time.
+- A file that cannot be opened, for example because a directory has taken its name, stays damaged
+  until it can. A failed write or flush stops the broker.
 """
 
 import contextlib
@@ -42,58 +38,59 @@ from ringlog.storage.log.read import ReadResult
 from ringlog.storage.types import Buffer, Offset, TopicPartition
 
 PATIENCE_MS = 3_000
-"""So long a replica has to answer: it may have to compare a segment with its seal first."""
+"""Timeout of a repair request. The replica may have to verify a whole segment first."""
 
 OnMended = Callable[[int | None, Offset | None], None]
-"""Gets how many bytes were lost; None: they still are. Then the first offset that no replica has;
-None: one that did not answer may have it."""
+"""Receives the number of repaired bytes (None if the repair failed), and the first offset that no
+replica has (None unless every replica responded without it).
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class _Task:
-    """One segment under way."""
+    """The repair of one segment."""
 
     def __init__(
         self, mending: SegmentMending, peers: list[str], on_done: OnMended, *, is_everybody: bool
     ) -> None:
         self.mending = mending
         self.peers = deque(peers)
-        """Directories that may be asked; the first one is."""
+        """Directory UUIDs of the replicas to ask. Requests go to the first."""
         self.lacking = 0
-        """How many of them do not have what is wanted now."""
+        """Number of peers that did not have the current batch."""
         self.is_everybody = is_everybody
-        """Whether `peers` are all other replicas."""
+        """Whether `peers` includes every other replica."""
         self.on_done = on_done
         self.timer: Timer | None = None
 
 
 class Mender:
-    """One per broker, on the reactor thread."""
+    """Sends and serves the repair requests of one broker. Runs on the reactor thread."""
 
     def __init__(self, shell: Shell, on_damage: Callable[[Partition, Exception], object]) -> None:
-        """`on_damage` is told of damage that others' questions have met."""
+        """`on_damage` receives any local damage found while serving another replica's request."""
         self._shell = shell
         self._on_damage = on_damage
         self.is_replaced: Callable[[TopicPartition, str], bool] = lambda _key, _directory: False
-        """Whether who had a replica in a directory has another one (`cluster.member` sets it)."""
+        """Returns True if a replica's data directory was replaced. Set by `Cluster`."""
         self._limited = LimitedLog(_log, burst=1, interval_ms=60_000)
         self._tasks: dict[Partition, _Task] = {}
         self._proven: dict[TopicPartition, tuple[str, Offset]] = {}
-        """Who was given batches of a segment that had been compared, and where they ended."""
+        """Per partition, the last replica served from a verified segment and the next offset."""
 
     def adopt(self, partition: Partition) -> None:
-        """Answer other replicas of a partition that is about to start."""
+        """Handle the repair messages of a partition. Call before the partition starts."""
         partition.group.on_batches = partial(self._on_batches, partition)
 
     def mend(self, partition: Partition, error: Exception, on_done: OnMended) -> None:
-        """Make good what `error` says was lost, as far as that can be; `on_done` follows."""
+        """Try to repair the segment that `error` names. Calls `on_done` once, asynchronously."""
         closed, group = None, partition.group
         if isinstance(error, DamagedLog) and partition not in self._tasks:
             closed = partition.log.closed_segment(error.first_offset)
             if closed is None:
                 partition.close_segment(self._shell.now_ms())
-        # What was on a disk that its broker has no more comes from nobody.
+        # A replica whose data directory was replaced can never respond.
         others = [
             one
             for one in group.configuration.members
@@ -104,20 +101,20 @@ class Mender:
         if not (isinstance(error, DamagedLog) and closed and peers and is_committed):
             self._shell.post(partial(on_done, None, None))
             return
-        # The leader is asked first: it surely has everything.
+        # Ask the leader first, because it has every committed batch.
         peers.sort(key=lambda one: one != group.leader)
         is_stale = closed.is_stale
-        # Of a log that was given up meanwhile the names may be those of the next one.
+        # If the log is discarded during the repair, its file names may belong to the new log.
         closed = closed._replace(is_stale=lambda: partition.closed_by is not None or is_stale())
         mending = SegmentMending(closed, error.first_offset, error.position)
         is_everybody = len(peers) == len(others)
         self._tasks[partition] = _Task(mending, peers, on_done, is_everybody=is_everybody)
         self._go_on(partition, None)
 
-    # -- the one that is damaged ---------------------------------------------------------------
+    # -- repairing a local segment
 
     def _go_on(self, partition: Partition, batches: Buffer | None) -> None:
-        """Write what a replica has brought; None: nobody was asked yet."""
+        """Write the received batches (None at the start), then request the next missing one."""
         task = self._tasks[partition]
 
         def done(_none: None, error: Exception | None) -> None:
@@ -125,14 +122,14 @@ class Mender:
             if isinstance(error, DiskFull | FileMissing) or partition.closed_by is not None:
                 self._end(partition, None)
             elif isinstance(error, AccessRefused):
-                text, now_ms = "partition %s is not mended: %s; %s", self._shell.monotonic_ms()
+                text, now_ms = "cannot repair partition %s: %s; %s", self._shell.monotonic_ms()
                 told = partition.key, error, error.hint
-                self._limited.log("files in the way", logging.ERROR, now_ms, text, *told)
+                self._limited.log("inaccessible files", logging.ERROR, now_ms, text, *told)
                 self._end(partition, None)
             elif isinstance(error, StorageError):
                 self._shell.fatal(error)
             elif error is not None:
-                raise error  # our bug: it belongs into the log
+                raise error  # a bug: let the event loop log it
             elif mending.wanted is None:
                 self._end(partition, mending.mended_bytes if mending.is_whole else None)
             else:
@@ -167,17 +164,17 @@ class Mender:
     ) -> None:
         self._tasks.pop(partition).on_done(mended_bytes, missing)
 
-    # -- what others say -----------------------------------------------------------------------
+    # -- messages from other replicas
 
     def _on_batches(
         self, partition: Partition, sender: str, message: AboutBatches, payload: Payload
     ) -> None:
-        """Raises BadMessage."""
+        """Handle a repair request or response. Raises BadMessage."""
         if isinstance(message, Wanted):
             self._give(partition, sender, message)
             return
         if len(payload) != 1:
-            raise BadMessage(f"batches have {len(payload)} payload frames")
+            raise BadMessage(f"a repair response has {len(payload)} payload frames, expected 1")
         task = self._tasks.get(partition)
         if task is None or task.timer is None or sender != task.peers[0]:
             return
@@ -193,7 +190,7 @@ class Mender:
                 plan = log.plan_read(offset, PIECE_BYTES, end=Offset(wanted.end), from_base=True)
         if plan is not None and not wanted.is_proven:
             plan.leave_doubts()
-        # What goes on where the last answer ended has been compared.
+        # A request that continues the previous response needs no second verification.
         goes_on = self._proven.get(partition.key) == (sender, offset)
         closed = log.closed_segment(offset) if plan and wanted.is_proven and not goes_on else None
 

@@ -1,19 +1,11 @@
-"""The time that retention goes by: the wall clock, whose jumps are believed only after a day.
+"""A wall clock for retention that accepts large time jumps only after a day.
 
-Owns how a step of the wall clock is taken, and the time that was last seen, kept for the next
-start. Must not know what is dropped by it.
+Normally this clock follows the wall clock. After a jump it logs a warning and keeps advancing by
+monotonic time. If the jump persists for a day, it is accepted as a correction. No record therefore
+expires early within a day of a jump, even with repeated jumps or restarts.
 
-    the wall clock runs beside the monotonic one    it is the time
-    it is suddenly elsewhere                        the time runs on as before, and it is said once
-    it has been elsewhere for a day                 it is believed: somebody has put it right
-
-A start is judged by the time kept: a broker may have been away for a month, but not for years.
-
-Invariants:
-    RK1 Within a day of a step nothing grows old that would not have without it, however many steps
-        follow one another, and whether the broker is started again meanwhile.
-    RK2 A clock that was wrong at the start and is put right is followed in the end.
-    RK3 What is kept is a convenience: where it is lost, the clock is believed.
+The time is saved for the next start. Up to 30 days of downtime are plausible, and a larger
+difference counts as a jump. If the saved time is lost, the wall clock is trusted.
 """
 
 import datetime
@@ -32,11 +24,11 @@ STATE_NAME = "clock-state"
 STATE_FORMAT = 1
 
 STEP_MS = 3_600_000
-"""What differs less from the time that has passed is no step."""
+"""Smallest difference between wall-clock and monotonic elapsed time that counts as a jump."""
 
 BELIEVED_MS = 86_400_000
 AWAY_MS = 30 * 86_400_000
-"""So long a broker may have been away without a doubt."""
+"""Longest downtime that is not treated as a clock jump."""
 
 KEEP_MS = 3_600_000
 
@@ -44,38 +36,38 @@ _log = logging.getLogger(__name__)
 
 
 class ClockState(msgspec.Struct, frozen=True):
-    """Milliseconds since 1970, both of one moment."""
+    """Two readings taken at the same moment, in milliseconds since the Unix epoch."""
 
     seen_ms: int
-    """The time that retention went by."""
+    """The retention clock's time."""
     wall_ms: int
-    """What the wall clock showed; elsewhere while a step of it was not believed."""
+    """The wall clock's time. It differs from `seen_ms` while a jump is not yet accepted."""
 
 
 class _Doubt(NamedTuple):
-    """The wall clock is elsewhere, and not believed yet."""
+    """A wall-clock jump that has not been accepted yet."""
 
     since_ms: int
-    """Monotonic."""
+    """Monotonic time at which the jump was noticed."""
     step_ms: int
-    """The least that it has been ahead, or behind, ever since."""
+    """The smallest offset, forwards or backwards, seen since then."""
 
 
 class RetentionClock:
-    """One per broker, on the reactor thread."""
+    """The retention clock of one broker. Runs on the reactor thread."""
 
     def __init__(self, shell: Shell, directory: Directory) -> None:
-        """Believe the wall clock as it stands; `directory` is the data directory."""
+        """Start at the current wall-clock time. `directory` is the data directory."""
         self._shell = shell
         self._directory = directory
         self._time_ms = shell.now_ms()
-        """The time when the monotonic clock showed `_monotonic_ms`."""
+        """The retention time at monotonic time `_monotonic_ms`."""
         self._monotonic_ms = shell.monotonic_ms()
         self._doubt: _Doubt | None = None
         self._keep_from_ms = self._monotonic_ms
 
     def start(self, on_done: Callable[[], None]) -> None:
-        """Compare the clock with the time at which the last run ended. To be awaited."""
+        """Load the time saved by the last run. Wait for `on_done` before using the clock."""
 
         def loaded(state: ClockState | None, error: Exception | None) -> None:
             if state is not None:
@@ -84,7 +76,7 @@ class RetentionClock:
                 self._time_ms = state.seen_ms + (away_ms if was_away else 0)
                 self._monotonic_ms = self._shell.monotonic_ms()
             elif not isinstance(error, FileMissing):
-                _log.warning("the clock of this machine is believed as it is: %s", error)
+                _log.warning("could not load the saved time; trusting the system clock: %s", error)
             on_done()
 
         def load() -> ClockState:
@@ -93,7 +85,7 @@ class RetentionClock:
         self._shell.run(load, loaded)
 
     def now_ms(self) -> int:
-        """Milliseconds since 1970."""
+        """Return the retention time in milliseconds since the Unix epoch."""
         wall_ms, monotonic_ms = self._shell.now_ms(), self._shell.monotonic_ms()
         counted_ms = self._time_ms + monotonic_ms - self._monotonic_ms
         step_ms = wall_ms - counted_ms
@@ -101,10 +93,10 @@ class RetentionClock:
             self._doubt = None
         elif self._doubt is None or (self._doubt.step_ms > 0) != (step_ms > 0):
             self._doubt = _Doubt(monotonic_ms, step_ms)
-            self._keep_from_ms = monotonic_ms  # the next start is to know of it
+            self._keep_from_ms = monotonic_ms  # save soon, so that a restart still sees the jump
             _log.warning(
-                "the clock of this machine stepped from %s to %s; look whether it is right: in "
-                "%d hours records and offsets begin to expire by it",
+                "the system clock jumped from %s to %s; check that it is correct: in "
+                "%d hours, records and offsets start to expire by the new time",
                 _date(counted_ms),
                 _date(wall_ms),
                 BELIEVED_MS // 3_600_000,
@@ -119,7 +111,7 @@ class RetentionClock:
         return self._time_ms
 
     def keep(self) -> None:
-        """Write the time down for the next start, once an hour; to be called now and then."""
+        """Save the time for the next start, at most once an hour. Call this periodically."""
         now_ms, monotonic_ms = self.now_ms(), self._shell.monotonic_ms()
         if monotonic_ms < self._keep_from_ms:
             return

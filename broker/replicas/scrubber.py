@@ -1,20 +1,15 @@
-"""Reading what nobody reads: when closed segments are checked, in which order and how fast.
+"""Periodically verify all closed segments, to find damage in data that is never fetched.
 
-Owns the pace, the order, and the place that a restart goes on from. Must not know what a check
-reads (`storage.integrity.scrub`), nor what damage costs: it is passed on like damage met by a
-reader.
+A pass visits the partitions in name order and reads each segment in chunks on a worker
+(`storage.integrity.scrub`). Damage is handled as if a fetch had found it. The next pass is due
+`interval_ms` after this one began.
 
-    round due -> partition by partition, in order of name, from the place kept
-              -> segment by segment, piece by piece, each on a worker and then a pause
-    round over -> noted; the next is due `interval_ms` after the begin of this one
-
-Invariants:
-    SB1 One piece at a time, and over any stretch of pieces no more than `bytes_per_second`.
-    SB2 The reactor reads no file and walks over all partitions once a round.
-    SB3 Every partition that was there at the begin of a round and stays is read once in it,
-        whatever is started anew meanwhile, and as far as it went when its turn came: one that is
-        written faster than it is read holds up no other.
-    SB4 What is kept is a convenience: lost or damaged, a new round begins.
+- One chunk is read at a time, with pauses that keep the rate within `bytes_per_second`.
+- The reactor reads no files, and lists all partitions only once per pass.
+- Each partition that exists throughout a pass is read once, even across restarts. It is read only
+  up to the end that it had when its scan began, so a fast-growing partition cannot starve the
+  others.
+- The position is saved for the next start. If that file is lost, a new pass begins.
 """
 
 import logging
@@ -39,37 +34,40 @@ STATE_NAME = "scrub-state"
 STATE_FORMAT = 1
 
 SETTLE_MS = 60_000
-"""After a start the broker has other things to do."""
+"""Delay of the first pass after startup, when the broker is busy with other work."""
 
 KEEP_MS = 60_000
-"""Between two notes of the place."""
+"""Minimum interval between saves of the scrub position."""
 
 PARTITIONS_AT_ONCE = 64
 PAUSE_MS = 10
 
 DAY_MS = 86_400_000
-"""Longest wait without a look at the clock."""
+"""Longest sleep before the wall clock is checked again."""
 
 _log = logging.getLogger(__name__)
 
 
 class ScrubState(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a round stands. Times are wall clock, milliseconds since 1970."""
+    """The progress of a scrub pass. Times are milliseconds since the Unix epoch."""
 
     begun_ms: int = 0
-    """Begin of the round under way, or of the last one."""
+    """Start time of the current or most recent pass."""
     topic: str = ""
     partition: int = 0
-    """The first partition that is left in it; an empty topic: the round is over."""
+    """The first partition not yet finished in this pass. An empty `topic` means that it is over."""
     offset: int = 0
     until: int | None = None
-    """What is left of that partition, `until` exclusive; None: its turn has not come."""
+    """The offsets left to check in that partition.
+
+    `until` is exclusive, and None before the partition's scan starts.
+    """
     whole_ms: int = 0
-    """Begin of the last round that is over: all that was closed then has been read since."""
+    """Start time of the last complete pass. All segments closed by then have been verified."""
 
 
 class Scrubber:
-    """One per broker, on the reactor thread."""
+    """The background scrubber of one broker. Runs on the reactor thread."""
 
     def __init__(
         self,
@@ -83,17 +81,11 @@ class Scrubber:
         partitions: Callable[[], list[Partition]],
         on_damage: Callable[[Partition, Exception], object],
     ) -> None:
-        """Read nothing before `start`.
+        """The position is saved in `directory`, the data directory.
 
-        Args:
-            shell: workers and timers.
-            directory: the data directory, which keeps the place.
-            rng: jitter, so that brokers started together do not read together.
-            metrics: counts what was read.
-            bytes_per_second: the pace; 0: nothing is ever read.
-            interval_ms: from the begin of one round to the next.
-            partitions: what is open now.
-            on_damage: told of a partition and its damage.
+        A `bytes_per_second` of 0 disables scrubbing. `interval_ms` is the time between the starts
+        of two passes. `partitions` returns the open partitions. `rng` adds jitter, so that brokers
+        that start together do not scrub together.
         """
         self._shell = shell
         self._directory = directory
@@ -112,20 +104,22 @@ class Scrubber:
         self.state = ScrubState()
 
     def start(self) -> None:
-        """Go on where the last run of this broker stopped, once it has settled."""
+        """Load the saved position, and resume scrubbing after the startup delay."""
         if not self._bytes_per_second:
             return
 
         def loaded(state: ScrubState | None, error: Exception | None) -> None:
             if error is not None and not isinstance(error, FileMissing):
-                _log.warning("all segments are read from the first on: %s", error)
+                _log.warning(
+                    "could not load the scrub position; starting from the first segment: %s", error
+                )
             self.state = state or ScrubState()
             self._call_in(min(SETTLE_MS, self._interval_ms), self._begin)
 
         self._shell.run(self._load, loaded)
 
     def stop(self) -> None:
-        """Read no more."""
+        """Stop scrubbing."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -138,13 +132,13 @@ class Scrubber:
             due_ms = self._shell.monotonic_ms() + round(delay_ms * self._rng.uniform(1.0, 1.5))
             self._timer = self._shell.call_at(due_ms, callback)
 
-    # -- rounds ----------------------------------------------------------------------------
+    # -- passes
 
     def _begin(self) -> None:
-        """Go on with a round, or begin one if it is due."""
+        """Resume the current pass, or start a new one if it is due."""
         now_ms, state = self._shell.now_ms(), self.state
         if not state.topic:
-            # A clock that was set back must not put the next round off for years.
+            # A clock that was set back must not postpone the next pass for years.
             passed_ms = now_ms - state.begun_ms if state.begun_ms <= now_ms else self._interval_ms
             if passed_ms < self._interval_ms:
                 self._call_in(min(self._interval_ms - passed_ms, DAY_MS), self._begin)
@@ -158,7 +152,7 @@ class Scrubber:
         self._go_on()
 
     def _go_on(self) -> None:
-        """Find the next closed segment; look at a bounded number of partitions for it."""
+        """Scrub the next closed segment, inspecting a bounded number of partitions per call."""
         for _ in range(PARTITIONS_AT_ONCE):
             if not self._left:
                 self._end()
@@ -189,7 +183,7 @@ class Scrubber:
         self._metrics.scrub_rounds += 1
         self._keep(self._begin)
 
-    # -- one segment -----------------------------------------------------------------------
+    # -- one segment
 
     def _read(self, partition: Partition, check: SegmentCheck) -> None:
         def read(size_bytes: int | None, error: Exception | None) -> None:
@@ -197,13 +191,13 @@ class Scrubber:
                 return
             if isinstance(error, DAMAGE):
                 self._metrics.scrub_damage += 1
-                _log.error("partition %s: damage found that no reader has met", partition.key)
+                _log.error("partition %s: the background scrub found damage", partition.key)
                 self._on_damage(partition, error)
             elif isinstance(error, StorageError):
-                _log.warning("partition %s cannot be checked now: %s", partition.key, error)
+                _log.warning("partition %s cannot be scrubbed now: %s", partition.key, error)
                 self._end_turn()
             elif error is not None:
-                raise error  # our bug: it belongs into the log
+                raise error  # a bug: let the event loop log it
             if size_bytes:
                 self._metrics.scrubbed_bytes += size_bytes
                 pause_ms = 1000 * size_bytes / self._bytes_per_second
@@ -216,7 +210,7 @@ class Scrubber:
         self._shell.run(check.run, read)
 
     def _pass_on(self) -> None:
-        """A segment is done with: note the place now and then, and go on."""
+        """Continue with the next segment, first saving the position if a save is due."""
         now_ms = self._shell.monotonic_ms()
         if self._left and now_ms - self._kept_ms >= KEEP_MS:
             topic, partition = _place(self._left[0])
@@ -228,14 +222,14 @@ class Scrubber:
             self._call_in(PAUSE_MS, self._go_on)
 
     def _keep(self, then: Callable[[], None]) -> None:
-        """Write the place down, then go on."""
+        """Save the scrub position, then call `then`."""
         state = self.state
         self._kept_ms = self._shell.monotonic_ms()
 
         def kept(_none: None, error: Exception | None) -> None:
             if isinstance(error, LogDirFailed):
                 self._shell.fatal(error)
-            else:  # without space the place is not kept (SB4)
+            else:  # a save that failed on a full disk is skipped
                 self._call_in(PAUSE_MS, then)
 
         self._shell.run(

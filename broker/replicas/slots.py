@@ -1,10 +1,4 @@
-"""The places of partitions on this broker, by topic.
-
-Owns the two shapes. Must not know who opens, serves or closes anything (`broker.replicas.manager`).
-
-Invariants:
-    SL1 A slot is of one partition of one topic UUID for ever; only what is in it changes.
-"""
+"""The bookkeeping for each hosted replica, whether or not its log is open."""
 
 from typing import NamedTuple
 from uuid import UUID
@@ -19,24 +13,27 @@ from ringlog.storage.types import Position
 
 
 class Nearest(NamedTuple):
-    """The fewest records that the emptiest of the new replicas lacked, and since when."""
+    """The lowest lag that the slowest new replica has reached, and when it reached it."""
 
     aim: tuple[int, int]
-    """Leader epoch and generation of the assignment: another one begins anew."""
+    """The leader epoch and assignment generation. Tracking restarts when either changes."""
     records: int
     since_ms: int
 
 
 class Slot:
-    """The place of one partition: open, or why not. `error` counts only while it is not open.
+    """A hosted replica: its open partition, or the reason why it is not open.
+
+    A slot belongs to one partition of one topic UUID for its whole life.
 
     Attributes:
-        assignment: who holds it, as the registry says now.
-        given_up_end: of a log that was open here, and is to be given up; else None.
-        is_dropped: whether this broker has let go of it; a replica that comes back gets another.
-        news: what the leader here says of members that the registry does not name yet.
-        nearest: how far new replicas have come, while this broker leads; see
-        `broker.replicas.reconfiguration`.
+        assignment: The partition's current assignment in the registry.
+        error: Why the partition is not open. Meaningful only while `partition` is None.
+        discarded_end: The end position of a log that was open and is about to be discarded.
+        is_dropped: Whether the broker has released the slot. A returning replica gets a new one.
+        membership_report: The local leader's report on a membership that differs from the
+            assignment.
+        lowest_lag: The progress of new replicas, used by the leader to detect a stalled copy.
     """
 
     __slots__ = (
@@ -54,7 +51,7 @@ class Slot:
     def __init__(
         self, identity: PartitionIdentity, *, assignment: Assignment, broker_id: int
     ) -> None:
-        """`broker_id` is this broker."""
+        """`broker_id` is the id of this broker."""
         self.identity = identity
         self.assignment = assignment
         self._broker_id = broker_id
@@ -69,12 +66,12 @@ class Slot:
 
     @property
     def failure(self) -> BrokerError | None:
-        """Why it serves nothing, or None."""
+        """The reason why the replica is not open, or None if it is open."""
         return self.error if self.partition is None else self.partition.closed_by
 
     @property
     def known_leader(self) -> tuple[str | None, int] | None:
-        """(directory UUID of the leader, if known; its epoch); None: no replica is open."""
+        """The leader's directory UUID (or None) and epoch. None if the replica is not open."""
         partition = self.partition
         if partition is None or partition.closed_by is not None:
             return None
@@ -82,28 +79,28 @@ class Slot:
 
     @property
     def replicas(self) -> tuple[int, ...]:
-        """Ids of the brokers that hold it, the preferred leader first."""
+        """Ids of the assigned brokers, with the preferred leader first."""
         return self.assignment.replicas
 
     @property
     def directories(self) -> tuple[str, ...]:
-        """UUIDs of the data directories that hold it, that of the preferred leader first."""
+        """Directory UUIDs of the assigned replicas, with the preferred leader first."""
         return self.assignment.directories
 
     @property
     def copy_bytes_per_second(self) -> int:
-        """Most that its new replicas are sent, as the plan says; 0: no plan does."""
+        """The plan's rate limit for copying to new replicas, or 0 if no move is active."""
         moving = self.assignment.moving
         return 0 if moving is None else moving.max_bytes_per_second
 
     @property
     def is_joining(self) -> bool:
-        """Whether this broker is to hold it, and others do so far."""
+        """Whether a reassignment is adding this broker to the replicas."""
         return self._broker_id not in self.assignment.replicas
 
     @property
     def is_replicated(self) -> bool:
-        """Whether what is lost here is to be had from others, now and when a move has ended."""
+        """Whether other replicas can restore lost data, both now and after any reassignment."""
         moving = self.assignment.moving
         is_last = self.is_joining and moving is not None and len(moving.target) == 1
         return len(self.assignment.holders) > 1 and not is_last and not self._is_only
@@ -114,7 +111,7 @@ class Slot:
 
 
 class HostedTopic:
-    """A topic of which this broker serves partitions: `slots`, by number."""
+    """A topic with replicas on this broker. `slots` maps partition numbers to those replicas."""
 
     __slots__ = ("name", "settings", "slots", "topic_uuid")
 
@@ -126,7 +123,7 @@ class HostedTopic:
 
 
 def identity_of(name: str, topic_uuid: bytes, partition: int, created_ms: int) -> PartitionIdentity:
-    """Identity of partition `partition` of a topic."""
+    """Return the identity of one partition of a topic."""
     return PartitionIdentity(
         topic=name, topic_uuid=UUID(bytes=topic_uuid), partition=partition, created_ms=created_ms
     )

@@ -1,4 +1,4 @@
-"""The steps of an adoption: their order, what stops it, and a crash between any two of them."""
+"""Adoption of a standalone broker: step order, conflicts, and crashes between steps."""
 
 import contextlib
 import random
@@ -39,7 +39,7 @@ NAMES = ("orders", "returns")
 
 
 class Cluster:
-    """A registry that outlives the broker. `down` and `forgetful` make it fail."""
+    """A fake registry that outlives the broker. Set `down` or `forgetful` to make it fail."""
 
     def __init__(self) -> None:
         self.state = RegistryState()
@@ -75,7 +75,7 @@ def topic(name: str, **settings: str) -> TopicInfo:
 
 
 def stand_alone(directory: Directory, *topics: TopicInfo) -> None:
-    """A data directory of a broker that stood alone and has stopped."""
+    """Create the data directory of a stopped standalone broker."""
     opened = open_data_directory(
         directory, cluster_id="alone", broker_id=BrokerId(0), rng=random.Random(1)
     )
@@ -128,7 +128,7 @@ def disk() -> SimulatedDisk:
 
 
 def snapshot(directory: Directory, *, below: str = "") -> dict[str, bytes]:
-    """Every file of the directory and its partitions, but the lock."""
+    """Return all files in the data directory and its partitions, except the lock."""
     found = {}
     for name in directory.names():
         if name == "lock":
@@ -142,7 +142,7 @@ def snapshot(directory: Directory, *, below: str = "") -> dict[str, bytes]:
     return found
 
 
-def test_topics_uuids_and_directories_come_along(disk: SimulatedDisk) -> None:
+def test_adoption_keeps_topics_uuids_and_directories(disk: SimulatedDisk) -> None:
     root, cluster = disk.directory(), Cluster()
     before = snapshot(root)
     directory_id = open_id(root)
@@ -156,7 +156,7 @@ def test_topics_uuids_and_directories_come_along(disk: SimulatedDisk) -> None:
     assert identity.directory_id == directory_id
     assert identity == peek_identity(root)
     after = snapshot(root)
-    # Nothing of a partition was written, and the registry's file was kept, under another name.
+    # No partition file was written, and the registry file was only renamed.
     assert after.pop(ADOPTED_NAME) == before.pop(FILE_NAME)
     assert after.pop("broker.json") != before.pop("broker.json")
     assert after == before
@@ -168,7 +168,7 @@ def open_id(directory: Directory) -> str:
     return identity.directory_id
 
 
-def test_a_second_adoption_has_nothing_to_do(
+def test_second_adoption_does_nothing(
     disk: SimulatedDisk, caplog: pytest.LogCaptureFixture
 ) -> None:
     root, cluster = disk.directory(), Cluster()
@@ -183,14 +183,14 @@ def test_a_second_adoption_has_nothing_to_do(
     assert snapshot(root) == before
 
 
-def test_a_broker_that_never_had_a_topic_is_adopted_too() -> None:
+def test_broker_without_topics_is_adopted() -> None:
     disk, cluster = SimulatedDisk(), Cluster()
     stand_alone(disk.directory())
     assert run(disk.directory(), cluster).identity.registry is RegistryKind.ZOOKEEPER
     assert cluster.published == []
 
 
-def test_a_topic_in_memory_has_no_directory_and_is_adopted() -> None:
+def test_in_memory_topic_is_adopted_without_a_directory() -> None:
     disk, cluster = SimulatedDisk(), Cluster()
     stand_alone(disk.directory(), topic("fleeting", storage="memory"))
     run(disk.directory(), cluster)
@@ -198,7 +198,7 @@ def test_a_topic_in_memory_has_no_directory_and_is_adopted() -> None:
 
 
 def assert_refused(disk: SimulatedDisk, cluster: Cluster, text: str) -> Exception:
-    """The adoption is refused before anything is published or changed."""
+    """Check that the adoption is rejected before anything is published or changed."""
     before = snapshot(disk.directory())
     with adopting(disk.directory()) as data, pytest.raises(RegistryRefused, match=text) as caught:
         adopt(data, cluster, cluster_id="c", broker_id=ONE)
@@ -209,12 +209,12 @@ def assert_refused(disk: SimulatedDisk, cluster: Cluster, text: str) -> Exceptio
     return caught.value
 
 
-def test_a_missing_partition_is_refused(disk: SimulatedDisk) -> None:
+def test_missing_partition_is_rejected(disk: SimulatedDisk) -> None:
     disk.directory().remove_tree("returns-1")
     assert_refused(disk, Cluster(), "partition returns-1 is not whole")
 
 
-def test_a_damaged_partition_identity_is_refused(disk: SimulatedDisk) -> None:
+def test_damaged_partition_identity_is_rejected(disk: SimulatedDisk) -> None:
     file = disk.directory().subdirectory("orders-0").open("partition.json")
     file.pwrite([b"X" * file.size_bytes()], 0)
     file.close()
@@ -222,7 +222,7 @@ def test_a_damaged_partition_identity_is_refused(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize(("number", "uuid"), [(1, b"2" * 16), (0, b"")])
-def test_another_partition_in_its_place_is_refused(
+def test_directory_of_another_partition_is_rejected(
     disk: SimulatedDisk, number: int, uuid: bytes
 ) -> None:
     root = disk.directory()
@@ -236,25 +236,27 @@ def test_another_partition_in_its_place_is_refused(
     assert_refused(disk, Cluster(), f"directory orders-1 holds partition {number} of another")
 
 
-def test_an_unfinished_topic_is_named_and_not_its_missing_directories(disk: SimulatedDisk) -> None:
+def test_unfinished_topic_is_reported_instead_of_its_missing_directories(
+    disk: SimulatedDisk,
+) -> None:
     half = msgspec.structs.replace(topic("half"), state=TopicState.CREATING)
     write_state(disk.directory(), FILE_NAME, RegistryState(1, {"half": half}), format=FORMAT)
     assert_refused(disk, Cluster(), "topic half was being created")
 
 
-def test_an_id_in_use_is_refused(disk: SimulatedDisk) -> None:
+def test_broker_id_in_use_is_rejected(disk: SimulatedDisk) -> None:
     cluster = Cluster()
     cluster.brokers = (BrokerInfo(1, "h:1", directory_id="another"),)
     assert_refused(disk, cluster, "broker 1 is in the cluster already")
 
 
-def test_this_broker_itself_may_be_registered(disk: SimulatedDisk) -> None:
+def test_own_registration_is_not_a_conflict(disk: SimulatedDisk) -> None:
     cluster = Cluster()
     cluster.brokers = (BrokerInfo(1, "h:1", directory_id=open_id(disk.directory())),)
     run(disk.directory(), cluster)
 
 
-def test_a_name_taken_is_refused(disk: SimulatedDisk) -> None:
+def test_topic_name_in_use_is_rejected(disk: SimulatedDisk) -> None:
     cluster = Cluster()
     other = msgspec.structs.replace(
         topic("orders"), topic_uuid=b"2" * 16, partitions=(Assignment((2,)),)
@@ -263,16 +265,14 @@ def test_a_name_taken_is_refused(disk: SimulatedDisk) -> None:
     assert_refused(disk, cluster, "topic orders cannot be adopted")
 
 
-def test_a_lost_registry_file_is_damage(disk: SimulatedDisk) -> None:
+def test_lost_registry_file_is_reported_as_damage(disk: SimulatedDisk) -> None:
     disk.directory().unlink(FILE_NAME)
     with adopting(disk.directory()) as data, pytest.raises(DamagedState, match=r"registry\.json"):
         adopt(data, Cluster(), cluster_id="c", broker_id=ONE)
 
 
 @pytest.mark.parametrize("trouble", ["down", "forgetful"])
-def test_a_registry_that_did_not_take_them_leaves_it_standing_alone(
-    disk: SimulatedDisk, trouble: str
-) -> None:
+def test_failed_publish_leaves_the_broker_standalone(disk: SimulatedDisk, trouble: str) -> None:
     cluster = Cluster()
     setattr(cluster, trouble, True)
     before = snapshot(disk.directory())
@@ -287,7 +287,7 @@ def test_a_registry_that_did_not_take_them_leaves_it_standing_alone(
     assert set(cluster.state.topics) == set(NAMES)
 
 
-def test_a_topic_deleted_after_a_first_attempt_is_told(
+def test_topic_deleted_after_a_first_attempt_is_logged(
     disk: SimulatedDisk, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster = Cluster()
@@ -299,7 +299,7 @@ def test_a_topic_deleted_after_a_first_attempt_is_told(
     assert cluster.published == [("returns",)]
 
 
-def test_a_crash_at_any_call_is_finished_by_the_same_command() -> None:
+def test_adoption_can_be_completed_after_a_crash_at_any_call() -> None:
     reference = SimulatedDisk()
     stand_alone(reference.directory(), *map(topic, NAMES))
     before = reference.call_count
@@ -317,7 +317,7 @@ def test_a_crash_at_any_call_is_finished_by_the_same_command() -> None:
                 image = disk.image(random.Random(number), mode)
                 identity = peek_identity(image.directory())
                 assert identity is not None
-                # The cluster's only when the cluster has everything (AO2); else as it was.
+                # The directory joins the cluster only after all topics are published.
                 if identity.registry is RegistryKind.ZOOKEEPER:
                     assert set(cluster.state.topics) == set(NAMES)
                 else:
@@ -332,7 +332,7 @@ def test_a_crash_at_any_call_is_finished_by_the_same_command() -> None:
     assert met == set(RegistryKind)
 
 
-def test_a_crash_right_after_the_topics_were_published_can_be_repeated_or_left() -> None:
+def test_adoption_that_crashed_after_publishing_can_be_repeated_or_abandoned() -> None:
     class Cut(Cluster):
         def adopt(self, topics: Sequence[TopicInfo]) -> None:
             super().adopt(topics)
@@ -352,8 +352,8 @@ def test_a_crash_right_after_the_topics_were_published_can_be_repeated_or_left()
     assert again.published == []
 
 
-def test_what_is_only_remembered_of_the_cluster_is_not_enough(disk: SimulatedDisk) -> None:
-    """All was published by an attempt cut short; now ZooKeeper is away and cannot tell."""
+def test_cached_cluster_state_is_not_enough_to_adopt(disk: SimulatedDisk) -> None:
+    """An interrupted attempt published everything, but ZooKeeper is down and cannot confirm it."""
     first, cluster = Cluster(), Cluster()
     run(disk.image(random.Random(1), CrashMode.KILL).directory(), first)
     cluster.state = first.state
@@ -370,7 +370,7 @@ def test_what_is_only_remembered_of_the_cluster_is_not_enough(disk: SimulatedDis
     run(disk.directory(), cluster)
 
 
-def test_what_an_attempt_kept_of_a_cluster_is_forgotten_and_only_then(disk: SimulatedDisk) -> None:
+def test_registry_cache_is_deleted_only_in_a_standalone_directory(disk: SimulatedDisk) -> None:
     root = disk.directory()
     before = snapshot(root)
     for _ in range(2):
@@ -387,7 +387,7 @@ def test_what_an_attempt_kept_of_a_cluster_is_forgotten_and_only_then(disk: Simu
     assert root.exists("cluster.json")
 
 
-def test_the_old_registry_stays_put_away_after_a_power_cut(disk: SimulatedDisk) -> None:
+def test_old_registry_file_stays_renamed_after_a_power_cut(disk: SimulatedDisk) -> None:
     run(disk.directory(), Cluster())
     after = disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
     assert (after.exists(FILE_NAME), after.exists(ADOPTED_NAME)) == (False, True)

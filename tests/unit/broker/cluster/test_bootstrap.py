@@ -1,4 +1,4 @@
-"""The first steps of a broker: its data directory, its registry, alone or refused."""
+"""Opening a broker's data directory and registry at startup."""
 
 import contextlib
 import random
@@ -37,7 +37,7 @@ def never() -> bool:
     return False
 
 
-def test_alone_the_registry_is_a_file_of_the_directory(tmp_path: Path) -> None:
+def test_standalone_registry_is_a_file_in_the_data_directory(tmp_path: Path) -> None:
     directory = RealDirectory(str(tmp_path / "data"))
     data = open_data(config(), directory, RNG, never)
     registry = open_registry(config(), data, BrokerInfo(0, "h:1"), RNG, never)
@@ -47,14 +47,14 @@ def test_alone_the_registry_is_a_file_of_the_directory(tmp_path: Path) -> None:
     data.close()
 
 
-def test_a_new_directory_is_not_made_while_its_cluster_cannot_be_asked(tmp_path: Path) -> None:
+def test_new_directory_is_not_created_while_zookeeper_is_unreachable(tmp_path: Path) -> None:
     directory = RealDirectory(str(tmp_path / "data"))
     with pytest.raises(RegistryAway, match=NOBODY_LISTENS):
         open_data(config(zookeeper=NOBODY_LISTENS), directory, RNG, never)
     assert not (tmp_path / "data").exists()
 
 
-def test_a_stop_ends_the_wait_for_zookeeper(tmp_path: Path) -> None:
+def test_shutdown_ends_the_wait_for_zookeeper(tmp_path: Path) -> None:
     directory = RealDirectory(str(tmp_path / "data"))
     patient = BrokerConfig(
         broker_id=4, zookeeper=NOBODY_LISTENS, zookeeper_start_timeout_ms=600_000
@@ -63,7 +63,7 @@ def test_a_stop_ends_the_wait_for_zookeeper(tmp_path: Path) -> None:
         open_data(patient, directory, RNG, lambda: True)
 
 
-def test_a_directory_that_stood_alone_is_not_taken_by_mistake(tmp_path: Path) -> None:
+def test_standalone_directory_does_not_join_a_cluster_by_mistake(tmp_path: Path) -> None:
     directory = RealDirectory(str(tmp_path / "data"))
     open_data(config(), directory, RNG, never).close()
     with pytest.raises(WrongDirectory) as caught:
@@ -71,7 +71,7 @@ def test_a_directory_that_stood_alone_is_not_taken_by_mistake(tmp_path: Path) ->
     assert "--adopt" in caught.value.hint
 
 
-def test_settings_reach_zookeeper_and_secrets_come_from_files(tmp_path: Path) -> None:
+def test_zookeeper_settings_are_passed_on_and_secrets_come_from_files(tmp_path: Path) -> None:
     secret = tmp_path / "auth"
     secret.write_text("ringlog:hush")
     secret.chmod(0o600)
@@ -97,7 +97,9 @@ def test_settings_reach_zookeeper_and_secrets_come_from_files(tmp_path: Path) ->
         ({"peer_advertise": "broker.example:7002"}, False),
     ],
 )
-def test_whether_others_are_told_what_is_bound(settings: dict[str, str], is_so: bool) -> None:
+def test_detects_whether_advertised_addresses_equal_listen_addresses(
+    settings: dict[str, str], is_so: bool
+) -> None:
     places = {"listen": "127.0.0.1:7001", "peer_listen": "127.0.0.1:7002"}
     made = config(zookeeper=NOBODY_LISTENS, **{**places, **settings})
     assert tells_what_it_binds(made) is is_so
@@ -105,7 +107,7 @@ def test_whether_others_are_told_what_is_bound(settings: dict[str, str], is_so: 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
-    """Stands for all that asks ZooKeeper."""
+    """A stub for all calls to ZooKeeper."""
     stand_in = mock.Mock()
     stand_in.fetch_cluster_id.return_value = CLUSTER_ID
     for name in ("fetch_cluster_id", "ZooKeeperRegistry", "adopt", "forget_attempt"):
@@ -113,7 +115,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     return stand_in
 
 
-def test_only_a_new_directory_asks_whose_it_is(tmp_path: Path, cluster: mock.Mock) -> None:
+def test_only_a_new_directory_fetches_the_cluster_id(tmp_path: Path, cluster: mock.Mock) -> None:
     settings = config(zookeeper=NOBODY_LISTENS)
     for _ in range(2):
         with contextlib.closing(open_data(settings, RealDirectory(tmp_path), RNG, never)) as data:
@@ -122,7 +124,7 @@ def test_only_a_new_directory_asks_whose_it_is(tmp_path: Path, cluster: mock.Moc
     assert (cluster.fetch_cluster_id.call_count, cluster.adopt.call_count) == (1, 0)
 
 
-def test_an_adoption_that_fails_leaves_no_session(tmp_path: Path, cluster: mock.Mock) -> None:
+def test_failed_adoption_closes_its_session(tmp_path: Path, cluster: mock.Mock) -> None:
     open_data(config(), RealDirectory(tmp_path), RNG, never).close()
     settings = config(zookeeper=NOBODY_LISTENS, adopt=True)
     cluster.adopt.side_effect = RegistryAway("gone")

@@ -1,4 +1,4 @@
-"""Topics over several brokers: created, deleted, grown and altered, whoever dies on the way."""
+"""Creating, deleting, growing and altering topics in a cluster, including broker failures."""
 
 import errno
 from collections.abc import Sequence
@@ -65,7 +65,7 @@ def state_of(cluster: ClusterBench, name: str = "t") -> str:
     return str(cluster.topic(name).state)
 
 
-def test_each_broker_serves_its_share_and_names_the_others() -> None:
+def test_each_broker_serves_its_partitions_and_names_the_other_leaders() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     owners = [row.replicas[0] for row in cluster.topic().partitions]
@@ -79,7 +79,7 @@ def test_each_broker_serves_its_share_and_names_the_others() -> None:
         assert directories(bench) == held
 
 
-def test_a_request_at_the_wrong_broker_is_told_where_to_go() -> None:
+def test_request_to_the_wrong_broker_is_redirected() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     owner = cluster.owner()
@@ -104,7 +104,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("key", "body"), CHANGES)
-def test_only_the_controller_changes_topics_and_the_others_say_who_it_is(
+def test_only_the_controller_changes_topics_and_others_redirect_to_it(
     key: m.ApiKey, body: m.Message
 ) -> None:
     cluster = ClusterBench(2)
@@ -115,7 +115,7 @@ def test_only_the_controller_changes_topics_and_the_others_say_who_it_is(
     assert (reply.error.broker_id, reply.error.endpoint) == (1, "b1:5555")
 
 
-def test_a_topic_is_online_only_after_every_replica_is_durable() -> None:
+def test_topic_is_online_only_after_every_replica_is_durable() -> None:
     cluster = ClusterBench(3)
     slow = cluster.brokers[2]
     slow.hold_flushes = True
@@ -130,7 +130,7 @@ def test_a_topic_is_online_only_after_every_replica_is_durable() -> None:
     assert reply.done
 
 
-def test_a_created_topic_is_known_at_every_broker_when_the_answer_comes() -> None:
+def test_every_broker_knows_a_topic_when_create_returns() -> None:
     cluster = ClusterBench(3)
     cluster.registries[3].is_lazy = True
     reply = send_create(cluster.controller)
@@ -145,19 +145,19 @@ def test_a_created_topic_is_known_at_every_broker_when_the_answer_comes() -> Non
     assert metadata(cluster.brokers[3]).error is None
 
 
-def test_a_broker_that_lags_keeps_the_answer_for_a_moment_only() -> None:
+def test_lagging_broker_delays_the_response_only_briefly() -> None:
     cluster = ClusterBench(3)
     cluster.registries[3].is_lazy = True
     reply = send_create(cluster.controller)
     cluster.settle()
-    cluster.registries[3].catch_up()  # creating, and nothing more
+    cluster.registries[3].catch_up()  # sees only the creating state
     cluster.settle()
     assert not reply.done
     cluster.advance(3000)
     reply.result(m.CreateTopicResponse)
 
 
-def test_a_create_that_fails_at_one_replica_is_taken_back_everywhere() -> None:
+def test_create_that_fails_on_one_replica_is_rolled_back_everywhere() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[2].disk.fail(Call.CREATE, name="partition.json", code=errno.ENOSPC)
     with pytest.raises(DiskFull):
@@ -168,7 +168,7 @@ def test_a_create_that_fails_at_one_replica_is_taken_back_everywhere() -> None:
     create(cluster)
 
 
-def test_a_new_controller_finishes_what_the_old_one_began() -> None:
+def test_new_controller_finishes_a_pending_operation() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     reply = send_create(cluster.controller)
@@ -185,14 +185,14 @@ def test_a_new_controller_finishes_what_the_old_one_began() -> None:
     assert len(cluster.shared.state.topics) == 1
 
 
-def test_a_topic_placed_on_a_broker_that_dies_is_taken_back_to_be_made_elsewhere() -> None:
+def test_create_is_rolled_back_when_an_assigned_broker_dies() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     reply = send_create(cluster.controller)
     cluster.settle()
     cluster.kill(3, expired=False)
     cluster.settle()
-    assert cluster.topic().state is TopicState.CREATING  # it is registered, it may be there
+    assert cluster.topic().state is TopicState.CREATING  # still registered, so maybe alive
     first = cluster.topic().topic_uuid
     cluster.expire(3)
     cluster.settle()
@@ -209,7 +209,7 @@ def test_a_topic_placed_on_a_broker_that_dies_is_taken_back_to_be_made_elsewhere
     assert directories(cluster.brokers[3]) == set()
 
 
-def test_partitions_added_on_a_broker_that_dies_are_there_when_it_is_back() -> None:
+def test_partitions_added_on_a_dead_broker_are_created_when_it_returns() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=2)
     cluster.brokers[3].hold_calls = True
@@ -225,7 +225,7 @@ def test_partitions_added_on_a_broker_that_dies_are_there_when_it_is_back() -> N
     assert not any(row.creating for row in cluster.topic().partitions)
 
 
-def test_a_dead_leader_is_named_and_the_others_go_on() -> None:
+def test_dead_leader_is_reported_and_other_partitions_continue() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     dead = next(n for n in (2, 3))
@@ -235,7 +235,9 @@ def test_a_dead_leader_is_named_and_the_others_go_on() -> None:
         for number, row in enumerate(metadata(bench).partitions):
             if cluster.owner(partition=number) == dead:
                 assert row.leader == -1
-                assert row.leader_epoch == 1  # newer than nothing, so that clients believe it
+                assert (
+                    row.leader_epoch == 1
+                )  # the last epoch, so clients do not discard it as stale
                 assert row.error is not None
                 assert f"broker {dead} (not there)" in row.error.cause
                 with pytest.raises(LeaderNotAvailable):
@@ -250,7 +252,7 @@ def test_a_dead_leader_is_named_and_the_others_go_on() -> None:
     assert all(row.leader == cluster.owner(partition=n) for n, row in enumerate(rows))
 
 
-def test_a_broker_that_only_the_mesh_has_lost_is_still_named() -> None:
+def test_registered_broker_without_a_gossip_connection_is_still_the_leader() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     cluster.part(1, 2)
@@ -259,7 +261,7 @@ def test_a_broker_that_only_the_mesh_has_lost_is_still_named() -> None:
     assert [row.leader for row in rows] == [row.replicas[0] for row in cluster.topic().partitions]
 
 
-def test_a_topic_is_deleted_without_a_dead_broker_which_clears_up_when_it_is_back() -> None:
+def test_topic_is_deleted_without_a_dead_broker_which_cleans_up_later() -> None:
     cluster = ClusterBench(3)
     old = create(cluster)
     held = directories(cluster.brokers[3])
@@ -279,13 +281,13 @@ def test_a_topic_is_deleted_without_a_dead_broker_which_clears_up_when_it_is_bac
         cluster.brokers[3].fetch()
 
 
-def test_a_name_made_again_gets_fresh_partitions_on_the_broker_that_missed_the_delete() -> None:
+def test_recreated_topic_gets_new_partitions_on_a_broker_that_missed_the_delete() -> None:
     cluster = ClusterBench(2)
     create(cluster, partitions=2)
     victim = cluster.owner()
     survivor = 3 - victim
     cluster.brokers[victim].produce(batch(b"old"))
-    cluster.registries[victim].is_lazy = True  # alive, but it hears nothing
+    cluster.registries[victim].is_lazy = True  # alive, but sees no registry changes
     cluster.part(1, 2)
     cluster.expire(victim)
     cluster.settle()
@@ -314,7 +316,7 @@ def test_a_name_made_again_gets_fresh_partitions_on_the_broker_that_missed_the_d
     assert cluster.shared.state.deleted == {}
 
 
-def test_a_topic_that_vanished_from_the_registry_is_served_on() -> None:
+def test_topic_missing_from_the_registry_is_still_served() -> None:
     cluster = ClusterBench(2)
     create(cluster)
     owner = cluster.brokers[cluster.owner()]
@@ -328,7 +330,7 @@ def test_a_topic_that_vanished_from_the_registry_is_served_on() -> None:
     assert {number: directories(bench) for number, bench in cluster.brokers.items()} == before
 
 
-def test_settings_are_in_force_at_every_broker_when_the_answer_comes() -> None:
+def test_every_broker_has_applied_the_settings_when_alter_returns() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     body = m.AlterTopicRequest("t", {"retention.ms": "5000"}, 60_000)
@@ -339,7 +341,7 @@ def test_settings_are_in_force_at_every_broker_when_the_answer_comes() -> None:
         assert bench.core.partitions.topics["t"].settings.values["retention.ms"] == "5000"
 
 
-def test_new_partitions_go_to_all_brokers_and_keep_the_old_ones_where_they_are() -> None:
+def test_added_partitions_use_all_brokers_and_existing_ones_stay() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=2)
     before = cluster.topic().partitions
@@ -350,7 +352,7 @@ def test_new_partitions_go_to_all_brokers_and_keep_the_old_ones_where_they_are()
     after = cluster.topic().partitions
     assert after[:2] == before
     brokers = cluster.registries[1].membership().brokers
-    # Counted on from those that are there.
+    # The assignment continues from the existing partitions.
     assert after[2:] == with_directories(place("t", 7, 1, brokers, before), brokers)
     assert not any(row.creating for row in after)
     assert {row.replicas[0] for row in after} == {1, 2, 3}
@@ -358,7 +360,7 @@ def test_new_partitions_go_to_all_brokers_and_keep_the_old_ones_where_they_are()
         assert cluster.brokers[row.replicas[0]].produce(batch(), partition=number) == [0]
 
 
-def test_with_the_registry_away_records_flow_and_administration_says_why() -> None:
+def test_without_the_registry_records_flow_and_admin_requests_say_why_they_fail() -> None:
     cluster = ClusterBench(2)
     create(cluster)
     for registry in cluster.registries.values():
@@ -375,7 +377,7 @@ def test_with_the_registry_away_records_flow_and_administration_says_why() -> No
     assert metadata(cluster.brokers[2]).error is None
 
 
-def test_with_the_registry_away_a_killed_leader_is_known_by_its_links() -> None:
+def test_without_the_registry_a_dead_leader_is_detected_by_its_connections() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     for registry in cluster.registries.values():
@@ -390,7 +392,7 @@ def test_with_the_registry_away_a_killed_leader_is_known_by_its_links() -> None:
     assert all(rows[n].leader == -1 for n in dead)
 
 
-def test_topics_asked_for_by_name_are_created_from_any_broker() -> None:
+def test_topics_are_auto_created_through_any_broker() -> None:
     cluster = ClusterBench(3, auto_create_topics=True, default_partitions=3)
     bench = cluster.brokers[3]
     reply = bench.send(m.ApiKey.METADATA, m.MetadataRequest(["wished"]))
@@ -401,7 +403,7 @@ def test_topics_asked_for_by_name_are_created_from_any_broker() -> None:
     assert cluster.topic("wished").state is TopicState.ONLINE
 
 
-def test_deleting_a_topic_that_nobody_has_is_refused() -> None:
+def test_deleting_an_unknown_topic_is_rejected() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(UnknownTopic):
         delete(cluster)

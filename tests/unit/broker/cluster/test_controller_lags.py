@@ -1,4 +1,4 @@
-"""The controller while answers are lost, brokers lag, and requests come together."""
+"""The controller with lost responses, lagging brokers and concurrent requests."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from tests.unit.broker.cluster.test_controller import (
 from tests.unit.broker.cluster_bench import ClusterBench
 
 
-def test_settings_are_in_force_here_too_when_the_answer_comes() -> None:
+def test_controller_has_applied_the_settings_when_alter_returns() -> None:
     cluster = ClusterBench(1)
     create(cluster, partitions=1)
     body = m.AlterTopicRequest("t", {"retention.ms": "5000"}, 60_000)
@@ -27,7 +27,7 @@ def test_settings_are_in_force_here_too_when_the_answer_comes() -> None:
     assert hosted.settings.values["retention.ms"] == "5000"
 
 
-def test_the_answer_to_an_alteration_waits_for_a_broker_that_lags() -> None:
+def test_alter_waits_for_a_lagging_broker() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     cluster.registries[3].is_lazy = True
@@ -41,12 +41,12 @@ def test_the_answer_to_an_alteration_waits_for_a_broker_that_lags() -> None:
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_a_create_whose_steps_lost_their_answers_ends_well(lost: int) -> None:
+def test_create_succeeds_when_registry_responses_are_lost(lost: int) -> None:
     cluster = ClusterBench(2)
     cluster.registries[1].troubles = ["none"] * lost + ["unknown"]
     reply = send_create(cluster.controller)
     cluster.settle()
-    if lost == 0:  # of the request itself: whoever asked has to ask again
+    if lost == 0:  # the first write's response was lost, so the client must retry
         with pytest.raises(RequestTimedOut):
             reply.result(m.CreateTopicResponse)
         reply = send_create(cluster.controller)
@@ -55,7 +55,7 @@ def test_a_create_whose_steps_lost_their_answers_ends_well(lost: int) -> None:
     assert state_of(cluster) == "online"
 
 
-def test_a_delete_whose_last_answer_was_lost_ends_well() -> None:
+def test_delete_succeeds_when_the_last_registry_response_is_lost() -> None:
     cluster = ClusterBench(2)
     create(cluster)
     cluster.registries[1].troubles = ["none", "unknown"]
@@ -63,7 +63,7 @@ def test_a_delete_whose_last_answer_was_lost_ends_well() -> None:
     assert cluster.shared.state.topics == {}
 
 
-def test_a_step_that_found_the_registry_away_is_tried_again() -> None:
+def test_step_is_retried_when_the_registry_was_unavailable() -> None:
     cluster = ClusterBench(2)
     cluster.registries[1].troubles = ["none", "away"]
     reply = send_create(cluster.controller)
@@ -73,7 +73,7 @@ def test_a_step_that_found_the_registry_away_is_tried_again() -> None:
     reply.result(m.CreateTopicResponse)
 
 
-def test_a_topic_that_is_not_made_in_time_is_told_as_what_it_is_and_can_be_deleted() -> None:
+def test_topic_whose_creation_timed_out_is_reported_as_creating_and_can_be_deleted() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     creation = send_create(cluster.controller)
@@ -88,7 +88,7 @@ def test_a_topic_that_is_not_made_in_time_is_told_as_what_it_is_and_can_be_delet
     assert state_of(cluster) == "deleting"
     found = metadata(cluster.controller)
     assert found.error is not None
-    # Who follows it later may meet another topic of that name.
+    # A broker that applies this later may find another topic with the same name.
     assert "topic delete" not in found.error.hint
     cluster.brokers[3].hold_calls = False
     cluster.settle()
@@ -98,7 +98,7 @@ def test_a_topic_that_is_not_made_in_time_is_told_as_what_it_is_and_can_be_delet
         creation.result(m.CreateTopicResponse)
 
 
-def test_a_broker_that_lost_its_session_alone_is_waited_for() -> None:
+def test_controller_waits_for_a_broker_that_lost_only_its_session() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     cluster.expire(3)
@@ -113,7 +113,7 @@ def test_a_broker_that_lost_its_session_alone_is_waited_for() -> None:
     assert cluster.shared.state.deleted == {}
 
 
-def test_growths_asked_for_at_the_same_time_do_not_add_up() -> None:
+def test_concurrent_add_partitions_requests_do_not_add_up() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=2)
     replies = [
@@ -123,10 +123,10 @@ def test_growths_asked_for_at_the_same_time_do_not_add_up() -> None:
     cluster.settle()
     ends = {5 if reply.error is None else type(reply.error) for reply in replies}
     assert ends == {5, InvalidPartitions}
-    assert len(cluster.topic().partitions) == 5  # of the first that came
+    assert len(cluster.topic().partitions) == 5  # the first request wins
 
 
-def test_a_growth_asked_for_again_while_it_is_under_way_is_the_same_one() -> None:
+def test_repeated_add_partitions_joins_the_one_in_progress() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=2)
     cluster.brokers[3].hold_flushes = True
@@ -145,7 +145,7 @@ def test_a_growth_asked_for_again_while_it_is_under_way_is_the_same_one() -> Non
 
 
 @pytest.mark.parametrize("name", ["t", "__groups"])
-def test_who_asks_for_use_is_refused_for_the_moment_while_a_topic_is_being_made(name: str) -> None:
+def test_metadata_for_use_is_retriable_while_the_topic_is_being_created(name: str) -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     if name == "t":

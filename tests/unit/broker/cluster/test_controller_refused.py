@@ -1,4 +1,4 @@
-"""Each step of a topic that the registry does not take: tried again, taken back or told."""
+"""Failed registry writes are retried, rolled back or reported."""
 
 from typing import Any
 from unittest import mock
@@ -28,7 +28,7 @@ def refusing(bench: Bench, step: str, error: Exception) -> Any:
 
 
 @pytest.mark.parametrize("error", [RegistryAway("away"), ChangeUnknown("who knows")])
-def test_a_step_is_tried_again_once_the_registry_is_back(error: Exception) -> None:
+def test_step_is_retried_when_the_registry_returns(error: Exception) -> None:
     bench = Bench()
     for step, send in (("set_online", send_create), ("remove_topic", send_delete)):
         with refusing(bench, step, error):
@@ -40,7 +40,7 @@ def test_a_step_is_tried_again_once_the_registry_is_back(error: Exception) -> No
         assert reply.body is not None
 
 
-def test_a_topic_that_can_be_neither_made_nor_taken_back_goes_once_there_is_room(
+def test_topic_that_cannot_be_created_or_rolled_back_is_removed_once_there_is_space(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench()
@@ -61,7 +61,7 @@ def test_a_topic_that_can_be_neither_made_nor_taken_back_goes_once_there_is_room
         )
     ),
 )
-def test_a_change_without_room_is_refused_and_changes_nothing(
+def test_change_on_a_full_disk_is_rejected_and_changes_nothing(
     step: str, change: tuple[m.ApiKey, m.Message]
 ) -> None:
     bench = Bench()
@@ -74,7 +74,7 @@ def test_a_change_without_room_is_refused_and_changes_nothing(
 @pytest.mark.parametrize(
     ("step", "change"), [("remove_topic", CHANGES[1]), ("set_online", CHANGES[3])]
 )
-def test_a_change_whose_last_step_finds_no_room_is_not_called_refused(
+def test_change_whose_last_step_hits_a_full_disk_is_not_reported_as_rejected(
     step: str, change: tuple[m.ApiKey, m.Message]
 ) -> None:
     bench = Bench()
@@ -83,7 +83,7 @@ def test_a_change_whose_last_step_finds_no_room_is_not_called_refused(
         bench.ask(*change, m.Done)
 
 
-def test_that_a_late_broker_has_cleared_up_is_noted_once_the_registry_is_back() -> None:
+def test_late_cleanup_by_a_broker_is_recorded_when_the_registry_returns() -> None:
     cluster = ClusterBench(3)
     create(cluster)
     cluster.kill(3)

@@ -1,6 +1,6 @@
-"""Topics with several replicas over several brokers: made everywhere, or nowhere.
+"""A replicated topic is created on all of its brokers or on none.
 
-Nothing here looks at who serves what: that is the business of the partitions themselves.
+Leadership is tested with the partitions, not here.
 """
 
 import errno
@@ -59,7 +59,7 @@ def _settings_body(factor: int, **config: str) -> m.CreateTopicRequest:
 
 
 def _with_a_newcomer() -> ClusterBench:
-    """Three brokers are registered, and the controller has heard of two of them."""
+    """Register three brokers, of which the controller has seen only two."""
     cluster = ClusterBench(3)
     cluster.kill(3)
     cluster.settle()
@@ -71,11 +71,11 @@ def _with_a_newcomer() -> ClusterBench:
 
 
 @pytest.mark.parametrize("asked", [3, LEFT_OUT])
-def test_a_broker_that_has_just_registered_counts(asked: int) -> None:
+def test_newly_registered_broker_is_counted(asked: int) -> None:
     assert made(_with_a_newcomer(), asked).replication_factor == 3
 
 
-def test_a_topic_grows_onto_a_broker_that_has_just_come_back() -> None:
+def test_partitions_are_added_on_a_broker_that_just_returned() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3, partitions=1)
     cluster.kill(3)
@@ -85,7 +85,7 @@ def test_a_topic_grows_onto_a_broker_that_has_just_come_back() -> None:
     assert grow(cluster, 2) == m.Done()
 
 
-def test_who_is_there_cannot_be_asked_and_nothing_is_refused_for_good() -> None:
+def test_error_is_retriable_when_the_broker_list_cannot_be_refreshed() -> None:
     cluster = _with_a_newcomer()
     cluster.registries[1].away = True
     with pytest.raises(RegistryUnavailable):
@@ -93,14 +93,14 @@ def test_who_is_there_cannot_be_asked_and_nothing_is_refused_for_good() -> None:
 
 
 @pytest.mark.parametrize(("brokers", "factor"), [(1, 1), (2, 2), (3, 3), (5, 3)])
-def test_left_out_there_are_three_replicas_or_one_on_each_broker(brokers: int, factor: int) -> None:
+def test_default_is_three_replicas_or_one_per_broker(brokers: int, factor: int) -> None:
     cluster = ClusterBench(brokers)
     assert made(cluster, LEFT_OUT).replication_factor == factor
     assert all(len(row.replicas) == factor for row in cluster.topic().partitions)
     assert cluster.controller.describe().replication_factor == factor
 
 
-def test_only_brokers_that_are_registered_count() -> None:
+def test_only_registered_brokers_are_counted() -> None:
     cluster = ClusterBench(3)
     cluster.kill(3)
     cluster.settle()
@@ -110,7 +110,7 @@ def test_only_brokers_that_are_registered_count() -> None:
     assert made(cluster, LEFT_OUT).replication_factor == 2, "it holds nothing: it may be gone"
 
 
-def test_a_broker_that_is_away_and_holds_something_is_not_left_out_silently() -> None:
+def test_down_broker_with_replicas_is_not_silently_left_out() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3)
     cluster.kill(3)
@@ -124,7 +124,7 @@ def test_a_broker_that_is_away_and_holds_something_is_not_left_out_silently() ->
     assert made(cluster, LEFT_OUT, name="v").replication_factor == 3
 
 
-def test_each_replica_is_named_with_the_directory_its_broker_has() -> None:
+def test_assignment_lists_the_data_directory_of_each_replica() -> None:
     cluster = ClusterBench(4)
     made(cluster, 3)
     grow(cluster, 9)
@@ -135,7 +135,7 @@ def test_each_replica_is_named_with_the_directory_its_broker_has() -> None:
         assert directories(bench) == {f"t-{n}" for n, row in rows if number in row.replicas}
 
 
-def test_two_brokers_of_one_directory_hold_no_partition_together() -> None:
+def test_brokers_with_the_same_directory_uuid_share_no_partition() -> None:
     cluster = ClusterBench(2)
     for number, info in cluster.shared.brokers.items():
         twin = info.__class__(number, info.endpoint, directory_id="the same")
@@ -148,7 +148,7 @@ def test_two_brokers_of_one_directory_hold_no_partition_together() -> None:
     assert cluster.shared.state.topics == {}
 
 
-def test_racks_are_spread_over_and_leaders_are_balanced() -> None:
+def test_replicas_are_spread_over_racks_and_leaders_are_balanced() -> None:
     racks = {1: "a", 2: "a", 3: "b", 4: "b", 5: "c", 6: "c"}
     cluster = ClusterBench(6, racks=racks)
     made(cluster, 3, partitions=8)
@@ -164,7 +164,7 @@ def test_racks_are_spread_over_and_leaders_are_balanced() -> None:
     assert max(replicas.values()) <= ceil(1.25 * 72 / 6)
 
 
-def test_a_topic_is_online_only_after_every_replica_is_made() -> None:
+def test_topic_is_online_only_after_every_replica_is_created() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     reply = send_create(cluster.controller, "t", 1, b"", 3)
@@ -176,7 +176,7 @@ def test_a_topic_is_online_only_after_every_replica_is_made() -> None:
     assert state_of(cluster) == "online"
 
 
-def test_a_replica_that_follows_already_is_made() -> None:
+def test_following_replica_counts_as_created() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     send_create(cluster.controller, "t", 1, b"", 3)
@@ -188,7 +188,7 @@ def test_a_replica_that_follows_already_is_made() -> None:
     assert state_of(cluster) == "online"
 
 
-def test_one_replica_that_fails_takes_the_topic_back_everywhere() -> None:
+def test_one_failed_replica_rolls_the_topic_back_everywhere() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[2].disk.fail(Call.CREATE, name="partition.json", code=errno.ENOSPC)
     with pytest.raises(DiskFull):
@@ -198,14 +198,14 @@ def test_one_replica_that_fails_takes_the_topic_back_everywhere() -> None:
     made(cluster, 3)
 
 
-def test_a_replica_that_died_before_it_was_made_takes_the_topic_back() -> None:
+def test_broker_that_dies_before_creating_its_replica_rolls_the_topic_back() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     reply = send_create(cluster.controller, "t", 2, REQUEST_ID, 3)
     cluster.settle()
     cluster.kill(3, expired=False)
     cluster.settle()
-    assert cluster.topic().state is TopicState.CREATING  # it is registered, it may come back
+    assert cluster.topic().state is TopicState.CREATING  # still registered, so it may return
     cluster.expire(3)
     cluster.settle()
     with pytest.raises(LeaderNotAvailable, match="was placed on broker 3, which is not there"):
@@ -219,7 +219,7 @@ def test_a_replica_that_died_before_it_was_made_takes_the_topic_back() -> None:
     assert made(cluster, 3).replication_factor == 3
 
 
-def test_a_broker_that_was_away_for_a_moment_finishes_its_replicas() -> None:
+def test_briefly_absent_broker_finishes_creating_its_replicas() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[3].hold_calls = True
     reply = send_create(cluster.controller, "t", 2, REQUEST_ID, 3)
@@ -232,7 +232,7 @@ def test_a_broker_that_was_away_for_a_moment_finishes_its_replicas() -> None:
     reply.result(m.CreateTopicResponse)
 
 
-def test_a_growth_waits_for_a_replica_whose_broker_died_and_ends_when_it_is_back() -> None:
+def test_add_partitions_waits_for_a_dead_broker_and_ends_when_it_returns() -> None:
     cluster = ClusterBench(4)
     made(cluster, 3, partitions=2)
     cluster.brokers[4].hold_calls = True
@@ -249,7 +249,7 @@ def test_a_growth_waits_for_a_replica_whose_broker_died_and_ends_when_it_is_back
     assert not any(row.creating for row in cluster.topic().partitions)
 
 
-def test_partitions_are_added_with_as_many_replicas_or_not_at_all() -> None:
+def test_partitions_are_added_with_the_same_replication_factor_or_not_at_all() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3, partitions=2)
     grow(cluster, 4)
@@ -261,7 +261,7 @@ def test_partitions_are_added_with_as_many_replicas_or_not_at_all() -> None:
     assert len(cluster.topic().partitions) == 4
 
 
-def test_a_create_asked_for_again_is_not_held_against_who_is_there_now() -> None:
+def test_retried_create_is_not_checked_against_the_current_brokers() -> None:
     cluster = ClusterBench(3)
     first = send_create(cluster.controller, "t", 1, REQUEST_ID, 3)
     cluster.settle()
@@ -276,7 +276,7 @@ def test_a_create_asked_for_again_is_not_held_against_who_is_there_now() -> None
 
 
 @pytest.mark.parametrize("config", [{"flush_policy": "os"}, {"storage": "memory"}])
-def test_weak_settings_go_with_one_replica(config: dict[str, str]) -> None:
+def test_weak_durability_settings_require_one_replica(config: dict[str, str]) -> None:
     cluster = ClusterBench(3)
     for factor in (2, 3):
         reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, _settings_body(factor, **config))
@@ -289,7 +289,7 @@ def test_weak_settings_go_with_one_replica(config: dict[str, str]) -> None:
     assert len(answer.warnings) == 1
 
 
-def test_a_policy_is_not_weakened_under_several_replicas() -> None:
+def test_flush_policy_cannot_be_weakened_with_several_replicas() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3)
     body = m.AlterTopicRequest("t", {"flush.policy": "interval"}, 1000)
@@ -298,7 +298,9 @@ def test_a_policy_is_not_weakened_under_several_replicas() -> None:
         reply.result(m.Done)
 
 
-def test_two_replicas_are_warned_of_wherever_one_looks(caplog: pytest.LogCaptureFixture) -> None:
+def test_warning_about_two_replicas_appears_in_every_response(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     cluster = ClusterBench(2)
     with caplog.at_level(logging.WARNING):
         answer = made(cluster, LEFT_OUT)
@@ -311,7 +313,7 @@ def test_two_replicas_are_warned_of_wherever_one_looks(caplog: pytest.LogCapture
     assert status.warnings == [told]
 
 
-def test_a_missing_broker_is_told_with_the_partitions_that_lack_it() -> None:
+def test_down_broker_is_reported_with_its_under_replicated_partitions() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3, partitions=4)
     cluster.kill(3)
@@ -324,7 +326,7 @@ def test_a_missing_broker_is_told_with_the_partitions_that_lack_it() -> None:
         assert row.conditions[row.replicas.index(3)] == "not there"
 
 
-def test_numbers_of_a_log_are_told_by_the_one_replica_that_leads_it() -> None:
+def test_only_the_leader_reports_offsets_and_sizes() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3, partitions=4)
     views = {number: bench.describe().partitions for number, bench in cluster.brokers.items()}
@@ -336,7 +338,7 @@ def test_numbers_of_a_log_are_told_by_the_one_replica_that_leads_it() -> None:
             assert rows[number].conditions.count("leading") == 1
 
 
-def test_every_replica_counts_against_the_cap() -> None:
+def test_every_replica_counts_against_max_partitions() -> None:
     cluster = ClusterBench(3, max_partitions=5)
     with pytest.raises(LimitExceeded, match="18 partitions, each replica counted, on 3 brokers"):
         made(cluster, 3, partitions=6)
@@ -345,7 +347,7 @@ def test_every_replica_counts_against_the_cap() -> None:
         grow(cluster, 6)
 
 
-def test_a_topic_is_deleted_at_every_replica_and_without_a_dead_one() -> None:
+def test_topic_is_deleted_on_all_live_replicas_despite_a_dead_one() -> None:
     cluster = ClusterBench(3)
     made(cluster, 3)
     cluster.kill(3)
@@ -358,7 +360,7 @@ def test_a_topic_is_deleted_at_every_replica_and_without_a_dead_one() -> None:
     assert cluster.shared.state.deleted == {}
 
 
-def test_a_plan_names_brokers_and_leaves_the_directories_alone() -> None:
+def test_plan_names_brokers_and_leaves_directories_unchanged() -> None:
     cluster = ClusterBench(4)
     create(cluster, partitions=4, factor=3)
     before = cluster.topic()

@@ -1,4 +1,4 @@
-"""What is announced of a partition, in each state it may be in."""
+"""The state that is gossiped for a replica in each phase of its life."""
 
 import msgspec
 import pytest
@@ -13,7 +13,7 @@ ROWS = (Assignment((7, 8), directories=("d7", "d8")), Assignment((8,)), Assignme
 TOPIC = TopicInfo("t", UUID, TopicState.ONLINE, {}, ROWS, 17)
 
 
-def test_a_share_is_of_one_broker() -> None:
+def test_local_topic_lists_only_this_brokers_partitions() -> None:
     share = TopicShare(TOPIC, 7, "d7")
     assert share.numbers() == [0, 2]
     slot = share.slot(0)
@@ -21,11 +21,11 @@ def test_a_share_is_of_one_broker() -> None:
     assert str(slot.identity.topic_partition) == "t-0"
 
 
-def test_an_assignment_without_directories_is_of_this_one_alone() -> None:
+def test_assignment_without_directories_defaults_to_the_local_directory() -> None:
     assert TopicShare(TOPIC, 7, "d7").slot(2).directories == ("d7",)
 
 
-def test_what_was_not_opened_is_down_and_what_is_made_is_ready() -> None:
+def test_unopened_replica_is_down_and_newly_created_replica_is_ready() -> None:
     share = TopicShare(TOPIC, 7, "d7")
     slot = share.slot(0)
     row = share.row(0, slot)
@@ -39,14 +39,14 @@ def test_what_was_not_opened_is_down_and_what_is_made_is_ready() -> None:
     ("life", "state"),
     [(TopicState.CREATING, HoldingState.FAILED), (TopicState.ONLINE, HoldingState.DOWN)],
 )
-def test_what_failed_is_failed_only_while_it_is_made(life: TopicState, state: HoldingState) -> None:
+def test_replica_is_failed_only_during_creation(life: TopicState, state: HoldingState) -> None:
     share = TopicShare(msgspec.structs.replace(TOPIC, state=life), 7, "d7")
     row = share.failed_row(0, Busy("no"))
     assert row.state is state
     assert row.error is not None
 
 
-def test_a_leader_says_its_term_and_a_follower_that_it_follows() -> None:
+def test_leader_reports_its_term_and_follower_reports_following() -> None:
     cluster = Replicated()
     rows = {}
     for number, bench in cluster.brokers.items():

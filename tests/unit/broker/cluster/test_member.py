@@ -1,4 +1,4 @@
-"""Following the registry: once for many changes, and links that outlive sessions."""
+"""Registry changes are applied in bursts, and connections outlive ZooKeeper sessions."""
 
 from ringlog.client.protocol import messages as m
 from ringlog.storage.errors import LogDirFailed
@@ -6,7 +6,7 @@ from tests.unit.broker.cluster.test_controller import create
 from tests.unit.broker.cluster_bench import ClusterBench
 
 
-def test_many_changes_are_followed_once() -> None:
+def test_burst_of_changes_is_applied_once() -> None:
     cluster = ClusterBench(2)
     bench = cluster.brokers[2]
     for _ in range(5):
@@ -14,24 +14,24 @@ def test_many_changes_are_followed_once() -> None:
     assert len(bench.calls) == 1
 
 
-def test_a_broker_whose_session_expired_is_talked_to_while_it_holds_something() -> None:
+def test_broker_with_an_expired_session_stays_a_peer_while_it_has_replicas() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=6)
-    cluster.expire(3)  # it lives on
+    cluster.expire(3)  # the process keeps running
     cluster.advance(1000)
     mesh = cluster.brokers[1].core.cluster.mesh
     assert mesh.is_connected(3)
     assert 3 in cluster.links[1].dialled
 
 
-def test_a_broker_that_left_with_nothing_is_forgotten() -> None:
+def test_departed_broker_without_replicas_is_forgotten() -> None:
     cluster = ClusterBench(3)
     cluster.kill(3)
     cluster.settle()
     assert 3 not in cluster.links[1].dialled
 
 
-def test_the_version_is_told_after_the_directories_were_looked_at() -> None:
+def test_version_is_gossiped_after_it_is_applied_to_local_replicas() -> None:
     cluster = ClusterBench(2)
     mesh = cluster.brokers[1].core.cluster.mesh
     before = mesh.version_seen(2)
@@ -46,7 +46,7 @@ def test_the_version_is_told_after_the_directories_were_looked_at() -> None:
     assert mesh.rows_of(cluster.topic().topic_uuid)
 
 
-def test_a_registry_that_cannot_be_kept_on_disk_stops_the_broker() -> None:
+def test_failure_to_cache_the_registry_stops_the_broker() -> None:
     cluster = ClusterBench(2)
     registry = cluster.registries[2]
     registry.broken = LogDirFailed("no more")
@@ -55,7 +55,7 @@ def test_a_registry_that_cannot_be_kept_on_disk_stops_the_broker() -> None:
     assert cluster.brokers[2].failure is registry.broken
 
 
-def test_after_a_stop_nothing_is_followed() -> None:
+def test_changes_are_ignored_after_stop() -> None:
     cluster = ClusterBench(2)
     stopped: list[bool] = []
     bench = cluster.brokers[2]
@@ -68,11 +68,11 @@ def test_after_a_stop_nothing_is_followed() -> None:
     assert set(bench.disk.directory().names()) == create_directories
 
 
-def test_a_leader_that_lost_its_session_alone_is_told_with_its_address() -> None:
+def test_leader_that_lost_only_its_session_is_listed_with_its_address() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=6)
     lost = next(broker for broker in (2, 3) if broker in _leaders(cluster))
-    cluster.expire(lost)  # it lives on
+    cluster.expire(lost)  # the process keeps running
     cluster.advance(1000)
     asked = cluster.brokers[1]
     found = asked.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)

@@ -1,4 +1,4 @@
-"""Plans carried out: what the registry says before, meanwhile and after, whoever is controller."""
+"""The registry state before, during and after a plan, including controller changes."""
 
 from typing import Any
 from unittest import mock
@@ -33,7 +33,7 @@ def cluster() -> Replicated:
     return four()
 
 
-def test_a_replaced_broker_goes_when_the_new_one_has_everything(cluster: Replicated) -> None:
+def test_replaced_broker_leaves_once_the_new_one_has_caught_up(cluster: Replicated) -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.until(lambda: state(cluster, plan_id) == "done")
@@ -45,7 +45,7 @@ def test_a_replaced_broker_goes_when_the_new_one_has_everything(cluster: Replica
     assert cluster.produce(b"c") == [2]
 
 
-def test_the_assignment_follows_what_is_committed(cluster: Replicated) -> None:
+def test_assignment_follows_the_committed_membership(cluster: Replicated) -> None:
     cluster.bench(4).hold_flushes = True
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
@@ -58,7 +58,7 @@ def test_the_assignment_follows_what_is_committed(cluster: Replicated) -> None:
 
 
 @pytest.mark.parametrize("after_ms", range(0, 1_500, 150))
-def test_the_next_controller_goes_on(cluster: Replicated, after_ms: int) -> None:
+def test_next_controller_continues_the_plan(cluster: Replicated, after_ms: int) -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.advance(after_ms)
@@ -77,12 +77,12 @@ def test_one_plan_runs_at_a_time(cluster: Replicated) -> None:
         reply.result(c.PlanDescription)
 
 
-def test_a_plan_that_goes_back_may_do_so_faster_and_its_hint_says_how(cluster: Replicated) -> None:
+def test_rollback_can_be_sped_up_as_the_hint_says(cluster: Replicated) -> None:
     cluster.bench(4).hold_flushes = True
     first, second = plan(cluster, "replace", 2, by=4), plan(cluster, "replace", 3, by=4)
     apply(cluster, first)
     cluster.advance(1_000)
-    cluster.bench(1).hold_flushes = True  # nor can it leave
+    cluster.bench(1).hold_flushes = True  # also blocks its removal
     assert cancel(cluster, first) == "cancelling"
     reply = send_apply(cluster, second)
     cluster.settle()
@@ -96,7 +96,7 @@ def test_a_plan_that_goes_back_may_do_so_faster_and_its_hint_says_how(cluster: R
     cluster.until(lambda: state(cluster, first) == "cancelled")
 
 
-def test_a_plan_that_does_not_fit_any_more_is_refused(cluster: Replicated) -> None:
+def test_stale_plan_is_rejected(cluster: Replicated) -> None:
     first, second = plan(cluster, "replace", 2, by=4), plan(cluster, "replace", 2, by=4)
     apply(cluster, first)
     cluster.until(lambda: state(cluster, first) == "done")
@@ -107,7 +107,7 @@ def test_a_plan_that_does_not_fit_any_more_is_refused(cluster: Replicated) -> No
             reply.result(c.PlanDescription)
 
 
-def test_nothing_goes_to_a_broker_that_is_away(cluster: Replicated) -> None:
+def test_plan_with_a_down_target_is_rejected(cluster: Replicated) -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     cluster.kill(4)
     reply = send_apply(cluster, plan_id)
@@ -120,7 +120,9 @@ def test_nothing_goes_to_a_broker_that_is_away(cluster: Replicated) -> None:
     ("config", "why"),
     [({"storage": "memory"}, "storage=memory"), ({"flush.policy": "os"}, "flush.policy=os")],
 )
-def test_what_may_lose_acknowledged_records_is_not_moved(config: dict[str, Any], why: str) -> None:
+def test_topic_that_can_lose_acknowledged_records_is_not_moved(
+    config: dict[str, Any], why: str
+) -> None:
     cluster = Replicated(2, spare=1)
     body = m.CreateTopicRequest("weak", 6, 1, config, b"", 10_000)
     reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
@@ -132,14 +134,14 @@ def test_what_may_lose_acknowledged_records_is_not_moved(config: dict[str, Any],
         reply.result(c.PlanDescription)
 
 
-def test_a_topic_that_has_become_weak_meanwhile_waits_until_it_is_not() -> None:
+def test_topic_weakened_during_a_plan_waits_until_it_is_durable_again() -> None:
     cluster = Replicated(1, spare=1, moves_at_once=1)
     make = m.CreateTopicRequest("weak", 6, 1, {}, b"", 10_000)
     made = cluster.controller.send(m.ApiKey.CREATE_TOPIC, make)
     cluster.settle()
     made.result(m.CreateTopicResponse)
     plan_id = plan(cluster, "decommission", 1)
-    cluster.bench(2).hold_flushes = True  # the first partition, another topic's, gets no further
+    cluster.bench(2).hold_flushes = True  # stalls the first move, which is of another topic
     apply(cluster, plan_id)
     cluster.advance(1_000)
 
@@ -163,7 +165,7 @@ def test_a_topic_that_has_become_weak_meanwhile_waits_until_it_is_not() -> None:
     cluster.until(lambda: is_done(cluster, plan_id))
 
 
-def test_a_broker_that_stands_alone_does_not_ask_for_plans_again_and_again() -> None:
+def test_standalone_broker_does_not_keep_polling_for_plans() -> None:
     bench = Bench(disk_check_interval_ms=600_000)
     bench.advance(10_000)
     due_ms = bench.timers.next_deadline_ms()
@@ -171,7 +173,7 @@ def test_a_broker_that_stands_alone_does_not_ask_for_plans_again_and_again() -> 
     assert due_ms > bench.clock_ms + RETRY_MS
 
 
-def test_the_topic_of_groups_gains_replicas_when_brokers_join() -> None:
+def test_groups_topic_gains_replicas_when_brokers_join() -> None:
     cluster = Replicated(1, spare=2)
     rows = (Assignment((1,), directories=directories(cluster, 1)),)
     topic = TopicInfo("__groups", bytes(16), TopicState.CREATING, {}, rows, 1)
@@ -186,7 +188,7 @@ def test_the_topic_of_groups_gains_replicas_when_brokers_join() -> None:
 
 
 @pytest.mark.parametrize("step", ["reassign", "update_plan"])
-def test_a_plan_goes_on_once_the_registry_is_back(cluster: Replicated, step: str) -> None:
+def test_plan_continues_when_the_registry_returns(cluster: Replicated, step: str) -> None:
     cluster.bench(4).hold_flushes = True
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)

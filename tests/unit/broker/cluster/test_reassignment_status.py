@@ -1,4 +1,4 @@
-"""Moves that cannot go on say why, and what helps: in the list of plans, and to the next plan."""
+"""A stuck move reports its cause and a remedy, in the plan list and when it blocks a plan."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.unit.broker.replicated import Replicated
 
 
 def obstacles(cluster: Replicated, besides: int = 0) -> set[str]:
-    """What each broker `besides` one says of the one move that is under way."""
+    """Return the obstacle of the only active move according to each broker except `besides`."""
     body = c.ListPlansRequest(1000)
     found = set()
     for bench in (bench for number, bench in cluster.brokers.items() if number != besides):
@@ -23,7 +23,7 @@ def obstacles(cluster: Replicated, besides: int = 0) -> set[str]:
     return found
 
 
-def test_a_move_that_comes_no_nearer_to_its_end_is_told_of_until_it_does() -> None:
+def test_stalled_move_is_reported_until_it_progresses() -> None:
     cluster = four()
     cluster.bench(4).hold_flushes = True
     made = plan(cluster, "replace", 3, by=4)
@@ -44,8 +44,8 @@ def test_a_move_that_comes_no_nearer_to_its_end_is_told_of_until_it_does() -> No
     assert obstacles(cluster) == {""}, "another move has its own minute"
 
 
-def test_a_leader_that_cannot_read_what_it_copies_is_named_with_what_it_lost() -> None:
-    """Neither producers nor the speed are at fault; and with what is lost the obstacle goes."""
+def test_leader_that_cannot_read_the_data_to_copy_is_reported_with_its_damage() -> None:
+    """Producers and the copy rate are not blamed, and deleting the lost records clears it."""
     brokers = Brokers(spare=1)
     for number in (1, 2, 3):
         brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
@@ -66,7 +66,7 @@ def test_a_leader_that_cannot_read_what_it_copies_is_named_with_what_it_lost() -
     assert describe(brokers.bench(1)).warnings == []
 
 
-def test_with_the_registry_away_every_broker_tells_what_moves() -> None:
+def test_every_broker_reports_moves_without_the_registry() -> None:
     cluster = four()
     cluster.bench(4).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 3, by=4))
@@ -85,7 +85,7 @@ def test_with_the_registry_away_every_broker_tells_what_moves() -> None:
 
 
 def refusal(cluster: Replicated, plan_id: str) -> InvalidRequest:
-    """Why a plan is not begun."""
+    """Return the reason why a plan cannot start."""
     reply = send_apply(cluster, plan_id)
     cluster.settle()
     with pytest.raises(InvalidRequest) as caught:
@@ -93,7 +93,7 @@ def refusal(cluster: Replicated, plan_id: str) -> InvalidRequest:
     return caught.value
 
 
-def test_a_partition_that_nobody_leads_names_who_has_to_start_or_the_recovery() -> None:
+def test_leaderless_move_suggests_starting_brokers_or_a_recovery() -> None:
     cluster = Replicated(2, spare=2)
     cluster.produce(b"a")
     gone = cluster.leader
@@ -116,7 +116,7 @@ def test_a_partition_that_nobody_leads_names_who_has_to_start_or_the_recovery() 
     cluster.until(lambda: state(cluster, stuck) == "cancelled")
 
 
-def test_the_only_replica_is_started_or_its_topic_deleted() -> None:
+def test_move_of_a_down_sole_replica_suggests_starting_it_or_deleting_the_topic() -> None:
     cluster = Replicated(1, spare=1)
     cluster.kill(1)
     cluster.advance(10_000)
@@ -128,7 +128,9 @@ def test_the_only_replica_is_started_or_its_topic_deleted() -> None:
 
 
 @pytest.mark.parametrize("is_dead", [True, False])
-def test_whom_the_leader_cannot_reach_is_named_by_all_who_hear_it(*, is_dead: bool) -> None:
+def test_brokers_unreachable_from_the_leader_are_reported_by_all_its_peers(
+    *, is_dead: bool
+) -> None:
     cluster = four()
     first, second = plan(cluster, "replace", 3, by=4), plan(cluster, "replace", 2, by=4)
     cluster.bench(4).hold_flushes = True
@@ -152,7 +154,7 @@ def test_whom_the_leader_cannot_reach_is_named_by_all_who_hear_it(*, is_dead: bo
     cluster.until(lambda: state(cluster, first) == "cancelled")
 
 
-def test_one_of_two_that_stays_is_needed_too() -> None:
+def test_remaining_replica_of_two_is_also_needed() -> None:
     cluster = Replicated(2, spare=1)
     cluster.produce(b"a")
     leader = cluster.leader
@@ -164,7 +166,7 @@ def test_one_of_two_that_stays_is_needed_too() -> None:
     assert f"cannot reach broker {3 - leader};" in why
 
 
-def test_a_new_replica_without_space_is_told_of_with_what_helps() -> None:
+def test_full_target_broker_is_reported_with_a_remedy() -> None:
     cluster = four()
     first = plan(cluster, "replace", 3, by=4)
     cluster.bench(4).hold_flushes = True
@@ -176,7 +178,7 @@ def test_a_new_replica_without_space_is_told_of_with_what_helps() -> None:
     assert "free some space there" in why
 
 
-def test_a_new_replica_that_cannot_be_made_says_why() -> None:
+def test_new_replica_that_cannot_be_created_reports_why() -> None:
     cluster = four()
     first = plan(cluster, "replace", 3, by=4)
     cluster.bench(4).disk.capacity_bytes = 3_000

@@ -1,4 +1,4 @@
-"""Room for replicas: who gets too much, and which moves may begin."""
+"""Disk space checks for moves, and which moves may start."""
 
 from collections.abc import Mapping
 
@@ -21,7 +21,7 @@ class Space:
 
 
 def room_of(room: Mapping[int, int], partitions: int = 9) -> MoveRoom:
-    """Partitions of 1 MiB each, led by broker 1."""
+    """Return a space checker for partitions of 1 MiB each, led by broker 1."""
     rows = Holdings()
     for number in range(partitions):
         rows.put(1, Holding(TOPIC, number, HoldingState.LEADING, 5, size_bytes=SIZE_BYTES))
@@ -37,20 +37,20 @@ def moves(moving: list[Move], waiting: list[Move]) -> dict[MoveState, list[Move]
     return {MoveState.MOVING: moving, MoveState.WAITING: waiting}
 
 
-def test_all_that_one_broker_gets_is_summed_and_what_it_has_is_not() -> None:
+def test_incoming_replicas_are_summed_and_existing_ones_are_not() -> None:
     plan = [move(0, (1, 3)), move(1, (3, 2)), move(2, (2, 1)), move(3, (1, 4))]
     assert room_of({1: 0, 2: 0, 3: 2 * NEEDED_BYTES, 4: NEEDED_BYTES}).shortage(plan) is None
     found = room_of({3: 2 * NEEDED_BYTES - 1, 4: NEEDED_BYTES}).shortage(plan)
     assert found == Shortage(3, 2 * NEEDED_BYTES, 2 * NEEDED_BYTES - 1)
 
 
-def test_an_empty_partition_takes_some_room_and_who_says_nothing_has_some() -> None:
+def test_empty_partition_needs_space_and_a_broker_without_a_report_has_enough() -> None:
     plan = [move(77, (1, 3))]
     assert room_of({3: 0}).shortage(plan) == Shortage(3, NEW_PARTITION_BYTES, 0)
     assert room_of({}).shortage(plan) is None
 
 
-def test_moves_begin_in_their_order_as_long_as_there_is_room_beside_those_under_way() -> None:
+def test_moves_start_in_order_while_there_is_space_next_to_active_ones() -> None:
     waiting = [move(1, (1, 3)), move(2, (1, 3)), move(3, (1, 4))]
     room = room_of({3: 2 * NEEDED_BYTES})
     assert room.next_moves(moves([], waiting), 2) == (waiting[:2], None)
@@ -59,6 +59,6 @@ def test_moves_begin_in_their_order_as_long_as_there_is_room_beside_those_under_
     assert shortage == Shortage(3, 3 * NEEDED_BYTES, 2 * NEEDED_BYTES)
 
 
-def test_a_move_that_waits_for_its_turn_has_no_shortage() -> None:
+def test_concurrency_limit_is_not_a_shortage() -> None:
     room = room_of({3: 0})
     assert room.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), 1) == ([], None)

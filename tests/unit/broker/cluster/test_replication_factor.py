@@ -1,4 +1,4 @@
-"""How many replicas a topic gets, over every number asked for and every number of brokers."""
+"""The replication factor for each combination of requested factor and broker count."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def topic(*replicas: int, **config: str) -> TopicInfo:
 
 
 @pytest.mark.parametrize(("brokers", "factor"), [(0, 1), (1, 1), (2, 2), (3, 3), (4, 3), (100, 3)])
-def test_left_out_it_is_three_or_all_brokers_where_fewer(brokers: int, factor: int) -> None:
+def test_default_is_three_or_the_broker_count_if_lower(brokers: int, factor: int) -> None:
     assert choose(LEFT_OUT, brokers, is_weak=False) == factor
     assert choose(LEFT_OUT, brokers, is_weak=True) == 1
 
@@ -36,7 +36,7 @@ def test_left_out_it_is_three_or_all_brokers_where_fewer(brokers: int, factor: i
     ("brokers", "away", "factor"),
     [(3, {7}, 3), (3, {7, 8}, 3), (5, {7}, 3), (2, set(), 2), (1, set(), 1), (0, set(), 1)],
 )
-def test_left_out_brokers_that_are_away_change_nothing_where_enough_are_there(
+def test_default_ignores_down_brokers_if_enough_are_up(
     brokers: int, away: set[int], factor: int
 ) -> None:
     assert choose(LEFT_OUT, brokers, is_weak=False, away=away) == factor
@@ -52,7 +52,7 @@ def test_left_out_brokers_that_are_away_change_nothing_where_enough_are_there(
         (1, set(range(2, 20)), "(away: 2, 3, 4, 5, 6, 7, 8, 9, 10, 11 and 8 more)"),
     ],
 )
-def test_left_out_while_too_few_are_there_it_is_refused_with_the_way_out(
+def test_default_is_rejected_with_a_hint_if_too_few_brokers_are_up(
     brokers: int, away: set[int], cause: str
 ) -> None:
     with pytest.raises(InvalidReplicationFactor) as caught:
@@ -66,7 +66,7 @@ def test_left_out_while_too_few_are_there_it_is_refused_with_the_way_out(
 
 @pytest.mark.parametrize("is_weak", [True, False])
 @pytest.mark.parametrize("asked", [1, 2, 3, 4, 5])
-def test_what_is_asked_for_is_what_it_is(asked: int, is_weak: bool) -> None:
+def test_explicit_factor_is_used_unchanged(asked: int, is_weak: bool) -> None:
     assert choose(asked, 5, is_weak=is_weak) == asked
 
 
@@ -84,7 +84,7 @@ def test_what_is_asked_for_is_what_it_is(asked: int, is_weak: bool) -> None:
         (9, 2, "has at most 8 replicas", "ask for 1 to 2"),
     ],
 )
-def test_a_refusal_names_what_was_asked_for_what_can_be_and_the_next_step(
+def test_error_names_the_request_the_valid_range_and_a_remedy(
     asked: int, brokers: int, text: str, hint: str
 ) -> None:
     for refuse in (lambda: check(asked, brokers), lambda: choose(asked, brokers, is_weak=True)):
@@ -94,7 +94,7 @@ def test_a_refusal_names_what_was_asked_for_what_can_be_and_the_next_step(
         assert hint in caught.value.hint
 
 
-def test_alone_there_is_one() -> None:
+def test_standalone_broker_allows_one_replica() -> None:
     for asked in (LEFT_OUT, 1):
         check_alone(asked, 7)
     for asked in (0, 2, 3, -2):
@@ -102,7 +102,7 @@ def test_alone_there_is_one() -> None:
             check_alone(asked, 7)
 
 
-def test_two_replicas_are_warned_of_and_no_other_number() -> None:
+def test_only_a_factor_of_two_gets_a_warning() -> None:
     for replicas in ((1,), (1, 2, 3), (1, 2, 3, 4)):
         assert fragility(topic(*replicas)) == ""
         assert warnings_of(topic(*replicas)) == ()
@@ -111,6 +111,6 @@ def test_two_replicas_are_warned_of_and_no_other_number() -> None:
     assert text.startswith("topic t: replication factor 2; with one of the two brokers lost")
 
 
-def test_a_weak_policy_is_warned_of_beside() -> None:
+def test_weak_flush_policy_adds_its_own_warning() -> None:
     (text,) = warnings_of(topic(1, flush_policy="os"))
     assert "flush.policy=os" in text

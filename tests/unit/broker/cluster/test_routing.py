@@ -1,4 +1,4 @@
-"""Where a partition is served, judged over what the registry and the brokers say."""
+"""Determining partition leaders from the registry and gossip."""
 
 from typing import NamedTuple
 
@@ -29,7 +29,7 @@ UUID = bytes(16)
 
 
 class Fixed(ModelRegistry):
-    """A registry that says what the test wants."""
+    """A fake registry whose state the test sets."""
 
     members = Membership(
         tuple(BrokerInfo(n, f"b{n}:5", directory_id=f"d{n}") for n in (1, 2, 3)),
@@ -42,7 +42,7 @@ class Fixed(ModelRegistry):
 
 
 class Announcements:
-    """Rows as a mesh would show them."""
+    """A fake of the gossiped replica states."""
 
     def __init__(self) -> None:
         self.rows: dict[int, dict[int, Holding]] = {}
@@ -63,7 +63,7 @@ class Announcements:
 
 
 class Replica(NamedTuple):
-    """The own replica, as far as routing asks."""
+    """A fake local replica, with only what routing needs."""
 
     known_leader: tuple[str | None, int]
 
@@ -99,14 +99,14 @@ class World:
         )
 
 
-def test_the_highest_epoch_leads() -> None:
+def test_highest_epoch_leads() -> None:
     world = World(2, 3)
     world.mesh.say(2, HoldingState.LEADING, 4)
     world.mesh.say(3, HoldingState.LEADING, 5)
     assert world.routing.leaders(world.topic)[0][:2] == (3, 5)
 
 
-def test_an_announcement_of_somebody_dead_is_not_believed() -> None:
+def test_leadership_claim_of_a_dead_broker_is_ignored() -> None:
     world = World(2, 3)
     world.mesh.say(2, HoldingState.LEADING, 4)
     world.mesh.say(3, HoldingState.LEADING, 5)
@@ -115,7 +115,7 @@ def test_an_announcement_of_somebody_dead_is_not_believed() -> None:
 
 
 @pytest.mark.parametrize(("registry_away", "leader"), [(False, 2), (True, -1)])
-def test_a_lost_link_alone_is_no_death_while_the_registry_answers(
+def test_disconnected_broker_is_alive_while_it_is_registered(
     registry_away: bool,
     leader: int,
 ) -> None:
@@ -127,12 +127,12 @@ def test_a_lost_link_alone_is_no_death_while_the_registry_answers(
     assert world.routing.leaders(world.topic)[0].broker_id == leader
 
 
-def test_the_only_replica_leads_before_its_word_has_come() -> None:
+def test_sole_replica_leads_before_its_gossip_arrives() -> None:
     world = World(2)
     assert world.routing.leaders(world.topic)[0] == (2, -1, None)
-    world.mesh.say(2, HoldingState.READY)  # made, and online since
+    world.mesh.say(2, HoldingState.READY)  # created, and the topic has since gone online
     assert world.routing.leaders(world.topic)[0].broker_id == 2
-    world.mesh.say(2, HoldingState.FOLLOWING)  # open, and about to lead
+    world.mesh.say(2, HoldingState.FOLLOWING)  # open and about to lead
     assert world.routing.leaders(world.topic)[0].broker_id == 2
     world.mesh.say(2, HoldingState.DOWN)
     assert world.routing.leaders(world.topic)[0].broker_id == -1
@@ -141,11 +141,11 @@ def test_the_only_replica_leads_before_its_word_has_come() -> None:
     world = World(2)
     world.lose(2)
     assert world.routing.leaders(world.topic)[0].broker_id == -1
-    world = World(2, 3)  # of two either may lead
+    world = World(2, 3)  # with two replicas, either may lead
     assert world.routing.leaders(world.topic)[0].broker_id == -1
 
 
-def test_without_a_leader_the_epoch_last_known_stays_and_the_holder_is_named() -> None:
+def test_leaderless_partition_keeps_the_last_epoch_and_names_its_replica() -> None:
     world = World(2)
     world.mesh.say(2, HoldingState.LEADING, 4)
     world.lose(2)
@@ -155,7 +155,7 @@ def test_without_a_leader_the_epoch_last_known_stays_and_the_holder_is_named() -
     assert "broker 2 (not there)" in row.error.cause
 
 
-def test_a_broker_that_says_why_it_does_not_serve_is_quoted() -> None:
+def test_error_of_a_failed_replica_is_quoted() -> None:
     world = World(2)
     world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
     error = world.routing.leaders(world.topic)[0].error
@@ -163,7 +163,7 @@ def test_a_broker_that_says_why_it_does_not_serve_is_quoted() -> None:
     assert error.cause == "bytes are lost"
 
 
-def test_with_several_replicas_each_ones_condition_is_told() -> None:
+def test_condition_of_each_replica_is_reported() -> None:
     world = World(ME, 2, 3)
     world.mesh.say(ME, HoldingState.FOLLOWING)
     world.mesh.say(2, HoldingState.LEADING, 4)
@@ -178,7 +178,7 @@ def test_with_several_replicas_each_ones_condition_is_told() -> None:
     assert world.leader.leader_epoch == 4
 
 
-def test_conditions_are_told_in_the_order_of_the_replicas() -> None:
+def test_conditions_are_in_replica_order() -> None:
     world = World(3, ME, 2)
     world.mesh.say(ME, HoldingState.FOLLOWING)
     world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost"))
@@ -186,7 +186,7 @@ def test_conditions_are_told_in_the_order_of_the_replicas() -> None:
     told = ("leading", "following", "does not serve: bytes are lost")
     assert world.routing.conditions(world.topic, 0, 3) == told
     world.mesh.say(2, HoldingState.READY)
-    # Of two that say that they lead, one has not heard better.
+    # Two brokers claim leadership, and one of them is out of date.
     told = ("following", "leading", "starting")
     assert world.routing.conditions(world.topic, 0, ME) == told
     world.lose(3, registered=True)
@@ -197,14 +197,14 @@ def test_conditions_are_told_in_the_order_of_the_replicas() -> None:
     assert world.routing.conditions(world.topic, 0, 3) == told, "nor is it said to lead"
 
 
-def test_a_broker_that_was_never_heard_is_named_with_its_address() -> None:
+def test_broker_that_never_gossiped_is_named_with_its_address() -> None:
     world = World(ME, 2)
     world.lose(2, registered=True)
     told = ("starting", "not heard of; registered at b2:5")
     assert world.routing.conditions(world.topic, 0, -1) == told
 
 
-def test_a_data_directory_that_came_later_is_said_not_to_vote() -> None:
+def test_new_data_directory_is_reported_as_non_voting() -> None:
     world = World(ME, 2, 3)
     for broker in (ME, 3):
         world.mesh.say(broker, HoldingState.FOLLOWING)
@@ -225,7 +225,7 @@ def test_a_data_directory_that_came_later_is_said_not_to_vote() -> None:
     assert world.routing.conditions(world.topic, 0, 2)[2] == "starting"
 
 
-def test_of_an_only_replica_and_an_older_assignment_votes_are_taken_for_granted() -> None:
+def test_vote_is_assumed_for_a_sole_replica_or_an_assignment_without_directories() -> None:
     for owners, directories in (((2,), ("other",)), ((2, 3), ())):
         world = World(*owners)
         row = Assignment(owners, directories=directories)
@@ -233,7 +233,7 @@ def test_of_an_only_replica_and_an_older_assignment_votes_are_taken_for_granted(
         assert world.routing.has_vote(topic, 0, 2)
 
 
-def test_the_error_of_one_replica_is_not_that_of_the_partition() -> None:
+def test_error_of_one_replica_is_not_the_partitions_error() -> None:
     world = World(2, 3)
     world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
     error = world.leader.error
@@ -246,17 +246,17 @@ def test_the_error_of_one_replica_is_not_that_of_the_partition() -> None:
 
 
 @pytest.mark.parametrize("directory", ["d3", "d2"])
-def test_what_the_own_replica_knows_counts_when_it_is_newer(directory: str) -> None:
+def test_local_replica_wins_when_its_epoch_is_newer(directory: str) -> None:
     world = World(ME, 2, 3)
     world.know(directory, 5)
-    assert world.leader == (int(directory[1]), 5, None)  # before any word has come
+    assert world.leader == (int(directory[1]), 5, None)  # before any gossip
     world.mesh.say(2, HoldingState.LEADING, 4)
     assert world.leader == (int(directory[1]), 5, None)
     world.mesh.say(2, HoldingState.LEADING, 6)
     assert world.leader == (2, 6, None)
 
 
-def test_a_newer_epoch_without_a_leader_makes_the_old_leader_none() -> None:
+def test_newer_epoch_without_a_leader_invalidates_the_old_leader() -> None:
     world = World(ME, 2, 3)
     world.mesh.say(2, HoldingState.LEADING, 4)
     world.know(None, 5)
@@ -267,26 +267,26 @@ def test_a_newer_epoch_without_a_leader_makes_the_old_leader_none() -> None:
 
 
 @pytest.mark.parametrize("directory", ["d2", "of nobody"])
-def test_a_known_leader_that_is_not_there_is_not_named(directory: str) -> None:
+def test_known_leader_that_is_down_is_not_named(directory: str) -> None:
     world = World(ME, 2, 3)
     world.know(directory, 5)
     world.lose(2)
     assert world.leader[:2] == (-1, 5)
 
 
-def test_a_known_leader_is_found_by_its_directory_wherever_it_is_listed() -> None:
+def test_known_leader_is_found_by_its_directory_uuid() -> None:
     world = World(ME, 2)
     world.know("d2", 5)
-    elsewhere = BrokerInfo(3, "b3:5", directory_id="d2")  # moved to another broker's number
+    elsewhere = BrokerInfo(3, "b3:5", directory_id="d2")  # the directory has a new broker id
     world.registry.members = msgspec.structs.replace(world.registry.members, brokers=(elsewhere,))
     assert world.leader.broker_id == 3
     world.registry.members = msgspec.structs.replace(world.registry.members, brokers=())
-    assert world.leader.broker_id == 2  # reached, not registered: as the assignment says
+    assert world.leader.broker_id == 2  # connected but unregistered: uses the assignment
     world.routing.acquaintances = {3: elsewhere}
     assert world.leader.broker_id == 3
 
 
-def test_another_broker_in_the_place_of_one_is_noticed() -> None:
+def test_replacement_of_a_broker_is_noticed() -> None:
     world = World(ME, 2, 3)
     world.know("d9", 5)
     second, third = (BrokerInfo(number, f"b{number}:5", directory_id="d9") for number in (2, 3))
@@ -301,7 +301,7 @@ def test_another_broker_in_the_place_of_one_is_noticed() -> None:
     assert found == [2, 3, 2, 3]
 
 
-def test_a_request_is_sent_to_the_leader() -> None:
+def test_request_is_redirected_to_the_leader() -> None:
     world = World(2)
     world.mesh.say(2, HoldingState.LEADING, 4)
     error = world.routing.elsewhere("t", UUID, 0)
@@ -309,7 +309,7 @@ def test_a_request_is_sent_to_the_leader() -> None:
     assert (error.broker_id, error.endpoint, error.leader_epoch) == (2, "b2:5", 4)
 
 
-def test_what_is_led_here_and_not_open_yet_is_busy() -> None:
+def test_locally_led_partition_that_is_not_open_yet_is_busy() -> None:
     world = World(ME)
     world.mesh.say(ME, HoldingState.LEADING, 1)
     assert isinstance(world.routing.elsewhere("t", UUID, 0), Busy)
@@ -325,7 +325,7 @@ def test_what_is_led_here_and_not_open_yet_is_busy() -> None:
         ("t", b"", 0, NotLeader),
     ],
 )
-def test_what_is_wrong_with_a_request_is_said(
+def test_invalid_topic_or_partition_gets_a_specific_error(
     name: str, uuid: bytes, partition: int, kind: type[Exception]
 ) -> None:
     assert type(World(2).routing.elsewhere(name, uuid, partition)) is kind
@@ -335,14 +335,14 @@ def test_what_is_wrong_with_a_request_is_said(
     ("state", "kind"),
     [(TopicState.CREATING, LeaderNotAvailable), (TopicState.DELETING, UnknownTopic)],
 )
-def test_a_topic_that_is_not_online_is_yet_to_come_or_unknown(
+def test_topic_that_is_not_online_is_pending_or_unknown(
     state: TopicState, kind: type[Exception]
 ) -> None:
     assert type(World(2, state=state).routing.elsewhere("t", UUID, 0)) is kind
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_topic_is_not_denied_while_the_registry_is_away(
+def test_topic_is_not_reported_unknown_while_the_registry_is_down(
     is_lost: bool,
 ) -> None:
     world = World(2)
@@ -350,10 +350,10 @@ def test_a_topic_is_not_denied_while_the_registry_is_away(
     error = world.routing.elsewhere("made since", b"", 0)
     assert isinstance(error, RegistryUnavailable)
     assert error.retriable
-    assert isinstance(world.routing.elsewhere("t", b"", 0), NotLeader)  # it knows this one
+    assert isinstance(world.routing.elsewhere("t", b"", 0), NotLeader)  # a cached topic
 
 
-def test_administration_is_the_controllers() -> None:
+def test_only_the_controller_accepts_admin_requests() -> None:
     world = World()
     error = world.routing.administration()
     assert isinstance(error, NotController)
@@ -367,7 +367,7 @@ def test_administration_is_the_controllers() -> None:
 
 
 @pytest.mark.parametrize(("is_lost", "kind"), [(False, RegistryUnavailable), (True, RegistryLost)])
-def test_without_a_registry_nobody_administers(
+def test_admin_requests_fail_without_the_registry(
     is_lost: bool,
     kind: type[Exception],
 ) -> None:

@@ -1,4 +1,4 @@
-"""One broker's share of the topics: opened, served, put aside, as the registry says."""
+"""One broker creates, opens, serves and removes replicas as the registry dictates."""
 
 import errno
 import logging
@@ -22,7 +22,7 @@ UUID = bytes(range(16))
 
 
 class Announced:
-    """What the broker says it holds."""
+    """Records the replica states that the broker gossips."""
 
     def __init__(self) -> None:
         self.rows: dict[tuple[bytes, int], Holding] = {}
@@ -38,7 +38,7 @@ class Announced:
 
 
 class Host:
-    """Hosting over the disk and shell of a bench whose own core holds nothing."""
+    """A topic lifecycle on the disk and runtime of a test broker that has no topics of its own."""
 
     def __init__(self, bench: Bench | None = None) -> None:
         self.bench = bench or Bench()
@@ -78,7 +78,7 @@ _versions = iter(range(1, 10**6))
 def topic(
     life: TopicState, *owners: int, uuid: bytes = UUID, growing: int = 0, **config: str
 ) -> TopicInfo:
-    """Topic `t` with one partition for each of `owners`; the last `growing` are being made."""
+    """Return topic `t` with one partition per owner. The last `growing` are being created."""
     rows = [Assignment((owner,)) for owner in owners]
     for number in range(len(rows) - growing, len(rows)):
         rows[number] = Assignment(rows[number].replicas, creating=True)
@@ -89,7 +89,7 @@ def topic(
 CREATING, ONLINE, DELETING = TopicState
 
 
-def test_only_own_partitions_are_made_and_served_once_online() -> None:
+def test_only_assigned_partitions_are_created_and_served_once_online() -> None:
     host = Host()
     host.start(topic(CREATING, ME, 8, ME))
     assert host.directories == {"t-0", "t-2"}
@@ -102,7 +102,7 @@ def test_only_own_partitions_are_made_and_served_once_online() -> None:
     assert host.announced.rows[UUID, 2].leader_epoch == 1
 
 
-def test_a_topic_of_others_leaves_no_trace() -> None:
+def test_topic_assigned_elsewhere_leaves_no_trace() -> None:
     host = Host()
     host.start(topic(ONLINE, 8, 9))
     assert host.directories == set()
@@ -111,7 +111,7 @@ def test_a_topic_of_others_leaves_no_trace() -> None:
     assert host.announced.rows == {}
 
 
-def test_a_directory_missing_of_an_online_topic_is_damage_never_made_anew() -> None:
+def test_missing_directory_of_an_online_topic_is_damage_and_is_not_recreated() -> None:
     host = Host()
     host.start(topic(ONLINE, ME))
     assert host.ended == [None]
@@ -120,7 +120,7 @@ def test_a_directory_missing_of_an_online_topic_is_damage_never_made_anew() -> N
     assert host.announced.rows[UUID, 0].error is not None
 
 
-def test_a_partition_that_cannot_be_made_is_announced_and_let_go_of() -> None:
+def test_failed_creation_is_announced_and_its_slot_released() -> None:
     host = Host()
     host.bench.disk.fail(Call.CREATE, name="t-1", code=errno.ENOSPC)
     host.start(topic(CREATING, ME, ME))
@@ -130,7 +130,7 @@ def test_a_partition_that_cannot_be_made_is_announced_and_let_go_of() -> None:
     assert host.directories == set()
 
 
-def test_growth_that_failed_is_tried_again_by_itself() -> None:
+def test_failed_partition_addition_is_retried_automatically() -> None:
     host = Host()
     host.start(topic(CREATING, ME))
     host.bench.disk.fail(Call.CREATE, name="t-1", code=errno.ENOSPC)
@@ -143,7 +143,7 @@ def test_growth_that_failed_is_tried_again_by_itself() -> None:
     assert host.bench.produce(batch(), partition=1) == [0]
 
 
-def test_deleting_puts_aside_and_says_so_until_the_registry_has_forgotten() -> None:
+def test_deleted_topic_is_announced_as_gone_until_the_registry_drops_it() -> None:
     host = Host()
     host.start(topic(CREATING, ME))
     host.follow(topic(ONLINE, ME))
@@ -156,7 +156,7 @@ def test_deleting_puts_aside_and_says_so_until_the_registry_has_forgotten() -> N
     assert host.announced.rows == {}
 
 
-def test_missing_from_the_registry_is_no_reason_to_remove_anything(
+def test_topic_missing_from_the_registry_is_not_removed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     host = Host()
@@ -170,10 +170,10 @@ def test_missing_from_the_registry_is_no_reason_to_remove_anything(
     assert "the registry does not list it" in caplog.text
     caplog.clear()
     host.follow(topic(ONLINE, 8, uuid=b"o" * 16))
-    assert caplog.text == ""  # once is enough
+    assert caplog.text == ""  # logged only once
 
 
-def test_a_topic_deleted_while_away_is_put_aside_before_its_name_is_used_again() -> None:
+def test_topic_deleted_during_downtime_is_removed_before_its_name_is_reused() -> None:
     first = Host()
     first.start(topic(CREATING, ME))
     first.follow(topic(ONLINE, ME))
@@ -189,11 +189,11 @@ def test_a_topic_deleted_while_away_is_put_aside_before_its_name_is_used_again()
     assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
     assert host.announced.states(new) == {0: HoldingState.READY}
     host.follow(topic(ONLINE, ME, uuid=new))
-    assert host.announced.states() == {}  # confirmed, and forgotten
+    assert host.announced.states() == {}  # the deletion was confirmed
     assert host.bench.fetch() == []
 
 
-def test_a_name_is_used_again_only_after_the_disk_is_done_with_the_old_topic() -> None:
+def test_name_is_reused_only_after_the_old_topics_io_has_finished() -> None:
     host = Host()
     host.start(topic(CREATING, ME))
     host.follow(topic(ONLINE, ME))
@@ -209,14 +209,14 @@ def test_a_name_is_used_again_only_after_the_disk_is_done_with_the_old_topic() -
     assert host.announced.states(new) == {0: HoldingState.READY}
 
 
-def test_two_deleted_topics_of_one_name_are_put_aside_one_after_the_other() -> None:
+def test_two_deleted_topics_with_one_name_are_removed_in_turn() -> None:
     host = Host()
     host.start(topic(CREATING, ME))
     host.follow(topic(ONLINE, ME))
     host.bench.hold_flushes = True
     host.bench.send_produce(batch(b"on its way"))
-    # The second was made and deleted before this broker could look: a directory half made could
-    # be either's.
+    # The second topic was created and deleted before this broker saw it, so a half-created
+    # directory could belong to either.
     new = b"n" * 16
     host.follow(deleted=(topic(DELETING, ME), topic(DELETING, ME, uuid=new)))
     assert host.announced.states(new) == {}
@@ -227,7 +227,7 @@ def test_two_deleted_topics_of_one_name_are_put_aside_one_after_the_other() -> N
     assert host.directories == set()
 
 
-def test_nothing_is_announced_of_a_partition_that_is_still_being_made() -> None:
+def test_nothing_is_announced_while_a_partition_is_being_created() -> None:
     host = Host()
     host.start()
     host.bench.hold_flushes = True
@@ -239,7 +239,7 @@ def test_nothing_is_announced_of_a_partition_that_is_still_being_made() -> None:
     assert host.announced.states() == {0: HoldingState.READY}
 
 
-def test_a_full_disk_keeps_the_topic_and_is_tried_again() -> None:
+def test_deletion_on_a_full_disk_keeps_the_topic_and_is_retried() -> None:
     host = Host()
     host.start(topic(CREATING, ME))
     host.follow(topic(ONLINE, ME))
@@ -250,7 +250,7 @@ def test_a_full_disk_keeps_the_topic_and_is_tried_again() -> None:
     assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
 
 
-def test_damage_met_while_serving_is_announced() -> None:
+def test_damage_found_while_serving_is_announced() -> None:
     host = Host()
     host.start(topic(CREATING, ME))
     host.follow(topic(ONLINE, ME))
@@ -259,7 +259,7 @@ def test_damage_met_while_serving_is_announced() -> None:
     assert host.announced.states() == {0: HoldingState.DOWN}
 
 
-def test_settings_are_put_in_force_and_noted(caplog: pytest.LogCaptureFixture) -> None:
+def test_changed_settings_are_applied_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "ringlog.broker.cluster.topic_lifecycle")
     host = Host()
     host.start(topic(CREATING, ME))
@@ -269,7 +269,7 @@ def test_settings_are_put_in_force_and_noted(caplog: pytest.LogCaptureFixture) -
     assert host.bench.partition().settings.values["retention.ms"] == "5000"
 
 
-def test_a_stop_lets_the_step_under_way_end_and_begins_no_other() -> None:
+def test_stop_finishes_the_running_step_and_starts_no_other() -> None:
     host = Host()
     host.start()
     host.bench.hold_flushes = True
@@ -285,7 +285,7 @@ def test_a_stop_lets_the_step_under_way_end_and_begins_no_other() -> None:
     assert host.directories == {"t-0"}
 
 
-def test_a_stop_amid_a_large_topic_makes_no_more_and_the_next_start_goes_on() -> None:
+def test_stop_interrupts_creating_a_large_topic_and_the_next_start_continues() -> None:
     partitions, begun = 50, 20
     bench = Bench()
     body = m.CreateTopicRequest("t", partitions, -1, {}, b"", 10_000)
@@ -298,7 +298,7 @@ def test_a_stop_amid_a_large_topic_makes_no_more_and_the_next_start_goes_on() ->
     assert [row.error for row in again.describe().partitions] == [None] * partitions
 
 
-def test_a_stop_amid_a_start_makes_and_opens_no_more() -> None:
+def test_stop_during_startup_creates_and_opens_no_more_partitions() -> None:
     partitions, some = 50, 20
     bench = Bench()
     body = m.CreateTopicRequest("t", partitions, -1, {}, b"", 10_000)
@@ -316,7 +316,7 @@ def test_a_stop_amid_a_start_makes_and_opens_no_more() -> None:
     assert [row.error for row in again.describe().partitions] == [None] * partitions
 
 
-def test_what_a_start_has_opened_when_it_is_stopped_is_closed_with_a_clean_mark() -> None:
+def test_partitions_opened_by_an_interrupted_startup_are_closed_cleanly() -> None:
     partitions = 9
     bench = Bench()
     bench.create("t", partitions)
@@ -331,7 +331,7 @@ def test_what_a_start_has_opened_when_it_is_stopped_is_closed_with_a_clean_mark(
 
 
 def unclean(bench: Bench, partitions: int) -> list[int]:
-    """Partitions of `t` without a clean mark."""
+    """Return the partitions of `t` that are not marked as cleanly closed."""
     shares = bench.core.cluster._hosting._shares.values()
     identities = [share.identity(number) for share in shares for number in range(partitions)]
     marks = [bench.marks.get(one.mark_key) for one in identities]
@@ -339,7 +339,7 @@ def unclean(bench: Bench, partitions: int) -> list[int]:
 
 
 def made(bench: Bench) -> list[str]:
-    """Partitions of `t` that are whole on disk."""
+    """Return the partitions of `t` that are complete on disk."""
     root = bench.disk.directory()
     return [
         name
@@ -348,7 +348,7 @@ def made(bench: Bench) -> list[str]:
     ]
 
 
-def test_errors_that_reach_users_are_those_of_the_disk() -> None:
+def test_clients_see_the_underlying_disk_errors() -> None:
     host = Host()
     host.bench.disk.fail(Call.CREATE, name="t-0", code=errno.ENOSPC)
     host.start(topic(CREATING, ME))
@@ -365,7 +365,7 @@ def with_setting(row: TopicInfo, setting: tuple[str, str]) -> TopicInfo:
 
 
 @pytest.mark.parametrize("setting", BAD)
-def test_settings_that_cannot_be_read_cost_their_topic_alone(setting: tuple[str, str]) -> None:
+def test_unparsable_settings_affect_only_their_topic(setting: tuple[str, str]) -> None:
     host = Host()
     host.start(with_setting(topic(ONLINE, ME), setting))
     assert host.ended == [None]
@@ -375,14 +375,14 @@ def test_settings_that_cannot_be_read_cost_their_topic_alone(setting: tuple[str,
     assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
 
 
-def test_a_topic_whose_settings_cannot_be_read_is_not_made() -> None:
+def test_topic_with_unparsable_settings_is_not_created() -> None:
     host = Host()
     host.start(topic(CREATING, ME, retention_ms="abc"))
     assert host.announced.states() == {0: HoldingState.FAILED}
     assert host.directories == set()
 
 
-def test_settings_that_cannot_be_read_leave_those_in_force(
+def test_unparsable_settings_keep_the_previous_ones(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     host = Host()
@@ -396,7 +396,7 @@ def test_settings_that_cannot_be_read_leave_those_in_force(
     assert host.bench.partition().settings.values["retention.ms"] == "7000"
 
 
-def test_settings_that_are_mended_open_the_topic() -> None:
+def test_corrected_settings_open_the_topic() -> None:
     first = Host()
     first.start(topic(CREATING, ME))
     first.follow(topic(ONLINE, ME))

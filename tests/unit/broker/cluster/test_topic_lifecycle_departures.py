@@ -1,4 +1,4 @@
-"""A partition that others hold now goes from here, but for what it promised."""
+"""A replica that moves to another broker is removed, except for its term and vote."""
 
 import logging
 from functools import partial
@@ -17,7 +17,7 @@ def cluster() -> Replicated:
     return four()
 
 
-def test_a_partition_that_left_comes_back(cluster: Replicated) -> None:
+def test_removed_replica_can_return(cluster: Replicated) -> None:
     for old, new in ((2, 4), (4, 2), (2, 4)):
         plan_id = plan(cluster, "replace", old, by=new)
         apply(cluster, plan_id)
@@ -27,8 +27,8 @@ def test_a_partition_that_left_comes_back(cluster: Replicated) -> None:
     assert cluster.part_of(4).high_watermark == 2
 
 
-def test_files_that_could_not_leave_go_with_their_topic(cluster: Replicated) -> None:
-    """They would be in the way of the next topic of that name."""
+def test_files_that_could_not_be_removed_are_deleted_with_their_topic(cluster: Replicated) -> None:
+    """Otherwise they would block the next topic with that name."""
     cluster.bench(2).disk.directory().subdirectory("t-0").unlink("raft-state")
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
@@ -39,7 +39,7 @@ def test_files_that_could_not_leave_go_with_their_topic(cluster: Replicated) -> 
     assert held_by(cluster) == []
 
 
-def test_files_that_found_no_room_to_leave_go_once_there_is_some(cluster: Replicated) -> None:
+def test_removal_on_a_full_disk_is_retried(cluster: Replicated) -> None:
     files = cluster.bench(2).core.partitions.files
     plan_id = plan(cluster, "replace", 2, by=4)
     with mock.patch.object(files, "leave", side_effect=DiskFull("no room")) as leave:
@@ -51,7 +51,7 @@ def test_files_that_found_no_room_to_leave_go_once_there_is_some(cluster: Replic
     assert held_by(cluster) == [1, 3, 4]
 
 
-def test_files_that_cannot_leave_are_named(
+def test_files_that_cannot_be_removed_are_logged(
     cluster: Replicated, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.bench(2).disk.directory().subdirectory("t-0").unlink("raft-state")
@@ -60,9 +60,7 @@ def test_files_that_cannot_leave_are_named(
     assert "raft-state" in caplog.text
 
 
-def test_the_log_tells_which_partitions_have_left(
-    cluster: Replicated, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_moved_partitions_are_logged(cluster: Replicated, caplog: pytest.LogCaptureFixture) -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     with caplog.at_level(logging.INFO, "ringlog.broker"):
         apply(cluster, plan_id)

@@ -14,7 +14,7 @@ def test_each_producer_gets_its_own_id() -> None:
     assert {answer.producer_epoch for answer in answers} == {0}
 
 
-def test_the_broker_tells_what_doctor_judges() -> None:
+def test_describe_broker_returns_the_facts_for_doctor() -> None:
     bench = Bench(disk_reserve_bytes=1000)
     bench.create(partitions=2, flush_policy="os")
     bench.produce(batch(b"value"))

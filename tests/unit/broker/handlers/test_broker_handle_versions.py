@@ -1,4 +1,4 @@
-"""The answer to the first request of a connection."""
+"""The Versions response."""
 
 import random
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ from ringlog.storage.types import BrokerId
 
 
 class Answer:
-    """Keeps the body that was sent."""
+    """A fake reply that records the response body."""
 
     def __init__(self) -> None:
         self.body: object = None
@@ -51,7 +51,7 @@ def context() -> Context:
     )
 
 
-def test_it_says_who_answers_and_lists_what_is_served_by_key() -> None:
+def test_versions_identifies_the_broker_and_lists_its_apis_by_key() -> None:
     served = {ApiKey.PRODUCE, ApiKey.VERSIONS, ApiKey.METADATA}
     answer = Answer()
     handler = versions_handler(context(), served)

@@ -1,4 +1,4 @@
-"""Producer ids: unique within an allocator, 63 bits, new random bits when the counter ends."""
+"""Producer ids are unique, fit in 63 bits and survive counter overflow."""
 
 import random
 
@@ -17,7 +17,7 @@ def test_two_starts_draw_different_random_bits() -> None:
     assert first.allocate() >> COUNTER_BITS != second.allocate() >> COUNTER_BITS
 
 
-def test_a_used_up_counter_draws_new_random_bits() -> None:
+def test_exhausted_counter_draws_new_random_bits() -> None:
     ids = ProducerIds(random.Random(1))
     before = ids.allocate()
     ids._counter = (1 << COUNTER_BITS) - 1
@@ -28,5 +28,5 @@ def test_a_used_up_counter_draws_new_random_bits() -> None:
     assert after & ((1 << COUNTER_BITS) - 1) == 0
 
 
-def test_the_two_parts_fill_63_bits() -> None:
+def test_random_bits_and_counter_fill_63_bits() -> None:
     assert RANDOM_BITS + COUNTER_BITS == 63

@@ -1,4 +1,4 @@
-"""The cluster as one broker sees it; plans; a registry put right."""
+"""DescribeCluster and Republish."""
 
 import errno
 import logging
@@ -23,7 +23,7 @@ def describe(bench: Bench) -> c.DescribeClusterResponse:
     return bench.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
 
 
-def test_a_broker_alone_is_a_cluster_of_one() -> None:
+def test_standalone_broker_is_a_cluster_of_one() -> None:
     bench = Bench()
     bench.create(partitions=3)
     found = describe(bench)
@@ -34,7 +34,7 @@ def test_a_broker_alone_is_a_cluster_of_one() -> None:
     assert found.troubles == []
 
 
-def test_every_broker_tells_the_same_of_a_healthy_cluster() -> None:
+def test_all_brokers_describe_a_healthy_cluster_alike() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=6)
     views = [describe(bench) for bench in cluster.brokers.values()]
@@ -46,7 +46,7 @@ def test_every_broker_tells_the_same_of_a_healthy_cluster() -> None:
         assert all(row.registered and row.connected for row in view.brokers)
 
 
-def test_a_dead_broker_is_still_listed_with_what_it_holds() -> None:
+def test_dead_broker_is_still_listed_with_its_replicas() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=6)
     held = sum(row.replicas == (3,) for row in cluster.topic().partitions)
@@ -55,13 +55,13 @@ def test_a_dead_broker_is_still_listed_with_what_it_holds() -> None:
     found = describe(cluster.controller)
     row = found.brokers[-1]
     assert (row.broker_id, row.registered, row.connected) == (3, False, False)
-    assert row.endpoint == "b3:5555"  # where it was
+    assert row.endpoint == "b3:5555"  # its last address
     assert (row.replicas, row.leading) == (held, 0)
     assert len(found.troubles) == held
     assert "broker 3 (not there)" in found.troubles[0].trouble
 
 
-def test_what_is_being_made_or_deleted_is_told() -> None:
+def test_topics_being_created_or_deleted_are_reported() -> None:
     cluster = ClusterBench(2)
     cluster.brokers[2].hold_flushes = True
     body = m.CreateTopicRequest("slow", 4, 1, {}, b"", 60_000)
@@ -70,7 +70,7 @@ def test_what_is_being_made_or_deleted_is_told() -> None:
     assert describe(cluster.controller).troubles == [c.TopicTrouble("slow", -1, "is creating")]
 
 
-def test_with_the_registry_away_it_is_answered_and_says_so() -> None:
+def test_describe_works_without_the_registry_and_says_so() -> None:
     cluster = ClusterBench(2)
     create(cluster)
     cluster.registries[2].away = True
@@ -83,7 +83,7 @@ def test_with_the_registry_away_it_is_answered_and_says_so() -> None:
     assert found.topics == 1
 
 
-def test_weak_topics_are_warned_of() -> None:
+def test_weak_durability_settings_get_a_warning() -> None:
     cluster = ClusterBench(2)
     body = m.CreateTopicRequest("weak", 1, -1, {"flush.policy": "os"}, b"", 60_000)
     cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
@@ -92,7 +92,7 @@ def test_weak_topics_are_warned_of() -> None:
     assert "topic weak" in warning
 
 
-def test_brokers_without_space_are_warned_of_wherever_one_asks() -> None:
+def test_every_broker_warns_about_full_brokers() -> None:
     cluster = ClusterBench(3)
     create(cluster, factor=3)
     cluster.brokers[2].core._space.reserve_bytes = 1 << 60
@@ -108,10 +108,10 @@ def test_brokers_without_space_are_warned_of_wherever_one_asks() -> None:
     assert not any("space" in warning for warning in describe(cluster.brokers[1]).warnings)
 
 
-def test_a_partition_is_in_trouble_when_no_majority_has_space(
+def test_partition_is_a_problem_when_no_majority_has_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ReplicaCare, "make_way", lambda _: None)  # as in the moment before
+    monkeypatch.setattr(ReplicaCare, "make_way", lambda _: None)  # hold off the transfer
     cluster = ClusterBench(3)
     create(cluster, partitions=1, factor=3)
     in_memory = m.CreateTopicRequest("memory", 6, 1, {"storage": "memory"}, b"", 60_000)
@@ -128,7 +128,7 @@ def test_a_partition_is_in_trouble_when_no_majority_has_space(
     assert [describe(bench).troubles for bench in cluster.brokers.values()] == [wanted] * 3
 
 
-def test_a_broker_alone_without_space_is_in_trouble_and_names_no_others() -> None:
+def test_full_standalone_broker_is_a_problem_and_mentions_no_other_brokers() -> None:
     bench = Bench()
     bench.create()
     bench.core._space.reserve_bytes = 1 << 60
@@ -139,7 +139,7 @@ def test_a_broker_alone_without_space_is_in_trouble_and_names_no_others() -> Non
     assert "goes on" not in warning
 
 
-def test_replicas_that_stay_out_are_warned_of_with_the_next_step() -> None:
+def test_replicas_that_need_an_operator_get_a_warning_with_a_hint() -> None:
     cluster = Replicated()
     body = m.CreateTopicRequest("u", 2, 3, {}, b"", 60_000)
     cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
@@ -162,7 +162,7 @@ def test_replicas_that_stay_out_are_warned_of_with_the_next_step() -> None:
     assert not any("is out of" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
-def test_replicas_that_come_back_by_themselves_are_not_warned_of() -> None:
+def test_replicas_that_recover_automatically_get_no_warning() -> None:
     cluster = Replicated()
     cluster.kill(3)
     cluster._disks[3].fail(Call.WRITE, name="t-0/raft-log.new", code=errno.ENOSPC)
@@ -172,7 +172,7 @@ def test_replicas_that_come_back_by_themselves_are_not_warned_of() -> None:
     assert not any("is out of" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
-def test_a_broker_with_a_new_disk_is_warned_of_wherever_one_asks(
+def test_every_broker_warns_about_a_broker_with_a_new_disk(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cluster = Replicated()
@@ -199,7 +199,7 @@ def test_a_broker_with_a_new_disk_is_warned_of_wherever_one_asks(
     assert not any("a vote" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
-def test_of_five_replicas_one_without_a_vote_leaves_room_for_a_loss() -> None:
+def test_five_replicas_with_one_non_voter_still_tolerate_a_failure() -> None:
     cluster = Replicated(5)
     cluster.kill(3)
     cluster.wipe(3)
@@ -214,7 +214,7 @@ def test_of_five_replicas_one_without_a_vote_leaves_room_for_a_loss() -> None:
     assert describe(cluster.bench(1)).warnings == []
 
 
-def test_a_leader_without_a_link_is_a_trouble_though_the_registry_lists_it() -> None:
+def test_disconnected_leader_is_a_problem_even_if_registered() -> None:
     cluster = Replicated()
     cluster.part(1, 2)
     cluster.settle()
@@ -229,12 +229,12 @@ def test_a_leader_without_a_link_is_a_trouble_though_the_registry_lists_it() -> 
     assert describe(cluster.bench(2)).troubles == [c.TopicTrouble("t", 0, told)], "it is dead"
 
 
-def test_a_broker_alone_has_no_plans() -> None:
+def test_standalone_broker_has_no_plans() -> None:
     with pytest.raises(NeedsCluster):
         Bench().ask(m.ApiKey.LIST_PLANS, c.ListPlansRequest(1000), c.ListPlansResponse)
 
 
-def test_a_registry_that_does_not_answer_in_time_leaves_the_outcome_open() -> None:
+def test_registry_timeout_has_an_unknown_outcome() -> None:
     cluster = ClusterBench(2)
     bench = cluster.brokers[1]
     bench.hold_calls = True
@@ -243,16 +243,16 @@ def test_a_registry_that_does_not_answer_in_time_leaves_the_outcome_open() -> No
     with pytest.raises(RequestTimedOut):
         reply.result(c.ListPlansResponse)
     bench.hold_calls = False
-    bench.settle()  # the late answer has nobody to go to
+    bench.settle()  # the late result is dropped
 
 
-def test_republishing_is_the_registrys_to_refuse() -> None:
+def test_registry_can_reject_republish() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(RegistryUnavailable):
         cluster.brokers[2].ask(m.ApiKey.REPUBLISH, c.RepublishRequest(1000), m.Done)
 
 
-def test_an_answer_that_leaves_troubles_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_says_when_problems_are_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Replicated()
     cluster.part(1, 2)
     cluster.settle()
@@ -261,7 +261,7 @@ def test_an_answer_that_leaves_troubles_out_says_so(monkeypatch: pytest.MonkeyPa
     assert describe(cluster.bench(2)).warnings[-1] == "0 of 1 troubles are told"
 
 
-def test_so_does_one_that_leaves_moves_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_says_when_moves_are_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = four()
     cluster.bench(4).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 3, by=4))

@@ -1,4 +1,4 @@
-"""Fetch: only what is committed and whole, within its bounds, waiting as asked."""
+"""Fetch returns only committed, intact batches, within its size and wait limits."""
 
 import errno
 import tracemalloc
@@ -41,7 +41,7 @@ def fetch_many(
 
 
 def lengths(reply: FakeReply) -> list[int]:
-    """Number of batches per result."""
+    """Return the number of batches in each result."""
     counts = []
     for result in reply.result(m.FetchResponse).results:
         frame = reply.frames[result.frame] if result.frame >= 0 else b""
@@ -49,14 +49,14 @@ def lengths(reply: FakeReply) -> list[int]:
     return counts
 
 
-def test_batches_come_from_the_one_that_contains_the_offset(bench: Bench) -> None:
+def test_fetch_starts_at_the_batch_that_contains_the_offset(bench: Bench) -> None:
     bench.produce(batch(b"0", b"1"), batch(b"2", b"3"), batch(b"4"))
     assert bench.fetch(0) == [0, 2, 4]
     assert bench.fetch(3) == [2, 4]
     assert bench.fetch(5) == []
 
 
-def test_nothing_uncommitted_is_read(bench: Bench) -> None:
+def test_uncommitted_records_are_not_read(bench: Bench) -> None:
     bench.produce(batch())
     bench.hold_flushes = True
     bench.send_produce(batch())
@@ -66,7 +66,7 @@ def test_nothing_uncommitted_is_read(bench: Bench) -> None:
     assert reply.result(m.FetchResponse).results[0].high_watermark == 1
 
 
-def test_an_offset_out_of_range_names_the_range(bench: Bench) -> None:
+def test_out_of_range_error_names_the_valid_range(bench: Bench) -> None:
     bench.produce(batch(), batch(), batch())
     bench.delete_records(1)
     for offset in (-1, 0, 4):
@@ -74,7 +74,7 @@ def test_an_offset_out_of_range_names_the_range(bench: Bench) -> None:
             bench.fetch(offset)
 
 
-def test_an_offset_between_high_watermark_and_log_end_waits(bench: Bench) -> None:
+def test_offset_between_high_watermark_and_log_end_waits(bench: Bench) -> None:
     bench.hold_flushes = True
     bench.send_produce(batch(), batch())
     bench.settle()
@@ -85,7 +85,7 @@ def test_an_offset_between_high_watermark_and_log_end_waits(bench: Bench) -> Non
     assert fetched(reply) == [1]
 
 
-def test_a_fetch_waits_for_a_record_and_then_answers_at_once(bench: Bench) -> None:
+def test_waiting_fetch_responds_as_soon_as_a_record_arrives(bench: Bench) -> None:
     reply = bench.send_fetch(max_wait_ms=777)
     bench.advance(500)
     assert not reply.done
@@ -94,7 +94,7 @@ def test_a_fetch_waits_for_a_record_and_then_answers_at_once(bench: Bench) -> No
     assert bench.timers.next_deadline_ms() != 777, "the timer was left behind"
 
 
-def test_a_fetch_answers_empty_at_its_deadline(bench: Bench) -> None:
+def test_fetch_returns_empty_at_its_deadline(bench: Bench) -> None:
     reply = bench.send_fetch(max_wait_ms=1000)
     bench.advance(999)
     assert not reply.done
@@ -116,7 +116,7 @@ def test_min_bytes_counts_over_all_partitions(bench: Bench) -> None:
     assert lengths(reply) == [1, 2]
 
 
-def test_a_backlog_of_which_no_answer_holds_min_bytes_is_not_waited_for(bench: Bench) -> None:
+def test_fetch_does_not_wait_if_a_size_limit_keeps_it_below_min_bytes(bench: Bench) -> None:
     bench.produce(batch())
     bench.produce(batch())
     replies = [
@@ -127,8 +127,8 @@ def test_a_backlog_of_which_no_answer_holds_min_bytes_is_not_waited_for(bench: B
     assert [reply.done for reply in replies] == [True, False]
 
 
-def test_who_was_woken_gets_what_there_is(bench: Bench) -> None:
-    # The first batch counts when it commits, but lies below the offset asked for.
+def test_woken_fetch_returns_what_is_available(bench: Bench) -> None:
+    # The first batch counts towards min_bytes when it commits, but is below the fetch offset.
     bench.hold_flushes = True
     bench.send_produce(batch(), batch())
     bench.settle()
@@ -138,7 +138,7 @@ def test_who_was_woken_gets_what_there_is(bench: Bench) -> None:
     assert fetched(reply) == [1]
 
 
-def test_too_few_bytes_are_given_at_the_deadline(bench: Bench) -> None:
+def test_fewer_than_min_bytes_are_returned_at_the_deadline(bench: Bench) -> None:
     reply = bench.send_fetch(max_wait_ms=100, min_bytes=10_000)
     bench.produce(batch())
     assert not reply.done
@@ -146,7 +146,7 @@ def test_too_few_bytes_are_given_at_the_deadline(bench: Bench) -> None:
     assert fetched(reply) == [0]
 
 
-def test_the_wait_is_capped_by_the_broker() -> None:
+def test_wait_is_capped_by_the_broker() -> None:
     bench = Bench(fetch_max_wait_ms=50)
     bench.create()
     reply = bench.send_fetch(max_wait_ms=1_000_000)
@@ -154,7 +154,7 @@ def test_the_wait_is_capped_by_the_broker() -> None:
     assert fetched(reply) == []
 
 
-def test_max_bytes_bounds_the_answer_but_the_first_batch_always_fits(bench: Bench) -> None:
+def test_max_bytes_limits_the_response_but_the_first_batch_always_fits(bench: Bench) -> None:
     bench.create("u")
     bench.produce(sized(1000), sized(1000), sized(1000))
     bench.produce(sized(5000), sized(1000), topic="u")
@@ -165,7 +165,7 @@ def test_max_bytes_bounds_the_answer_but_the_first_batch_always_fits(bench: Benc
     assert lengths(fetch_many(bench, ("t", 0), ("u", 0), max_bytes=0)) == [1, 0]
 
 
-def test_the_answer_fits_what_the_peer_may_be_sent(bench: Bench) -> None:
+def test_response_fits_the_connections_outbound_limit(bench: Bench) -> None:
     bench.produce(*[sized(1000)] * 5)
     reply = FakeReply()
     reply.room_bytes = 2200
@@ -174,7 +174,7 @@ def test_the_answer_fits_what_the_peer_may_be_sent(bench: Bench) -> None:
     assert len(fetched(reply)) == 2
 
 
-def test_one_bad_partition_does_not_hide_the_others_and_ends_the_wait(bench: Bench) -> None:
+def test_error_in_one_partition_ends_the_wait_and_does_not_hide_the_others(bench: Bench) -> None:
     bench.produce(batch())
     reply = fetch_many(bench, ("nope", 0), ("t", 0), max_wait_ms=1000, min_bytes=10_000)
     first, second = reply.result(m.FetchResponse).results
@@ -183,12 +183,12 @@ def test_one_bad_partition_does_not_hide_the_others_and_ends_the_wait(bench: Ben
     assert second.frame == 0
 
 
-def test_a_stale_uuid_is_refused(bench: Bench) -> None:
+def test_stale_topic_uuid_is_rejected(bench: Bench) -> None:
     with pytest.raises(StaleTopic, match="made again"):
         bench.fetch(uuid=bytes(16))
 
 
-def test_a_deleted_topic_wakes_who_waits_for_it(bench: Bench) -> None:
+def test_deleting_a_topic_wakes_waiting_fetches(bench: Bench) -> None:
     reply = bench.send_fetch(max_wait_ms=10_000)
     bench.delete()
     with pytest.raises(UnknownTopic):
@@ -196,7 +196,7 @@ def test_a_deleted_topic_wakes_who_waits_for_it(bench: Bench) -> None:
     assert bench.clock_ms == 0
 
 
-def test_a_topic_made_again_is_stale_for_who_waits_by_uuid(bench: Bench) -> None:
+def test_fetch_waiting_by_uuid_is_stale_after_the_topic_is_recreated(bench: Bench) -> None:
     uuid = bench.describe().topic_uuid
     reply = bench.send_fetch(max_wait_ms=10_000, uuid=uuid)
     bench.delete()
@@ -218,7 +218,7 @@ def test_waiting_fetches_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("cold", [False, True])
-def test_cold_bytes_are_read_on_a_worker(bench: Bench, cold: bool) -> None:
+def test_uncached_data_is_read_on_a_worker(bench: Bench, cold: bool) -> None:
     bench.create("u")
     bench.produce(batch(), batch())
     bench.produce(batch(), topic="u")
@@ -232,7 +232,7 @@ def test_cold_bytes_are_read_on_a_worker(bench: Bench, cold: bool) -> None:
     assert bench.core.metrics.cold_reads == cold
 
 
-def test_a_cold_read_whose_topic_goes_meanwhile_is_no_damage(bench: Bench) -> None:
+def test_topic_deleted_during_a_disk_read_is_not_damage(bench: Bench) -> None:
     bench.produce(batch())
     bench.disk.cold = True
     bench.hold_calls = True
@@ -247,7 +247,7 @@ def test_a_cold_read_whose_topic_goes_meanwhile_is_no_damage(bench: Bench) -> No
     assert bench.core.metrics.damaged_partitions == 0
 
 
-def test_a_cold_read_below_a_log_start_that_moves_meanwhile_is_no_damage(bench: Bench) -> None:
+def test_log_start_advancing_during_a_disk_read_is_not_damage(bench: Bench) -> None:
     bench.alter(segment_bytes="16384")
     for _ in range(4):
         bench.produce(sized(10_000))
@@ -268,7 +268,7 @@ def segment_path(bench: Bench, topic: str = "t") -> str:
     return f"{topic}-0/{0:020d}.log"
 
 
-def test_damage_is_never_served_and_costs_one_partition_only(bench: Bench) -> None:
+def test_damage_is_never_served_and_affects_only_one_partition(bench: Bench) -> None:
     bench.create("u")
     bench.produce(batch(b"good"), batch(b"bad"))
     bench.produce(batch(), topic="u")
@@ -285,14 +285,14 @@ def test_damage_is_never_served_and_costs_one_partition_only(bench: Bench) -> No
     for again in (waiting, bench.send_fetch(0), bench.send_produce(batch())):
         body = again.result(m.Message)
         with pytest.raises(PartitionDamaged):
-            ok(body.results[0])  # type: ignore[attr-defined]  # both kinds have results
+            ok(body.results[0])  # type: ignore[attr-defined]  # both response types have results
     assert bench.fetch(topic="u") == [0]
     assert bench.produce(batch(), topic="u") == [1]
     assert bench.core.partitions.damaged()[0][0] == ("t", 0)
     assert bench.describe().partitions[0].error is not None
 
 
-def test_a_disk_that_cannot_read_costs_one_partition_only(bench: Bench) -> None:
+def test_read_error_affects_only_one_partition(bench: Bench) -> None:
     bench.produce(batch())
     bench.disk.fail(Call.READ, name="t-0", code=errno.EIO)
     with pytest.raises(PartitionDamaged):
@@ -300,7 +300,7 @@ def test_a_disk_that_cannot_read_costs_one_partition_only(bench: Bench) -> None:
     assert bench.failure is None
 
 
-def test_a_fetch_without_partitions_or_with_frames_is_refused(bench: Bench) -> None:
+def test_fetch_without_partitions_or_with_payload_frames_is_rejected(bench: Bench) -> None:
     with pytest.raises(InvalidRequest):
         bench.ask(m.ApiKey.FETCH, m.FetchRequest(0, 1, 1, []), m.FetchResponse)
     body = m.FetchRequest(0, 1, 1, [m.FetchPartition("t", b"", 0, 0, 1)])
@@ -308,7 +308,7 @@ def test_a_fetch_without_partitions_or_with_frames_is_refused(bench: Bench) -> N
         bench.ask(m.ApiKey.FETCH, body, m.FetchResponse, [b"x"])
 
 
-def test_a_stop_wakes_who_waits(bench: Bench) -> None:
+def test_shutdown_wakes_waiting_fetches(bench: Bench) -> None:
     reply = bench.send_fetch(max_wait_ms=10_000)
     bench.stop()
     error = reply.result(m.FetchResponse).results[0].error
@@ -316,7 +316,7 @@ def test_a_stop_wakes_who_waits(bench: Bench) -> None:
     assert "shutting down" in error.cause
 
 
-def test_out_of_range_names_the_end_by_which_it_was_judged(bench: Bench) -> None:
+def test_out_of_range_error_has_the_high_watermark_at_the_time_of_the_check(bench: Bench) -> None:
     bench.create("u")
     bench.produce(batch(), topic="u")
     bench.disk.cold = bench.hold_calls = True
@@ -333,7 +333,7 @@ def test_out_of_range_names_the_end_by_which_it_was_judged(bench: Bench) -> None
     assert row.high_watermark == 0
 
 
-def test_a_fetch_that_waits_holds_no_records(bench: Bench) -> None:
+def test_waiting_fetch_holds_no_records(bench: Bench) -> None:
     bench.produce(sized(200_000))
     tracemalloc.start()
     try:
@@ -347,7 +347,7 @@ def test_a_fetch_that_waits_holds_no_records(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("is_cold", [False, True])
-def test_a_fetch_gets_no_records_once_the_room_for_replies_is_gone(
+def test_fetch_gets_no_records_when_the_outbound_buffers_are_full(
     bench: Bench, *, is_cold: bool
 ) -> None:
     bench.produce(batch())
@@ -359,7 +359,7 @@ def test_a_fetch_gets_no_records_once_the_room_for_replies_is_gone(
     assert fetched(reply) == [] if is_cold else isinstance(reply.error, Busy)
 
 
-def test_costly_fetches_that_wake_together_leave_turns_to_others(bench: Bench) -> None:
+def test_expensive_fetches_that_wake_together_do_not_starve_the_event_loop(bench: Bench) -> None:
     handler = bench.core._fetch
     began_ms = bench.clock_ms
 
@@ -373,11 +373,11 @@ def test_costly_fetches_that_wake_together_leave_turns_to_others(bench: Bench) -
     assert bench.clock_ms - began_ms == 250
 
 
-def test_a_fetch_of_too_many_rows_is_refused(bench: Bench) -> None:
+def test_fetch_with_too_many_partitions_is_rejected(bench: Bench) -> None:
     assert isinstance(fetch_many(bench, *[("t", 0)] * 5_000).error, InvalidRequest)
 
 
-def test_nor_do_rows_that_are_repeated_multiply_the_work_of_other_requests(bench: Bench) -> None:
+def test_repeated_entries_do_not_multiply_the_work_of_other_requests(bench: Bench) -> None:
     told = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"] * 9), m.MetadataResponse)
     assert len(told.topics) == 1
     for body in (

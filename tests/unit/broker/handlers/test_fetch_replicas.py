@@ -1,4 +1,4 @@
-"""Fetch over replicas: waits that a new leader ends, and readers whose log is another's now."""
+"""Fetch on replicated partitions: leader changes and diverged logs."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.unit.broker.replicated import Replicated
 
 @pytest.fixture
 def cluster() -> Replicated:
-    """Broker 1 led in epoch 1 and wrote offsets 0 and 1; 2 leads in epoch 2 and wrote 2."""
+    """Broker 1 wrote offsets 0 and 1 in epoch 1. Broker 2 leads epoch 2 and wrote offset 2."""
     cluster = Replicated()
     cluster.produce(b"a", b"b")
     hand_over(cluster, 2)
@@ -29,13 +29,13 @@ def error_of(reply: FakeReply) -> BrokerError:
     return error_from(row.error)
 
 
-def test_whoever_read_what_is_there_reads_on(cluster: Replicated) -> None:
+def test_reader_with_a_matching_epoch_continues(cluster: Replicated) -> None:
     for offset, epoch in ((0, -1), (1, 1), (2, 1), (3, 2)):
         reply = cluster.bench(2).send_fetch(offset, epoch=epoch)
         assert fetched(reply) == list(range(offset, 3))
 
 
-def test_whoever_read_other_records_is_told_where_the_logs_part(cluster: Replicated) -> None:
+def test_reader_with_a_different_epoch_is_told_where_the_logs_diverge(cluster: Replicated) -> None:
     error = error_of(cluster.bench(2).send_fetch(3, epoch=1, max_wait_ms=1_000))
     assert isinstance(error, LogDiverged)
     assert "read up to offset 3 (exclusive) with records of epoch 1" in error.cause
@@ -48,7 +48,7 @@ def test_whoever_read_other_records_is_told_where_the_logs_part(cluster: Replica
     assert isinstance(error_of(cluster.bench(2).send_fetch(2, epoch=0)), LogDiverged)
 
 
-def test_above_the_high_watermark_nothing_is_judged(cluster: Replicated) -> None:
+def test_epoch_is_not_checked_above_the_high_watermark(cluster: Replicated) -> None:
     for number in (1, 3):
         cluster.part(2, number)
     cluster.bench(2).send_produce(batch(b"never committed"))
@@ -65,7 +65,7 @@ def test_above_the_high_watermark_nothing_is_judged(cluster: Replicated) -> None
     assert error.broker_id == cluster.leader != 2
 
 
-def test_a_leader_that_was_replaced_sends_readers_of_its_successor_away(
+def test_deposed_leader_rejects_readers_of_a_newer_epoch(
     cluster: Replicated,
 ) -> None:
     error = error_of(cluster.bench(2).send_fetch(3, epoch=7))
@@ -74,7 +74,7 @@ def test_a_leader_that_was_replaced_sends_readers_of_its_successor_away(
     assert error.refresh_metadata
 
 
-def test_an_offset_behind_the_log_is_out_of_range_for_a_leader_that_knows(
+def test_confirmed_leader_reports_an_offset_beyond_the_log_end_as_out_of_range(
     cluster: Replicated,
 ) -> None:
     reply = cluster.bench(2).send_fetch(4, epoch=2)
@@ -82,7 +82,7 @@ def test_an_offset_behind_the_log_is_out_of_range_for_a_leader_that_knows(
     assert isinstance(error_of(reply), OffsetOutOfRange)
 
 
-def test_a_leader_that_may_have_been_replaced_says_of_no_offset_that_it_is_behind_the_end(
+def test_unconfirmed_leader_does_not_report_an_offset_as_beyond_the_log_end(
     cluster: Replicated,
 ) -> None:
     for other in (1, 3):
@@ -92,7 +92,7 @@ def test_a_leader_that_may_have_been_replaced_says_of_no_offset_that_it_is_behin
     assert error_of(reply).retriable
 
 
-def test_between_high_watermark_and_log_end_it_waits_through_a_change_of_leader(
+def test_fetch_of_an_uncommitted_offset_waits_through_a_leader_change(
     cluster: Replicated,
 ) -> None:
     for number in (1, 3):
@@ -111,7 +111,7 @@ def test_between_high_watermark_and_log_end_it_waits_through_a_change_of_leader(
     assert fetched(reply) == [4]
 
 
-def test_what_others_commit_before_this_disk_has_it_is_told_once_it_does(
+def test_records_committed_before_the_local_write_are_returned_after_it(
     cluster: Replicated,
 ) -> None:
     waits = cluster.bench(2).send_fetch(3, max_wait_ms=600_000)
@@ -125,7 +125,7 @@ def test_what_others_commit_before_this_disk_has_it_is_told_once_it_does(
     assert fetched(waits) == [3]
 
 
-def test_everybody_who_waits_is_sent_to_the_next_leader_at_once(cluster: Replicated) -> None:
+def test_all_waiting_fetches_are_redirected_to_the_next_leader_at_once(cluster: Replicated) -> None:
     replies = [cluster.bench(2).send_fetch(3, max_wait_ms=600_000) for _ in range(5)]
     cluster.part_of(2).group.transfer("directory-uuid-3")
     cluster.settle()  # no time passes
@@ -136,7 +136,7 @@ def test_everybody_who_waits_is_sent_to_the_next_leader_at_once(cluster: Replica
     assert len(cluster.bench(2).core.partitions.readers) == 0
 
 
-def test_nobody_is_sent_away_while_no_other_leader_is_known(cluster: Replicated) -> None:
+def test_fetches_are_not_redirected_while_no_other_leader_is_known(cluster: Replicated) -> None:
     reply = cluster.bench(2).send_fetch(3, max_wait_ms=600_000)
     for number in (1, 3):
         cluster.kill(number)
@@ -154,7 +154,7 @@ def test_nobody_is_sent_away_while_no_other_leader_is_known(cluster: Replicated)
         assert isinstance(error_of(reply), NotLeader)
 
 
-def test_behind_the_end_a_reader_is_told_of_new_records_below_it(cluster: Replicated) -> None:
+def test_reader_beyond_the_log_end_is_told_of_replaced_records(cluster: Replicated) -> None:
     error = error_of(cluster.bench(2).send_fetch(9, epoch=1))
     assert isinstance(error, LogDiverged), "out of range, it would go on behind offset 2"
     assert "it ends at offset 3 now: records from offset 2 on" in error.cause

@@ -1,4 +1,4 @@
-"""Metadata and DescribeTopic from any broker; topics made on the way."""
+"""Metadata and DescribeTopic on any broker, including automatic topic creation."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def ask(bench: Bench, *names: str) -> FakeReply:
     return bench.send(m.ApiKey.METADATA, m.MetadataRequest(list(names)))
 
 
-def test_all_topics_are_named_by_every_broker_with_all_brokers() -> None:
+def test_every_broker_lists_all_topics_and_brokers() -> None:
     cluster = ClusterBench(3)
     create(cluster, "a", 2)
     create(cluster, "b", 2)
@@ -25,7 +25,7 @@ def test_all_topics_are_named_by_every_broker_with_all_brokers() -> None:
         assert answer.controller_id == 1
 
 
-def test_numbers_of_a_log_are_told_by_its_leader_alone() -> None:
+def test_only_the_leader_reports_offsets_and_sizes() -> None:
     cluster = ClusterBench(2)
     create(cluster, partitions=4)
     for number in range(4):
@@ -42,7 +42,7 @@ def test_numbers_of_a_log_are_told_by_its_leader_alone() -> None:
             assert (row.log_end, row.log_start) == ((2, 0) if is_own else (-1, -1))
 
 
-def test_a_topic_that_is_being_made_is_described_without_partitions() -> None:
+def test_topic_being_created_is_described_without_partitions() -> None:
     cluster = ClusterBench(2)
     cluster.brokers[2].hold_flushes = True
     body = m.CreateTopicRequest("t", 4, 1, {}, b"", 60_000)
@@ -52,14 +52,14 @@ def test_a_topic_that_is_being_made_is_described_without_partitions() -> None:
     assert (described.state, described.partitions) == ("creating", [])
 
 
-def test_describing_what_is_not_there_is_refused_everywhere() -> None:
+def test_describing_an_unknown_topic_fails_on_every_broker() -> None:
     cluster = ClusterBench(2)
     for bench in cluster.brokers.values():
         with pytest.raises(UnknownTopic):
             bench.describe("nope")
 
 
-def test_a_wish_that_nobody_grants_ends_in_time() -> None:
+def test_ignored_auto_create_request_times_out() -> None:
     cluster = ClusterBench(2, auto_create_topics=True)
     bench = cluster.brokers[2]
     cluster.part(1, 2)
@@ -73,7 +73,7 @@ def test_a_wish_that_nobody_grants_ends_in_time() -> None:
     assert topic.error.code == ErrorCode.UNKNOWN_TOPIC
 
 
-def test_a_wish_that_is_refused_is_answered_at_once_and_says_why() -> None:
+def test_rejected_auto_create_responds_at_once_with_the_reason() -> None:
     cluster = ClusterBench(2, auto_create_topics=True)
     reply = ask(cluster.controller, "no such name!")
     cluster.settle()
@@ -82,7 +82,7 @@ def test_a_wish_that_is_refused_is_answered_at_once_and_says_why() -> None:
     assert topic.error.code == ErrorCode.INVALID_TOPIC_NAME
 
 
-def test_one_answer_waits_for_all_its_wishes() -> None:
+def test_response_waits_for_all_of_its_auto_created_topics() -> None:
     cluster = ClusterBench(2, auto_create_topics=True)
     create(cluster, "there", 1)
     reply = ask(cluster.brokers[2], "x", "there", "y")
@@ -92,7 +92,7 @@ def test_one_answer_waits_for_all_its_wishes() -> None:
     assert all(topic.error is None for topic in answer.topics)
 
 
-def test_with_the_registry_away_an_unknown_topic_may_exist() -> None:
+def test_topic_is_not_reported_unknown_while_the_registry_is_down() -> None:
     cluster = ClusterBench(2)
     registry = cluster.registries[2]
     registry.away = True

@@ -1,4 +1,4 @@
-"""Topics asked for by name: created here, at the controller, or refused."""
+"""Topics are auto-created locally, forwarded to the controller or rejected."""
 
 from collections.abc import Sequence
 
@@ -26,7 +26,7 @@ class Wishes:
 
 
 class World:
-    """Auto-creation at one broker of a cluster whose controller is broker 1."""
+    """Auto-creation on one broker of a cluster whose controller is broker 1."""
 
     def __init__(self, broker: int, *, allowed: bool = True) -> None:
         self.cluster = ClusterBench(2)
@@ -49,21 +49,21 @@ class World:
         self.auto.auto_create(list(names), lambda *failure: self.failed.append(failure), 0)
 
 
-def test_the_controller_creates_them_itself() -> None:
+def test_controller_creates_topics_itself() -> None:
     world = World(1)
     world.ask("a", "b")
     assert world.created == ["a", "b"]
     assert world.wishes.told == []
 
 
-def test_another_broker_passes_the_wish_on() -> None:
+def test_other_broker_forwards_to_the_controller() -> None:
     world = World(2)
     world.ask("a", "b")
     assert world.created == []
     assert world.wishes.told == [(1, ["a", "b"])]
 
 
-def test_with_the_registry_away_each_is_refused() -> None:
+def test_each_topic_fails_while_the_registry_is_down() -> None:
     world = World(2)
     world.cluster.registries[2].away = True
     world.cluster.registries[2].catch_up()
@@ -72,7 +72,7 @@ def test_with_the_registry_away_each_is_refused() -> None:
     assert all(isinstance(error, RegistryUnavailable) for _, error in world.failed)
 
 
-def test_a_refusal_is_told() -> None:
+def test_rejection_is_reported() -> None:
     world = World(1)
     world.refusal = TopicExists("taken")
     world.ask("a")
@@ -81,7 +81,7 @@ def test_a_refusal_is_told() -> None:
     assert str(error) == "topic 'a' is to be made on first use (auto_create_topics): taken"
 
 
-def test_with_a_broker_away_each_broker_gives_a_step_that_can_be_followed() -> None:
+def test_every_broker_gives_a_usable_hint_while_one_is_down() -> None:
     cluster = ClusterBench(3, auto_create_topics=True)
     cluster.controller.send(ApiKey.CREATE_TOPIC, CreateTopicRequest("held", 1, 3, {}, b"", 5_000))
     cluster.advance(3_000)
@@ -97,10 +97,10 @@ def test_with_a_broker_away_each_broker_gives_a_step_that_can_be_followed() -> N
 
 
 @pytest.mark.parametrize("allowed", [True, False])
-def test_a_wish_of_another_broker_counts_only_where_it_is_allowed(
+def test_forwarded_request_is_honoured_only_if_auto_create_is_on(
     allowed: bool,
 ) -> None:
     world = World(1, allowed=allowed)
-    world.refusal = TopicExists("taken")  # only noted
+    world.refusal = TopicExists("taken")  # only logged
     world.auto.on_wish(["a"])
     assert world.created == (["a"] if allowed else [])

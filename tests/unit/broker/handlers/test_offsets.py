@@ -28,7 +28,7 @@ def test_latest_is_the_high_watermark_and_earliest_the_log_start(bench: Bench) -
     assert bench.offset_at(m.EARLIEST) == 0
 
 
-def test_a_time_finds_the_first_record_at_or_behind_it(bench: Bench) -> None:
+def test_timestamp_finds_the_first_record_at_or_after_it(bench: Bench) -> None:
     for i in range(5):
         bench.produce(batch(b"a", b"b", at_ms=NOW_MS + 10 * i))
     assert bench.offset_at(NOW_MS) == 0
@@ -37,7 +37,7 @@ def test_a_time_finds_the_first_record_at_or_behind_it(bench: Bench) -> None:
     assert bench.offset_at(NOW_MS + 41) == -1
 
 
-def test_no_time_finds_what_is_not_committed(bench: Bench) -> None:
+def test_timestamp_lookup_ignores_uncommitted_records(bench: Bench) -> None:
     bench.produce(batch(at_ms=NOW_MS))
     bench.hold_flushes = True
     bench.send_produce(batch(at_ms=NOW_MS + 10))
@@ -46,14 +46,14 @@ def test_no_time_finds_what_is_not_committed(bench: Bench) -> None:
     assert bench.offset_at(NOW_MS + 10) == -1
 
 
-def test_a_bad_time_or_topic_is_an_error_of_its_own_result(bench: Bench) -> None:
+def test_bad_timestamp_or_topic_fails_only_its_own_entry(bench: Bench) -> None:
     with pytest.raises(InvalidRequest, match="timestamp_ms is -3"):
         bench.offset_at(-3)
     with pytest.raises(UnknownTopic):
         bench.offset_at(m.LATEST, topic="nope")
 
 
-def test_damage_found_by_a_time_look_up_closes_the_partition(bench: Bench) -> None:
+def test_damage_found_by_a_timestamp_lookup_closes_the_partition(bench: Bench) -> None:
     bench.produce(batch(b"value", at_ms=NOW_MS))
     bench.disk.damage(f"t-0/{0:020d}.log", 65, b"\xff\xff")
     with pytest.raises(PartitionDamaged):
@@ -93,21 +93,21 @@ def test_delete_records_is_answered_only_after_commit_and_apply(bench: Bench) ->
     reply = bench.send(m.ApiKey.DELETE_RECORDS, body)
     bench.settle()
     assert bench.offset_at(m.EARLIEST) == 0
-    bench.flush_one()  # the own entry: committed
+    bench.flush_one()  # commits the control entry
     bench.settle()
     assert not reply.done
-    bench.flush_one()  # the move of start-state: applied
+    bench.flush_one()  # writes start-state, which applies it
     assert reply.result(m.DeleteRecordsResponse).log_start == 1
 
 
-def test_the_high_watermark_can_be_named_by_minus_one(bench: Bench) -> None:
+def test_minus_one_deletes_up_to_the_high_watermark(bench: Bench) -> None:
     bench.produce(batch(), batch())
     assert bench.delete_records(-1) == 2
     assert bench.fetch(2) == []
     assert bench.produce(batch()) == [2]
 
 
-def test_deleting_what_is_deleted_is_answered_at_once(bench: Bench) -> None:
+def test_deleting_already_deleted_records_succeeds_immediately(bench: Bench) -> None:
     bench.produce(batch(), batch())
     bench.delete_records(2)
     bench.hold_flushes = True
@@ -115,7 +115,7 @@ def test_deleting_what_is_deleted_is_answered_at_once(bench: Bench) -> None:
     assert bench.delete_records(2) == 2
 
 
-def test_two_deletes_at_once_are_both_answered(bench: Bench) -> None:
+def test_concurrent_deletes_are_both_answered(bench: Bench) -> None:
     bench.produce(*[batch()] * 5)
     requests = [m.DeleteRecordsRequest("t", b"", 0, before, 10_000) for before in (3, 2, 5)]
     replies = [bench.send(m.ApiKey.DELETE_RECORDS, body) for body in requests]
@@ -126,7 +126,7 @@ def test_two_deletes_at_once_are_both_answered(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("before", [3, -2])
-def test_above_the_high_watermark_nothing_can_be_deleted(bench: Bench, before: int) -> None:
+def test_delete_above_the_high_watermark_is_rejected(bench: Bench, before: int) -> None:
     bench.produce(batch(), batch())
     with pytest.raises(OffsetOutOfRange, match=r"of t-0 is outside \[0, 2\]") as caught:
         bench.delete_records(before)
@@ -135,7 +135,7 @@ def test_above_the_high_watermark_nothing_can_be_deleted(bench: Bench, before: i
     )
 
 
-def test_a_deadline_says_that_it_may_still_move(bench: Bench) -> None:
+def test_timeout_says_that_the_log_start_may_still_advance(bench: Bench) -> None:
     bench.produce(batch())
     bench.hold_flushes = True
     reply = bench.send(m.ApiKey.DELETE_RECORDS, m.DeleteRecordsRequest("t", b"", 0, 1, 30))
@@ -147,7 +147,7 @@ def test_a_deadline_says_that_it_may_still_move(bench: Bench) -> None:
     assert bench.offset_at(m.EARLIEST) == 1
 
 
-def test_a_delete_of_the_topic_ends_the_wait(bench: Bench) -> None:
+def test_deleting_the_topic_ends_the_wait(bench: Bench) -> None:
     bench.produce(batch())
     bench.hold_flushes = True
     reply = bench.send(m.ApiKey.DELETE_RECORDS, m.DeleteRecordsRequest("t", b"", 0, 1, 3000))

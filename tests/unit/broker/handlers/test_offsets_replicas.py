@@ -1,4 +1,4 @@
-"""Offsets over replicas: the end is named by a leader that knows it leads, the rest by any."""
+"""ListOffsets and DeleteRecords with replicas. Only LATEST needs a leadership confirmation."""
 
 from collections.abc import Callable
 
@@ -30,7 +30,7 @@ def cluster() -> Replicated:
 
 
 def ask(cluster: Replicated, number: int, *targets_ms: int) -> FakeReply:
-    """One row for each target; nothing is run."""
+    """Send a request with one entry per target, without running the cluster."""
     rows = [m.ListOffsetsPartition("t", b"", 0, target_ms) for target_ms in targets_ms]
     return cluster.bench(number).send(m.ApiKey.LIST_OFFSETS, m.ListOffsetsRequest(rows))
 
@@ -50,28 +50,28 @@ def cut_off(cluster: Replicated, number: int) -> None:
             cluster.part(number, other)
 
 
-def test_the_end_is_named_after_a_majority_has_been_asked(cluster: Replicated) -> None:
+def test_latest_is_returned_after_a_majority_confirms_the_leader(cluster: Replicated) -> None:
     reply = ask(cluster, 1, m.LATEST)
     assert not reply.done
-    cluster.settle()  # no time passes: it does not wait for the next heartbeat
+    cluster.settle()  # no time passes, so it did not wait for a heartbeat
     assert ok(rows_of(reply)[0]).offset == 3
 
 
-def test_a_sole_replica_need_not_ask() -> None:
+def test_sole_replica_needs_no_confirmation_round() -> None:
     cluster = Replicated(1)
     cluster.produce(b"a")
     reply = ask(cluster, 1, m.LATEST)
     assert ok(rows_of(reply)[0]).offset == 1
 
 
-def test_the_begin_and_times_are_answered_without_asking(cluster: Replicated) -> None:
+def test_earliest_and_timestamps_need_no_confirmation(cluster: Replicated) -> None:
     cut_off(cluster, 1)
     reply = ask(cluster, 1, m.EARLIEST, NOW_MS, NOW_MS + 1_000_000)
     cluster.bench(1).settle()
     assert [ok(row).offset for row in rows_of(reply)] == [0, 0, -1]
 
 
-def test_a_leader_that_was_replaced_never_names_an_end(cluster: Replicated) -> None:
+def test_deposed_leader_never_returns_latest(cluster: Replicated) -> None:
     cut_off(cluster, 1)
     reply = ask(cluster, 1, m.LATEST, m.EARLIEST)
     cluster.bench(1).settle()
@@ -84,7 +84,7 @@ def test_a_leader_that_was_replaced_never_names_an_end(cluster: Replicated) -> N
     assert not isinstance(error_of(latest), RequestTimedOut), "a question has no outcome"
 
 
-def test_whoever_asked_a_leader_that_hands_over_is_sent_to_the_next(cluster: Replicated) -> None:
+def test_request_during_a_transfer_is_redirected_to_the_next_leader(cluster: Replicated) -> None:
     cluster.bench(3).hold_flushes = True
     reply = ask(cluster, 1, m.LATEST)
     cluster.part_of(1).group.transfer("directory-uuid-2")
@@ -98,7 +98,7 @@ def test_whoever_asked_a_leader_that_hands_over_is_sent_to_the_next(cluster: Rep
     assert (error.broker_id, error.endpoint) == (2, "b2:5555")
 
 
-def test_a_confirmation_that_does_not_come_ends_with_its_deadline(
+def test_missing_confirmation_times_out(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ReplicaGroup, "confirm", lambda _group, _ticket: None)
@@ -110,7 +110,7 @@ def test_a_confirmation_that_does_not_come_ends_with_its_deadline(
         assert isinstance(error_of(row), OffsetNotAvailable)
 
 
-def test_rows_of_one_partition_share_one_question(
+def test_entries_for_one_partition_share_one_confirmation(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[int] = []
@@ -127,10 +127,10 @@ def test_rows_of_one_partition_share_one_question(
     assert len(asked) == 1
 
 
-def test_what_is_committed_after_the_question_lies_behind_the_end(
+def test_latest_excludes_records_committed_after_the_request(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A time is looked up below the same end: a record between the two would be passed over.
+    # Timestamps are searched up to the same end. Otherwise a client could skip a record.
     waiting: list[Callable[[], None]] = []
     confirm = ReplicaGroup.confirm
     monkeypatch.setattr(
@@ -150,7 +150,7 @@ def test_what_is_committed_after_the_question_lies_behind_the_end(
     assert (latest, found) == (3, -1)
 
 
-def test_a_question_under_way_at_a_leader_that_steps_down_is_sent_on(
+def test_pending_request_is_redirected_when_the_leader_steps_down(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ReplicaGroup, "confirm", lambda _group, _ticket: None)
@@ -162,7 +162,7 @@ def test_a_question_under_way_at_a_leader_that_steps_down_is_sent_on(
     assert error.refresh_metadata
 
 
-def test_before_the_opening_is_committed_nothing_is_known(cluster: Replicated) -> None:
+def test_offsets_are_unavailable_until_the_term_start_entry_commits(cluster: Replicated) -> None:
     for number in (2, 3):
         cluster.bench(number).hold_flushes = True
     cluster.kill(1)
@@ -179,7 +179,7 @@ def test_before_the_opening_is_committed_nothing_is_known(cluster: Replicated) -
     assert ok(rows_of(reply)[0]).offset == 3
 
 
-def test_a_delete_of_records_at_another_broker_is_sent_to_the_leader(cluster: Replicated) -> None:
+def test_delete_records_on_a_follower_is_redirected(cluster: Replicated) -> None:
     body = m.DeleteRecordsRequest("t", b"", 0, 2, 10_000)
     reply = cluster.bench(3).send(m.ApiKey.DELETE_RECORDS, body)
     assert isinstance(reply.error, NotLeader)
@@ -190,7 +190,7 @@ def test_a_delete_of_records_at_another_broker_is_sent_to_the_leader(cluster: Re
     assert served.result(m.DeleteRecordsResponse).log_start == 2
 
 
-def test_a_delete_of_records_whose_leader_is_cut_off_may_still_move(cluster: Replicated) -> None:
+def test_delete_records_on_an_isolated_leader_has_an_unknown_outcome(cluster: Replicated) -> None:
     cut_off(cluster, 1)
     body = m.DeleteRecordsRequest("t", b"", 0, 2, 60_000)
     reply = cluster.bench(1).send(m.ApiKey.DELETE_RECORDS, body)
@@ -198,7 +198,7 @@ def test_a_delete_of_records_whose_leader_is_cut_off_may_still_move(cluster: Rep
     assert isinstance(reply.error, RequestTimedOut)
 
 
-def test_after_a_change_of_leader_what_was_deleted_stays_deleted(cluster: Replicated) -> None:
+def test_deleted_records_stay_deleted_after_a_leader_change(cluster: Replicated) -> None:
     body = m.DeleteRecordsRequest("t", b"", 0, 2, 10_000)
     reply = cluster.bench(1).send(m.ApiKey.DELETE_RECORDS, body)
     cluster.until(lambda: reply.done)
@@ -207,7 +207,7 @@ def test_after_a_change_of_leader_what_was_deleted_stays_deleted(cluster: Replic
     assert ok(rows_of(ask(cluster, 2, m.EARLIEST))[0]).offset == 2
 
 
-def test_a_leader_whose_disk_lags_does_not_say_that_no_record_is_so_young(
+def test_leader_with_a_lagging_disk_does_not_report_a_timestamp_as_not_found(
     cluster: Replicated,
 ) -> None:
     cluster.bench(1).hold_flushes = True
@@ -223,7 +223,7 @@ def test_a_leader_whose_disk_lags_does_not_say_that_no_record_is_so_young(
     assert ok(rows_of(late)[0]).offset == -1
 
 
-def test_segments_that_are_deleted_under_a_search_are_no_damage(
+def test_segments_deleted_during_a_search_are_not_damage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     brokers = Brokers(1)

@@ -1,4 +1,4 @@
-"""Plans: made, listed, begun and ended, when asked."""
+"""Creating, listing, applying and cancelling plans."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def plan(kind: str = "decommission", broker: int = 3) -> c.MakePlanRequest:
     return c.MakePlanRequest(kind, broker, -1, 0, 10_000)
 
 
-def test_a_plan_is_computed_kept_and_shown_and_moves_nothing() -> None:
+def test_new_plan_is_stored_and_returned_but_moves_nothing() -> None:
     cluster = ClusterBench(3)
     create(cluster, partitions=9)
     before = cluster.topic()
@@ -29,33 +29,33 @@ def test_a_plan_is_computed_kept_and_shown_and_moves_nothing() -> None:
     assert kept.plans == [made]
 
 
-def test_plans_are_the_controllers() -> None:
+def test_only_the_controller_changes_plans() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(NotController):
         cluster.brokers[2].ask(m.ApiKey.MAKE_PLAN, plan(), c.PlanDescription)
 
 
-def test_a_plan_of_no_kind_names_the_kinds() -> None:
+def test_unknown_plan_kind_lists_the_valid_kinds() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(InvalidRequest) as caught:
         cluster.controller.ask(m.ApiKey.MAKE_PLAN, plan("explode"), c.PlanDescription)
     assert "decommission" in caught.value.hint
 
 
-def test_a_plan_that_makes_no_sense_says_why() -> None:
+def test_invalid_plan_is_rejected_with_the_reason() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(InvalidRequest, match="9"):
         cluster.controller.ask(m.ApiKey.MAKE_PLAN, plan(broker=9), c.PlanDescription)
 
 
-def test_a_speed_that_would_never_end_is_refused() -> None:
+def test_copy_rate_below_the_minimum_is_rejected() -> None:
     cluster = plans_bench.four()
     reply = plans_bench.send_apply(cluster, "ab", speed=65_535)
     with pytest.raises(InvalidRequest, match="65535"):
         reply.result(c.PlanDescription)
 
 
-def test_two_that_are_begun_together_do_not_both_start() -> None:
+def test_two_plans_applied_concurrently_do_not_both_start() -> None:
     cluster = plans_bench.four()
     ids = [plans_bench.plan(cluster, "replace", old, by=4) for old in (2, 3)]
     first, second = (plans_bench.send_apply(cluster, plan_id) for plan_id in ids)
@@ -65,7 +65,7 @@ def test_two_that_are_begun_together_do_not_both_start() -> None:
         second.result(c.PlanDescription)
 
 
-def test_a_plan_that_runs_tells_how_far_it_is_and_gets_another_speed() -> None:
+def test_running_plan_reports_progress_and_accepts_a_new_rate() -> None:
     cluster = plans_bench.four()
     cluster.bench(4).hold_flushes = True
     plan_id = plans_bench.plan(cluster, "replace", 2, by=4)
@@ -84,7 +84,7 @@ def test_a_plan_that_runs_tells_how_far_it_is_and_gets_another_speed() -> None:
     assert moving.max_bytes_per_second == 70_000
 
 
-def test_a_plan_that_others_have_overtaken_is_stale_and_has_moved_nothing() -> None:
+def test_plan_overtaken_by_another_is_stale_and_shows_no_progress() -> None:
     cluster = plans_bench.four()
     ids = [plans_bench.plan(cluster, "replace", 2, by=4) for _ in range(2)]
     plans_bench.apply(cluster, ids[0])
@@ -97,13 +97,13 @@ def test_a_plan_that_others_have_overtaken_is_stale_and_has_moved_nothing() -> N
 
 
 def leave_room(cluster: Replicated, broker: int, room_bytes: int) -> None:
-    """Let all brokers know that one has so much space above its reserve."""
+    """Tell all brokers that one of them has this much space above its reserve."""
     bench = cluster.bench(broker)
     bench.core._space.reserve_bytes = bench.disk.directory().free_bytes() - room_bytes
     cluster.advance(2_000)
 
 
-def test_a_plan_without_room_is_refused_when_it_is_made_and_when_it_is_to_run() -> None:
+def test_plan_without_disk_space_is_rejected_on_create_and_on_apply() -> None:
     cluster = plans_bench.four()
     plan_id = plans_bench.plan(cluster, "replace", 2, by=4)
     leave_room(cluster, 4, 60_000)
@@ -121,7 +121,7 @@ def test_a_plan_without_room_is_refused_when_it_is_made_and_when_it_is_to_run() 
     assert plans_bench.state(cluster, plan_id) == "made"
 
 
-def test_a_plan_that_has_no_room_any_more_waits_says_why_and_goes_on() -> None:
+def test_plan_that_runs_out_of_space_waits_with_a_reason_and_resumes() -> None:
     cluster = Replicated(1, spare=1, moves_at_once=1)
     topic = m.CreateTopicRequest("many", 6, 1, {}, b"", 10_000)
     made = cluster.controller.send(m.ApiKey.CREATE_TOPIC, topic)
@@ -142,7 +142,7 @@ def test_a_plan_that_has_no_room_any_more_waits_says_why_and_goes_on() -> None:
     cluster.until(lambda: plans_bench.is_done(cluster, plan_id))
 
 
-def test_the_size_of_a_partition_counts_as_its_leader_said_last() -> None:
+def test_partition_size_is_the_one_last_reported_by_its_leader() -> None:
     cluster = plans_bench.four()
     cluster.produce(bytes(300_000))
     leave_room(cluster, 4, 300_000)

@@ -1,4 +1,4 @@
-"""Produce: acknowledged after the flush, in order, once; refused with a reason."""
+"""Batches are stored once and in order, and acknowledged after the flush or rejected."""
 
 import errno
 import random
@@ -33,7 +33,7 @@ def bench() -> Bench:
 
 
 @pytest.mark.parametrize("acks", [-1, 1])
-def test_an_ack_never_comes_before_the_flush(bench: Bench, acks: int) -> None:
+def test_ack_never_precedes_the_flush(bench: Bench, acks: int) -> None:
     bench.hold_flushes = True
     reply = bench.send_produce(batch(b"a", b"b"), acks=acks)
     bench.settle()
@@ -44,7 +44,7 @@ def test_an_ack_never_comes_before_the_flush(bench: Bench, acks: int) -> None:
     assert bench.fetch() == [0]
 
 
-def test_what_was_acked_survives_a_power_cut_and_what_was_not_may_go(bench: Bench) -> None:
+def test_acked_batches_survive_a_power_cut(bench: Bench) -> None:
     bench.produce(batch(b"a"))
     bench.hold_flushes = True
     reply = bench.send_produce(batch(b"b"))
@@ -54,7 +54,7 @@ def test_what_was_acked_survives_a_power_cut_and_what_was_not_may_go(bench: Benc
     assert after.offset_at(m.LATEST) == 1
 
 
-def test_a_kill_between_write_and_ack_answers_nobody_and_loses_no_acked_batch(
+def test_kill_between_write_and_ack_sends_no_response_and_loses_no_acked_batch(
     bench: Bench,
 ) -> None:
     bench.produce(batch(b"a"))
@@ -66,7 +66,7 @@ def test_a_kill_between_write_and_ack_answers_nobody_and_loses_no_acked_batch(
     assert bench.crashed(CrashMode.KILL).fetch() == [0, 1]
 
 
-def test_batches_of_one_request_keep_their_order_and_answers_their_place(bench: Bench) -> None:
+def test_batches_and_results_keep_the_order_of_the_request(bench: Bench) -> None:
     bench.create("u")
     targets = [m.ProducePartition(name, b"", 0) for name in ("t", "nope", "u", "t")]
     body = m.ProduceRequest(-1, 1000, targets)
@@ -77,7 +77,7 @@ def test_batches_of_one_request_keep_their_order_and_answers_their_place(bench: 
         ok(results[1])
 
 
-def test_a_batch_behind_one_that_was_refused_for_now_is_refused_too() -> None:
+def test_batch_after_a_retriable_rejection_is_also_rejected() -> None:
     bench = Bench(max_unflushed_bytes=1 << 20)
     bench.create()
     bench.hold_flushes = True
@@ -92,7 +92,7 @@ def test_a_batch_behind_one_that_was_refused_for_now_is_refused_too() -> None:
     assert bench.produce(sized(10)) == [1]
 
 
-def test_a_batch_larger_than_the_limit_gets_in_alone_and_frees_its_room() -> None:
+def test_batch_above_the_unflushed_limit_is_accepted_alone_and_then_released() -> None:
     bench = Bench(max_unflushed_bytes=1 << 20)
     bench.create()
     assert bench.produce(sized(3 << 20)) == [0]
@@ -118,7 +118,7 @@ def idempotent(sequence: int, *values: bytes, epoch: int = 0, producer_id: int =
     )
 
 
-def test_a_duplicate_gets_the_offset_of_its_original(bench: Bench) -> None:
+def test_duplicate_gets_the_offset_of_its_original(bench: Bench) -> None:
     assert bench.produce(batch(b"x")) == [0]
     assert bench.produce(idempotent(0, b"a", b"b")) == [1]
     assert bench.produce(idempotent(2)) == [3]
@@ -127,7 +127,7 @@ def test_a_duplicate_gets_the_offset_of_its_original(bench: Bench) -> None:
     assert bench.core.metrics.duplicate_batches == 1
 
 
-def test_a_duplicate_of_an_uncommitted_batch_waits_for_it(bench: Bench) -> None:
+def test_duplicate_of_an_uncommitted_batch_waits_for_it(bench: Bench) -> None:
     bench.hold_flushes = True
     first = bench.send_produce(idempotent(0))
     again = bench.send_produce(idempotent(0))
@@ -142,21 +142,21 @@ def test_a_duplicate_of_an_uncommitted_batch_waits_for_it(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_duplicate_is_known_after_a_restart(bench: Bench, crash: bool) -> None:
+def test_duplicate_is_detected_after_a_restart(bench: Bench, crash: bool) -> None:
     bench.produce(idempotent(0, b"a", b"b"))
     after = bench.crashed() if crash else bench.restarted()
     assert after.produce(idempotent(0, b"a", b"b")) == [0]
     assert after.produce(idempotent(2)) == [2]
 
 
-def test_a_gap_in_the_sequence_is_refused(bench: Bench) -> None:
+def test_sequence_gap_is_rejected(bench: Bench) -> None:
     bench.produce(idempotent(0))
     with pytest.raises(OutOfOrderSequence, match="1 is next"):
         bench.produce(idempotent(2))
     assert bench.offset_at(m.LATEST) == 1
 
 
-def test_an_older_epoch_is_fenced(bench: Bench) -> None:
+def test_older_producer_epoch_is_fenced(bench: Bench) -> None:
     bench.produce(idempotent(0, epoch=1))
     with pytest.raises(ProducerFenced, match="epoch 0 is older than 1"):
         bench.produce(idempotent(0, epoch=0))
@@ -185,7 +185,7 @@ def _flipped() -> bytes:
     ],
     ids=["truncated", "flipped", "two", "empty", "zeros", "future", "oversized"],
 )
-def test_a_bad_batch_is_refused_and_nothing_is_stored(
+def test_invalid_batch_is_rejected_and_nothing_is_stored(
     payload: bytes, error: type[Exception]
 ) -> None:
     bench = Bench()
@@ -196,7 +196,7 @@ def test_a_bad_batch_is_refused_and_nothing_is_stored(
     assert bench.produce(batch(at_ms=NOW_MS + 3_600_000)) == [0]
 
 
-def test_a_refusal_that_one_record_can_cause_names_its_limit() -> None:
+def test_timestamp_or_size_rejection_includes_the_limit() -> None:
     bench = Bench()
     bench.create(max_message_bytes="1024")
     limits = [
@@ -206,7 +206,7 @@ def test_a_refusal_that_one_record_can_cause_names_its_limit() -> None:
     assert limits == [NOW_MS + 3_600_000, 1024, -1]
 
 
-def test_names_that_do_not_fit_are_refused(bench: Bench) -> None:
+def test_wrong_topic_or_partition_is_rejected(bench: Bench) -> None:
     with pytest.raises(StaleTopic):
         bench.produce(batch(), uuid=bytes(16))
     for number in (-1, 1):
@@ -223,20 +223,18 @@ def test_names_that_do_not_fit_are_refused(bench: Bench) -> None:
         (m.ProduceRequest(-1, -1, [m.ProducePartition("t", b"", 0)]), 1),
     ],
 )
-def test_a_request_that_contradicts_itself_is_refused(
-    bench: Bench, body: m.ProduceRequest, frames: int
-) -> None:
+def test_malformed_request_is_rejected(bench: Bench, body: m.ProduceRequest, frames: int) -> None:
     with pytest.raises(InvalidRequest):
         bench.ask(m.ApiKey.PRODUCE, body, m.ProduceResponse, [batch()] * frames)
     assert bench.offset_at(m.LATEST) == 0
 
 
-def test_an_empty_request_is_answered(bench: Bench) -> None:
+def test_empty_request_is_answered(bench: Bench) -> None:
     body = m.ProduceRequest(-1, 1000, [])
     assert bench.ask(m.ApiKey.PRODUCE, body, m.ProduceResponse).results == []
 
 
-def test_a_deadline_says_that_the_outcome_is_unknown(bench: Bench) -> None:
+def test_timeout_has_an_unknown_outcome(bench: Bench) -> None:
     bench.hold_flushes = True
     reply = bench.send_produce(batch(), timeout_ms=50)
     bench.advance(49)
@@ -250,7 +248,7 @@ def test_a_deadline_says_that_the_outcome_is_unknown(bench: Bench) -> None:
     assert bench.core.metrics.produce_timeouts == 1
 
 
-def test_a_deadline_behind_the_answer_counts_as_nothing(bench: Bench) -> None:
+def test_deadline_after_the_response_is_not_counted_as_a_timeout(bench: Bench) -> None:
     bench.hold_flushes = True
     reply = bench.send_produce(batch(), timeout_ms=50)
     bench.hold_flushes = False
@@ -260,7 +258,7 @@ def test_a_deadline_behind_the_answer_counts_as_nothing(bench: Bench) -> None:
     assert bench.core.metrics.produce_timeouts == 0
 
 
-def test_the_disk_reserve_refuses_before_anything_is_written() -> None:
+def test_disk_reserve_rejects_a_batch_before_it_is_written() -> None:
     bench = Bench(disk_reserve_bytes=(1 << 40) - (1 << 20))
     bench.create()
     assert bench.produce(sized(500_000)) == [0]
@@ -271,7 +269,7 @@ def test_the_disk_reserve_refuses_before_anything_is_written() -> None:
     assert bench.core.metrics.disk_full_refusals == 1
 
 
-def test_a_failed_flush_stops_the_broker_and_acks_nothing(bench: Bench) -> None:
+def test_failed_flush_stops_the_broker_and_acks_nothing(bench: Bench) -> None:
     bench.disk.fail(Call.SYNC, name=".log")
     reply = bench.send_produce(batch())
     bench.settle()
@@ -283,7 +281,7 @@ def test_a_failed_flush_stops_the_broker_and_acks_nothing(bench: Bench) -> None:
     assert not bench.flushes, "retried"
 
 
-def test_a_full_disk_is_tried_again_and_then_acked(bench: Bench) -> None:
+def test_write_on_a_full_disk_is_retried_and_then_acked(bench: Bench) -> None:
     bench.disk.fail(Call.WRITE, name=".log", code=errno.ENOSPC, short=10)
     reply = bench.send_produce(batch(b"a"))
     bench.settle()
@@ -295,7 +293,7 @@ def test_a_full_disk_is_tried_again_and_then_acked(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("policy", ["interval", "os"])
-def test_a_weak_policy_acks_from_the_page_cache(policy: str) -> None:
+def test_weak_flush_policy_acks_from_the_page_cache(policy: str) -> None:
     bench = Bench()
     bench.create(flush_policy=policy)
     bench.produce(batch(b"a"))
@@ -304,7 +302,7 @@ def test_a_weak_policy_acks_from_the_page_cache(policy: str) -> None:
     assert bench.crashed(CrashMode.KILL).fetch() == [0]
 
 
-def test_the_interval_policy_flushes_within_its_interval() -> None:
+def test_interval_policy_flushes_within_its_interval() -> None:
     bench = Bench()
     bench.create(flush_policy="interval", flush_interval_ms="100")
     bench.produce(batch(b"a"))
@@ -318,7 +316,7 @@ def test_the_interval_policy_flushes_within_its_interval() -> None:
     assert bench.crashed().fetch() == [0, 1]
 
 
-def test_random_interleavings_ack_only_what_is_flushed(bench: Bench) -> None:
+def test_random_interleavings_ack_only_flushed_batches(bench: Bench) -> None:
     rng = random.Random(3)
     bench.hold_flushes = True
     waiting = []

@@ -1,4 +1,4 @@
-"""Produce over replicas: what each kind of acknowledgement waits for, and what ends the wait."""
+"""Produce on replicated partitions: what each `acks` level waits for, and leader changes."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.unit.broker.replicated import Replicated
 
 @pytest.fixture
 def cluster() -> Replicated:
-    """Broker 1 leads."""
+    """Return a cluster in which broker 1 leads."""
     return Replicated()
 
 
@@ -41,7 +41,7 @@ def cut_off(cluster: Replicated, number: int) -> None:
             cluster.part(number, other)
 
 
-def test_acks_1_waits_for_the_leader_alone_and_acks_all_for_a_majority(cluster: Replicated) -> None:
+def test_acks_1_waits_for_the_leader_and_acks_all_for_a_majority(cluster: Replicated) -> None:
     hold(cluster, 2, 3)
     one = cluster.bench(1).send_produce(batch(b"a"), acks=1)
     every = cluster.bench(1).send_produce(batch(b"b"), acks=-1)
@@ -62,7 +62,7 @@ def test_acks_1_is_not_answered_before_the_leader_has_flushed(cluster: Replicate
     assert offset_of(reply) == 0
 
 
-def test_a_duplicate_waits_for_as_much_of_its_original_as_its_own_acks_ask(
+def test_duplicate_waits_for_its_original_according_to_its_own_acks(
     cluster: Replicated,
 ) -> None:
     hold(cluster, 1, 2, 3)
@@ -81,7 +81,7 @@ def test_a_duplicate_waits_for_as_much_of_its_original_as_its_own_acks_ask(
 
 
 @pytest.mark.parametrize("acks", [-1, 1])
-def test_a_wait_ends_as_unknown_when_the_leader_is_replaced(cluster: Replicated, acks: int) -> None:
+def test_outcome_is_unknown_when_the_leader_is_replaced(cluster: Replicated, acks: int) -> None:
     hold(cluster, 1)
     cut_off(cluster, 1)
     reply = cluster.bench(1).send_produce(batch(b"lost"), acks=acks, timeout_ms=60_000)
@@ -92,8 +92,8 @@ def test_a_wait_ends_as_unknown_when_the_leader_is_replaced(cluster: Replicated,
     assert cluster.bench(1).core.metrics.produce_timeouts == 0, "no deadline has passed"
 
 
-def test_a_stop_leaves_what_is_not_committed_unknown(cluster: Replicated) -> None:
-    # "The broker is stopping, nothing was stored" would be a lie: the next leader may have it.
+def test_outcome_of_an_uncommitted_batch_is_unknown_at_shutdown(cluster: Replicated) -> None:
+    # The error must not say that nothing was stored, because the next leader may have the batch.
     hold(cluster, 2, 3)
     reply = cluster.bench(1).send_produce(batch(b"a"), timeout_ms=600_000)
     cluster.settle()
@@ -104,9 +104,9 @@ def test_a_stop_leaves_what_is_not_committed_unknown(cluster: Replicated) -> Non
     assert isinstance(refused(reply), RequestTimedOut)
 
 
-def test_a_batch_sent_again_to_the_next_leader_is_stored_once(cluster: Replicated) -> None:
+def test_batch_retried_on_the_next_leader_is_stored_once(cluster: Replicated) -> None:
     cluster.produce(b"before")
-    hold(cluster, 1, 2)  # no majority has it flushed, one follower has
+    hold(cluster, 1, 2)  # only one follower flushes it, which is no majority
     lost = cluster.bench(1).send_produce(numbered(0, b"x"), timeout_ms=60_000)
     cluster.settle()
     assert not lost.done
@@ -124,7 +124,7 @@ def test_a_batch_sent_again_to_the_next_leader_is_stored_once(cluster: Replicate
     assert held_before == 2, "the next leader had it, and knew it again"
 
 
-def test_a_batch_that_the_next_leader_lacks_is_stored_by_sending_it_again(
+def test_batch_missing_on_the_next_leader_is_stored_by_a_retry(
     cluster: Replicated,
 ) -> None:
     cluster.produce(b"before")
@@ -145,7 +145,7 @@ def test_a_batch_that_the_next_leader_lacks_is_stored_by_sending_it_again(
     assert cluster.part_of(1).log.end.offset == 2, "cut where the logs part"
 
 
-def test_acks_0_at_a_broker_that_does_not_lead_is_refused(cluster: Replicated) -> None:
+def test_acks_0_on_a_follower_is_rejected(cluster: Replicated) -> None:
     reply = cluster.bench(2).send_produce(batch(), acks=0)
     cluster.settle()
     (result,) = reply.result(m.ProduceResponse).results
@@ -155,7 +155,7 @@ def test_acks_0_at_a_broker_that_does_not_lead_is_refused(cluster: Replicated) -
     assert cluster.part_of(1).log.end.offset == 0
 
 
-def test_a_leader_that_hands_over_takes_nothing_more_in(cluster: Replicated) -> None:
+def test_leader_rejects_batches_during_a_transfer(cluster: Replicated) -> None:
     hold(cluster, 3)
     cluster.produce(b"a")
     cluster.part_of(1).group.transfer("directory-uuid-3")  # waits until 3 has flushed

@@ -1,4 +1,4 @@
-"""A partition goes on from one replica when the majority is lost, and only then."""
+"""Unsafe recovery from one replica, which is allowed only when the majority is lost."""
 
 import errno
 import json
@@ -25,7 +25,7 @@ END = len(VALUES)
 
 @pytest.fixture
 def brokers() -> Brokers:
-    """Brokers 1 and 2 are lost, with their disks."""
+    """Return a cluster that has lost brokers 1 and 2 with their disks."""
     made = Brokers()
     made.kill(1)
     made.kill(2)
@@ -35,7 +35,7 @@ def brokers() -> Brokers:
 
 
 def request_for(bench: Bench) -> ForceReplicaRequest:
-    """For the log as it is now."""
+    """Return a recovery request that matches the current log."""
     look = DigestReplicaRequest("t", b"", 0, -1, 0, 1)
     found = bench.ask(m.ApiKey.DIGEST_REPLICA, look, DigestReplicaResponse)
     return ForceReplicaRequest("t", b"", 0, found.last_epoch, found.log_end, "a fire", 10_000)
@@ -50,7 +50,7 @@ def force(
     return reply
 
 
-def test_it_goes_on_from_what_the_replica_holds_and_others_join(brokers: Brokers) -> None:
+def test_recovery_continues_from_the_replica_and_others_join(brokers: Brokers) -> None:
     done = force(brokers).result(ForceReplicaResponse)
     assert done.voters_before == [brokers.directory_id(number) for number in (1, 2, 3)]
     brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
@@ -70,7 +70,7 @@ def test_it_goes_on_from_what_the_replica_holds_and_others_join(brokers: Brokers
     )
 
 
-def test_it_outlives_a_crash_and_is_written_down(brokers: Brokers) -> None:
+def test_recovery_survives_a_crash_and_leaves_an_audit_file(brokers: Brokers) -> None:
     force(brokers)
     brokers.until(lambda: brokers.leaders() == [3])
     brokers.crash_all(CrashMode.LOSE_ALL)
@@ -83,8 +83,8 @@ def test_it_outlives_a_crash_and_is_written_down(brokers: Brokers) -> None:
     brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
 
 
-def test_lost_brokers_that_come_back_after_all_follow() -> None:
-    """With their old disks, a majority of the old voters, and more elections behind them."""
+def test_lost_brokers_that_return_become_followers() -> None:
+    """They return with their old disks, form a majority of the old voters and have higher terms."""
     brokers = Brokers()
     brokers.part(1, 3)
     brokers.part(2, 3)
@@ -103,14 +103,14 @@ def test_lost_brokers_that_come_back_after_all_follow() -> None:
     for number in (1, 2):
         brokers.start(number)
     brokers.advance(2_000_000)
-    # It may have been handed to the preferred broker since, with everything.
+    # Leadership may since have moved to the preferred broker, which has caught up.
     assert brokers.part_of(brokers.leader).leader_epoch >= epoch
     assert served(brokers.bench(brokers.leader)) == [*VALUES, b"next"]
     everybody = {brokers.directory_id(number) for number in (1, 2, 3)}
     assert set(brokers.part_of(brokers.leader).group.configuration.voters) == everybody
 
 
-def test_a_partition_with_a_leader_needs_none(brokers: Brokers) -> None:
+def test_partition_with_a_leader_is_not_recovered(brokers: Brokers) -> None:
     request = request_for(brokers.bench(3))
     reply = brokers.bench(3).send(m.ApiKey.FORCE_REPLICA, request)
     brokers.start(2)
@@ -120,14 +120,14 @@ def test_a_partition_with_a_leader_needs_none(brokers: Brokers) -> None:
     assert brokers.part_of(3).group.configuration.voters != (brokers.directory_id(3),)
 
 
-def test_another_log_than_the_one_looked_at_is_refused(brokers: Brokers) -> None:
+def test_log_that_changed_since_inspection_is_rejected(brokers: Brokers) -> None:
     request = request_for(brokers.bench(3))
     request = ForceReplicaRequest("t", b"", 0, request.last_epoch, END - 1, "a fire", 10_000)
     with pytest.raises(InvalidRequest, match="has changed"):
         force(brokers, request).result(ForceReplicaResponse)
 
 
-def test_without_a_record_nothing_is_done(brokers: Brokers) -> None:
+def test_recovery_does_not_run_without_its_audit_file(brokers: Brokers) -> None:
     bench = brokers.bench(3)
     reply = bench.send(m.ApiKey.FORCE_REPLICA, request_for(bench))
     brokers.advance(WATCH_MS - 1_000)
@@ -139,7 +139,7 @@ def test_without_a_record_nothing_is_done(brokers: Brokers) -> None:
     assert brokers.leaders() == []
 
 
-def test_a_replica_that_gave_its_log_up_has_nothing_to_go_on_from() -> None:
+def test_replica_that_discarded_its_log_has_nothing_to_recover() -> None:
     brokers = Brokers()
     brokers.bench(3).hold_flushes = True
     brokers.refetch(3)
@@ -150,8 +150,8 @@ def test_a_replica_that_gave_its_log_up_has_nothing_to_go_on_from() -> None:
         force(brokers).result(ForceReplicaResponse)
 
 
-def test_a_record_taken_by_the_old_majority_alone_is_lost_and_nothing_else() -> None:
-    """The price."""
+def test_only_records_held_solely_by_the_old_majority_are_lost() -> None:
+    """This is the documented cost of an unsafe recovery."""
     brokers = Brokers()
     brokers.part(1, 3)
     brokers.part(2, 3)
@@ -163,7 +163,7 @@ def test_a_record_taken_by_the_old_majority_alone_is_lost_and_nothing_else() -> 
     brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
 
 
-def test_with_a_majority_damaged_at_once_the_whole_replica_fills_the_others() -> None:
+def test_intact_replica_restores_a_damaged_majority() -> None:
     brokers = Brokers()
     for number in (1, 2, 3):
         brokers.kill(number)
@@ -180,10 +180,10 @@ def test_with_a_majority_damaged_at_once_the_whole_replica_fills_the_others() ->
 
 @pytest.mark.parametrize("log_start", [1, 4, END + 1, END + 4])
 @pytest.mark.parametrize("written", [1, 8])
-def test_old_disks_whose_log_start_has_moved_since_are_filled_anew(
+def test_old_disks_whose_log_start_has_advanced_are_re_replicated(
     log_start: int, written: int
 ) -> None:
-    """Within a segment or with the base, below or behind the end that was recovered."""
+    """The log start moves within a segment or with the base, before or after the recovered end."""
     brokers = Brokers()
     brokers.kill(3)
     for value in VALUES[:6]:
@@ -207,7 +207,7 @@ def test_old_disks_whose_log_start_has_moved_since_are_filled_anew(
 
 
 @pytest.mark.parametrize("log_start", [1, 4])
-def test_old_disks_keep_a_log_that_begins_where_the_recovered_one_does(log_start: int) -> None:
+def test_old_disks_keep_a_log_with_the_same_start_as_the_recovered_one(log_start: int) -> None:
     brokers = Brokers()
     brokers.delete_records(log_start)
     brokers.advance(1_000)
@@ -227,9 +227,7 @@ def test_old_disks_keep_a_log_that_begins_where_the_recovered_one_does(log_start
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
-def test_it_is_said_to_be_done_only_once_it_is_durable(
-    brokers: Brokers, *, is_in_time: bool
-) -> None:
+def test_recovery_succeeds_only_once_it_is_durable(brokers: Brokers, *, is_in_time: bool) -> None:
     bench = brokers.bench(3)
     bench.hold_flushes = True
     reply = bench.send(m.ApiKey.FORCE_REPLICA, request_for(bench))

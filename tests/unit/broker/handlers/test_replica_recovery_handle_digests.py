@@ -1,4 +1,4 @@
-"""What a broker says of its own replica."""
+"""DigestReplica: checksums of a broker's own replica."""
 
 from typing import Any
 
@@ -27,7 +27,7 @@ def brokers() -> Brokers:
     return Brokers()
 
 
-def test_equal_replicas_have_equal_digests_wherever_their_segments_end(brokers: Brokers) -> None:
+def test_equal_replicas_have_equal_digests_despite_different_segments(brokers: Brokers) -> None:
     brokers.part_of(2).log.roll(1 << 50, if_due=True)
     found = [digest(brokers.bench(number)) for number in (1, 2, 3)]
     assert found[0].next_offset == found[0].high_watermark == END
@@ -38,7 +38,7 @@ def test_equal_replicas_have_equal_digests_wherever_their_segments_end(brokers: 
     assert part.crc != found[0].crc
 
 
-def test_a_request_reads_a_bounded_part(brokers: Brokers) -> None:
+def test_request_reads_a_bounded_amount(brokers: Brokers) -> None:
     bench = brokers.bench(2)
     assert digest(bench, max_bytes=1).next_offset == 1
     bounds = digest(bench, -1)
@@ -55,7 +55,7 @@ def test_nothing_above_the_high_watermark_is_digested(brokers: Brokers) -> None:
     assert digest(brokers.bench(1), end=1 << 40).next_offset == END
 
 
-def test_a_batch_that_reaches_over_the_end_ends_the_request(brokers: Brokers) -> None:
+def test_batch_that_crosses_the_end_offset_ends_the_request(brokers: Brokers) -> None:
     assert brokers.send(batch(b"one", b"two")) == [END]
     for end, next_offset in ((END, END), (END + 1, END), (END + 2, END + 2)):
         assert digest(brokers.bench(1), end=end).next_offset == next_offset
@@ -63,7 +63,7 @@ def test_a_batch_that_reaches_over_the_end_ends_the_request(brokers: Brokers) ->
     assert (within.next_offset, within.size_bytes, within.high_watermark) == (END, 0, END + 2)
 
 
-def test_a_replica_that_is_fetched_anew_tells_of_what_it_holds(brokers: Brokers) -> None:
+def test_replica_being_re_replicated_reports_only_what_it_has(brokers: Brokers) -> None:
     brokers.bench(3).hold_flushes = True
     brokers.refetch(3)
     brokers.until(lambda: brokers.is_whole(3))
@@ -72,23 +72,23 @@ def test_a_replica_that_is_fetched_anew_tells_of_what_it_holds(brokers: Brokers)
         assert (found.high_watermark, found.next_offset, found.size_bytes) == (0, offset, 0)
 
 
-def test_what_was_deleted_is_no_error(brokers: Brokers) -> None:
+def test_deleted_records_are_not_an_error(brokers: Brokers) -> None:
     brokers.part_of(1).delete_records(Offset(4), Waiter())
     brokers.settle()
     found = digest(brokers.bench(1), 0)
     assert (found.log_start, found.next_offset, found.size_bytes) == (4, 0, 0)
 
 
-def test_damage_met_has_the_consequences_of_any(brokers: Brokers) -> None:
+def test_damage_found_by_a_digest_is_handled_like_any_other(brokers: Brokers) -> None:
     disk = brokers.bench(3).disk
     disk.damage(FIRST, 5_000, b"damage")
-    with pytest.raises(InvalidRequest, match="comes back from others"):  # no client waits for it
+    with pytest.raises(InvalidRequest, match="comes back from others"):  # not retriable
         digest(brokers.bench(3))
     brokers.until(lambda: brokers.mended(3) == 1)
     assert digest(brokers.bench(3)) == digest(brokers.bench(1))
 
 
-def test_a_replica_that_waits_for_a_leader_is_told_to_be_damaged_at_once(brokers: Brokers) -> None:
+def test_damaged_replica_awaiting_a_leader_fails_immediately(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         brokers.kill(number)
     brokers.write(3, LAST, 5_000, b"damage")
@@ -98,13 +98,13 @@ def test_a_replica_that_waits_for_a_leader_is_told_to_be_damaged_at_once(brokers
         digest(brokers.bench(3), -1)
 
 
-def test_who_has_no_replica_says_so(brokers: Brokers) -> None:
+def test_broker_without_a_replica_says_so(brokers: Brokers) -> None:
     for named in ({"topic": "u"}, {"partition": 7}, {"topic_uuid": b"x" * 16}):
         with pytest.raises(InvalidRequest, match="broker 2 holds no replica"):
             digest(brokers.bench(2), **named)
 
 
-def test_a_damaged_replica_says_what_is_wrong() -> None:
+def test_damaged_replica_reports_its_damage() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"x" * 1_000))

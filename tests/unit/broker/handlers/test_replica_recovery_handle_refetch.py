@@ -1,4 +1,4 @@
-"""A replica is given up on demand only where the others hold everything without it."""
+"""RefetchReplica discards a log only if a majority has all records without it."""
 
 import pytest
 
@@ -18,18 +18,18 @@ def brokers() -> Brokers:
 
 
 def asked(cluster: Replicated, number: int) -> FakeReply:
-    """A request to the leader, which is not answered yet."""
+    """Send a request to the leader, without waiting for the response."""
     body = RefetchReplicaRequest("t", b"", 0, number, 10_000)
     return cluster.bench(cluster.leader).send(m.ApiKey.REFETCH_REPLICA, body)
 
 
 def copies(brokers: Brokers) -> int:
-    """How many running brokers have all of `VALUES` on their disks."""
+    """Return the number of running brokers that have all of `VALUES` on disk."""
     slots = [b.core.partitions.topics["t"].slots[0].partition for b in brokers.brokers.values()]
     return sum(part is not None and part.log.written.offset >= len(VALUES) for part in slots)
 
 
-def test_a_follower_is_given_up_and_fetched_anew(brokers: Brokers) -> None:
+def test_follower_is_discarded_and_re_replicated(brokers: Brokers) -> None:
     brokers.refetch(3)
     assert brokers.renewed(3) == 1, "answered once it was given up"
     brokers.until(lambda: brokers.is_whole(3))
@@ -37,7 +37,7 @@ def test_a_follower_is_given_up_and_fetched_anew(brokers: Brokers) -> None:
     assert served(brokers.bench(3)) == VALUES
 
 
-def test_while_one_is_fetched_anew_no_other_is_given_up(brokers: Brokers) -> None:
+def test_no_other_replica_is_discarded_during_a_refetch(brokers: Brokers) -> None:
     brokers.bench(3).hold_flushes = True
     brokers.refetch(3)
     with pytest.raises(InvalidRequest, match="no majority is known to hold all"):
@@ -50,7 +50,7 @@ def test_while_one_is_fetched_anew_no_other_is_given_up(brokers: Brokers) -> Non
 
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["a log given up", "a new data directory"])
-def test_one_that_is_fetched_anew_already_is_left_alone(brokers: Brokers, is_new: bool) -> None:
+def test_replica_already_being_re_replicated_is_left_alone(brokers: Brokers, is_new: bool) -> None:
     if is_new:
         brokers.kill(3)
         brokers.wipe(3)
@@ -66,7 +66,7 @@ def test_one_that_is_fetched_anew_already_is_left_alone(brokers: Brokers, is_new
     assert brokers.renewed(3) == renewed
 
 
-def test_one_that_is_away_or_stays_out_is_refused_at_once_with_the_cause(brokers: Brokers) -> None:
+def test_down_or_failed_replica_is_rejected_at_once_with_the_cause(brokers: Brokers) -> None:
     brokers.kill(3)
     brokers.settle()
     with pytest.raises(InvalidRequest, match="broker 3, which is to fetch partition t-0 anew, is"):
@@ -79,7 +79,7 @@ def test_one_that_is_away_or_stays_out_is_refused_at_once_with_the_cause(brokers
     assert "move its data directory away" in refused.value.hint
 
 
-def test_of_two_requests_at_once_one_is_done_first(brokers: Brokers) -> None:
+def test_concurrent_requests_run_one_after_the_other(brokers: Brokers) -> None:
     replies = [asked(brokers, number) for number in (2, 3)]
     fewest = len(brokers.brokers)
     while not all(reply.done for reply in replies):
@@ -89,14 +89,14 @@ def test_of_two_requests_at_once_one_is_done_first(brokers: Brokers) -> None:
     assert fewest == 2
 
 
-def test_the_last_but_one_is_not_given_up(brokers: Brokers) -> None:
+def test_one_of_the_last_two_copies_is_not_discarded(brokers: Brokers) -> None:
     brokers.kill(2)
     with pytest.raises(InvalidRequest, match="no majority is known to hold all"):
         brokers.refetch(3)
     assert copies(brokers) == 2
 
 
-def test_without_a_leader_nothing_is_given_up(brokers: Brokers) -> None:
+def test_nothing_is_discarded_without_a_leader(brokers: Brokers) -> None:
     for number in (1, 2):
         brokers.kill(number)
     body = RefetchReplicaRequest("t", b"", 0, 3, 10_000)
@@ -106,8 +106,8 @@ def test_without_a_leader_nothing_is_given_up(brokers: Brokers) -> None:
     assert copies(brokers) == 1
 
 
-def test_a_leader_that_lost_its_log_has_to_have_it_back_first(brokers: Brokers) -> None:
-    """Of three replicas one was damaged, and somebody has the two good ones fetched anew."""
+def test_leader_that_lost_its_log_must_catch_up_first(brokers: Brokers) -> None:
+    """One of three replicas is damaged, and an operator asks to refetch the two good ones."""
     brokers.bench(1).hold_flushes = True
     brokers.part_of(1).on_damaged(DamagedState("a bad sector", path="raft-log"))
     brokers.until(lambda: brokers.leaders() and brokers.leader != 1)
@@ -116,7 +116,7 @@ def test_a_leader_that_lost_its_log_has_to_have_it_back_first(brokers: Brokers) 
     assert copies(brokers) >= 2
 
 
-def test_who_leads_is_refused(brokers: Brokers) -> None:
+def test_refetch_of_the_leader_is_rejected(brokers: Brokers) -> None:
     with pytest.raises(InvalidRequest, match="hand over first"):
         brokers.refetch(1)
     with pytest.raises(InvalidRequest, match="broker 7 holds no replica"):
@@ -124,7 +124,7 @@ def test_who_leads_is_refused(brokers: Brokers) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_with_fewer_than_three_replicas_none_is_given_up(count: int) -> None:
+def test_refetch_needs_at_least_three_replicas(count: int) -> None:
     cluster = Replicated(count)
     cluster.produce(b"precious")
     with pytest.raises(InvalidRequest, match=f"without broker {count} no majority would hold"):
@@ -132,7 +132,7 @@ def test_with_fewer_than_three_replicas_none_is_given_up(count: int) -> None:
     assert cluster.part_of(count).log.end.offset == 1
 
 
-def test_who_was_told_and_is_not_heard_of_may_have_done_it(brokers: Brokers) -> None:
+def test_outcome_is_unknown_if_the_follower_does_not_respond(brokers: Brokers) -> None:
     reply = asked(brokers, 3)
     brokers.until(lambda: is_told(brokers))
     brokers.part(1, 3)
@@ -143,12 +143,12 @@ def test_who_was_told_and_is_not_heard_of_may_have_done_it(brokers: Brokers) -> 
 
 
 def is_told(brokers: Brokers) -> bool:
-    """Whether the leader has told broker 3, and the word is under way."""
+    """Return True if the leader's discard order to broker 3 is in flight."""
     return brokers.part_of(1).group.is_given_up("directory-uuid-3")
 
 
 def told_of(brokers: Brokers, number: int) -> tuple[str, list[str]]:
-    """The condition of a replica, and the warnings of the cluster, as broker 3 tells them."""
+    """Return a replica's condition and the cluster warnings, as broker 3 reports them."""
     bench = brokers.bench(3)
     status = bench.ask(m.ApiKey.DESCRIBE_CLUSTER, DescribeClusterRequest(), DescribeClusterResponse)
     conditions = bench.core.cluster.routing.conditions(brokers.topic(), 0, brokers.leader)
@@ -156,7 +156,7 @@ def told_of(brokers: Brokers, number: int) -> tuple[str, list[str]]:
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_replica_is_told_of_while_it_is_fetched_anew(
+def test_replica_is_reported_while_it_is_re_replicated(
     brokers: Brokers, *, is_damaged: bool
 ) -> None:
     if is_damaged:

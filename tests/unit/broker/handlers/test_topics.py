@@ -1,4 +1,4 @@
-"""Create, delete, alter, grow, describe, metadata: what a request may ask for and what it gets."""
+"""The topic requests on a standalone broker: validation and responses."""
 
 import pytest
 
@@ -34,27 +34,27 @@ def metadata(bench: Bench, *names: str) -> dict[str, m.TopicMetadata]:
     return {topic.name: topic for topic in answer.topics}
 
 
-def test_a_created_topic_takes_records_at_once(bench: Bench) -> None:
+def test_created_topic_accepts_records_immediately(bench: Bench) -> None:
     uuid = bench.create(partitions=3)
     assert len(uuid) == 16
     for number in range(3):
         assert bench.produce(batch(), partition=number, uuid=uuid) == [0]
 
 
-def test_a_topic_is_answered_only_once_its_directories_are_durable(bench: Bench) -> None:
+def test_create_responds_only_once_the_directories_are_durable(bench: Bench) -> None:
     bench.create(partitions=2)
     after = bench.crashed()
     assert after.produce(batch(), partition=1) == [0]
 
 
-def test_a_retry_with_the_same_request_id_succeeds_once(bench: Bench) -> None:
+def test_retry_with_the_same_request_id_creates_one_topic(bench: Bench) -> None:
     uuid = bench.create(request_id=REQUEST_ID)
     bench.produce(batch())
     assert bench.create(request_id=REQUEST_ID) == uuid
     assert bench.restarted().create(request_id=REQUEST_ID) == uuid
 
 
-def test_two_creates_of_one_name_at_once_are_one_topic(bench: Bench) -> None:
+def test_concurrent_creates_of_one_name_create_one_topic(bench: Bench) -> None:
     def body(request_id: bytes) -> m.CreateTopicRequest:
         return m.CreateTopicRequest("t", 2, -1, {}, request_id, 10_000)
 
@@ -68,18 +68,18 @@ def test_two_creates_of_one_name_at_once_are_one_topic(bench: Bench) -> None:
     assert again.result(m.CreateTopicResponse).topic_uuid == uuid
     with pytest.raises(TopicExists):
         other.result(m.CreateTopicResponse)
-    # One opening each: nobody opened the same directory twice.
+    # One term-start entry each shows that no directory was opened twice.
     assert [p.leader_epoch for p in bench.describe().partitions] == [1, 1]
 
 
-def test_a_second_create_without_the_request_id_is_refused(bench: Bench) -> None:
+def test_second_create_without_the_request_id_is_rejected(bench: Bench) -> None:
     bench.create()
     with pytest.raises(TopicExists, match="'t' exists"):
         bench.create()
 
 
 @pytest.mark.parametrize("name", ["T", "a_b", "A.b"])
-def test_names_that_would_collide_are_refused(bench: Bench, name: str) -> None:
+def test_colliding_names_are_rejected(bench: Bench, name: str) -> None:
     bench.create("t")
     bench.create("a.b")
     with pytest.raises(TopicExists, match="collides"):
@@ -89,12 +89,12 @@ def test_names_that_would_collide_are_refused(bench: Bench, name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "a/b", "a b", "ä", "a\n", "x" * (MAX_TOPIC_NAME_LENGTH + 1), "__x"]
 )
-def test_names_that_are_none_are_refused(bench: Bench, name: str) -> None:
+def test_invalid_names_are_rejected(bench: Bench, name: str) -> None:
     with pytest.raises(InvalidTopicName):
         bench.create(name)
 
 
-def test_the_longest_name_can_be_created_used_and_deleted(bench: Bench) -> None:
+def test_longest_name_can_be_created_used_and_deleted(bench: Bench) -> None:
     name = "x" * MAX_TOPIC_NAME_LENGTH
     bench.create(name)
     bench.produce(batch(), topic=name)
@@ -109,24 +109,24 @@ def test_more_than_one_replica_needs_a_cluster(bench: Bench, factor: int) -> Non
 
 
 @pytest.mark.parametrize("factor", [-1, 1])
-def test_one_replica_is_what_a_lone_broker_has(bench: Bench, factor: int) -> None:
+def test_standalone_broker_uses_one_replica(bench: Bench, factor: int) -> None:
     bench.create(replication_factor=factor)
     assert bench.describe().replication_factor == 1
 
 
-def test_unknown_settings_name_the_nearest(bench: Bench) -> None:
+def test_unknown_setting_suggests_the_closest_name(bench: Bench) -> None:
     with pytest.raises(InvalidConfig, match=r"nearest is retention\.ms"):
         bench.create(retentionms="1")
     assert not bench.registry.view().topics
 
 
 @pytest.mark.parametrize("partitions", [0, -1])
-def test_a_topic_has_a_partition(bench: Bench, partitions: int) -> None:
+def test_topic_needs_at_least_one_partition(bench: Bench, partitions: int) -> None:
     with pytest.raises(InvalidPartitions):
         bench.create(partitions=partitions)
 
 
-def test_caps_on_topics_and_partitions_name_the_setting() -> None:
+def test_topic_and_partition_limits_name_their_setting() -> None:
     bench = Bench(max_topics=2, max_partitions=5)
     bench.create("a", 3)
     with pytest.raises(
@@ -140,13 +140,13 @@ def test_caps_on_topics_and_partitions_name_the_setting() -> None:
     bench.create("c", 1)
 
 
-def test_a_retry_of_a_create_is_not_held_against_the_caps() -> None:
+def test_retried_create_is_not_checked_against_the_limits() -> None:
     bench = Bench(max_topics=1)
     uuid = bench.create(request_id=REQUEST_ID)
     assert bench.create(request_id=REQUEST_ID) == uuid
 
 
-def test_a_batch_size_the_broker_cannot_receive_is_refused() -> None:
+def test_batch_size_above_the_brokers_limit_is_rejected() -> None:
     bench = Bench(max_message_bytes=1 << 20, max_session_bytes=1 << 20)
     with pytest.raises(InvalidConfig, match="max_message_bytes"):
         bench.create(max_message_bytes=str(2 << 20))
@@ -155,19 +155,19 @@ def test_a_batch_size_the_broker_cannot_receive_is_refused() -> None:
         bench.alter(max_message_bytes=str(2 << 20))
 
 
-def test_a_request_id_has_16_bytes_or_none(bench: Bench) -> None:
+def test_request_id_has_16_bytes_or_none(bench: Bench) -> None:
     with pytest.raises(InvalidRequest, match="16"):
         bench.create(request_id=b"short")
 
 
-def test_a_full_disk_refuses_a_topic_before_anything_is_written() -> None:
+def test_full_disk_rejects_a_topic_before_anything_is_written() -> None:
     bench = Bench(SimulatedDisk(capacity_bytes=1 << 20), disk_reserve_bytes=(1 << 20) + 1)
     with pytest.raises(DiskFull):
         bench.create()
     assert not bench.registry.view().topics
 
 
-def test_a_deadline_says_that_the_outcome_is_unknown_and_a_retry_finds_it(bench: Bench) -> None:
+def test_timeout_has_an_unknown_outcome_and_a_retry_finds_the_topic(bench: Bench) -> None:
     bench.hold_calls = True
     body = m.CreateTopicRequest("t", 1, -1, {}, REQUEST_ID, 50)
     reply = bench.send(m.ApiKey.CREATE_TOPIC, body)
@@ -179,10 +179,10 @@ def test_a_deadline_says_that_the_outcome_is_unknown_and_a_retry_finds_it(bench:
     bench.create(request_id=REQUEST_ID)
 
 
-# -- delete ------------------------------------------------------------------------------------
+# -- delete
 
 
-def test_a_deleted_topic_is_gone_with_its_files(bench: Bench) -> None:
+def test_delete_removes_the_topic_and_its_files(bench: Bench) -> None:
     bench.create(partitions=3)
     bench.produce(batch())
     bench.delete()
@@ -194,7 +194,7 @@ def test_a_deleted_topic_is_gone_with_its_files(bench: Bench) -> None:
         bench.delete()
 
 
-def test_a_topic_made_again_is_another_one(bench: Bench) -> None:
+def test_recreated_topic_is_a_new_topic(bench: Bench) -> None:
     old = bench.create()
     bench.produce(batch())
     bench.delete()
@@ -208,11 +208,11 @@ def test_a_topic_made_again_is_another_one(bench: Bench) -> None:
     assert bench.restarted().produce(batch(), uuid=new) == [0]
 
 
-def test_a_delete_ends_produces_that_wait(bench: Bench) -> None:
+def test_delete_fails_waiting_produce_requests(bench: Bench) -> None:
     bench.create()
     bench.hold_flushes = True
-    first = bench.send_produce(batch())  # under way when the topic goes
-    second = bench.send_produce(batch())  # not yet taken
+    first = bench.send_produce(batch())  # being written when the topic is deleted
+    second = bench.send_produce(batch())  # still queued
     delete = bench.send(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 1000))
     bench.settle()
     for reply in (first, second):
@@ -236,10 +236,10 @@ def test_internal_names_cannot_be_deleted_altered_or_grown(bench: Bench, name: s
         grow(bench, 2, name)
 
 
-# -- alter -------------------------------------------------------------------------------------
+# -- alter
 
 
-def test_altered_settings_hold_at_once_and_after_a_restart(bench: Bench) -> None:
+def test_altered_settings_apply_immediately_and_survive_a_restart(bench: Bench) -> None:
     bench.create(retention_ms="1000")
     bench.alter(retention_ms=None, max_message_bytes="2048")
     for _life in range(2):
@@ -261,7 +261,7 @@ def test_altered_settings_hold_at_once_and_after_a_restart(bench: Bench) -> None
         ({"storage": "memory"}, "fixed when a topic is created"),
     ],
 )
-def test_a_bad_alteration_changes_nothing(bench: Bench, changes: dict[str, str], text: str) -> None:
+def test_invalid_alter_changes_nothing(bench: Bench, changes: dict[str, str], text: str) -> None:
     bench.create()
     before = bench.describe()
     with pytest.raises(InvalidConfig, match=text):
@@ -269,19 +269,19 @@ def test_a_bad_alteration_changes_nothing(bench: Bench, changes: dict[str, str],
     assert bench.describe() == before
 
 
-def test_altering_what_is_not_there_says_so(bench: Bench) -> None:
+def test_altering_an_unknown_topic_is_rejected(bench: Bench) -> None:
     with pytest.raises(UnknownTopic):
         bench.alter("nope", retention_ms="1")
 
 
-# -- grow --------------------------------------------------------------------------------------
+# -- add partitions
 
 
 def grow(bench: Bench, total: int, name: str = "t") -> None:
     bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(name, total, 1000), m.Done)
 
 
-def test_added_partitions_take_records_and_survive(bench: Bench) -> None:
+def test_added_partitions_accept_records_and_survive_a_restart(bench: Bench) -> None:
     bench.create()
     bench.produce(batch())
     grow(bench, 3)
@@ -292,13 +292,13 @@ def test_added_partitions_take_records_and_survive(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("total", [2, 1, 0, -1])
-def test_partitions_are_never_taken_away(bench: Bench, total: int) -> None:
+def test_partitions_cannot_be_removed(bench: Bench, total: int) -> None:
     bench.create(partitions=2)
     with pytest.raises(InvalidPartitions, match="never taken away"):
         grow(bench, total)
 
 
-def test_growing_is_capped() -> None:
+def test_add_partitions_respects_the_limit() -> None:
     bench = Bench(max_partitions=3)
     bench.create(partitions=2)
     with pytest.raises(LimitExceeded):
@@ -306,10 +306,10 @@ def test_growing_is_capped() -> None:
     grow(bench, 3)
 
 
-# -- describe and metadata -----------------------------------------------------------------------
+# -- describe and metadata
 
 
-def test_describe_names_every_setting_and_what_is_stored(bench: Bench) -> None:
+def test_describe_lists_all_settings_and_the_stored_data(bench: Bench) -> None:
     uuid = bench.create(partitions=2, retention_ms="5000")
     bench.produce(batch(b"a", b"b"))
     bench.hold_flushes = True
@@ -326,7 +326,7 @@ def test_describe_names_every_setting_and_what_is_stored(bench: Bench) -> None:
     assert (first.leader, first.leader_epoch, first.replicas) == (7, 1, [7])
 
 
-def test_metadata_names_brokers_and_the_topics_asked_for_in_order(bench: Bench) -> None:
+def test_metadata_lists_brokers_and_the_requested_topics_in_order(bench: Bench) -> None:
     uuid = bench.create("b", 2)
     bench.create("a")
     answer = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["b", "nope"]), m.MetadataResponse)
@@ -346,7 +346,7 @@ def test_unknown_topics_are_not_created_by_default(bench: Bench) -> None:
     assert not bench.registry.view().topics
 
 
-def test_with_the_setting_metadata_creates_what_is_asked_for() -> None:
+def test_metadata_creates_requested_topics_with_auto_create() -> None:
     bench = Bench(auto_create_topics=True, default_partitions=2)
     bench.create("old")
     found = metadata(bench, "old", "new", "a/b", "__internal", "OLD")
@@ -359,7 +359,7 @@ def test_with_the_setting_metadata_creates_what_is_asked_for() -> None:
     assert set(bench.registry.view().topics) == {"old", "new"}
 
 
-def test_a_damaged_partition_has_no_leader_but_a_reason(bench: Bench) -> None:
+def test_damaged_partition_has_no_leader_and_reports_why(bench: Bench) -> None:
     bench.create()
     bench.produce(batch(b"value"))
     bench.disk.damage(f"t-0/{0:020d}.log", 65, b"\xff\xff")
@@ -382,7 +382,7 @@ def test_abandoned_operations_are_answered() -> None:
 
 
 @pytest.mark.parametrize(("name", "is_advised"), [("t", True), ("t.g.dlq", False)])
-def test_nobody_is_told_to_make_what_would_be_in_the_way_of_dead_letters(
+def test_hint_does_not_suggest_creating_a_dead_letter_topic(
     bench: Bench, name: str, *, is_advised: bool
 ) -> None:
     error = metadata(bench, name)[name].error

@@ -1,4 +1,4 @@
-"""TransferLeader: who may lead, and when the client hears of it."""
+"""TransferLeader: valid targets, redirects and timeouts."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ BROKERS = [
 
 
 class Led:
-    """A partition that is led here until `elsewhere` is set."""
+    """A fake partition that is led locally until the test sets an error for it."""
 
     def __init__(self) -> None:
         self.elsewhere: BrokerError | None = None
@@ -58,7 +58,7 @@ class Led:
 
 
 class World:
-    """The handler of broker 1, and time."""
+    """Broker 1's handler with a fake clock."""
 
     def __init__(self) -> None:
         self.shell = Bench()
@@ -90,12 +90,12 @@ def world() -> World:
     return World()
 
 
-def test_whoever_leads_already_says_so_and_hands_nothing_over(world: World) -> None:
+def test_transfer_to_the_current_leader_succeeds_without_a_transfer(world: World) -> None:
     assert world.ask(1).result(m.Done) == m.Done()
     assert world.led.asked == []
 
 
-def test_the_client_is_sent_to_the_new_leader_once_there_is_one(world: World) -> None:
+def test_client_is_redirected_once_there_is_a_new_leader(world: World) -> None:
     reply = world.ask(2)
     assert world.led.asked == ["directory-2"]
     world.pass_time(3 * LOOK_MS)
@@ -110,7 +110,7 @@ def test_the_client_is_sent_to_the_new_leader_once_there_is_one(world: World) ->
     assert told.value.broker_id == 2
 
 
-def test_who_does_not_know_the_new_leader_lets_the_client_look(world: World) -> None:
+def test_client_must_look_up_the_leader_if_the_broker_does_not_know_it(world: World) -> None:
     reply = world.ask(2)
     world.led.elsewhere = LeaderNotAvailable("nobody leads")
     world.pass_time(LOOK_MS)
@@ -121,7 +121,7 @@ def test_who_does_not_know_the_new_leader_lets_the_client_look(world: World) -> 
 @pytest.mark.parametrize(
     ("elsewhere", "error"), [(None, RequestTimedOut), (Busy("is being opened"), Busy)]
 )
-def test_a_hand_over_that_does_not_come_about_may_yet_or_is_to_be_tried_again(
+def test_unfinished_transfer_has_an_unknown_outcome_or_is_retriable(
     world: World, elsewhere: BrokerError | None, error: type[BrokerError]
 ) -> None:
     reply = world.ask(2)
@@ -133,7 +133,7 @@ def test_a_hand_over_that_does_not_come_about_may_yet_or_is_to_be_tried_again(
         reply.result(m.Done)
 
 
-def test_a_hand_over_that_the_replica_gave_up_is_told_at_once(world: World) -> None:
+def test_aborted_transfer_is_reported_immediately(world: World) -> None:
     reply = world.ask(2)
     world.led.is_handing_over = False
     world.pass_time(LOOK_MS)
@@ -141,11 +141,11 @@ def test_a_hand_over_that_the_replica_gave_up_is_told_at_once(world: World) -> N
         reply.result(m.Done)
 
 
-def test_who_is_too_far_behind_is_told_of_with_what_it_lacks(world: World) -> None:
+def test_lagging_target_is_reported_with_its_lag(world: World) -> None:
     world.led.missing = 7
     reply = world.ask(2)
     world.pass_time(LOOK_MS)
-    world.led.missing = 9  # the leader takes records again
+    world.led.missing = 9  # the leader accepts records again
     world.led.is_handing_over = False
     world.pass_time(LOOK_MS)
     with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* it still lacked 7 records"):
@@ -177,7 +177,7 @@ def gone(world: World, elsewhere: BrokerError) -> None:
         (2, UnknownTopic("no topic"), gone, UnknownTopic("no topic")),
     ],
 )
-def test_refusals_are_told_at_once_and_nothing_is_handed_over(
+def test_rejections_are_immediate_and_start_no_transfer(
     world: World,
     broker_id: int,
     error: BrokerError,
@@ -192,7 +192,7 @@ def test_refusals_are_told_at_once_and_nothing_is_handed_over(
     assert world.led.asked == []
 
 
-def test_a_broker_without_space_is_handed_nothing_and_named(world: World) -> None:
+def test_full_broker_is_rejected_by_name(world: World) -> None:
     world.full[2] = DiskFull("broker 2 has no space for records", hint="free some there").info()
     with pytest.raises(DiskFull, match="t-0 is not handed over: broker 2 has no space") as told:
         world.ask(2)
@@ -203,7 +203,7 @@ def test_a_broker_without_space_is_handed_nothing_and_named(world: World) -> Non
     assert world.led.asked == ["directory-2"]
 
 
-def test_a_broker_with_one_replica_of_all_leads_it(world: World) -> None:
+def test_broker_leads_its_single_replica_partition(world: World) -> None:
     bench = Bench()
     bench.create()
     body = m.TransferLeaderRequest("t", b"", 0, 7, 1000)

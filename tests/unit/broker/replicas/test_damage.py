@@ -1,4 +1,4 @@
-"""A damaged log is mended by the others; it is dropped only where that cannot be."""
+"""A damaged log is repaired from other replicas, and discarded only as a last resort."""
 
 from functools import partial
 
@@ -30,18 +30,18 @@ def brokers() -> Brokers:
 
 
 def damage_now(brokers: Brokers, number: int, path: str = LAST, at: int = DAMAGED_AT) -> None:
-    """A bad sector under a broker that runs; the last segment is still written to."""
+    """Simulate a bad sector on a running broker, whose last segment is still active."""
     brokers.bench(number).disk.damage(path, at, b"damage")
 
 
 def is_renewed(brokers: Brokers, number: int) -> bool:
-    """Whether a broker has dropped its log once, and has everything again."""
+    """Return True if the broker has discarded its log once and has caught up again."""
     slot = brokers.bench(number).core.partitions.topics["t"].slots[0]
     return brokers.renewed(number) == 1 and slot.partition is not None and brokers.is_whole(number)
 
 
-def test_replicas_that_are_all_damaged_keep_what_they_have(brokers: Brokers) -> None:
-    """As after a power cut of disks that lie about a flush."""
+def test_replicas_keep_their_data_when_all_are_damaged(brokers: Brokers) -> None:
+    """This can follow a power cut on disks that lie about flushing."""
     brokers.crash_all(CrashMode.KILL)
     for number in (1, 2, 3):
         brokers.flip(number, LAST, 100)
@@ -54,7 +54,7 @@ def test_replicas_that_are_all_damaged_keep_what_they_have(brokers: Brokers) -> 
         assert brokers.file_now(number, FIRST) == before[number]
 
 
-def test_one_that_cannot_be_opened_waits_until_somebody_leads(brokers: Brokers) -> None:
+def test_log_that_does_not_open_is_kept_until_another_replica_leads(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         brokers.kill(number)
     brokers.flip(3, LAST, DAMAGED_AT)
@@ -68,17 +68,17 @@ def test_one_that_cannot_be_opened_waits_until_somebody_leads(brokers: Brokers) 
 
 
 def everybody_serves(brokers: Brokers) -> None:
-    """Each broker in its turn leads, and serves every record."""
+    """Check that each broker in turn can lead and serve every record."""
     for number in (1, 2, 3):
         brokers.until(partial(brokers.leads, number), 60_000)
         brokers.until(partial(brokers.serves, number), 60_000)
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_three_disks_that_are_damaged_in_three_places_lose_nothing(
+def test_damage_in_different_places_on_all_replicas_loses_nothing(
     brokers: Brokers, *, restarted: bool
 ) -> None:
-    """No replica is whole, and each record is, on two of them."""
+    """No replica is intact, but each record survives on two of them."""
     for number in (1, 2, 3):
         path = f"t-0/{segment_name(Offset(2 * number - 2))}"
         damage_now(brokers, number, path)
@@ -91,10 +91,10 @@ def test_three_disks_that_are_damaged_in_three_places_lose_nothing(
     assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
 
 
-def test_logs_that_do_not_open_keep_what_only_they_have(
+def test_logs_that_do_not_open_keep_batches_that_only_they_have(
     brokers: Brokers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The leader has lost something of a closed segment, and nobody has noticed."""
+    """The leader has undetected damage in a closed segment."""
     damage_now(brokers, 1, FIRST)
     for number in (2, 3):
         brokers.kill(number)
@@ -106,7 +106,7 @@ def test_logs_that_do_not_open_keep_what_only_they_have(
     assert brokers.renewed(1) == 0
 
 
-def test_a_batch_that_nobody_has_any_more_costs_no_log(brokers: Brokers) -> None:
+def test_batch_lost_on_all_replicas_discards_no_log(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         damage_now(brokers, number, FIRST)
     damage_now(brokers, 2, THIRD)
@@ -118,7 +118,7 @@ def test_a_batch_that_nobody_has_any_more_costs_no_log(brokers: Brokers) -> None
     assert served(brokers.bench(1), 2) == VALUES[2:]
 
 
-def test_segments_that_are_still_written_to_are_closed_and_mended(brokers: Brokers) -> None:
+def test_damaged_active_segment_is_rolled_and_repaired(brokers: Brokers) -> None:
     second_at = len(VALUES[0]) + DAMAGED_AT
     for number, at in ((1, DAMAGED_AT), (2, second_at), (3, second_at)):
         damage_now(brokers, number, at=at)
@@ -127,8 +127,8 @@ def test_segments_that_are_still_written_to_are_closed_and_mended(brokers: Broke
     assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
 
 
-def test_a_damaged_segment_comes_back_where_two_hold_the_partition() -> None:
-    """Also where both have lost something, and the leader is one of them."""
+def test_segment_is_repaired_with_two_replicas() -> None:
+    """This includes the case in which both the leader and the follower are damaged."""
     brokers = Brokers(2)
     for number in (1, 2):
         damage_now(brokers, number, f"t-0/{segment_name(Offset(2 * number))}")
@@ -139,7 +139,7 @@ def test_a_damaged_segment_comes_back_where_two_hold_the_partition() -> None:
     assert served(brokers.bench(1)) == VALUES
 
 
-def test_what_nobody_can_bring_back_now_is_tried_again(brokers: Brokers) -> None:
+def test_failed_repair_is_retried(brokers: Brokers) -> None:
     for number in (2, 3):
         brokers.kill(number)
     damage_now(brokers, 1, FIRST)
@@ -151,8 +151,8 @@ def test_what_nobody_can_bring_back_now_is_tried_again(brokers: Brokers) -> None
     assert (brokers.mended(1), brokers.renewed(1)) == (1, 0)
 
 
-def test_the_last_leader_goes_on_with_what_it_has_until_another_is_back(brokers: Brokers) -> None:
-    """One follower is away, the other is still being filled: only this one holds everything."""
+def test_damaged_leader_continues_until_another_replica_returns(brokers: Brokers) -> None:
+    """One follower is down and the other is catching up, so only the leader has all records."""
     brokers.bench(2).hold_flushes = True
     brokers.refetch(2)
     brokers.kill(3)
@@ -169,10 +169,10 @@ def test_the_last_leader_goes_on_with_what_it_has_until_another_is_back(brokers:
     brokers.until(lambda: brokers.is_whole(2) and brokers.serves(brokers.leader))
 
 
-def test_the_whole_one_starts_again_before_the_one_that_was_given_up_is_filled(
+def test_intact_replica_restarts_before_the_discarded_one_catches_up(
     brokers: Brokers,
 ) -> None:
-    """The third is away: the whole one is elected by the vote of the one that is blank."""
+    """The third broker is down, so the intact replica needs the vote of the empty one."""
     brokers.bench(2).hold_flushes = True
     brokers.refetch(2)
     for number in (3, 1):
@@ -183,8 +183,8 @@ def test_the_whole_one_starts_again_before_the_one_that_was_given_up_is_filled(
     brokers.until(partial(brokers.serves, 1))
 
 
-def test_who_gives_no_vote_is_named_with_the_way_out() -> None:
-    """Both are there and nobody leads: what the damaged log had acknowledged nobody can tell."""
+def test_replica_that_cannot_vote_is_reported_with_a_remedy() -> None:
+    """Both brokers are up but neither leads, because the damaged log's acks are unknown."""
     brokers = Brokers(2)
     brokers.kill(2)
     brokers.flip(2, LAST, DAMAGED_AT)
@@ -206,8 +206,8 @@ def test_who_gives_no_vote_is_named_with_the_way_out() -> None:
     brokers.until(partial(brokers.serves, 1))
 
 
-def test_a_damaged_one_that_is_open_gets_no_clean_mark(brokers: Brokers) -> None:
-    """The next start has to look closely."""
+def test_damaged_open_log_is_not_marked_clean(brokers: Brokers) -> None:
+    """The next start must scan the log."""
     for number in (2, 3):
         brokers.kill(number)
     damage_now(brokers, 1)
@@ -221,7 +221,7 @@ def test_a_damaged_one_that_is_open_gets_no_clean_mark(brokers: Brokers) -> None
     assert not mark.clean
 
 
-def test_a_topic_that_is_deleted_is_waited_for_no_more(brokers: Brokers) -> None:
+def test_deleting_the_topic_ends_the_wait_for_a_leader(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         brokers.kill(number)
     brokers.flip(3, LAST, DAMAGED_AT)
@@ -239,8 +239,8 @@ def test_a_topic_that_is_deleted_is_waited_for_no_more(brokers: Brokers) -> None
     assert asked == 1
 
 
-def test_one_of_them_is_repaired_and_the_partition_goes_on_from_it(brokers: Brokers) -> None:
-    """What is left where disks have lied: all up to the first damage."""
+def test_partition_recovers_from_one_replica_repaired_offline(brokers: Brokers) -> None:
+    """After lying disks damage every replica, the records before the first damage survive."""
     brokers.crash_all(CrashMode.KILL)
     for number in (1, 2, 3):
         brokers.flip(number, LAST, 100)
@@ -266,11 +266,11 @@ def test_one_of_them_is_repaired_and_the_partition_goes_on_from_it(brokers: Brok
 
 
 def lost_places(brokers: Brokers) -> list[str]:
-    """What `ringlog doctor` says of broker 1."""
+    """Return the damage that `ringlog doctor` reports for broker 1."""
     return [str(error) for _, error in brokers.bench(1).core.partitions.damaged()]
 
 
-def test_who_reads_what_no_replica_has_is_told_what_is_lost(brokers: Brokers) -> None:
+def test_reader_is_told_which_offsets_are_lost(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         damage_now(brokers, number, FIRST)
     with pytest.raises(LeaderNotAvailable):
@@ -286,8 +286,8 @@ def test_who_reads_what_no_replica_has_is_told_what_is_lost(brokers: Brokers) ->
     assert "delete-records t --partition 0 --before-offset 2; seek to" in place
 
 
-def test_a_disk_that_its_broker_has_no_more_is_not_waited_for(brokers: Brokers) -> None:
-    """The new one cannot be filled before what is lost is removed: its group would stay so."""
+def test_repair_does_not_wait_for_a_replaced_disk(brokers: Brokers) -> None:
+    """The new replica cannot catch up until the lost records are deleted, so waiting never ends."""
     for number in (1, 2):
         damage_now(brokers, number, FIRST)
     brokers.kill(3)
@@ -305,8 +305,8 @@ def test_a_disk_that_its_broker_has_no_more_is_not_waited_for(brokers: Brokers) 
     brokers.until(lambda: brokers.directory_id(3) in group.configuration.voters)
 
 
-def test_small_batches_beside_a_lost_one_are_served(brokers: Brokers) -> None:
-    """They are in the last segment, between two entries of its index."""
+def test_small_batches_next_to_a_lost_batch_are_served(brokers: Brokers) -> None:
+    """The batches are in the last segment, between the same two index entries."""
     brokers.produce(b"a", b"b", b"c")
     brokers.until(lambda: all(brokers.part_of(n).high_watermark == 11 for n in (1, 2, 3)))
     places = {header.base_offset: at for at, header in iter_batches(brokers.file_now(1, LAST))}
@@ -320,7 +320,7 @@ def test_small_batches_beside_a_lost_one_are_served(brokers: Brokers) -> None:
     assert served(brokers.bench(1), 10) == [b"c"]
 
 
-def test_nothing_is_called_lost_while_a_replica_was_not_asked(brokers: Brokers) -> None:
+def test_records_are_not_declared_lost_until_every_replica_responds(brokers: Brokers) -> None:
     brokers.kill(3)
     for number in (1, 2):
         damage_now(brokers, number, FIRST)
@@ -333,7 +333,7 @@ def test_nothing_is_called_lost_while_a_replica_was_not_asked(brokers: Brokers) 
     assert lost_places(brokers) == []
 
 
-def test_others_hear_what_a_leader_cannot_read_until_it_can(brokers: Brokers) -> None:
+def test_leader_gossips_its_damage_until_it_is_repaired(brokers: Brokers) -> None:
     brokers.kill(3)
     for number in (1, 2):
         damage_now(brokers, number, FIRST)
@@ -346,7 +346,7 @@ def test_others_hear_what_a_leader_cannot_read_until_it_can(brokers: Brokers) ->
     brokers.until(lambda: told().error is None)
 
 
-def test_a_lost_batch_keeps_nothing_else_from_coming_back(brokers: Brokers) -> None:
+def test_lost_batch_does_not_block_other_repairs(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         damage_now(brokers, number, FIRST)
     with pytest.raises(LeaderNotAvailable):
@@ -359,8 +359,8 @@ def test_a_lost_batch_keeps_nothing_else_from_coming_back(brokers: Brokers) -> N
     assert served(brokers.bench(1), 1) == VALUES[1:]
 
 
-def test_beside_a_lost_batch_another_broker_serves_what_this_one_cannot(brokers: Brokers) -> None:
-    """Without the seal nothing proves that a batch from elsewhere is of this log."""
+def test_another_broker_serves_damaged_batches_next_to_a_lost_one(brokers: Brokers) -> None:
+    """The seal cannot be checked, so a batch from another replica cannot be verified."""
     damage_now(brokers, 1, FIRST, len(VALUES[0]) + DAMAGED_AT)
     for number in (1, 2, 3):
         damage_now(brokers, number, FIRST)
@@ -374,7 +374,7 @@ def test_beside_a_lost_batch_another_broker_serves_what_this_one_cannot(brokers:
     assert served(brokers.bench(2), 1) == VALUES[1:]
 
 
-def test_what_was_lost_is_forgotten_once_its_segment_is_removed(brokers: Brokers) -> None:
+def test_damage_is_forgotten_when_its_segment_is_deleted(brokers: Brokers) -> None:
     for number in (1, 2, 3):
         damage_now(brokers, number, FIRST)
     with pytest.raises(LeaderNotAvailable):
@@ -385,8 +385,8 @@ def test_what_was_lost_is_forgotten_once_its_segment_is_removed(brokers: Brokers
     assert lost_places(brokers) == []
 
 
-def test_what_was_lost_and_cut_off_since_costs_nothing(brokers: Brokers) -> None:
-    """A leader that nobody followed has lost what was never committed, and comes back."""
+def test_truncated_damage_has_no_effect(brokers: Brokers) -> None:
+    """An isolated leader loses uncommitted batches and then rejoins."""
     partition = brokers.bench(1).core.partitions.topics["t"].slots[0].partition
     assert partition is not None
     log, logs = partition.log, brokers.bench(1).core.partitions.damaged_logs
@@ -403,7 +403,7 @@ def test_what_was_lost_and_cut_off_since_costs_nothing(brokers: Brokers) -> None
 
 @pytest.fixture
 def damaged_below_start() -> Brokers:
-    """The log starts at 10. Only the leader has kept 8 and 9, in one segment with 10, damaged."""
+    """Start the log at 10, with offsets 8 and 9 damaged and kept only in the leader's segment."""
     brokers = Brokers(spare=1)
     for closing, values in (((1, 2, 3), (b"a" * 9_000, b"b")), ((2, 3), (b"c",)), ((1,), (b"d",))):
         for number in closing:
@@ -416,7 +416,9 @@ def damaged_below_start() -> Brokers:
     return brokers
 
 
-def test_damage_below_the_log_start_holds_up_no_empty_disk(damaged_below_start: Brokers) -> None:
+def test_damage_below_the_log_start_does_not_block_an_empty_replica(
+    damaged_below_start: Brokers,
+) -> None:
     brokers = damaged_below_start
     brokers.kill(3)
     brokers.wipe(3)
@@ -436,8 +438,8 @@ def test_damage_below_the_log_start_holds_up_no_empty_disk(damaged_below_start: 
     assert brokers.part_of(3).high_watermark == 12, "damage that is known is not waited for"
 
 
-def test_damage_below_the_log_start_holds_up_no_plan(damaged_below_start: Brokers) -> None:
-    """The broker that is replaced is dead, so that not everybody can be asked for the batch."""
+def test_damage_below_the_log_start_does_not_block_a_plan(damaged_below_start: Brokers) -> None:
+    """The broker being replaced is dead, so not every replica can be asked for the batch."""
     brokers = damaged_below_start
     brokers.kill(3)
     plan_id = plans_bench.plan(brokers, "replace", 3, by=4)

@@ -1,4 +1,4 @@
-"""Damage is remembered for a month, over restarts, also where other replicas have made it good."""
+"""Damage is remembered for 30 days and across restarts, even if it was repaired."""
 
 import errno
 
@@ -25,7 +25,7 @@ def add(bench: Bench, text: str) -> None:
     notes_of(bench).add(TopicPartition("t", 0), DamagedState(text, path="raft-log"))
 
 
-def test_damage_that_was_made_good_is_told_also_after_a_restart() -> None:
+def test_repaired_damage_is_reported_after_a_restart() -> None:
     brokers = Brokers()
     brokers.kill(3)
     brokers.flip(3, FIRST, 5_000)
@@ -42,7 +42,7 @@ def test_damage_that_was_made_good_is_told_also_after_a_restart() -> None:
     assert told(brokers.bench(1)).damage_met == ()
 
 
-def test_a_replica_that_is_given_up_on_demand_was_not_damaged() -> None:
+def test_requested_discard_is_not_recorded_as_damage() -> None:
     brokers = Brokers()
     brokers.refetch(3)
     assert brokers.renewed(3) == 1
@@ -50,7 +50,7 @@ def test_a_replica_that_is_given_up_on_demand_was_not_damaged() -> None:
     assert brokers.bench(3).core.metrics.damaged_partitions == 0
 
 
-def test_what_nobody_has_made_good_is_remembered_too() -> None:
+def test_unrepaired_damage_is_recorded() -> None:
     brokers = Brokers()
     for number in (2, 3):
         brokers.kill(number)
@@ -61,7 +61,7 @@ def test_what_nobody_has_made_good_is_remembered_too() -> None:
     assert len(told(brokers.bench(1)).damage_met) == 1
 
 
-def test_a_month_later_it_is_forgotten_and_of_very_many_the_newest_stay() -> None:
+def test_history_is_limited_by_age_and_size() -> None:
     bench = Bench()
     for number in range(KEPT + 5):
         add(bench, f"sector {number}")
@@ -72,7 +72,7 @@ def test_a_month_later_it_is_forgotten_and_of_very_many_the_newest_stay() -> Non
     assert notes_of(bench).rows() == ()
 
 
-def test_without_space_it_is_told_and_not_kept() -> None:
+def test_history_is_reported_but_not_saved_on_a_full_disk() -> None:
     bench = Bench()
     bench.disk.fail(Call.WRITE, name=STATE_NAME, code=errno.ENOSPC)
     add(bench, "one")

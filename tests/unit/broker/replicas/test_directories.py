@@ -1,4 +1,4 @@
-"""Partition directories on a worker: made, opened, put aside, removed."""
+"""Creating, opening, renaming and removing partition directories."""
 
 import random
 from uuid import UUID
@@ -43,7 +43,7 @@ def identity(uuid: int = 1, topic: str = "t") -> PartitionIdentity:
     return PartitionIdentity(topic=topic, topic_uuid=UUID(int=uuid), partition=0, created_ms=0)
 
 
-def test_creating_may_be_repeated(place: Place) -> None:
+def test_create_can_be_repeated(place: Place) -> None:
     for _ in range(2):
         opened = place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
         assert opened.log.end.offset == 0
@@ -51,7 +51,7 @@ def test_creating_may_be_repeated(place: Place) -> None:
     assert place.names() == ["t-0"]
 
 
-def test_a_partition_of_many_is_made_with_four_flushes_of_its_own() -> None:
+def test_prepared_partition_is_created_with_four_flushes() -> None:
     disk = SimulatedDisk()
     disk.directory().create()
     files = Files(disk.directory(), DurableMarks.open(disk.directory()), memory_bytes=1 << 20)
@@ -68,7 +68,7 @@ def test_a_partition_of_many_is_made_with_four_flushes_of_its_own() -> None:
         assert again.open(one, CONFIG, in_memory=False, now_ms=0).report.clean
 
 
-def test_names_that_a_killed_process_left_unflushed_are_flushed_before_they_count() -> None:
+def test_directory_entries_left_unflushed_by_a_kill_are_flushed() -> None:
     def make(disk: SimulatedDisk) -> None:
         root = disk.directory()
         root.create()
@@ -90,13 +90,13 @@ def test_names_that_a_killed_process_left_unflushed_are_flushed_before_they_coun
         assert again.open(identity(), CONFIG, in_memory=False, now_ms=0).report.clean
 
 
-def test_a_half_made_directory_is_taken_over(place: Place) -> None:
+def test_half_created_directory_is_reused(place: Place) -> None:
     place.root.make_directory("t-0")
     place.root.subdirectory("t-0").open("raft-log", create=True).close()
     place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
 
 
-def test_opening_wants_the_partition_to_be_there_and_the_right_one(place: Place) -> None:
+def test_open_rejects_a_missing_or_foreign_partition(place: Place) -> None:
     with pytest.raises(FileMissing):
         place.files.open(identity(), CONFIG, in_memory=False, now_ms=0)
     place.files.create(identity(1), CONFIG, ["voter"], in_memory=False, now_ms=0)
@@ -106,7 +106,7 @@ def test_opening_wants_the_partition_to_be_there_and_the_right_one(place: Place)
         place.files.create(identity(2), CONFIG, ["voter"], in_memory=False, now_ms=0)
 
 
-def test_a_replica_is_given_up_only_where_it_is_known_whose_it_is(place: Place) -> None:
+def test_log_is_discarded_only_if_its_identity_is_readable(place: Place) -> None:
     place.files.create(
         identity(), CONFIG, ["voter", "other"], in_memory=False, now_ms=0
     ).log.close()
@@ -124,7 +124,7 @@ def test_a_replica_is_given_up_only_where_it_is_known_whose_it_is(place: Place) 
     assert opened.state.life == 1
 
 
-def test_a_removed_partition_is_put_aside_first(place: Place) -> None:
+def test_deleted_partition_is_renamed_before_removal(place: Place) -> None:
     place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
     for _ in range(2):
         place.files.put_aside(identity(), in_memory=False)
@@ -135,13 +135,13 @@ def test_a_removed_partition_is_put_aside_first(place: Place) -> None:
     assert place.names() == []
 
 
-def test_another_topics_partition_is_not_put_aside(place: Place) -> None:
+def test_partition_of_another_topic_is_not_renamed(place: Place) -> None:
     place.files.create(identity(1), CONFIG, ["voter"], in_memory=False, now_ms=0)
     place.files.put_aside(identity(2), in_memory=False)
     assert place.names() == ["t-0"]
 
 
-def test_what_a_stop_left_put_aside_is_removed(place: Place) -> None:
+def test_leftovers_of_an_interrupted_delete_are_removed(place: Place) -> None:
     place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
     place.files.put_aside(identity(), in_memory=False)
     place.files.create(identity(2), CONFIG, ["voter"], in_memory=False, now_ms=0)
@@ -149,7 +149,7 @@ def test_what_a_stop_left_put_aside_is_removed(place: Place) -> None:
     assert place.names() == ["t-0"]
 
 
-def test_a_partition_in_memory_leaves_the_data_directory_alone(place: Place) -> None:
+def test_in_memory_partition_creates_no_directory_on_disk(place: Place) -> None:
     place.files.create(identity(), CONFIG, ["voter"], in_memory=True, now_ms=0)
     assert place.names() == []
     assert place.marks.keys() == []
@@ -159,14 +159,14 @@ def test_a_partition_in_memory_leaves_the_data_directory_alone(place: Place) -> 
         place.files.open(identity(), CONFIG, in_memory=True, now_ms=0)
 
 
-def test_partitions_in_memory_share_their_room(place: Place) -> None:
+def test_in_memory_partitions_share_one_limit(place: Place) -> None:
     before = place.files.memory_free_bytes()
     assert before <= 1 << 20
     place.files.create(identity(), CONFIG, ["voter"], in_memory=True, now_ms=0)
     assert place.files.memory_free_bytes() < before
 
 
-def test_what_a_replica_has_promised_outlives_its_leaving(place: Place) -> None:
+def test_term_and_vote_survive_leaving_the_group(place: Place) -> None:
     opened = place.files.create(identity(), CONFIG, ["voter", "other"], in_memory=False, now_ms=0)
     state = RaftState(term=LeaderEpoch(7), voted_for="other")
     save_raft_state(opened.directory, state, seed=identity().checksum_seed)
@@ -185,7 +185,7 @@ def test_what_a_replica_has_promised_outlives_its_leaving(place: Place) -> None:
 
 
 def left() -> tuple[SimulatedDisk, Files]:
-    """A disk whose replica has left its partition."""
+    """Return a disk whose replica has left its Raft group."""
     disk = SimulatedDisk()
     root = disk.directory()
     root.create()
@@ -195,8 +195,8 @@ def left() -> tuple[SimulatedDisk, Files]:
     return disk, files
 
 
-def test_a_promise_is_forgotten_whole_wherever_the_power_is_cut() -> None:
-    """What is left of it always has its mark: else it would look damaged."""
+def test_removing_a_left_directory_is_atomic_under_power_cuts() -> None:
+    """A remaining directory must keep its durable mark, or it would look damaged."""
 
     disk, files = left()
     before = disk.call_count
@@ -212,7 +212,7 @@ def test_a_promise_is_forgotten_whole_wherever_the_power_is_cut() -> None:
 
 
 @pytest.mark.parametrize(("told", "goes"), [(4, False), (5, True), (6, True)])
-def test_a_log_that_knows_a_newer_assignment_stays(place: Place, told: int, goes: bool) -> None:
+def test_log_with_a_newer_assignment_is_kept(place: Place, told: int, goes: bool) -> None:
     opened = place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
     members = encode_voters(["voter", "other"], generation=5)
     opened.log.append_own(EntryKind.CONFIGURATION, LeaderEpoch(1), members)
@@ -228,7 +228,7 @@ def test_a_log_that_knows_a_newer_assignment_stays(place: Place, told: int, goes
     assert place.root.exists("t-0") is not goes
 
 
-def test_names_of_what_is_put_aside_fit_and_stay_apart() -> None:
+def test_deleted_names_fit_the_length_limit_and_are_unique() -> None:
     long = "x" * MAX_TOPIC_NAME_LENGTH
     made = {
         deleted_name(TopicPartition(long, number), UUID(int=uuid))
@@ -239,7 +239,7 @@ def test_names_of_what_is_put_aside_fit_and_stay_apart() -> None:
     assert max(map(len, made)) <= MAX_NAME_BYTES
 
 
-def test_a_replica_that_has_come_back_is_there_behind_a_power_cut() -> None:
+def test_returned_replica_survives_a_power_cut() -> None:
     disk, files = left()
     files.create(identity(), CONFIG, None, in_memory=False, now_ms=0)
     assert disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory().exists("t-0")

@@ -1,4 +1,4 @@
-"""Jobs go to the flusher as they are, the Raft state to a worker; both answer later."""
+"""Write jobs go to the flusher and Raft state goes to a worker. Both complete asynchronously."""
 
 import errno
 from collections.abc import Callable
@@ -20,7 +20,7 @@ IDENTITY = PartitionIdentity(topic="t", topic_uuid=UUID(int=1), partition=0, cre
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_a_state_is_durable_or_its_error_told_once_and_later(full: bool) -> None:
+def test_save_state_calls_back_once_and_asynchronously(full: bool) -> None:
     bench = Bench()
     directory = bench.disk.directory().subdirectory("t-0")
     directory.create()
@@ -40,7 +40,7 @@ def test_a_state_is_durable_or_its_error_told_once_and_later(full: bool) -> None
 
 
 @pytest.mark.parametrize("sync", [False, True])
-def test_a_job_is_flushed_only_when_that_is_asked_for(sync: bool) -> None:
+def test_job_is_flushed_only_on_request(sync: bool) -> None:
     bench = Bench()
     bench.create()
     partition = bench.partition()
@@ -55,7 +55,7 @@ def test_a_job_is_flushed_only_when_that_is_asked_for(sync: bool) -> None:
 
 
 @pytest.mark.parametrize("is_filling", [False, True])
-def test_only_what_fills_a_new_replica_waits_to_be_let(is_filling: bool) -> None:
+def test_only_reads_for_a_new_replica_are_throttled(is_filling: bool) -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"v"))

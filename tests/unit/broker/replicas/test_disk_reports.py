@@ -1,4 +1,4 @@
-"""Space of brokers: what is announced, what is known of others, and for how long."""
+"""Gossip about the brokers' free disk space."""
 
 from collections.abc import Mapping
 
@@ -10,7 +10,7 @@ from tests.unit.broker.cluster_bench import ClusterBench
 
 
 class Table:
-    """The rows of broker 1 and what it knows of others; counts what is said."""
+    """A fake of broker 1's gossip table that counts announcements."""
 
     def __init__(self) -> None:
         self.rows = Holdings()
@@ -28,7 +28,7 @@ def measured(space: DiskSpace, free_bytes: int, times: int = 1) -> None:
         space.measured(free_bytes, space.begin_measurement(0))
 
 
-def test_it_is_said_once_when_space_is_gone_and_once_when_it_is_back() -> None:
+def test_full_and_recovered_disk_are_each_announced_once() -> None:
     table, space = Table(), DiskSpace(80)
     news = SpaceNews(table, space, 1)
     measured(space, 80)
@@ -41,7 +41,7 @@ def test_it_is_said_once_when_space_is_gone_and_once_when_it_is_back() -> None:
     assert news.full() == {}
 
 
-def test_free_space_that_goes_to_and_fro_is_said_once() -> None:
+def test_fluctuating_free_space_is_announced_once() -> None:
     table, space = Table(), DiskSpace(0)
     news = SpaceNews(table, space, 1)
     for free_mib in (1024, 1023, 1025, 1023, 1030, 1023):
@@ -53,7 +53,7 @@ def test_free_space_that_goes_to_and_fro_is_said_once() -> None:
     assert news.room_bytes(1) == 4096 << 20
 
 
-def test_free_space_is_said_when_it_is_another_by_an_eighth() -> None:
+def test_free_space_is_announced_when_it_changes_by_an_eighth() -> None:
     table, space = Table(), DiskSpace(1 << 30)
     news = SpaceNews(table, space, 1)
     assert news.room_bytes(1) is None
@@ -67,7 +67,7 @@ def test_free_space_is_said_when_it_is_another_by_an_eighth() -> None:
     assert table.said <= 10
 
 
-def test_what_is_said_names_broker_place_and_next_step() -> None:
+def test_full_disk_report_names_the_broker_and_the_remedy() -> None:
     space = DiskSpace(80)
     news = SpaceNews(Table(), space, 1)
     measured(space, 79)
@@ -80,7 +80,7 @@ def test_what_is_said_names_broker_place_and_next_step() -> None:
     assert "what is free now" in told.hint
 
 
-def test_every_broker_knows_who_has_none_with_one_row_for_all_it_holds() -> None:
+def test_one_report_per_broker_reaches_every_broker() -> None:
     cluster = ClusterBench(3)
     cluster.brokers[2].core._space.reserve_bytes = 1 << 60
     cluster.advance(1_500)
@@ -92,7 +92,7 @@ def test_every_broker_knows_who_has_none_with_one_row_for_all_it_holds() -> None
     assert not any(bench.core.cluster.space.full() for bench in cluster.brokers.values())
 
 
-def test_a_broker_that_starts_says_it_and_one_that_starts_hears_it() -> None:
+def test_starting_broker_sends_and_receives_reports() -> None:
     cluster = ClusterBench(2)
     cluster.brokers[2].core._space.reserve_bytes = 1 << 60
     cluster.advance(1_500)
@@ -101,6 +101,6 @@ def test_a_broker_that_starts_says_it_and_one_that_starts_hears_it() -> None:
     cluster.advance(1_000)
     assert list(cluster.brokers[1].core.cluster.space.full()) == [2]
     cluster.kill(2)
-    cluster.start(2)  # with the settings of a broker that has space
+    cluster.start(2)  # with the default settings, so it has space
     cluster.advance(1_000)
     assert not cluster.brokers[1].core.cluster.space.full()

@@ -1,4 +1,4 @@
-"""The reserve of free space, between measurements."""
+"""The free space estimate and the disk reserve."""
 
 import pytest
 
@@ -10,7 +10,7 @@ SEGMENT_BYTES = 1000
 
 
 def is_full(space: DiskSpace) -> bool:
-    """Anew each time: what was so before a call need not be so behind it."""
+    """Read `is_full` through a function, so that a type checker does not assume it is constant."""
     return space.is_full
 
 
@@ -18,7 +18,7 @@ def measured(space: DiskSpace, free_bytes: int, unstored_bytes: int = 0) -> None
     space.measured(free_bytes, space.begin_measurement(unstored_bytes))
 
 
-def test_unknown_space_passes() -> None:
+def test_check_passes_before_the_first_measurement() -> None:
     space = DiskSpace(1 << 60)
     space.check(1)
     assert not is_full(space)
@@ -27,7 +27,7 @@ def test_unknown_space_passes() -> None:
         space.check(1)
 
 
-def test_the_reserve_is_kept_to_the_byte() -> None:
+def test_reserve_is_enforced_to_the_byte() -> None:
     space = DiskSpace(100)
     measured(space, 150)
     space.check(50)
@@ -35,7 +35,7 @@ def test_the_reserve_is_kept_to_the_byte() -> None:
         space.check(51)
 
 
-def test_nothing_is_free_before_a_measurement_on_a_full_disk_and_beyond() -> None:
+def test_free_bytes_is_zero_when_unmeasured_or_exhausted() -> None:
     space = DiskSpace(0)
     assert space.free_bytes == 0
     measured(space, 0)
@@ -44,7 +44,7 @@ def test_nothing_is_free_before_a_measurement_on_a_full_disk_and_beyond() -> Non
     assert space.free_bytes == 0
 
 
-def test_what_is_appended_counts_until_it_was_measured() -> None:
+def test_appended_bytes_count_until_the_next_measurement() -> None:
     space = DiskSpace(100)
     measured(space, 200)
     space.appended(80, SEGMENT_BYTES)
@@ -55,7 +55,7 @@ def test_what_is_appended_counts_until_it_was_measured() -> None:
     space.check(20)
 
 
-def test_what_was_not_written_when_measured_still_counts() -> None:
+def test_bytes_unwritten_at_a_measurement_still_count() -> None:
     space = DiskSpace(100)
     measured(space, 200)
     space.appended(80, SEGMENT_BYTES)
@@ -63,7 +63,7 @@ def test_what_was_not_written_when_measured_still_counts() -> None:
     assert space.free_bytes == 120
 
 
-def test_what_is_appended_during_a_measurement_still_counts() -> None:
+def test_bytes_appended_during_a_measurement_still_count() -> None:
     space = DiskSpace(100)
     token = space.begin_measurement(0)
     space.appended(30, SEGMENT_BYTES)
@@ -71,7 +71,7 @@ def test_what_is_appended_during_a_measurement_still_counts() -> None:
     assert space.free_bytes == 170
 
 
-def test_a_disk_is_full_once_less_than_the_reserve_was_measured() -> None:
+def test_disk_is_full_when_measured_below_the_reserve() -> None:
     space = DiskSpace(800)
     assert not is_full(space)
     measured(space, 800)
@@ -80,7 +80,7 @@ def test_a_disk_is_full_once_less_than_the_reserve_was_measured() -> None:
     assert is_full(space)
 
 
-def test_what_is_not_written_yet_counts_against_the_reserve() -> None:
+def test_unwritten_bytes_count_against_the_reserve() -> None:
     space = DiskSpace(800)
     measured(space, 850)
     space.appended(51, SEGMENT_BYTES)
@@ -88,11 +88,11 @@ def test_what_is_not_written_yet_counts_against_the_reserve() -> None:
     assert is_full(space)
 
 
-def test_a_disk_that_was_full_needs_room_besides_for_a_while() -> None:
+def test_full_disk_recovers_after_several_measurements_with_a_margin() -> None:
     space = DiskSpace(800)
     measured(space, 799)
     for _ in range(2 * CALM_MEASUREMENTS):
-        measured(space, 899)  # an eighth of the reserve is missing by one
+        measured(space, 899)  # one byte short of the margin, an eighth of the reserve
     assert is_full(space)
     for free_bytes in [*[900] * (CALM_MEASUREMENTS - 1), 899]:
         measured(space, free_bytes)
@@ -103,7 +103,7 @@ def test_a_disk_that_was_full_needs_room_besides_for_a_while() -> None:
     assert not is_full(space)
 
 
-def test_a_disk_that_refused_something_is_full_until_there_is_room_for_that() -> None:
+def test_disk_stays_full_until_the_rejected_batch_fits() -> None:
     space = DiskSpace(800)
     measured(space, 1000)
     space.refused(500)
@@ -119,13 +119,13 @@ def test_a_disk_that_refused_something_is_full_until_there_is_room_for_that() ->
         assert is_full(space)
         measured(space, 1400)
     assert not is_full(space)
-    space.refused(1)  # what was refused before is forgotten
+    space.refused(1)  # the earlier rejected size is forgotten
     for _ in range(CALM_MEASUREMENTS):
         measured(space, 901)
     assert not is_full(space)
 
 
-def test_replicas_store_down_to_half_of_the_reserve() -> None:
+def test_followers_store_down_to_half_of_the_reserve() -> None:
     space = DiskSpace(100)
     assert space.why_not_stored() is None, "unknown space passes"
     measured(space, 50)
@@ -148,13 +148,13 @@ def counted(space: DiskSpace, free: int, total: int = 800, unstored_bytes: int =
     space.measured(1 << 40, space.begin_measurement(unstored_bytes), Inodes(free, total))
 
 
-def test_the_reserve_of_inodes_follows_that_of_bytes_and_leaves_a_small_disk_usable() -> None:
+def test_inode_reserve_follows_the_byte_reserve_and_is_capped() -> None:
     assert with_inodes(1, total=10**8).reserve_inodes == 32_768
     assert with_inodes(1, total=150).reserve_inodes == 18
     with_inodes(0, reserve_bytes=0).check(1)
 
 
-def test_leaders_refuse_at_the_reserve_of_inodes_and_replicas_at_half_of_it() -> None:
+def test_leaders_stop_at_the_inode_reserve_and_followers_at_half() -> None:
     with_inodes(100).check(1)
     with pytest.raises(DiskFull, match=r"99 inodes are free.* keeps 100"):
         with_inodes(99).check(1)
@@ -164,7 +164,7 @@ def test_leaders_refuse_at_the_reserve_of_inodes_and_replicas_at_half_of_it() ->
     assert "49 inodes" in str(with_inodes(49).why_not_stored())
 
 
-def test_segments_that_batches_may_begin_count_until_they_were_measured() -> None:
+def test_inodes_for_possible_new_segments_count_until_measured() -> None:
     space = with_inodes(200)
     for size_bytes in (250, 250, 3500):
         space.appended(size_bytes, SEGMENT_BYTES)
@@ -175,7 +175,7 @@ def test_segments_that_batches_may_begin_count_until_they_were_measured() -> Non
     assert space.free_inodes == 195
 
 
-def test_a_disk_without_inodes_is_full_until_it_has_some_besides() -> None:
+def test_disk_without_inodes_recovers_only_with_a_margin() -> None:
     assert not is_full(with_inodes(100))
     space = with_inodes(99)
     for free in (111, 112):
@@ -186,7 +186,7 @@ def test_a_disk_without_inodes_is_full_until_it_has_some_besides() -> None:
 
 
 @pytest.mark.parametrize(("reserve_bytes", "last_bytes"), [(400, 100), (1 << 40, 16 << 20)])
-def test_groups_may_use_the_reserve_but_for_its_last_part(
+def test_group_logs_may_use_all_but_the_last_part_of_the_reserve(
     reserve_bytes: int, last_bytes: int
 ) -> None:
     space = DiskSpace(reserve_bytes)

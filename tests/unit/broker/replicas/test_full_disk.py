@@ -1,4 +1,4 @@
-"""A full disk: what is asked for is refused at once, a stop is clean, and nothing is lost."""
+"""On a full disk, requests fail promptly, shutdown completes and no records are lost."""
 
 import errno
 import random
@@ -25,7 +25,7 @@ def next_life(bench: Bench) -> Bench:
 
 
 @pytest.mark.parametrize("name", [".index", ".time", "producers", "durable-marks"])
-def test_a_stop_needs_no_space(name: str) -> None:
+def test_shutdown_needs_no_space(name: str) -> None:
     bench = Bench()
     bench.create(partitions=2)
     bench.produce(batch(b"a"))
@@ -38,7 +38,7 @@ def test_a_stop_needs_no_space(name: str) -> None:
 
 
 @pytest.mark.parametrize("before_stop", [True, False])
-def test_a_stop_does_not_wait_for_space(before_stop: bool) -> None:
+def test_shutdown_does_not_wait_for_space(before_stop: bool) -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"a"))
@@ -55,7 +55,7 @@ def test_a_stop_does_not_wait_for_space(before_stop: bool) -> None:
 @pytest.mark.parametrize(
     "name", ["registry.json", "partition.json", "raft-state", "raft-log", "start-state"]
 )
-def test_a_topic_that_finds_no_space_is_refused_at_once(name: str) -> None:
+def test_create_topic_fails_promptly_on_a_full_disk(name: str) -> None:
     bench = Bench()
     fail(bench, name)
     with pytest.raises(DiskFull):
@@ -66,12 +66,12 @@ def test_a_topic_that_finds_no_space_is_refused_at_once(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["registry.json", "t-2/raft-state", "t-2/raft-log"])
-def test_growth_that_finds_no_space_is_refused_and_leaves_no_log_open(name: str) -> None:
+def test_add_partitions_fails_on_a_full_disk_and_leaves_no_log_open(name: str) -> None:
     bench = Bench()
     bench.create()
     fail(bench, name)
     grow = m.AddPartitionsRequest("t", 3, 10_000)
-    # Behind the registry it is decided, and "nothing was stored" would not be true.
+    # The registry already has the change, so the error must not say that nothing was stored.
     with pytest.raises(DiskFull if name == "registry.json" else RequestTimedOut, match="ENOSPC"):
         bench.ask(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
     bench.ask(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
@@ -82,7 +82,7 @@ def test_growth_that_finds_no_space_is_refused_and_leaves_no_log_open(name: str)
 
 
 @pytest.mark.parametrize("name", ["raft-log", "raft-state"])
-def test_a_start_without_space_serves_the_other_partitions(name: str) -> None:
+def test_startup_on_a_full_disk_serves_the_other_partitions(name: str) -> None:
     bench = Bench()
     bench.create(partitions=2)
     bench.produce(batch(b"a"))
@@ -97,7 +97,7 @@ def test_a_start_without_space_serves_the_other_partitions(name: str) -> None:
     assert after.fetch() == [0]
 
 
-def test_a_delete_of_a_topic_that_finds_no_space_says_that_it_goes_on() -> None:
+def test_delete_topic_on_a_full_disk_reports_that_it_continues() -> None:
     bench = Bench()
     bench.create()
     bench.disk.fail(Call.RENAME, name="t-0", code=errno.ENOSPC)
@@ -115,7 +115,7 @@ def delete_records(bench: Bench) -> FakeReply:
 
 
 @pytest.mark.parametrize("name", ["start-state", "raft-log"])
-def test_delete_records_without_space_says_so_and_goes_on(name: str) -> None:
+def test_delete_records_on_a_full_disk_fails_but_continues(name: str) -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"a"), batch(b"b"))
@@ -126,7 +126,7 @@ def test_delete_records_without_space_says_so_and_goes_on(name: str) -> None:
     assert delete_records(bench).result(m.DeleteRecordsResponse).log_start == 1
 
 
-def test_a_full_disk_is_logged_now_and_then(caplog: pytest.LogCaptureFixture) -> None:
+def test_full_disk_warnings_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     bench.create()
     fail(bench, ".log", times=50)
@@ -139,8 +139,8 @@ def test_a_full_disk_is_logged_now_and_then(caplog: pytest.LogCaptureFixture) ->
     assert caplog.text.count("it is tried again") == 1
 
 
-def test_who_sent_what_finds_no_space_is_told_and_a_retry_is_stored_once() -> None:
-    """Whatever was measured before; the answer of a deadline would name no disk."""
+def test_producer_is_told_of_a_full_disk_and_its_retry_is_stored_once() -> None:
+    """The write fails despite an earlier measurement. A timeout would not name the cause."""
     bench = Bench()
     bench.create()
     fail(bench, ".log", times=2)
@@ -162,9 +162,7 @@ def test_who_sent_what_finds_no_space_is_told_and_a_retry_is_stored_once() -> No
 
 
 @pytest.mark.parametrize(("storage", "is_full"), [("wal", True), ("memory", False)])
-def test_a_write_that_found_no_space_is_known_where_leaders_are_chosen(
-    storage: str, is_full: bool
-) -> None:
+def test_failed_write_marks_the_disk_full_for_leader_selection(storage: str, is_full: bool) -> None:
     bench = Bench()
     bench.create(storage=storage)
     full = StorageFull("no space left on device")
@@ -172,7 +170,7 @@ def test_a_write_that_found_no_space_is_known_where_leaders_are_chosen(
     assert bench.core._space.is_full is is_full
 
 
-def test_a_sole_voter_without_room_for_its_vote_says_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_sole_voter_reports_that_it_cannot_store_its_vote(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
     bench.create()
     disk = bench.disk.crash(random.Random(0), CrashMode.KILL)
@@ -184,7 +182,7 @@ def test_a_sole_voter_without_room_for_its_vote_says_why(caplog: pytest.LogCaptu
     assert after.core.partitions.metrics.disk_full_retries == 0, "it is opened anew instead"
 
 
-def test_refused_requests_are_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_rejected_requests_share_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     partitions = Bench().core.partitions
     for _ in range(3):
         with pytest.raises(DiskFull):

@@ -1,4 +1,4 @@
-"""What leaders do unasked: leadership drifts home, stops hand over, new directories join."""
+"""Automatic leadership transfers, and new data directories joining their Raft groups."""
 
 import msgspec
 import pytest
@@ -13,7 +13,7 @@ from tests.unit.broker.replicated import Replicated
 
 BALANCE_MS = 2_000
 SPACE_MS = 1_000
-"""`disk_check_interval_ms`."""
+"""The value of `disk_check_interval_ms`."""
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def cluster() -> Replicated:
     return Replicated(leader_balance_interval_ms=BALANCE_MS)
 
 
-def test_leadership_drifts_back_to_the_preferred_broker(cluster: Replicated) -> None:
+def test_leadership_returns_to_the_preferred_broker(cluster: Replicated) -> None:
     cluster.produce(b"a")
     cluster.kill(1)
     cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
@@ -31,7 +31,7 @@ def test_leadership_drifts_back_to_the_preferred_broker(cluster: Replicated) -> 
     assert cluster.produce(b"b") == [1]
 
 
-def test_leadership_that_moved_without_a_death_drifts_back_too(cluster: Replicated) -> None:
+def test_leadership_also_returns_after_a_transfer(cluster: Replicated) -> None:
     cluster.part_of(1).group.transfer("directory-uuid-2")
     cluster.settle()
     assert cluster.leader == 2
@@ -54,14 +54,14 @@ def test_leadership_stays_while_the_preferred_broker_lags(cluster: Replicated) -
     cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS)
 
 
-def test_a_preferred_broker_asks_for_nothing(cluster: Replicated) -> None:
+def test_preferred_leader_starts_no_transfer(cluster: Replicated) -> None:
     care = cluster.bench(1).core._care
     cluster.advance(2 * BALANCE_MS)
     assert care._timers == {}
     assert cluster.leader == 1
 
 
-def test_a_new_data_directory_is_noticed_when_its_broker_comes(cluster: Replicated) -> None:
+def test_new_data_directory_is_noticed_when_its_broker_connects(cluster: Replicated) -> None:
     cluster.produce(b"a")
     cluster.kill(2)
     cluster.advance(3 * BALANCE_MS)
@@ -71,7 +71,7 @@ def test_a_new_data_directory_is_noticed_when_its_broker_comes(cluster: Replicat
     assert cluster.part_of(1).group.configuration.learners == ("directory-uuid-2-1",)
 
 
-def test_a_learner_does_not_get_leadership_before_it_votes(cluster: Replicated) -> None:
+def test_learner_does_not_get_leadership(cluster: Replicated) -> None:
     cluster.kill(1)
     cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
     cluster.wipe(1)
@@ -88,7 +88,7 @@ def test_a_learner_does_not_get_leadership_before_it_votes(cluster: Replicated) 
     assert "directory-uuid-1-1" in cluster.part_of(1).group.configuration.voters
 
 
-def test_a_hand_over_ends_though_nobody_takes_over(cluster: Replicated) -> None:
+def test_shutdown_transfer_times_out_if_no_replica_takes_over(cluster: Replicated) -> None:
     for number in (2, 3):
         cluster.bench(number).hold_flushes = True
     cluster.bench(1).send_produce(batch(b"never caught up with"))
@@ -101,7 +101,7 @@ def test_a_hand_over_ends_though_nobody_takes_over(cluster: Replicated) -> None:
     assert done
 
 
-def test_a_hand_over_without_another_replica_ends_at_once(cluster: Replicated) -> None:
+def test_shutdown_transfer_ends_at_once_with_a_single_replica(cluster: Replicated) -> None:
     cluster.kill(2)
     cluster.kill(3)
     cluster.settle()
@@ -110,13 +110,13 @@ def test_a_hand_over_without_another_replica_ends_at_once(cluster: Replicated) -
     assert done
 
 
-# -- no space ----------------------------------------------------------------------------------
+# -- full disks
 
 
 def fill(cluster: Replicated, *numbers: int) -> None:
-    """Let brokers run out of space for records of their own; the next measurement tells."""
+    """Make the brokers too full to lead, as of their next disk measurement."""
     for number in numbers:
-        # A simulated disk has 2^40 bytes: less than the reserve, more than half of it.
+        # A simulated disk has 2^40 bytes, which is between half of this reserve and all of it.
         cluster.bench(number).core._space.reserve_bytes = 3 << 39
 
 
@@ -124,7 +124,7 @@ def free(cluster: Replicated, number: int) -> None:
     cluster.bench(number).core._space.reserve_bytes = 0
 
 
-def test_a_leader_without_space_lets_another_lead_and_records_go_on(cluster: Replicated) -> None:
+def test_full_leader_transfers_leadership_and_writes_continue(cluster: Replicated) -> None:
     cluster.produce(b"a")
     fill(cluster, 1)
     with pytest.raises(DiskFull):
@@ -134,7 +134,7 @@ def test_a_leader_without_space_lets_another_lead_and_records_go_on(cluster: Rep
     assert cluster.row(3, 2).name == "LEADING"
 
 
-def test_leadership_drifts_home_only_once_there_is_space_again(cluster: Replicated) -> None:
+def test_leadership_returns_only_after_space_is_freed(cluster: Replicated) -> None:
     fill(cluster, 1)
     cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
     for _ in range(3 * BALANCE_MS // 50):
@@ -145,7 +145,7 @@ def test_leadership_drifts_home_only_once_there_is_space_again(cluster: Replicat
     cluster.until(lambda: cluster.leaders() == [1], CALM_MEASUREMENTS * SPACE_MS + 2 * BALANCE_MS)
 
 
-def test_an_append_that_was_refused_moves_leadership_too(cluster: Replicated) -> None:
+def test_rejected_append_also_moves_leadership(cluster: Replicated) -> None:
     space = cluster.bench(1).core._space
     space.reserve_bytes = space.free_bytes - 100
     with pytest.raises(DiskFull):
@@ -153,14 +153,14 @@ def test_an_append_that_was_refused_moves_leadership_too(cluster: Replicated) ->
     cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
 
 
-def test_leadership_passes_over_those_without_space(cluster: Replicated) -> None:
+def test_transfer_skips_full_brokers(cluster: Replicated) -> None:
     fill(cluster, 1, 2)
     cluster.until(lambda: cluster.leaders() == [3], 2 * SPACE_MS)
     cluster.advance(3 * BALANCE_MS)
     assert cluster.leader == 3
 
 
-def test_with_no_space_anywhere_nothing_moves(cluster: Replicated) -> None:
+def test_leadership_stays_when_all_brokers_are_full(cluster: Replicated) -> None:
     fill(cluster, 2, 3)
     cluster.advance(2 * SPACE_MS)
     fill(cluster, 1)
@@ -169,7 +169,7 @@ def test_with_no_space_anywhere_nothing_moves(cluster: Replicated) -> None:
     assert (cluster.leader, cluster.part_of(1).leader_epoch) == (1, epoch)
 
 
-def test_leadership_waits_for_somebody_who_has_caught_up(cluster: Replicated) -> None:
+def test_transfer_waits_for_a_caught_up_replica(cluster: Replicated) -> None:
     cluster.bench(2).hold_flushes = True
     cluster.produce(b"a")
     cluster.part(1, 3)
@@ -181,15 +181,15 @@ def test_leadership_waits_for_somebody_who_has_caught_up(cluster: Replicated) ->
     cluster.until(lambda: cluster.leaders() == [2], 2 * SPACE_MS)
 
 
-def test_whoever_is_elected_without_space_passes_leadership_on(cluster: Replicated) -> None:
+def test_full_broker_that_is_elected_transfers_leadership(cluster: Replicated) -> None:
     fill(cluster, 2)
     cluster.advance(2 * SPACE_MS)
     cluster.kill(3)
-    cluster.part_of(1).group.transfer("directory-uuid-2")  # as an election would
+    cluster.part_of(1).group.transfer("directory-uuid-2")  # simulates an election
     cluster.settle()
     assert cluster.leader == 2
-    cluster.until(lambda: cluster.leaders() == [1], SPACE_MS + 200)  # sooner than it drifts
-    cluster.start(3)  # a majority with room
+    cluster.until(lambda: cluster.leaders() == [1], SPACE_MS + 200)  # before a preferred transfer
+    cluster.start(3)  # restores a majority with space
     cluster.advance(SPACE_MS)
     assert cluster.produce(b"a") == [0]
 
@@ -219,21 +219,21 @@ def test_leadership_moves_a_few_partitions_at_a_time(
     assert sum(fewest) == before
 
 
-def test_a_broker_that_stops_hands_over_to_one_with_space(cluster: Replicated) -> None:
-    fill(cluster, 3)  # the furthest of equals is the one with the highest directory
+def test_stopping_broker_transfers_to_a_broker_with_space(cluster: Replicated) -> None:
+    fill(cluster, 3)  # broker 3 would win the tie, having the highest directory UUID
     cluster.advance(2 * SPACE_MS)
     cluster.bench(1).core.partitions.hand_over(lambda: None)
     cluster.until(lambda: cluster.leaders() == [2], 2_000)
 
 
-def test_a_broker_that_stops_hands_over_where_nobody_has_space_too(cluster: Replicated) -> None:
+def test_stopping_broker_transfers_even_if_all_brokers_are_full(cluster: Replicated) -> None:
     fill(cluster, 2, 3)
     cluster.advance(2 * SPACE_MS)
     cluster.bench(1).core.partitions.hand_over(lambda: None)
     cluster.until(lambda: cluster.leaders() not in ([1], []), 2_000)
 
 
-def test_a_broker_without_space_cannot_be_made_to_lead(cluster: Replicated) -> None:
+def test_transfer_to_a_full_broker_is_rejected(cluster: Replicated) -> None:
     fill(cluster, 2)
     cluster.advance(2 * SPACE_MS)
     body = m.TransferLeaderRequest("t", b"", 0, 2, 10_000)
@@ -242,11 +242,11 @@ def test_a_broker_without_space_cannot_be_made_to_lead(cluster: Replicated) -> N
     assert cluster.leader == 1
 
 
-# -- replicas that may not vote ----------------------------------------------------------------
+# -- replicas that may not vote
 
 
 def bar(cluster: Replicated, monkeypatch: pytest.MonkeyPatch, *numbers: int) -> None:
-    """Replicas hold everything and may not vote, as those that have just been fetched anew."""
+    """Make replicas ineligible to vote although caught up, as just after re-replication."""
     monkeypatch.setattr(Follower, "_on_life_known", lambda _self, _message: None)
     for number in numbers:
         replica = cluster.part_of(number).group._raft._replica
@@ -255,7 +255,7 @@ def bar(cluster: Replicated, monkeypatch: pytest.MonkeyPatch, *numbers: int) -> 
     cluster.advance(1_000)
 
 
-def test_leadership_does_not_drift_to_a_replica_that_may_not_vote(
+def test_leadership_does_not_return_to_a_replica_that_may_not_vote(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.produce(b"a")
@@ -270,7 +270,7 @@ def test_leadership_does_not_drift_to_a_replica_that_may_not_vote(
     cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS)
 
 
-def test_a_replica_that_may_not_vote_cannot_be_made_to_lead(
+def test_transfer_to_a_replica_that_may_not_vote_is_rejected(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.produce(b"a")
@@ -282,7 +282,7 @@ def test_a_replica_that_may_not_vote_cannot_be_made_to_lead(
     cluster.produce(b"b")
 
 
-def test_a_replica_that_is_being_filled_cannot_be_made_to_lead(cluster: Replicated) -> None:
+def test_transfer_to_a_replica_that_is_catching_up_is_rejected(cluster: Replicated) -> None:
     cluster.produce(b"a")
     cluster.kill(2)
     cluster.wipe(2)
@@ -296,7 +296,7 @@ def test_a_replica_that_is_being_filled_cannot_be_made_to_lead(cluster: Replicat
     assert "directory-uuid" not in str(told.value), "people know brokers by their numbers"
 
 
-def test_a_broker_that_stops_hands_over_to_one_that_may_vote(
+def test_stopping_broker_transfers_to_a_replica_that_may_vote(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.produce(b"a")
@@ -305,7 +305,7 @@ def test_a_broker_that_stops_hands_over_to_one_that_may_vote(
     cluster.until(lambda: cluster.leaders() == [2], 1_000)
 
 
-def test_a_broker_that_stops_waits_for_nobody_who_may_not_vote(
+def test_stopping_broker_does_not_wait_for_replicas_that_may_not_vote(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.produce(b"a")
@@ -315,7 +315,7 @@ def test_a_broker_that_stops_waits_for_nobody_who_may_not_vote(
     assert done
 
 
-def test_a_leader_without_space_passes_over_who_may_not_vote(
+def test_full_leader_skips_replicas_that_may_not_vote(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.produce(b"a")
@@ -324,7 +324,9 @@ def test_a_leader_without_space_passes_over_who_may_not_vote(
     cluster.until(lambda: cluster.leaders() == [3], 2 * SPACE_MS)
 
 
-def test_making_way_goes_on_without_another_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfers_from_a_full_broker_continue_between_measurements(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(leadership, "HAND_OVERS_AT_ONCE", 1)
     cluster = Replicated(disk_check_interval_ms=10_000)
     body = m.CreateTopicRequest("many", 18, 3, {}, b"", 60_000)

@@ -1,4 +1,4 @@
-"""From a slot to a replica that serves: what is given up, what is not, and what comes back."""
+"""Opening replicas, and which damaged logs are discarded, repaired or left offline."""
 
 from functools import partial
 
@@ -25,7 +25,7 @@ def cluster() -> Replicated:
 
 
 def flip(cluster: Replicated, number: int, path: str, at: int = 100) -> None:
-    """Damage a flushed byte of a broker that is down."""
+    """Corrupt a flushed byte on a stopped broker."""
     disk = cluster._disks[number]
     data = disk.durable_bytes(path)
     assert data is not None
@@ -33,16 +33,16 @@ def flip(cluster: Replicated, number: int, path: str, at: int = 100) -> None:
 
 
 def content(cluster: Replicated, number: int) -> bytes:
-    """Committed batches of one replica."""
+    """Return the committed batches of one replica."""
     partition = cluster.part_of(number)
     found = partition.log.read(Offset(0), 1 << 20, end=partition.high_watermark)
     return found.data if found is not None else b""
 
 
 @pytest.mark.parametrize("path", [SEGMENT, "t-0/raft-log", "t-0/start-state"])
-def test_a_damaged_replica_is_given_up_and_fetched_anew(cluster: Replicated, path: str) -> None:
+def test_damaged_replica_is_discarded_and_re_replicated(cluster: Replicated, path: str) -> None:
     cluster.kill(3)
-    both = 2 if path.endswith("start-state") else 1  # kept twice, side by side
+    both = 2 if path.endswith("start-state") else 1  # the file holds two copies
     for copy in range(both):
         size = len(cluster._disks[3].durable_bytes(path) or b"") // both
         flip(cluster, 3, path, 30 + copy * size)
@@ -53,7 +53,7 @@ def test_a_damaged_replica_is_given_up_and_fetched_anew(cluster: Replicated, pat
     assert cluster.row(1, 3) is HoldingState.FOLLOWING
 
 
-def test_damage_met_while_leading_is_mended_and_it_leads_on(cluster: Replicated) -> None:
+def test_damaged_leader_is_repaired_and_keeps_leading(cluster: Replicated) -> None:
     bench = cluster.bench(1)
     data = bench.disk.durable_bytes(SEGMENT)
     assert data is not None
@@ -68,13 +68,13 @@ def test_damage_met_while_leading_is_mended_and_it_leads_on(cluster: Replicated)
 
 
 def holds(cluster: Replicated, number: int, count: int) -> bool:
-    """Whether a broker has so many records."""
+    """Return True if the broker has the given number of records."""
     partition = cluster.bench(number).core.partitions.topics["t"].slots[0].partition
     return partition is not None and partition.high_watermark == count
 
 
 @pytest.mark.parametrize("count", [2, 3])
-def test_followers_damaged_one_after_the_other_and_then_the_leader_starts_again(
+def test_followers_are_damaged_in_turn_and_then_the_leader_restarts(
     count: int,
 ) -> None:
     cluster = Replicated(count)
@@ -93,7 +93,7 @@ def test_followers_damaged_one_after_the_other_and_then_the_leader_starts_again(
     assert cluster.produce(b"d") == [3]
 
 
-def test_a_replica_that_cannot_know_its_votes_takes_no_part(
+def test_replica_that_lost_its_raft_state_stays_offline(
     cluster: Replicated, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.kill(3)
@@ -110,7 +110,7 @@ def test_a_replica_that_cannot_know_its_votes_takes_no_part(
     assert cluster.produce(b"d") == [3]
 
 
-def test_a_directory_that_acked_and_is_gone_is_not_made_anew(cluster: Replicated) -> None:
+def test_missing_directory_that_acknowledged_records_is_not_recreated(cluster: Replicated) -> None:
     cluster.kill(3)
     cluster._disks[3].directory().remove_tree("t-0")
     cluster.start(3)
@@ -119,7 +119,7 @@ def test_a_directory_that_acked_and_is_gone_is_not_made_anew(cluster: Replicated
     assert cluster.produce(b"d") == [3]
 
 
-def test_a_start_warns_of_replicas_without_a_vote_and_of_no_others(
+def test_startup_warns_only_about_non_voting_replicas(
     cluster: Replicated, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.kill(3)
@@ -131,7 +131,7 @@ def test_a_start_warns_of_replicas_without_a_vote_and_of_no_others(
     cluster.until(lambda: "replicas without a vote: 1" in caplog.text)
 
 
-def test_a_broker_with_an_empty_disk_comes_back_as_a_learner(cluster: Replicated) -> None:
+def test_broker_with_an_empty_disk_rejoins_as_a_learner(cluster: Replicated) -> None:
     cluster.kill(3)
     cluster.wipe(3)
     cluster.start(3)
@@ -142,7 +142,7 @@ def test_a_broker_with_an_empty_disk_comes_back_as_a_learner(cluster: Replicated
     assert content(cluster, 3) == content(cluster, 1)
 
 
-def test_damage_inside_a_message_costs_the_replica_and_not_the_broker(
+def test_damage_while_handling_a_raft_message_does_not_stop_the_broker(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hears = Raft.on_message
@@ -153,7 +153,7 @@ def test_damage_inside_a_message_costs_the_replica_and_not_the_broker(
             raise DamagedLog(
                 "flipped", path="0.log", position=0, first_offset=Offset(0), end_offset=Offset(1)
             )
-        return hears(raft, *args, **named)  # type: ignore[arg-type]  # passed on
+        return hears(raft, *args, **named)  # type: ignore[arg-type]  # forwarded
 
     monkeypatch.setattr(Raft, "on_message", damaged)
     assert cluster.produce(b"d") == [3]
@@ -161,7 +161,7 @@ def test_damage_inside_a_message_costs_the_replica_and_not_the_broker(
     assert cluster.bench(2).core.metrics.renewed_replicas == 1
 
 
-def test_a_broker_that_the_assignment_does_not_name_makes_a_blank_replica() -> None:
+def test_directory_not_in_the_assignment_creates_an_empty_replica() -> None:
     cluster = Replicated()
     rows = (Assignment((1, 2), directories=("directory-uuid-1", "of a disk that was lost")),)
     topic = TopicInfo("u", bytes(16), TopicState.CREATING, {}, rows, 1)
@@ -177,7 +177,7 @@ def test_a_broker_that_the_assignment_does_not_name_makes_a_blank_replica() -> N
     assert partition.log.is_blank
 
 
-def test_damage_met_while_serving_without_another_replica_keeps_the_files() -> None:
+def test_sole_replica_keeps_its_files_after_damage_while_serving() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"x" * 100))
@@ -191,7 +191,7 @@ def test_damage_met_while_serving_without_another_replica_keeps_the_files() -> N
     assert len(bench.disk.durable_bytes(SEGMENT) or b"") == len(data)
 
 
-def test_damage_without_another_replica_keeps_the_files() -> None:
+def test_sole_replica_keeps_its_files_after_damage() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"x" * 100))

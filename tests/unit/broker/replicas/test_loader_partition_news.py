@@ -1,4 +1,4 @@
-"""What the log says of partitions, and that it says it once."""
+"""Log messages about partition recovery and log start changes."""
 
 import logging
 
@@ -27,7 +27,7 @@ def lines(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno == level]
 
 
-def test_partitions_recovered_whole_share_one_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_recoveries_without_truncation_share_one_line(caplog: pytest.LogCaptureFixture) -> None:
     news = PartitionNews(lambda: 0)
     for number in range(50):
         news.opened(TopicPartition("t", number), WHOLE)
@@ -40,7 +40,7 @@ def test_partitions_recovered_whole_share_one_line(caplog: pytest.LogCaptureFixt
     assert lines(caplog, logging.WARNING) == []
 
 
-def test_what_was_cut_is_warned_of_in_words(caplog: pytest.LogCaptureFixture) -> None:
+def test_truncation_is_logged_as_a_readable_warning(caplog: pytest.LogCaptureFixture) -> None:
     news = PartitionNews(lambda: 0)
     news.opened(TopicPartition("t", 3), CUT)
     news.started()
@@ -50,13 +50,13 @@ def test_what_was_cut_is_warned_of_in_words(caplog: pytest.LogCaptureFixture) ->
     assert line.endswith("too short; the log ends at offset 4")
 
 
-def test_no_note_shows_how_python_writes_a_position() -> None:
+def test_messages_contain_no_position_repr() -> None:
     notes = " ".join([*WHOLE.notes(), *CUT.notes(), *CLEAN.notes()])
     assert "Position(" not in notes
     assert "flushed up to offset 0, recovered to offset 4" in notes
 
 
-def test_moves_of_the_log_start_are_told_a_few_at_a_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_start_changes_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     now_ms = 0
     news = PartitionNews(lambda: now_ms)
     for number in range(100):
@@ -72,7 +72,7 @@ def test_moves_of_the_log_start_are_told_a_few_at_a_time(caplog: pytest.LogCaptu
     assert lines(caplog, logging.INFO)[-1].startswith("partition t-7: a request removed")
 
 
-def test_a_broker_that_was_killed_says_once_that_all_is_there(
+def test_killed_broker_logs_one_recovery_summary(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench()
@@ -85,7 +85,7 @@ def test_a_broker_that_was_killed_says_once_that_all_is_there(
     assert lines(caplog, logging.WARNING) == []
 
 
-def test_a_delete_of_records_and_retention_are_told_apart(
+def test_delete_records_and_retention_are_distinguished(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = Bench(retention_check_interval_ms=1000)
@@ -97,7 +97,7 @@ def test_a_delete_of_records_and_retention_are_told_apart(
     assert "partition t-0: retention removed the records below offset 2" in caplog.text
 
 
-def test_a_replica_that_is_fetched_anew_has_lost_nothing_to_retention(
+def test_re_replication_is_not_logged_as_retention(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cluster = ClusterBench(3)

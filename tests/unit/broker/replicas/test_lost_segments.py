@@ -1,4 +1,4 @@
-"""Whatever one disk has lost of a closed segment costs nothing that is whole elsewhere."""
+"""Damage to a closed segment on one disk loses no data that another replica still has."""
 
 from collections.abc import Callable
 from functools import partial
@@ -60,8 +60,8 @@ LOSSES: dict[str, Callable[[Brokers], None]] = {
 
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("loss", LOSSES)
-def test_what_a_disk_has_lost_of_a_closed_segment_comes_back(loss: str, *, is_killed: bool) -> None:
-    """Meanwhile the others have lost what only this one has."""
+def test_damaged_closed_segment_is_restored(loss: str, *, is_killed: bool) -> None:
+    """At the same time, the other replicas have lost batches that only this one has."""
     brokers = Brokers()
     for number in (1, 2):
         brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
@@ -89,8 +89,8 @@ def sent_by(producer: int) -> bytes:
 
 
 @pytest.mark.parametrize("is_lost_on_all", [False, True])
-def test_who_has_sent_what_is_read_once_the_lost_batch_is_back(*, is_lost_on_all: bool) -> None:
-    """A retry is answered with its original, and stored again only if that is gone everywhere."""
+def test_producer_state_is_rebuilt_after_the_repair(*, is_lost_on_all: bool) -> None:
+    """A retry is deduplicated, and stored again only if every replica has lost the original."""
     brokers = Brokers()
     sent = sent_by(7)
     (offset,) = brokers.send(sent)
@@ -112,10 +112,10 @@ def test_who_has_sent_what_is_read_once_the_lost_batch_is_back(*, is_lost_on_all
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_removed_file_is_found_by_a_check_and_put_back(
+def test_scrub_finds_and_restores_a_deleted_file(
     count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is still open, so that nothing is lost so far, with one replica too."""
+    """The file is still open, so it can be restored even with a single replica."""
     brokers = Brokers(count)
     closed = brokers.part_of(1).log.closed_segment(SECOND)
     assert closed is not None
@@ -132,7 +132,7 @@ def test_a_removed_file_is_found_by_a_check_and_put_back(
     assert brokers.serves(1)
 
 
-def test_where_all_have_lost_what_proves_a_segment_one_is_taken_as_it_is() -> None:
+def test_segment_unproven_on_all_replicas_is_accepted_by_offline_repair() -> None:
     brokers = Brokers()
     for number in (1, 2, 3):
         brokers.kill(number)
@@ -165,8 +165,8 @@ def test_where_all_have_lost_what_proves_a_segment_one_is_taken_as_it_is() -> No
         brokers.until(partial(brokers.serves, number), 60_000)
 
 
-def test_a_log_that_was_open_and_cannot_go_on_keeps_its_closed_segments() -> None:
-    """As that of a leader that does not know yet what is committed, and cannot read it."""
+def test_open_log_that_must_be_discarded_keeps_its_closed_segments() -> None:
+    """For example, a new leader cannot read a batch and does not know its commit position yet."""
     brokers = Brokers()
     for number in (1, 2):
         brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
@@ -181,7 +181,7 @@ def test_a_log_that_was_open_and_cannot_go_on_keeps_its_closed_segments() -> Non
         brokers.until(partial(brokers.serves, number), 60_000)
 
 
-def test_operators_hear_of_a_removed_file_though_it_is_put_back(
+def test_deleted_file_is_reported_even_though_it_is_restored(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     brokers = Brokers(1)
@@ -199,10 +199,10 @@ def test_operators_hear_of_a_removed_file_though_it_is_put_back(
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_directory_in_the_place_of_a_file_stops_no_broker(
+def test_directory_in_place_of_a_file_does_not_stop_the_broker(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_damaged: bool
 ) -> None:
-    """Met by a check, or when damage of that segment is mended."""
+    """The directory is found by a scrub, or during a repair of that segment."""
     brokers = Brokers()
     closed = brokers.part_of(1).log.closed_segment(Offset(0))
     assert closed is not None

@@ -1,4 +1,4 @@
-"""The host: look-up, the accounting of unstored bytes, and damage that stays where it is."""
+"""Partition lookup, the count of unstored bytes, and containment of damage."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def host(bench: Bench) -> Partitions:
     return bench.core.partitions
 
 
-def test_find_wants_name_uuid_and_number_to_agree(bench: Bench) -> None:
+def test_find_checks_name_uuid_and_partition_number(bench: Bench) -> None:
     partitions, uuid = host(bench), bench.describe().topic_uuid
     assert partitions.find("t", b"", 1) is partitions.find("t", uuid, 1)
     with pytest.raises(UnknownTopic, match="auto_create_topics") as caught:
@@ -36,14 +36,14 @@ def test_find_wants_name_uuid_and_number_to_agree(bench: Bench) -> None:
             partitions.find("t", b"", number)
 
 
-def test_a_partition_that_is_being_opened_is_busy(bench: Bench) -> None:
+def test_partition_that_is_being_opened_is_busy(bench: Bench) -> None:
     slot = host(bench).topics["t"].slots[0]
     slot.partition = None
     with pytest.raises(Busy, match="being opened"):
         host(bench).find("t", b"", 0)
 
 
-def test_unstored_bytes_are_those_of_appended_batches(bench: Bench) -> None:
+def test_unstored_bytes_count_appended_batches(bench: Bench) -> None:
     bench.hold_flushes = True
     bench.send_produce(batch(b"a"))
     bench.send_produce(batch(b"b"), partition=1)
@@ -61,7 +61,7 @@ def damage() -> DamagedLog:
     )
 
 
-def test_damage_is_told_with_file_place_and_range_and_only_once(
+def test_damage_is_reported_once_with_file_position_and_offsets(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     partition = bench.partition()
@@ -75,7 +75,7 @@ def test_damage_is_told_with_file_place_and_range_and_only_once(
     assert bench.produce(batch(), partition=1) == [0]
 
 
-def test_damage_met_by_a_job_costs_the_partition_and_a_failed_write_the_broker(
+def test_damage_closes_the_partition_and_a_failed_write_stops_the_broker(
     bench: Bench,
 ) -> None:
     host(bench).on_storage_failed(bench.partition(), damage())
@@ -85,7 +85,7 @@ def test_damage_met_by_a_job_costs_the_partition_and_a_failed_write_the_broker(
     assert bench.failure is error
 
 
-def test_a_damaged_partition_is_not_closed_as_clean(bench: Bench) -> None:
+def test_damaged_partition_is_not_marked_clean(bench: Bench) -> None:
     bench.produce(batch())
     bench.produce(batch(), partition=1)
     host(bench).damage(bench.partition(), damage())
@@ -99,13 +99,13 @@ def test_a_damaged_partition_is_not_closed_as_clean(bench: Bench) -> None:
     assert other.clean
 
 
-def test_counts_cover_damaged_partitions_too(bench: Bench) -> None:
+def test_counts_include_damaged_partitions(bench: Bench) -> None:
     host(bench).damage(bench.partition(), damage())
     assert host(bench).count() == 2
     assert [key for key, _error in host(bench).damaged()] == [("t", 0)]
 
 
-def test_who_counts_on_a_partition_hears_of_terms_and_of_its_end(bench: Bench) -> None:
+def test_listener_is_notified_of_leader_changes_and_closing(bench: Bench) -> None:
     told: list[tuple[str, bool]] = []
     partitions = host(bench)
     partitions.on_term = lambda part: told.append((str(part.key), part.closed_by is None))
@@ -119,7 +119,7 @@ def test_who_counts_on_a_partition_hears_of_terms_and_of_its_end(bench: Bench) -
     assert set(told) == {("t-0", False), ("t-1", False)}
 
 
-def test_moves_of_the_brokers_own_log_starts_are_no_news(
+def test_log_start_changes_of_internal_topics_are_not_logged(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -137,5 +137,5 @@ def test_moves_of_the_brokers_own_log_starts_are_no_news(
 
 
 @pytest.mark.parametrize(("name", "is_advised"), [("t", True), ("__groups", False)])
-def test_no_hint_advises_to_make_the_topic_of_groups(name: str, is_advised: bool) -> None:
+def test_hint_does_not_suggest_creating_the_groups_topic(name: str, is_advised: bool) -> None:
     assert ("topic create" in unknown_topic(name).hint) == is_advised

@@ -1,4 +1,4 @@
-"""One partition: what it appends, when waits end, what may be read, and its end."""
+"""Appending, waiting, reading and closing on one partition."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def produce(partition: Partition, *values: bytes, sequence: int = -1) -> tuple[i
     return produced.base_offset, produced.end
 
 
-def test_a_wait_ends_with_the_commit_of_its_batch(bench: Bench) -> None:
+def test_wait_ends_when_its_batch_commits(bench: Bench) -> None:
     partition, waiter = bench.partition(), Waiter()
     offset, end = produce(partition, b"a", b"b")
     assert (offset, end) == (0, Position(Offset(2), 0))
@@ -43,7 +43,7 @@ def test_a_wait_ends_with_the_commit_of_its_batch(bench: Bench) -> None:
     assert waiter.ends == [None]
 
 
-def test_a_wait_for_what_is_committed_ends_at_once(bench: Bench) -> None:
+def test_wait_for_a_committed_position_ends_immediately(bench: Bench) -> None:
     bench.produce(batch(producer_id=1, producer_epoch=0, base_sequence=0))
     partition, waiter = bench.partition(), Waiter()
     offset, end = produce(partition, sequence=0)
@@ -52,7 +52,7 @@ def test_a_wait_for_what_is_committed_ends_at_once(bench: Bench) -> None:
     assert waiter.ends == [None]
 
 
-def test_a_duplicate_is_told_apart_and_ends_where_its_original_ends(bench: Bench) -> None:
+def test_duplicate_is_detected_and_has_the_end_of_its_original(bench: Bench) -> None:
     partition = bench.partition()
     first = partition.produce(
         batch(b"a", b"b", producer_id=1, producer_epoch=0, base_sequence=0), NOW_MS
@@ -66,7 +66,7 @@ def test_a_duplicate_is_told_apart_and_ends_where_its_original_ends(bench: Bench
     assert partition.log.end.offset == 2
 
 
-def test_a_retry_hears_of_its_original_whatever_the_limits_are_by_now(bench: Bench) -> None:
+def test_retry_is_deduplicated_even_if_the_limits_have_changed(bench: Bench) -> None:
     partition = bench.partition()
     sent = batch(b"a" * 2_000, producer_id=1, producer_epoch=0, base_sequence=0)
     new = batch(b"a" * 2_000, producer_id=1, producer_epoch=0, base_sequence=1)
@@ -81,8 +81,8 @@ def test_a_retry_hears_of_its_original_whatever_the_limits_are_by_now(bench: Ben
         partition.produce(new, NOW_MS - 10**12)
 
 
-def test_nobody_produces_while_the_producers_are_read_from_the_disk(bench: Bench) -> None:
-    # A replica that was cut back deeply may be elected before the disk is done with that.
+def test_produce_is_rejected_while_the_producer_state_is_loading(bench: Bench) -> None:
+    # After a deep truncation, a replica may be elected before its producer state is rebuilt.
     partition = bench.partition()
     produce(partition, sequence=0)
     partition.log._history.is_known = False
@@ -94,7 +94,7 @@ def test_nobody_produces_while_the_producers_are_read_from_the_disk(bench: Bench
     produce(partition, sequence=1)
 
 
-def test_readers_hear_of_committed_bytes_only(bench: Bench) -> None:
+def test_readers_are_notified_only_of_committed_bytes(bench: Bench) -> None:
     partition = bench.partition()
     heard: list[int] = []
     bench.core.partitions.on_readable = (  # type: ignore[method-assign]  # a spy
@@ -119,7 +119,7 @@ def test_readable_means_committed_and_not_deleted(bench: Bench) -> None:
             partition.readable_from(Offset(offset))
 
 
-def test_closing_ends_every_wait_once_and_lets_nobody_in(bench: Bench) -> None:
+def test_close_ends_each_wait_once_and_rejects_new_requests(bench: Bench) -> None:
     bench.produce(batch())
     partition = bench.partition()
     bench.hold_flushes = True
@@ -142,7 +142,7 @@ def test_closing_ends_every_wait_once_and_lets_nobody_in(bench: Bench) -> None:
             request()
 
 
-def test_a_closed_partition_is_left_alone_by_retention(bench: Bench) -> None:
+def test_retention_skips_a_closed_partition(bench: Bench) -> None:
     bench.alter(segment_bytes="16384", retention_bytes="0")
     for _ in range(3):
         bench.produce(sized(10_000))
@@ -153,7 +153,7 @@ def test_a_closed_partition_is_left_alone_by_retention(bench: Bench) -> None:
     assert partition.log.log_start == 0
 
 
-def test_the_same_move_is_proposed_once(bench: Bench) -> None:
+def test_same_log_start_is_proposed_only_once(bench: Bench) -> None:
     bench.alter(segment_bytes="16384", retention_bytes="0")
     for _ in range(3):
         bench.produce(sized(10_000))

@@ -1,4 +1,4 @@
-"""Waits: released in order, once, and taken out of every place they stand in."""
+"""Waits are released in order, exactly once, and removed from all of their keys."""
 
 import pytest
 
@@ -10,7 +10,7 @@ def at(offset: int, own: int = 0) -> Position:
     return Position(Offset(offset), own)
 
 
-def test_a_wait_is_released_at_its_position_and_not_before() -> None:
+def test_wait_is_released_at_its_position_and_not_before() -> None:
     waits: CommitWaits[str] = CommitWaits()
     waits.add(at(5), "five")
     assert waits.release(at(4, 99)) == []
@@ -18,7 +18,7 @@ def test_a_wait_is_released_at_its_position_and_not_before() -> None:
     assert waits.release(at(6)) == []
 
 
-def test_own_entries_are_waited_for_too() -> None:
+def test_wait_position_includes_control_entries() -> None:
     waits: CommitWaits[str] = CommitWaits()
     waits.add(at(5, 2), "own")
     assert waits.release(at(5, 1)) == []
@@ -53,7 +53,7 @@ def test_bytes_add_up_over_keys() -> None:
     assert len(waits) == 0
 
 
-def test_a_key_that_goes_ends_its_waits_everywhere() -> None:
+def test_gone_removes_a_wait_from_all_of_its_keys() -> None:
     waits: ByteWaits[str, str] = ByteWaits()
     waits.add(["a", "b"], 10, "both")
     waits.add(["b"], 10, "one")
@@ -62,7 +62,7 @@ def test_a_key_that_goes_ends_its_waits_everywhere() -> None:
     assert waits.arrived("b", 10) == ["one"]
 
 
-def test_a_removed_wait_is_not_released_and_may_be_removed_again() -> None:
+def test_removed_wait_is_not_released_and_remove_is_idempotent() -> None:
     waits: ByteWaits[str, str] = ByteWaits()
     entry = waits.add(["a", "b", "a"], 1, "gone")
     waits.remove(entry)
@@ -71,7 +71,7 @@ def test_a_removed_wait_is_not_released_and_may_be_removed_again() -> None:
     assert len(waits) == 0
 
 
-def test_a_commit_touches_only_the_waits_of_its_partition() -> None:
+def test_commit_touches_only_the_waits_of_its_partition() -> None:
     waits: ByteWaits[int, int] = ByteWaits()
     for key in range(100):
         waits.add([key], 10, key)
@@ -80,7 +80,7 @@ def test_a_commit_touches_only_the_waits_of_its_partition() -> None:
 
 
 @pytest.mark.parametrize(("keys", "missing"), [([], 1), (["a"], 0)])
-def test_a_wait_for_nothing_is_our_bug(keys: list[str], missing: int) -> None:
+def test_empty_wait_fails_an_assertion(keys: list[str], missing: int) -> None:
     waits: ByteWaits[str, str] = ByteWaits()
     with pytest.raises(AssertionError):
         waits.add(keys, missing, "x")

@@ -1,4 +1,4 @@
-"""Replicas of a partition on several brokers: who leads, what is acked, what is read."""
+"""Leadership, acknowledgements and reads of a partition replicated across brokers."""
 
 import pytest
 
@@ -25,13 +25,13 @@ def cluster() -> Replicated:
 
 
 def refused(reply: FakeReply) -> BrokerError:
-    """The error of the only result."""
+    """Return the error of the response's only result."""
     (row,) = reply.result(m.ProduceResponse).results
     assert row.error is not None
     return error_from(row.error)
 
 
-def test_the_preferred_broker_leads_a_new_partition_at_once() -> None:
+def test_preferred_broker_leads_a_new_partition_immediately() -> None:
     cluster = Replicated()
     assert cluster.leaders() == [1]
     assert cluster.part_of(1).leader_epoch == 1
@@ -40,7 +40,7 @@ def test_the_preferred_broker_leads_a_new_partition_at_once() -> None:
     ]  # fmt: skip
 
 
-def test_a_batch_is_acknowledged_once_a_majority_has_flushed_it(cluster: Replicated) -> None:
+def test_batch_is_acknowledged_once_a_majority_has_flushed_it(cluster: Replicated) -> None:
     for number in (2, 3):
         cluster.bench(number).hold_flushes = True
     reply = cluster.bench(1).send_produce(batch(b"a"))
@@ -49,10 +49,10 @@ def test_a_batch_is_acknowledged_once_a_majority_has_flushed_it(cluster: Replica
     cluster.bench(3).hold_flushes = False
     cluster.settle()
     assert [ok(row).base_offset for row in reply.result(m.ProduceResponse).results] == [0]
-    assert cluster.part_of(2).log.end.offset == 1  # taken, not flushed
+    assert cluster.part_of(2).log.end.offset == 1  # appended but not flushed
 
 
-def test_only_the_leader_serves_and_the_others_name_it(cluster: Replicated) -> None:
+def test_only_the_leader_serves_and_followers_redirect_to_it(cluster: Replicated) -> None:
     cluster.produce(b"a")
     error = refused(_produce_at(cluster, 2))
     assert isinstance(error, NotLeader)
@@ -62,7 +62,7 @@ def test_only_the_leader_serves_and_the_others_name_it(cluster: Replicated) -> N
     assert cluster.bench(1).fetch(0) == [0]
 
 
-def test_another_broker_leads_when_the_leader_dies_and_nothing_acknowledged_is_lost(
+def test_failover_loses_no_acknowledged_record(
     cluster: Replicated,
 ) -> None:
     assert cluster.produce(b"a", b"b") == [0, 1]
@@ -75,7 +75,7 @@ def test_another_broker_leads_when_the_leader_dies_and_nothing_acknowledged_is_l
     assert cluster.part_of(1).log.end.offset == 3
 
 
-def test_a_wait_of_a_leader_that_is_cut_off_ends_as_unknown(cluster: Replicated) -> None:
+def test_produce_on_an_isolated_leader_has_an_unknown_outcome(cluster: Replicated) -> None:
     cluster.part(1, 2)
     cluster.part(1, 3)
     reply = cluster.bench(1).send_produce(batch(b"lost"), timeout_ms=60_000)
@@ -88,7 +88,7 @@ def test_a_wait_of_a_leader_that_is_cut_off_ends_as_unknown(cluster: Replicated)
     assert _bytes_at(cluster, 1) == _bytes_at(cluster, cluster.leader)
 
 
-def test_without_a_majority_nothing_is_acknowledged_and_who_is_missing_is_named(
+def test_without_a_majority_nothing_is_acknowledged_and_missing_brokers_are_named(
     cluster: Replicated,
 ) -> None:
     cluster.kill(2)
@@ -100,7 +100,7 @@ def test_without_a_majority_nothing_is_acknowledged_and_who_is_missing_is_named(
     assert "broker 2 (not there)" in error.cause
 
 
-def test_a_fetch_waits_for_what_is_not_committed_yet(cluster: Replicated) -> None:
+def test_fetch_waits_for_uncommitted_records(cluster: Replicated) -> None:
     for number in (2, 3):
         cluster.bench(number).hold_flushes = True
     cluster.bench(1).send_produce(batch(b"a"))
@@ -112,7 +112,7 @@ def test_a_fetch_waits_for_what_is_not_committed_yet(cluster: Replicated) -> Non
     assert fetch.done
 
 
-def test_nothing_is_read_before_the_opening_is_committed(cluster: Replicated) -> None:
+def test_nothing_is_read_before_the_term_start_entry_commits(cluster: Replicated) -> None:
     cluster.produce(b"a")
     for number in (2, 3):
         cluster.bench(number).hold_flushes = True
@@ -121,7 +121,7 @@ def test_nothing_is_read_before_the_opening_is_committed(cluster: Replicated) ->
     leader = cluster.leader
     with pytest.raises(OffsetNotAvailable):
         cluster.bench(leader).fetch(0)
-    # Records may come already: they wait behind the opening.
+    # Records are already accepted. They commit after the term-start entry.
     reply = cluster.bench(leader).send_produce(batch(b"b"))
     for number in (2, 3):
         cluster.bench(number).hold_flushes = False
@@ -130,7 +130,7 @@ def test_nothing_is_read_before_the_opening_is_committed(cluster: Replicated) ->
     assert cluster.bench(leader).fetch(0) == [0, 1]
 
 
-def test_a_waiting_fetch_is_sent_to_the_next_leader(cluster: Replicated) -> None:
+def test_waiting_fetch_is_redirected_to_the_next_leader(cluster: Replicated) -> None:
     fetch = cluster.bench(1).send_fetch(0, max_wait_ms=600_000)
     cluster.part_of(1).group.transfer("directory-uuid-2")
     cluster.until(lambda: fetch.done, 2_000)
@@ -139,7 +139,7 @@ def test_a_waiting_fetch_is_sent_to_the_next_leader(cluster: Replicated) -> None
     assert (error.broker_id, error.endpoint) == (2, "b2:5555")
 
 
-def test_leadership_is_handed_over_within_a_few_messages(cluster: Replicated) -> None:
+def test_leadership_transfer_needs_no_timeout(cluster: Replicated) -> None:
     cluster.produce(b"a")
     cluster.part_of(1).group.transfer("directory-uuid-3")
     cluster.settle()  # no time passes
@@ -151,7 +151,7 @@ def test_leadership_is_handed_over_within_a_few_messages(cluster: Replicated) ->
         cluster.part_of(1).group.transfer("directory-uuid-2")
 
 
-def test_leadership_goes_to_nobody_who_cannot_be_reached(cluster: Replicated) -> None:
+def test_transfer_to_an_unreachable_replica_is_rejected(cluster: Replicated) -> None:
     cluster.part(1, 2)
     cluster.settle()
     with pytest.raises(Busy, match="cannot be reached"):
@@ -159,7 +159,7 @@ def test_leadership_goes_to_nobody_who_cannot_be_reached(cluster: Replicated) ->
     assert cluster.part_of(1).group.successor() == "directory-uuid-3"
 
 
-def test_while_it_hands_over_a_leader_takes_nothing(cluster: Replicated) -> None:
+def test_leader_rejects_records_during_a_transfer(cluster: Replicated) -> None:
     cluster.bench(2).hold_flushes = True
     cluster.produce(b"a")
     cluster.part_of(1).group.transfer("directory-uuid-2")
@@ -169,7 +169,7 @@ def test_while_it_hands_over_a_leader_takes_nothing(cluster: Replicated) -> None
     assert cluster.bench(1).fetch(0) == [0]
 
 
-def test_bytes_of_a_leader_are_counted_until_they_are_stored(cluster: Replicated) -> None:
+def test_replicated_bytes_are_counted_until_stored(cluster: Replicated) -> None:
     cluster.bench(2).hold_flushes = True
     cluster.produce(b"a" * 1000)
     metrics = cluster.bench(2).core.metrics
@@ -182,7 +182,7 @@ def test_bytes_of_a_leader_are_counted_until_they_are_stored(cluster: Replicated
 def test_followers_leave_retention_to_the_leader(cluster: Replicated) -> None:
     cluster.produce(b"a")
     years = [NOW_MS + number * 365 * 86_400_000 for number in (10, 20)]
-    for now_ms in years:  # the first closes the segment, the second lets it go
+    for now_ms in years:  # the first call rolls the segment, the second deletes it
         cluster.part_of(2).retain(now_ms)
         cluster.settle()
     assert [cluster.part_of(n).log.log_start for n in (1, 2, 3)] == [0, 0, 0]
@@ -193,7 +193,7 @@ def test_followers_leave_retention_to_the_leader(cluster: Replicated) -> None:
     assert [cluster.part_of(n).log.log_start for n in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_a_leader_that_is_cut_off_confirms_nothing(cluster: Replicated) -> None:
+def test_isolated_leader_cannot_confirm_leadership(cluster: Replicated) -> None:
     sure, unsure = Waiter(), Waiter()
     cluster.part_of(1).confirm(sure)
     cluster.settle()
@@ -207,12 +207,12 @@ def test_a_leader_that_is_cut_off_confirms_nothing(cluster: Replicated) -> None:
     assert isinstance(unsure.ends[0], OffsetNotAvailable)
 
 
-def test_every_replica_can_tell_who_leads(cluster: Replicated) -> None:
+def test_every_replica_knows_the_leader(cluster: Replicated) -> None:
     for bench in cluster.brokers.values():
         assert bench.core.cluster._hosting.slots_of(UUID)[0].known_leader == ("directory-uuid-1", 1)
 
 
-def test_a_stop_hands_leadership_over_first(cluster: Replicated) -> None:
+def test_shutdown_transfers_leadership_first(cluster: Replicated) -> None:
     cluster.produce(b"a")
     stopped: list[bool] = []
     cluster.bench(1).core.stop(lambda: stopped.append(True))
@@ -221,7 +221,7 @@ def test_a_stop_hands_leadership_over_first(cluster: Replicated) -> None:
     assert cluster.produce(b"b") == [1]
 
 
-def test_all_brokers_lose_power_and_every_acknowledged_record_is_back(cluster: Replicated) -> None:
+def test_acknowledged_records_survive_a_power_cut_on_all_brokers(cluster: Replicated) -> None:
     cluster.produce(b"a", b"b", b"c")
     cluster.crash_all(CrashMode.LOSE_ALL)
     for number in (1, 2, 3):
@@ -230,7 +230,7 @@ def test_all_brokers_lose_power_and_every_acknowledged_record_is_back(cluster: R
     assert cluster.bench(cluster.leader).fetch(0) == [0, 1, 2]
 
 
-def test_members_far_behind_are_read_for_from_the_disk(cluster: Replicated) -> None:
+def test_lagging_followers_are_served_from_disk(cluster: Replicated) -> None:
     cluster.kill(3)
     cluster.produce(*[b"x" * 100_000 for _ in range(60)])
     cluster.start(3)
@@ -250,7 +250,7 @@ def _bytes_at(cluster: Replicated, number: int) -> bytes:
     return found.data
 
 
-def test_one_of_two_brokers_serves_reads_alone_and_refuses_records() -> None:
+def test_lone_leader_of_two_serves_reads_and_rejects_records() -> None:
     cluster = Replicated(2)
     cluster.produce(b"a")
     cluster.kill(2)
@@ -265,7 +265,7 @@ def test_one_of_two_brokers_serves_reads_alone_and_refuses_records() -> None:
     assert cluster.produce(b"b") == [1]
 
 
-def test_what_waits_at_one_of_two_brokers_ends_at_its_time() -> None:
+def test_request_waiting_on_a_lone_leader_of_two_times_out() -> None:
     cluster = Replicated(2)
     cluster.produce(b"a")
     cluster.kill(2)

@@ -1,4 +1,4 @@
-"""Members of a group follow what the registry wants, a step at a time."""
+"""Raft membership follows the registry's assignment, one step at a time."""
 
 from functools import partial
 
@@ -26,7 +26,7 @@ def cluster() -> Replicated:
     return four()
 
 
-def test_a_dead_broker_is_replaced(cluster: Replicated) -> None:
+def test_dead_broker_is_replaced(cluster: Replicated) -> None:
     cluster.kill(2)
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
@@ -36,7 +36,7 @@ def test_a_dead_broker_is_replaced(cluster: Replicated) -> None:
     cluster.until(lambda: held_by(cluster) == [1, 3, 4])
 
 
-def test_the_leader_itself_leaves(cluster: Replicated) -> None:
+def test_leader_is_removed_from_its_group(cluster: Replicated) -> None:
     assert cluster.leader == 1
     plan_id = plan(cluster, "decommission", 1)
     apply(cluster, plan_id)
@@ -45,7 +45,7 @@ def test_the_leader_itself_leaves(cluster: Replicated) -> None:
     assert cluster.leader == row(cluster).replicas[0]
 
 
-def test_a_partition_with_one_replica_moves_with_its_records() -> None:
+def test_single_replica_partition_moves_with_its_records() -> None:
     cluster = Replicated(1, spare=1)
     cluster.produce(b"a", b"b")
     plan_id = plan(cluster, "decommission", 1)
@@ -55,7 +55,7 @@ def test_a_partition_with_one_replica_moves_with_its_records() -> None:
     assert cluster.produce(b"c") == [2]
 
 
-def test_a_broker_with_an_empty_disk_gets_its_vote_back(cluster: Replicated) -> None:
+def test_broker_with_an_empty_disk_regains_its_vote(cluster: Replicated) -> None:
     cluster.kill(2)
     cluster.wipe(2)
     cluster.start(2)
@@ -67,7 +67,7 @@ def test_a_broker_with_an_empty_disk_gets_its_vote_back(cluster: Replicated) -> 
     assert cluster.produce(b"c") == [2], "two of three are there"
 
 
-def test_a_plan_that_is_cancelled_goes_back(cluster: Replicated) -> None:
+def test_cancelled_plan_rolls_back(cluster: Replicated) -> None:
     cluster.bench(4).hold_flushes = True
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
@@ -82,7 +82,7 @@ def test_a_plan_that_is_cancelled_goes_back(cluster: Replicated) -> None:
     cluster.until(lambda: held_by(cluster) == [1, 2, 3])
 
 
-def test_a_plan_that_is_cancelled_after_a_replica_left_goes_on(cluster: Replicated) -> None:
+def test_plan_cancelled_after_a_replica_left_completes_the_move(cluster: Replicated) -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.until(lambda: voters(cluster) == directories(cluster, 1, 3, 4), patience_ms=5_000)
@@ -93,7 +93,7 @@ def test_a_plan_that_is_cancelled_after_a_replica_left_goes_on(cluster: Replicat
 
 @pytest.fixture
 def recovered() -> Brokers:
-    """Broker 1 goes on without 2 and 3; 4 and 5 hold nothing."""
+    """Recover on broker 1 without brokers 2 and 3. Brokers 4 and 5 have no replicas."""
     brokers = Brokers(spare=2)
     brokers.kill(2)
     brokers.kill(3)
@@ -103,7 +103,7 @@ def recovered() -> Brokers:
     return brokers
 
 
-def test_brokers_that_a_recovery_left_out_are_replaced_one_by_one(recovered: Brokers) -> None:
+def test_brokers_excluded_by_a_recovery_are_replaced_one_by_one(recovered: Brokers) -> None:
     for old, new in ((2, 4), (3, 5)):
         plan_id = plan(recovered, "replace", old, by=new)
         apply(recovered, plan_id)
@@ -111,7 +111,7 @@ def test_brokers_that_a_recovery_left_out_are_replaced_one_by_one(recovered: Bro
     assert voters(recovered) == row(recovered).directories == directories(recovered, 1, 4, 5)
 
 
-def test_a_plan_behind_a_recovery_is_cancelled_when_its_new_broker_dies(recovered: Brokers) -> None:
+def test_plan_after_a_recovery_can_be_cancelled_when_its_target_dies(recovered: Brokers) -> None:
     recovered.bench(4).hold_flushes = True
     plan_id = plan(recovered, "replace", 2, by=4)
     apply(recovered, plan_id)
@@ -124,7 +124,9 @@ def test_a_plan_behind_a_recovery_is_cancelled_when_its_new_broker_dies(recovere
     recovered.until(lambda: voters(recovered) == directories(recovered, 1, 2))
 
 
-def test_an_empty_disk_is_named_while_another_broker_is_still_left_out(recovered: Brokers) -> None:
+def test_replaced_disk_is_recorded_while_another_broker_is_still_excluded(
+    recovered: Brokers,
+) -> None:
     recovered.wipe(2)
     recovered.start(2)
     recovered.until(lambda: row(recovered).directories == directories(recovered, 1, 2, 3))

@@ -1,4 +1,4 @@
-"""Whom a broker asks for batches that it has lost, and what it gives to others."""
+"""Requesting lost batches from other replicas, and serving such requests."""
 
 from functools import partial
 
@@ -27,8 +27,8 @@ def damage(brokers: Brokers, number: int, *places: int) -> None:
         brokers.bench(number).disk.damage(FIRST, at, b"damage")
 
 
-def test_what_one_replica_lacks_as_well_comes_from_the_next(brokers: Brokers) -> None:
-    """No two of them have lost the same batch, and none has everything."""
+def test_batch_missing_on_one_peer_comes_from_the_next(brokers: Brokers) -> None:
+    """No two replicas have lost the same batch, and none has all batches."""
     damage(brokers, 1, DAMAGED_AT)
     damage(brokers, 2, DAMAGED_AT)
     damage(brokers, 3, SECOND_AT)
@@ -40,7 +40,7 @@ def test_what_one_replica_lacks_as_well_comes_from_the_next(brokers: Brokers) ->
 
 
 @pytest.mark.parametrize("one", [2, 3])
-def test_who_lacks_one_batch_is_asked_for_the_next(brokers: Brokers, one: int) -> None:
+def test_peer_that_lacks_one_batch_is_still_asked_for_the_next(brokers: Brokers, one: int) -> None:
     damage(brokers, 1, DAMAGED_AT, SECOND_AT)
     damage(brokers, one, DAMAGED_AT)
     damage(brokers, 5 - one, SECOND_AT)
@@ -49,8 +49,8 @@ def test_who_lacks_one_batch_is_asked_for_the_next(brokers: Brokers, one: int) -
     assert brokers.serves(1), "without another try"
 
 
-def test_a_misdirected_block_is_no_help(brokers: Brokers) -> None:
-    """Its batches pass every check of a batch, and are another partition's."""
+def test_misdirected_block_is_not_used_for_repair(brokers: Brokers) -> None:
+    """Its batches pass every batch check but belong to another partition."""
     brokers.kill(3)
     brokers.bench(2).disk.damage(FIRST, 0, a_twin(brokers.file_now(2, FIRST)))
     damage(brokers, 1, DAMAGED_AT)
@@ -61,14 +61,14 @@ def test_a_misdirected_block_is_no_help(brokers: Brokers) -> None:
     brokers.until(partial(brokers.serves, 1))
 
 
-def test_who_is_silent_is_passed_over(brokers: Brokers) -> None:
+def test_unresponsive_peer_is_skipped(brokers: Brokers) -> None:
     asked: list[Wanted] = []
     for number in (2, 3):
         group = brokers.part_of(number).group
         whole = group.on_batches
         assert whole is not None
         if number == 3:
-            group.on_batches = lambda _sender, message, _payload: asked.append(message)  # type: ignore[arg-type]  # only questions come
+            group.on_batches = lambda _sender, message, _payload: asked.append(message)  # type: ignore[arg-type]  # only requests
     damage(brokers, 1, DAMAGED_AT)
     brokers.serves(1)
     brokers.advance(PATIENCE_MS)
@@ -76,7 +76,7 @@ def test_who_is_silent_is_passed_over(brokers: Brokers) -> None:
     assert {(one.offset, one.end) for one in asked} <= {(0, 2)}
 
 
-def test_who_is_silent_may_have_what_the_others_lack(brokers: Brokers) -> None:
+def test_batch_is_not_declared_lost_while_a_peer_is_unresponsive(brokers: Brokers) -> None:
     group = brokers.part_of(3).group
     whole, group.on_batches = group.on_batches, lambda _sender, _message, _payload: None
     damage(brokers, 1, DAMAGED_AT)
@@ -88,7 +88,7 @@ def test_who_is_silent_may_have_what_the_others_lack(brokers: Brokers) -> None:
     brokers.until(partial(brokers.serves, 1))
 
 
-def test_a_late_answer_and_one_that_nobody_asked_for_change_nothing(brokers: Brokers) -> None:
+def test_late_and_unsolicited_responses_are_ignored(brokers: Brokers) -> None:
     before = brokers.file_now(1, FIRST)
     heard = brokers.part_of(1).group.on_batches
     assert heard is not None
@@ -100,10 +100,10 @@ def test_a_late_answer_and_one_that_nobody_asked_for_change_nothing(brokers: Bro
     assert served(brokers.bench(1)) == VALUES
 
 
-def test_into_a_log_that_was_given_up_meanwhile_nothing_is_written(
+def test_repair_does_not_write_to_a_discarded_log(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its names may be those of the next log by then."""
+    """Its file names may belong to the new log by then."""
     seen: list[ClosedSegment] = []
 
     def noted(closed: ClosedSegment, offset: Offset, position: int) -> SegmentMending:
@@ -119,10 +119,10 @@ def test_into_a_log_that_was_given_up_meanwhile_nothing_is_written(
 
 
 @pytest.mark.parametrize("offset", [len(VALUES), 1 << 40])
-def test_who_holds_nothing_there_says_so(brokers: Brokers, offset: int) -> None:
+def test_peer_without_the_batch_sends_an_empty_response(brokers: Brokers, offset: int) -> None:
     told: list[tuple[Held, bytes]] = []
     brokers.part_of(2).group.on_batches = lambda _sender, message, payload: told.append(
-        (message, bytes(payload[0]))  # type: ignore[arg-type]  # only answers come
+        (message, bytes(payload[0]))  # type: ignore[arg-type]  # only responses
     )
     heard = brokers.part_of(1).group.on_batches
     assert heard is not None

@@ -1,4 +1,4 @@
-"""A replica below half of the reserve takes no records, and still lets go of deleted ones."""
+"""A follower below half of its disk reserve stores no records, but still applies deletions."""
 
 import pytest
 
@@ -15,7 +15,7 @@ from tests.unit.broker.plans_bench import apply, four, held_by, plan
 from tests.unit.broker.replicated import Replicated, Waiter
 
 HELD, END = 4, 7
-"""Log end of the replica without room, and of the others."""
+"""The log end offsets of the full follower and of the other replicas."""
 
 
 def set_reserve(cluster: Replicated, number: int, reserve_bytes: int) -> None:
@@ -23,7 +23,7 @@ def set_reserve(cluster: Replicated, number: int, reserve_bytes: int) -> None:
 
 
 def fallen_behind(value: bytes = b"v") -> Replicated:
-    """Each record is a segment; broker 3 has had no room since `HELD`."""
+    """Return a cluster with one record per segment, where broker 3 is full from offset `HELD`."""
     cluster = Replicated()
     for offset in range(END):
         if offset == HELD:
@@ -43,7 +43,7 @@ def delete(cluster: Replicated, before: int) -> None:
 
 
 def segments(cluster: Replicated, number: int) -> list[int]:
-    """Base offsets of the files that hold records."""
+    """Return the base offsets of the segment files that contain records."""
     directory = cluster.bench(number).disk.directory().subdirectory("t-0")
     bases = [int(name[:-4]) for name in directory.names() if name.endswith(".log")]
     return sorted(base for base in bases if base < cluster.part_of(number).log.written.offset)
@@ -57,7 +57,7 @@ def assert_it_catches_up(cluster: Replicated, log_start: int) -> None:
 
 
 @pytest.mark.parametrize("log_start", [2, HELD, HELD + 1, END])
-def test_deleted_records_go_wherever_the_log_start_lies(log_start: int) -> None:
+def test_full_follower_deletes_records_for_any_log_start(log_start: int) -> None:
     cluster = fallen_behind()
     assert segments(cluster, 3) == list(range(HELD))
     delete(cluster, log_start)
@@ -67,7 +67,9 @@ def test_deleted_records_go_wherever_the_log_start_lies(log_start: int) -> None:
 
 @pytest.mark.parametrize("log_start", [2, END])
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_they_go_under_another_leader_and_after_a_start(log_start: int, is_restarted: bool) -> None:
+def test_full_follower_deletes_records_after_a_leader_change_and_restart(
+    log_start: int, is_restarted: bool
+) -> None:
     cluster = fallen_behind()
     cluster.part_of(1).group.transfer("directory-uuid-2")
     cluster.until(lambda: cluster.leaders() == [2] and cluster.part_of(2).is_ready)
@@ -83,14 +85,16 @@ def test_they_go_under_another_leader_and_after_a_start(log_start: int, is_resta
     assert_it_catches_up(cluster, log_start)
 
 
-def test_what_is_not_taken_counts_neither_as_memory_nor_as_space() -> None:
+def test_ignored_batches_count_against_neither_memory_nor_disk() -> None:
     cluster = fallen_behind(bytes(100_000))
     bench = cluster.bench(3)
     assert bench.core.metrics.unstored_bytes_now == 0
     assert bench.core._space.free_bytes == bench.disk.free_bytes()
 
 
-def test_it_is_not_sent_the_same_records_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_follower_is_not_sent_the_same_records_repeatedly(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = fallen_behind()
     sent: list[Payload] = []
     on_message = Raft.on_message
@@ -107,7 +111,7 @@ def test_it_is_not_sent_the_same_records_again_and_again(monkeypatch: pytest.Mon
     assert set(sent) == {()}
 
 
-def test_a_leader_stores_what_it_took_before_the_room_was_gone_and_deletes() -> None:
+def test_full_leader_stores_batches_it_already_accepted_and_deletes_records() -> None:
     cluster = Replicated(1)
     cluster.bench(1).hold_flushes = True
     first = cluster.bench(1).send_produce(batch(b"a"))
@@ -122,7 +126,7 @@ def test_a_leader_stores_what_it_took_before_the_room_was_gone_and_deletes() -> 
     assert segments(cluster, 1) == []
 
 
-def test_a_replica_without_room_is_moved_away() -> None:
+def test_replica_on_a_full_disk_can_be_moved_away() -> None:
     cluster = four()
     set_reserve(cluster, 2, 1 << 60)
     cluster.produce(b"c")
@@ -133,14 +137,14 @@ def test_a_replica_without_room_is_moved_away() -> None:
     cluster.until(lambda: held_by(cluster) == [1, 3, 4])
 
 
-# -- no majority has room
+# -- no majority has space
 
 ABOVE_HALF = 3 << 39
-"""A reserve of which a simulated disk has less than all, and more than half."""
+"""A reserve that leaves a simulated disk below the reserve, but above half of it."""
 
 
 def troubles(cluster: Replicated) -> list[str]:
-    """What all brokers tell alike."""
+    """Return the problems that the brokers report, which must be the same on all of them."""
     replies = [
         bench.send(m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest())
         for bench in cluster.brokers.values()
@@ -161,7 +165,7 @@ def troubles(cluster: Replicated) -> list[str]:
         (2, [2], [], "broker 2"),
     ],
 )
-def test_without_a_majority_that_has_room_records_are_refused_and_deletes_commit(
+def test_without_a_majority_with_space_records_are_rejected_but_deletes_commit(
     count: int, full: list[int], away: list[int], named: str, reserve_bytes: int
 ) -> None:
     cluster = Replicated(count)
@@ -185,7 +189,7 @@ def test_without_a_majority_that_has_room_records_are_refused_and_deletes_commit
 @pytest.mark.parametrize(
     ("count", "full", "away"), [(3, [3], []), (3, [3], [3]), (3, [3], [2, 3]), (5, [2], [3, 4, 5])]
 )
-def test_nothing_is_refused_where_space_is_not_what_a_majority_lacks(
+def test_no_disk_full_error_when_a_majority_is_missing_for_another_reason(
     count: int, full: list[int], away: list[int]
 ) -> None:
     cluster = Replicated(count)
@@ -199,7 +203,7 @@ def test_nothing_is_refused_where_space_is_not_what_a_majority_lacks(
     assert cluster.part_of(1).log.end.offset == 1
 
 
-def test_a_new_leader_that_waits_for_a_follower_without_room_says_so() -> None:
+def test_new_leader_reports_that_it_waits_for_a_full_follower() -> None:
     cluster = fallen_behind()
     cluster.kill(1)
     cluster.until(lambda: cluster.leaders() == [2])
@@ -214,7 +218,9 @@ def test_a_new_leader_that_waits_for_a_follower_without_room_says_so() -> None:
     cluster.until(lambda: cluster.part_of(2).is_ready, 2_000)
 
 
-def test_a_follower_does_not_say_why_records_went(caplog: pytest.LogCaptureFixture) -> None:
+def test_follower_does_not_claim_to_know_why_records_were_deleted(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level("INFO")
     cluster = Replicated()
     cluster.produce(b"a")
@@ -227,7 +233,7 @@ def test_a_follower_does_not_say_why_records_went(caplog: pytest.LogCaptureFixtu
     ]
 
 
-def test_a_replica_without_room_is_not_described_as_following() -> None:
+def test_full_replica_is_not_described_as_following() -> None:
     cluster = Replicated()
 
     def condition() -> str:
@@ -243,7 +249,7 @@ def test_a_replica_without_room_is_not_described_as_following() -> None:
     assert condition() == NO_SPACE
 
 
-# -- a majority needs one that is behind
+# -- the majority needs a lagging follower
 
 
 def send_delete(cluster: Replicated, before: int) -> FakeReply:
@@ -252,7 +258,7 @@ def send_delete(cluster: Replicated, before: int) -> FakeReply:
 
 
 @pytest.mark.parametrize("is_asked_before", [False, True])
-def test_a_delete_that_waits_for_a_follower_without_room_names_it(is_asked_before: bool) -> None:
+def test_delete_blocked_by_a_full_follower_names_it(is_asked_before: bool) -> None:
     cluster = fallen_behind()
     cluster.bench(2).hold_flushes = True
     if not is_asked_before:
@@ -271,7 +277,7 @@ def test_a_delete_that_waits_for_a_follower_without_room_names_it(is_asked_befor
 
 
 @pytest.mark.parametrize("before", [m.LATEST, END])
-def test_a_new_leader_deletes_nothing_before_it_knows_what_is_committed(before: int) -> None:
+def test_new_leader_deletes_nothing_before_it_knows_its_commit_position(before: int) -> None:
     cluster = fallen_behind()
     cluster.kill(1)
     cluster.kill(2)
@@ -284,7 +290,7 @@ def test_a_new_leader_deletes_nothing_before_it_knows_what_is_committed(before: 
         reply.result(m.DeleteRecordsResponse)
 
 
-def test_retention_is_altered_at_once_frees_nothing_and_the_status_says_so() -> None:
+def test_lowering_retention_succeeds_but_frees_nothing_and_status_says_so() -> None:
     cluster = fallen_behind()
     cluster.kill(2)
     cluster.advance(1_000)

@@ -1,4 +1,4 @@
-"""Which time retention goes by when the wall clock steps."""
+"""The retention clock's response to jumps of the wall clock."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def bench() -> Bench:
 
 
 def clock_of(bench: Bench) -> RetentionClock:
-    """A clock that has read what the last run left."""
+    """Return a clock that has loaded the state saved by the last run."""
     clock = RetentionClock(bench, bench.disk.directory())
     clock.start(lambda: None)
     bench.settle()
@@ -29,7 +29,7 @@ def clock_of(bench: Bench) -> RetentionClock:
 
 
 def pass_time(bench: Bench, time_ms: int) -> None:
-    """On both clocks."""
+    """Advance both the wall clock and the monotonic clock."""
     bench.clock_ms += time_ms
     bench.wall_ms += time_ms
 
@@ -43,7 +43,7 @@ def test_small_differences_are_followed(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("step_ms", [YEAR_MS, -YEAR_MS, STEP_MS + 1])
-def test_a_step_is_believed_after_a_day(
+def test_jump_is_accepted_after_a_day(
     bench: Bench, caplog: pytest.LogCaptureFixture, step_ms: int
 ) -> None:
     clock = clock_of(bench)
@@ -58,7 +58,7 @@ def test_a_step_is_believed_after_a_day(
     assert clock.now_ms() == bench.wall_ms
 
 
-def test_a_step_that_is_taken_back_is_forgotten(bench: Bench) -> None:
+def test_reverted_jump_is_forgotten(bench: Bench) -> None:
     clock = clock_of(bench)
     for _ in range(2):
         bench.wall_ms += YEAR_MS
@@ -72,7 +72,7 @@ def test_a_step_that_is_taken_back_is_forgotten(bench: Bench) -> None:
     ("first_ms", "then_ms"),
     [(-YEAR_MS, YEAR_MS // 2), (2 * STEP_MS, YEAR_MS), (YEAR_MS, 2 * STEP_MS)],
 )
-def test_a_second_step_is_not_believed_with_the_first(
+def test_second_jump_is_not_accepted_with_the_first(
     bench: Bench, first_ms: int, then_ms: int
 ) -> None:
     clock = clock_of(bench)
@@ -88,7 +88,7 @@ def test_a_second_step_is_not_believed_with_the_first(
     assert clock.now_ms() == bench.wall_ms
 
 
-def test_a_machine_that_sleeps_every_night_is_followed_two_nights_behind(bench: Bench) -> None:
+def test_machine_that_sleeps_every_night_is_followed_two_nights_late(bench: Bench) -> None:
     clock = clock_of(bench)
     for _ in range(30):
         for _ in range(16):
@@ -98,7 +98,7 @@ def test_a_machine_that_sleeps_every_night_is_followed_two_nights_behind(bench: 
     assert bench.wall_ms - clock.now_ms() <= 3 * 8 * 3_600_000
 
 
-def test_a_start_in_the_day_of_a_step_does_not_end_the_doubt(bench: Bench) -> None:
+def test_restart_does_not_accept_a_pending_jump(bench: Bench) -> None:
     clock = clock_of(bench)
     clock.keep()
     bench.settle()
@@ -109,7 +109,9 @@ def test_a_start_in_the_day_of_a_step_does_not_end_the_doubt(bench: Bench) -> No
     assert clock_of(bench).now_ms() == NOW_MS + STEP_MS * 2
 
 
-def test_a_time_without_a_date_can_be_told(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_time_outside_the_date_range_can_be_logged(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     clock = clock_of(bench)
     bench.wall_ms = 1 << 62
     clock.now_ms()
@@ -126,7 +128,7 @@ def test_a_time_without_a_date_can_be_told(bench: Bench, caplog: pytest.LogCaptu
         (-YEAR_MS, False),
     ],
 )
-def test_a_start_is_judged_by_the_last_run(
+def test_time_at_startup_is_compared_with_the_last_run(
     bench: Bench, *, away_ms: int, is_believed: bool
 ) -> None:
     clock_of(bench).keep()
@@ -138,7 +140,7 @@ def test_a_start_is_judged_by_the_last_run(
     assert clock.now_ms() == bench.wall_ms
 
 
-def test_the_time_is_kept_once_an_hour(bench: Bench) -> None:
+def test_time_is_saved_once_an_hour(bench: Bench) -> None:
     clock = clock_of(bench)
     for _ in range(3):
         clock.keep()
@@ -148,7 +150,7 @@ def test_the_time_is_kept_once_an_hour(bench: Bench) -> None:
     assert len(bench.calls) == 2
 
 
-def test_a_lost_time_costs_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_lost_saved_time_is_harmless(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
     clock_of(bench).keep()
     bench.settle()
     bench.disk.damage(STATE_NAME, 0, bytes(10_000))

@@ -1,4 +1,4 @@
-"""Rounds of reading: pace, order, what a restart does, and what damage leads to."""
+"""The background scrubber: rate, order, restarts and the handling of damage."""
 
 from typing import Any
 from unittest import mock
@@ -21,7 +21,7 @@ DAY_MS = 24 * HOUR_MS
 
 
 def filled(**settings: Any) -> Bench:
-    """Two topics with some closed segments each; no round yet."""
+    """Set up two topics with several closed segments each, before any scrub pass."""
     quiet: dict[str, Any] = {
         "disk_check_interval_ms": 600_000,
         "retention_check_interval_ms": DAY_MS,
@@ -45,7 +45,7 @@ def closed_bytes(bench: Bench) -> int:
     return sum(segment.size_bytes for part in parts for segment in list(part.log._segments)[:-1])
 
 
-def test_a_round_reads_every_closed_segment_once_and_the_next_comes_later() -> None:
+def test_pass_reads_each_closed_segment_once_and_the_next_waits() -> None:
     bench = filled(scrub_interval_ms=HOUR_MS)
     assert bench.core.metrics.scrubbed_bytes == 0
     bench.advance(HOUR_MS // 2)
@@ -58,7 +58,7 @@ def test_a_round_reads_every_closed_segment_once_and_the_next_comes_later() -> N
     assert answer.checked_ms > NOW_MS + HOUR_MS // 2
 
 
-def test_the_pace_is_kept() -> None:
+def test_rate_limit_is_respected() -> None:
     bench = filled(scrub_bytes_per_second=1000)
     bench.advance(2 * SETTLE_MS)
     begun = bench.core.metrics.scrubbed_bytes
@@ -66,13 +66,13 @@ def test_the_pace_is_kept() -> None:
     assert 0 < bench.core.metrics.scrubbed_bytes - begun <= 100_000 + 65_536
 
 
-def test_a_pace_of_0_reads_nothing() -> None:
+def test_rate_of_0_disables_scrubbing() -> None:
     bench = filled(scrub_bytes_per_second=0)
     bench.advance(2 * HOUR_MS)
     assert bench.core.metrics.scrubbed_bytes == 0
 
 
-def test_with_one_replica_damage_is_told_and_the_partition_answers_nothing_more() -> None:
+def test_damage_is_reported_and_takes_a_sole_replica_offline() -> None:
     bench = filled()
     flip(bench, f"a-0/{segment_name(Offset(0))}")
     bench.advance(HOUR_MS)
@@ -88,7 +88,7 @@ def test_with_one_replica_damage_is_told_and_the_partition_answers_nothing_more(
     assert bench.fetch(5, topic="b")
 
 
-def test_with_others_a_damaged_replica_is_mended_before_anybody_reads_it() -> None:
+def test_damaged_replica_is_repaired_before_a_client_reads_it() -> None:
     cluster = Replicated()
     controller = cluster.registries[cluster.shared.controller_id]
     controller.alter_topic("t", b"", {"segment.bytes": "65536"})
@@ -103,7 +103,7 @@ def test_with_others_a_damaged_replica_is_mended_before_anybody_reads_it() -> No
     assert cluster.bench(3).core.metrics.renewed_replicas == 0
 
 
-def test_a_restart_goes_on_with_the_segment_that_was_under_way() -> None:
+def test_restart_resumes_at_the_current_segment() -> None:
     bench = filled(scrub_bytes_per_second=1000)
     while bench.core._scrubber.state.topic != "b":
         bench.advance(30_000)
@@ -114,10 +114,10 @@ def test_a_restart_goes_on_with_the_segment_that_was_under_way() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_partition_that_grows_faster_than_it_is_read_holds_up_no_other(*, restarts: bool) -> None:
+def test_fast_growing_partition_does_not_starve_the_others(*, restarts: bool) -> None:
     bench = filled(scrub_bytes_per_second=1000)
     flip(bench, f"b-0/{segment_name(Offset(0))}")
-    # Time for one segment or two, and three are added.
+    # Allow time to scrub one or two segments, while three are added.
     for _ in range(8):
         bench.advance(3 * SETTLE_MS)
         if bench.core.metrics.scrub_damage:
@@ -130,7 +130,7 @@ def test_a_partition_that_grows_faster_than_it_is_read_holds_up_no_other(*, rest
 
 
 @pytest.mark.parametrize("years", [-10, 10])
-def test_a_jump_of_the_clock_neither_stops_rounds_nor_repeats_them(years: int) -> None:
+def test_clock_jump_neither_stops_nor_repeats_passes(years: int) -> None:
     bench = filled(scrub_interval_ms=HOUR_MS)
     bench.advance(HOUR_MS // 2)
     assert bench.core.metrics.scrub_rounds == 1
@@ -139,7 +139,7 @@ def test_a_jump_of_the_clock_neither_stops_rounds_nor_repeats_them(years: int) -
     assert 5 <= bench.core.metrics.scrub_rounds <= 10
 
 
-def test_a_lost_place_begins_a_new_round() -> None:
+def test_lost_position_starts_a_new_pass() -> None:
     bench = filled()
     bench.advance(HOUR_MS)
     flip(bench, STATE_NAME, 3)
@@ -150,12 +150,12 @@ def test_a_lost_place_begins_a_new_round() -> None:
     assert bench.core.metrics.scrub_rounds == 1
 
 
-def test_a_partition_that_cannot_be_checked_now_is_passed_over(
+def test_partition_that_cannot_be_scrubbed_now_is_skipped(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.broker.replicas.scrubber.PARTITIONS_AT_ONCE", 1)
     bench = filled(scrub_interval_ms=HOUR_MS)
-    # Each has two closed segments: the second one of `a` is refused.
+    # Each topic has two closed segments. Reading the second one of `a` fails.
     with mock.patch.object(SegmentCheck, "run", side_effect=[0, AccessRefused("no"), 0, 0]) as run:
         bench.advance(HOUR_MS // 2)
     metrics = bench.core.metrics
@@ -163,7 +163,7 @@ def test_a_partition_that_cannot_be_checked_now_is_passed_over(
     assert "a-0 cannot be checked now" in caplog.text
 
 
-def test_a_disk_that_fails_under_the_place_ends_the_broker() -> None:
+def test_disk_failure_while_saving_the_position_stops_the_broker() -> None:
     bench = filled(scrub_interval_ms=HOUR_MS)
     bench.disk.fail(Call.SYNC, name=STATE_NAME)
     bench.advance(HOUR_MS // 2)

@@ -1,4 +1,4 @@
-"""What a place says of the replica that is to be there."""
+"""The properties of replica slots."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def slot_of(assignment: Assignment) -> Slot:
     return Slot(identity_of("t", UUID, 3, 17), assignment=assignment, broker_id=1)
 
 
-def test_a_slot_is_being_opened_at_first() -> None:
+def test_new_slot_reports_that_it_is_being_opened() -> None:
     slot = slot_of(Assignment((1,), directories=("d",)))
     assert str(slot.identity.topic_partition) == "t-3"
     assert slot.identity.created_ms == 17
@@ -23,7 +23,7 @@ def test_a_slot_is_being_opened_at_first() -> None:
     assert slot.failure.code == "BUSY"
 
 
-def test_directories_come_in_the_order_of_the_replicas() -> None:
+def test_directories_are_in_replica_order() -> None:
     slot = slot_of(Assignment((9, 1), directories=("d9", "d1")))
     assert slot.directories == ("d9", "d1")
     assert slot.replicas == (9, 1)
@@ -41,14 +41,14 @@ def test_directories_come_in_the_order_of_the_replicas() -> None:
         ((2, 3), (1, 3), True, True),
     ],
 )
-def test_a_log_may_be_given_up_only_where_others_have_it_before_and_after_a_move(
+def test_is_replicated_requires_other_replicas_before_and_after_a_move(
     replicas: tuple[int, ...], target: tuple[int, ...] | None, is_joining: bool, is_replicated: bool
 ) -> None:
     slot = slot_of(Assignment(replicas, moving=Moving(target, 1) if target else None))
     assert (slot.is_joining, slot.is_replicated) == (is_joining, is_replicated)
 
 
-def test_an_open_slot_has_no_failure_until_its_partition_is_closed() -> None:
+def test_open_slot_has_no_failure_until_its_partition_closes() -> None:
     bench = Bench()
     bench.create()
     slot = bench.core.partitions.topics["t"].slots[0]
@@ -59,6 +59,6 @@ def test_an_open_slot_has_no_failure_until_its_partition_is_closed() -> None:
     assert slot.failure is error
 
 
-def test_a_hosted_topic_begins_with_nothing_served() -> None:
+def test_new_hosted_topic_has_no_slots() -> None:
     hosted = HostedTopic("t", UUID, parse_settings({}, replication_factor=1))
     assert hosted.slots == {}

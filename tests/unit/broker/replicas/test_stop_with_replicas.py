@@ -1,4 +1,4 @@
-"""A broker that stops: who leads in its place, what its clients are told, and until when."""
+"""Leadership transfers and client redirects during a broker's shutdown."""
 
 from functools import partial
 
@@ -17,7 +17,7 @@ def refusal_of(reply: FakeReply) -> Exception:
     return error_from(row.error)
 
 
-def test_clients_are_sent_to_the_new_leader_before_the_broker_ends() -> None:
+def test_clients_are_redirected_before_the_broker_exits() -> None:
     cluster = Replicated()
     cluster.produce(b"before")
     stopped: list[bool] = []
@@ -35,7 +35,7 @@ def test_clients_are_sent_to_the_new_leader_before_the_broker_ends() -> None:
     assert stopped
 
 
-def test_a_leadership_that_comes_back_meanwhile_is_handed_on_again() -> None:
+def test_leadership_that_returns_during_shutdown_is_transferred_again() -> None:
     cluster = Replicated()
     stopped: list[bool] = []
     cluster.bench(1).core.stop(lambda: stopped.append(True))
@@ -50,7 +50,7 @@ def test_a_leadership_that_comes_back_meanwhile_is_handed_on_again() -> None:
     assert stopped
 
 
-def test_brokers_that_stop_together_do_not_pass_leadership_round_for_ever() -> None:
+def test_brokers_that_stop_together_do_not_transfer_leadership_forever() -> None:
     cluster = Replicated(2)
     stopped: list[int] = []
     for number in (1, 2):
@@ -59,11 +59,11 @@ def test_brokers_that_stop_together_do_not_pass_leadership_round_for_ever() -> N
     for _ in range(2_000 // 50):
         cluster.advance(50)
         for number in set(stopped) & set(cluster.brokers):
-            cluster.kill(number)  # its process ends
+            cluster.kill(number)  # the process exits
     assert sorted(stopped) == [1, 2]
 
 
-def test_a_broker_that_closes_its_logs_takes_no_batch() -> None:
+def test_broker_that_is_closing_its_logs_rejects_batches() -> None:
     bench = Bench()
     bench.create()
     bench.hold_flushes = True
@@ -82,7 +82,7 @@ def test_a_broker_that_closes_its_logs_takes_no_batch() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_stop_without_anybody_to_hand_over_to_is_as_quick_as_ever(count: int) -> None:
+def test_shutdown_without_a_transfer_target_is_not_delayed(count: int) -> None:
     cluster = Replicated(count)
     if count == 2:
         cluster.kill(2)

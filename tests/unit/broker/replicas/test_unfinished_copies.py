@@ -1,4 +1,4 @@
-"""A replica that is being given up or filled, and what else happens to it meanwhile."""
+"""Events that interrupt a replica while it is being discarded or copied."""
 
 from collections.abc import Callable
 from functools import partial
@@ -21,13 +21,13 @@ SLOWLY = 65_536
 
 
 def filled(brokers: Brokers) -> Brokers:
-    """With so much that a slow copy takes 15 s."""
+    """Write enough records that a throttled copy takes 15 seconds."""
     for _ in range(40):
         brokers.produce(b"x" * 25_000)
     return brokers
 
 
-def test_a_broker_starts_with_half_a_log_in_which_it_was_the_only_voter() -> None:
+def test_broker_starts_with_a_partial_log_in_which_it_was_the_sole_voter() -> None:
     brokers = filled(Brokers(1, spare=2))
     apply(brokers, plan(brokers, "replace", 1, 2))
     brokers.advance(9_000)
@@ -41,7 +41,7 @@ def test_a_broker_starts_with_half_a_log_in_which_it_was_the_only_voter() -> Non
     assert brokers.bench(1).core.cluster._hosting._idle is None, "its start still waits"
 
 
-def test_a_copy_of_what_is_older_than_a_recovery_outlives_leaders_and_starts() -> None:
+def test_copy_of_records_older_than_a_recovery_survives_leader_changes_and_restarts() -> None:
     brokers = filled(Brokers(spare=1))
     brokers.delete_records(3)
     brokers.advance(1_000)
@@ -64,7 +64,7 @@ def test_a_copy_of_what_is_older_than_a_recovery_outlives_leaders_and_starts() -
 
 
 @pytest.mark.parametrize("end", ["deleted", "stopped", "moved"])
-def test_a_replica_may_end_while_it_waits_to_be_given_up(end: str) -> None:
+def test_replica_can_be_removed_while_it_waits_to_be_discarded(end: str) -> None:
     brokers = Brokers(spare=1)
     slow = brokers.bench(2)
     slow.hold_flushes = True
@@ -87,7 +87,7 @@ def test_a_replica_may_end_while_it_waits_to_be_given_up(end: str) -> None:
 
 
 @pytest.mark.parametrize("is_back_first", [False, True])
-def test_a_replica_may_move_away_and_back_while_a_worker_gives_it_up(
+def test_replica_can_move_away_and_back_while_a_worker_discards_it(
     monkeypatch: pytest.MonkeyPatch, *, is_back_first: bool
 ) -> None:
     brokers = Brokers(spare=1)
@@ -123,7 +123,7 @@ def hint_of(brokers: Brokers, number: int) -> str:
     return damage.hint
 
 
-def test_a_damaged_copy_of_an_only_replica_names_a_way_on_that_works() -> None:
+def test_damaged_copy_of_a_sole_replica_gives_a_working_hint() -> None:
     brokers = filled(Brokers(1, spare=2))
     plan_id = plan(brokers, "replace", 1, 2)
     send_apply(brokers, plan_id, SLOWLY)
@@ -139,7 +139,7 @@ def test_a_damaged_copy_of_an_only_replica_names_a_way_on_that_works() -> None:
     brokers.until(lambda: brokers.leaders() == [2] and brokers.count_served(2) == len(VALUES) + 40)
 
 
-def test_one_of_two_that_lost_what_the_other_never_got_names_a_way_on_that_works() -> None:
+def test_unreplicated_batch_lost_by_one_of_two_replicas_gives_a_working_hint() -> None:
     brokers = Brokers(2)
     brokers.part(1, 2)
     for _ in range(4):
@@ -159,7 +159,7 @@ def test_one_of_two_that_lost_what_the_other_never_got_names_a_way_on_that_works
 
 
 @pytest.mark.parametrize("away_ms", [0, 1_000, 4_000])
-def test_one_of_two_is_filled_however_soon_it_is_back_with_an_empty_disk(away_ms: int) -> None:
+def test_one_of_two_replicas_catches_up_however_soon_it_returns_empty(away_ms: int) -> None:
     brokers = Brokers(2)
     brokers.kill(2)
     brokers.wipe(2)
@@ -169,7 +169,7 @@ def test_one_of_two_is_filled_however_soon_it_is_back_with_an_empty_disk(away_ms
     brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
 
 
-def test_a_replica_may_be_given_up_before_the_rest_of_its_topic_is_open(
+def test_replica_can_be_discarded_before_the_rest_of_its_topic_is_open(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     brokers = Brokers()
@@ -198,13 +198,13 @@ def test_a_replica_may_be_given_up_before_the_rest_of_its_topic_is_open(
     assert not any(slot.failure for slot in brokers.bench(2).core.partitions.slots())
 
 
-def test_a_sole_voter_that_hears_of_a_recovery_while_it_starts_holds_up_no_start() -> None:
+def test_sole_voter_that_learns_of_a_recovery_does_not_block_startup() -> None:
     brokers = filled(Brokers(1, spare=2))
     send_apply(brokers, plan(brokers, "replace", 1, 3), SLOWLY)
     brokers.advance(3_000)
     brokers.kill(1)
     brokers.advance(10_000)
-    brokers.part(2, 3)  # the controller does not hear of it
+    brokers.part(2, 3)  # hide this from the controller
     force(brokers)
     brokers.start(1)
     brokers.bench(1).hold_flushes = True
