@@ -477,8 +477,8 @@ class DamagedLogs:
         """Count and log that a log was discarded from offset `kept` onwards."""
         self._metrics.renewed_replicas += 1
         _log.error(
-            "partition %s: %s; discarded this replica's log from offset %d and "
-            "re-replicating it from the leader",
+            "partition %s: %s; discarded this replica's log from offset %d, and "
+            "will copy it from the leader",
             slot.identity.topic_partition,
             error,
             kept,

@@ -178,7 +178,7 @@ def test_second_adoption_does_nothing(
     with caplog.at_level("INFO"):
         run(root, cluster)
     assert [record.getMessage() for record in caplog.records] == [
-        "adopt: the data directory is the cluster's already, nothing to do"
+        "adopt: the data directory already belongs to the cluster, nothing to do"
     ]
     assert snapshot(root) == before
 
@@ -211,14 +211,14 @@ def assert_refused(disk: SimulatedDisk, cluster: Cluster, text: str) -> Exceptio
 
 def test_missing_partition_is_rejected(disk: SimulatedDisk) -> None:
     disk.directory().remove_tree("returns-1")
-    assert_refused(disk, Cluster(), "partition returns-1 is not whole")
+    assert_refused(disk, Cluster(), "partition returns-1 is missing or damaged")
 
 
 def test_damaged_partition_identity_is_rejected(disk: SimulatedDisk) -> None:
     file = disk.directory().subdirectory("orders-0").open("partition.json")
     file.pwrite([b"X" * file.size_bytes()], 0)
     file.close()
-    assert_refused(disk, Cluster(), "partition orders-0 is not whole")
+    assert_refused(disk, Cluster(), "partition orders-0 is missing or damaged")
 
 
 @pytest.mark.parametrize(("number", "uuid"), [(1, b"2" * 16), (0, b"")])
@@ -247,7 +247,7 @@ def test_unfinished_topic_is_reported_instead_of_its_missing_directories(
 def test_broker_id_in_use_is_rejected(disk: SimulatedDisk) -> None:
     cluster = Cluster()
     cluster.brokers = (BrokerInfo(1, "h:1", directory_id="another"),)
-    assert_refused(disk, cluster, "broker 1 is in the cluster already")
+    assert_refused(disk, cluster, "broker 1 is already registered in the cluster")
 
 
 def test_own_registration_is_not_a_conflict(disk: SimulatedDisk) -> None:
@@ -262,7 +262,7 @@ def test_topic_name_in_use_is_rejected(disk: SimulatedDisk) -> None:
         topic("orders"), topic_uuid=b"2" * 16, partitions=(Assignment((2,)),)
     )
     cluster.state = RegistryState(1, {"orders": other})
-    assert_refused(disk, cluster, "topic orders cannot be adopted")
+    assert_refused(disk, cluster, "cannot adopt topic orders")
 
 
 def test_lost_registry_file_is_reported_as_damage(disk: SimulatedDisk) -> None:
@@ -278,7 +278,9 @@ def test_failed_publish_leaves_the_broker_standalone(disk: SimulatedDisk, troubl
     before = snapshot(disk.directory())
     with (
         adopting(disk.directory()) as data,
-        pytest.raises((RegistryAway, RegistryRefused), match=r"ZooKeeper is away|does not hold"),
+        pytest.raises(
+            (RegistryAway, RegistryRefused), match=r"ZooKeeper is away|is missing topics"
+        ),
     ):
         adopt(data, cluster, cluster_id="c", broker_id=ONE)
     assert snapshot(disk.directory()) == before
@@ -295,7 +297,7 @@ def test_topic_deleted_after_a_first_attempt_is_logged(
     cluster.state = RegistryState(3, {}, {gone.topic_uuid.hex(): DeletedTopic(gone, (1,))})
     with caplog.at_level("WARNING"):
         run(disk.directory(), cluster)
-    assert "the cluster deleted topic orders since" in caplog.text
+    assert "the cluster has deleted topic orders since" in caplog.text
     assert cluster.published == [("returns",)]
 
 

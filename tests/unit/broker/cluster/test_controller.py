@@ -196,7 +196,7 @@ def test_create_is_rolled_back_when_an_assigned_broker_dies() -> None:
     first = cluster.topic().topic_uuid
     cluster.expire(3)
     cluster.settle()
-    with pytest.raises(LeaderNotAvailable, match="was placed on broker 3, which is not there"):
+    with pytest.raises(LeaderNotAvailable, match="was assigned to broker 3, which has gone down"):
         reply.result(m.CreateTopicResponse)
     assert cluster.shared.state.topics == {}
     again = send_create(cluster.controller)
@@ -217,7 +217,7 @@ def test_partitions_added_on_a_dead_broker_are_created_when_it_returns() -> None
     cluster.settle()
     cluster.kill(3)
     cluster.settle()
-    with pytest.raises(RequestTimedOut, match="was placed on broker 3"):
+    with pytest.raises(RequestTimedOut, match="was assigned to broker 3"):
         reply.result(m.Done)
     cluster.start(3)
     cluster.advance(1000)

@@ -81,7 +81,7 @@ def test_topic_whose_creation_timed_out_is_reported_as_creating_and_can_be_delet
     found = metadata(cluster.controller)
     assert found.topic_uuid == cluster.topic().topic_uuid
     assert found.error is not None
-    assert found.error.cause == "topic 't' is still being made"
+    assert found.error.cause == "topic 't' is still being created"
     assert "topic delete t" in found.error.hint
     deletion = send_delete(cluster.controller)
     cluster.settle()
@@ -157,7 +157,7 @@ def test_metadata_for_use_is_retriable_while_the_topic_is_being_created(name: st
     error = cluster.controller.send(m.ApiKey.METADATA, body).error
     assert error is not None
     assert error.retriable
-    assert ("topic delete" in error.hint) == (name == "t"), "nobody can delete the broker's own"
+    assert ("topic delete" in error.hint) == (name == "t"), "internal topics cannot be deleted"
     cluster.brokers[3].hold_calls = False
     cluster.settle()
     found = cluster.controller.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics

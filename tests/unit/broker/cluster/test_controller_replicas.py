@@ -104,10 +104,12 @@ def test_only_registered_brokers_are_counted() -> None:
     cluster = ClusterBench(3)
     cluster.kill(3)
     cluster.settle()
-    with pytest.raises(InvalidReplicationFactor, match="factor 3 was asked for; 2 brokers are"):
+    with pytest.raises(InvalidReplicationFactor, match="factor 3 was requested; 2 brokers are"):
         made(cluster, 3)
     assert cluster.shared.state.topics == {}
-    assert made(cluster, LEFT_OUT).replication_factor == 2, "it holds nothing: it may be gone"
+    assert made(cluster, LEFT_OUT).replication_factor == 2, (
+        "a broker without replicas is not counted"
+    )
 
 
 def test_down_broker_with_replicas_is_not_silently_left_out() -> None:
@@ -115,7 +117,7 @@ def test_down_broker_with_replicas_is_not_silently_left_out() -> None:
     made(cluster, 3)
     cluster.kill(3)
     cluster.settle()
-    with pytest.raises(InvalidReplicationFactor, match="2 of 3 known brokers are there"):
+    with pytest.raises(InvalidReplicationFactor, match="2 of 3 known brokers are up"):
         made(cluster, LEFT_OUT, name="u")
     assert set(cluster.shared.state.topics) == {"t"}
     assert made(cluster, 2, name="u").replication_factor == 2
@@ -143,7 +145,7 @@ def test_brokers_with_the_same_directory_uuid_share_no_partition() -> None:
     for registry in cluster.registries.values():
         registry.catch_up()
     cluster.settle()
-    with pytest.raises(InvalidReplicationFactor, match="data directory of its own"):
+    with pytest.raises(InvalidReplicationFactor, match="its own data directory"):
         made(cluster, 2)
     assert cluster.shared.state.topics == {}
 
@@ -208,7 +210,7 @@ def test_broker_that_dies_before_creating_its_replica_rolls_the_topic_back() -> 
     assert cluster.topic().state is TopicState.CREATING  # still registered, so it may return
     cluster.expire(3)
     cluster.settle()
-    with pytest.raises(LeaderNotAvailable, match="was placed on broker 3, which is not there"):
+    with pytest.raises(LeaderNotAvailable, match="was assigned to broker 3, which has gone down"):
         reply.result(m.CreateTopicResponse)
     assert cluster.shared.state.topics == {}
     with pytest.raises(InvalidReplicationFactor, match="2 brokers are registered"):
@@ -241,7 +243,7 @@ def test_add_partitions_waits_for_a_dead_broker_and_ends_when_it_returns() -> No
     cluster.settle()
     cluster.kill(4)
     cluster.settle()
-    with pytest.raises(RequestTimedOut, match="was placed on broker 4"):
+    with pytest.raises(RequestTimedOut, match="was assigned to broker 4"):
         reply.result(m.Done)
     cluster.start(4)
     cluster.advance(4000)
@@ -256,7 +258,7 @@ def test_partitions_are_added_with_the_same_replication_factor_or_not_at_all() -
     assert {len(row.replicas) for row in cluster.topic().partitions} == {3}
     cluster.kill(3)
     cluster.settle()
-    with pytest.raises(InvalidReplicationFactor, match="3 replicas need 3 brokers, and 2 are"):
+    with pytest.raises(InvalidReplicationFactor, match="3 replicas need 3 brokers, but only 2 are"):
         grow(cluster, 5)
     assert len(cluster.topic().partitions) == 4
 
@@ -294,7 +296,7 @@ def test_flush_policy_cannot_be_weakened_with_several_replicas() -> None:
     made(cluster, 3)
     body = m.AlterTopicRequest("t", {"flush.policy": "interval"}, 1000)
     reply = cluster.controller.send(m.ApiKey.ALTER_TOPIC, body)
-    with pytest.raises(InvalidConfig, match="needs replication factor 1, the topic has 3"):
+    with pytest.raises(InvalidConfig, match="needs replication factor 1, but the topic has 3"):
         reply.result(m.Done)
 
 
@@ -320,7 +322,7 @@ def test_down_broker_is_reported_with_its_under_replicated_partitions() -> None:
     cluster.settle()
     body = c.DescribeClusterRequest()
     status = cluster.controller.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
-    told = "broker 3 is not there: 4 partitions have a replica less than they should"
+    told = "broker 3 is down: 4 partitions are under-replicated"
     assert status.warnings == [told]
     for row in cluster.controller.describe().partitions:
         assert row.conditions[row.replicas.index(3)] == "not there"
@@ -340,10 +342,10 @@ def test_only_the_leader_reports_offsets_and_sizes() -> None:
 
 def test_every_replica_counts_against_max_partitions() -> None:
     cluster = ClusterBench(3, max_partitions=5)
-    with pytest.raises(LimitExceeded, match="18 partitions, each replica counted, on 3 brokers"):
+    with pytest.raises(LimitExceeded, match="18 partition replicas on 3 brokers"):
         made(cluster, 3, partitions=6)
     made(cluster, 3, partitions=5)
-    with pytest.raises(LimitExceeded, match="18 partitions"):
+    with pytest.raises(LimitExceeded, match="18 partition replicas"):
         grow(cluster, 6)
 
 

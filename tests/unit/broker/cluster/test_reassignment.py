@@ -50,7 +50,7 @@ def test_assignment_follows_the_committed_membership(cluster: Replicated) -> Non
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.advance(10_000)
-    assert row(cluster).replicas == (1, 2, 3), "nobody has left while the new one has nothing"
+    assert row(cluster).replicas == (1, 2, 3), "no replica leaves while the new one is empty"
     assert voters(cluster) == directories(cluster, 1, 2, 3)
     assert cluster.produce(b"c") == [2]
     cluster.bench(4).hold_flushes = False
@@ -100,7 +100,11 @@ def test_stale_plan_is_rejected(cluster: Replicated) -> None:
     first, second = plan(cluster, "replace", 2, by=4), plan(cluster, "replace", 2, by=4)
     apply(cluster, first)
     cluster.until(lambda: state(cluster, first) == "done")
-    for plan_id, why in ((second, "no longer fits"), (first, "is done"), ("ab", "no plan 'ab'")):
+    for plan_id, why in (
+        (second, "is out of date"),
+        (first, "is done"),
+        ("ab", "plan 'ab' does not exist"),
+    ):
         reply = send_apply(cluster, plan_id)
         cluster.settle()
         with pytest.raises(InvalidRequest, match=why):
@@ -112,7 +116,7 @@ def test_plan_with_a_down_target_is_rejected(cluster: Replicated) -> None:
     cluster.kill(4)
     reply = send_apply(cluster, plan_id)
     cluster.settle()
-    with pytest.raises(InvalidRequest, match="broker 4, which is not there"):
+    with pytest.raises(InvalidRequest, match="broker 4, which is down"):
         reply.result(c.PlanDescription)
 
 

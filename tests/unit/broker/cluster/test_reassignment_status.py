@@ -33,15 +33,15 @@ def test_stalled_move_is_reported_until_it_progresses() -> None:
     cluster.produce(b"c")
     cluster.advance(10_000)
     (why,) = obstacles(cluster)
-    assert why.startswith("it has come no nearer to its end for a minute: producers write faster")
-    assert f"ringlog cluster apply {made} --max-bytes-per-second N gives it more speed" in why
+    assert why.startswith("no progress for a minute: producers write faster")
+    assert f"copy rate with ringlog cluster apply {made} --max-bytes-per-second N" in why
     cluster.bench(4).hold_flushes = False
     cluster.until(lambda: cluster.topic().partitions[0].replicas == (1, 2, 4))
     cluster.advance(2 * STILL_MS)
     cluster.bench(3).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 4, by=3))
     cluster.advance(5_000)
-    assert obstacles(cluster) == {""}, "another move has its own minute"
+    assert obstacles(cluster) == {""}, "each move has its own stall timer"
 
 
 def test_leader_that_cannot_read_the_data_to_copy_is_reported_with_its_damage() -> None:
@@ -53,10 +53,10 @@ def test_leader_that_cannot_read_the_data_to_copy_is_reported_with_its_damage() 
     apply(brokers, plan_id)
     brokers.advance(STILL_MS + 10_000)
     (why,) = obstacles(brokers)
-    assert why.startswith("broker 1, which leads it, cannot read what it has to copy: records of")
+    assert why.startswith("its leader, broker 1, cannot read the data to copy: records of")
     assert "no replica can read offset 0" in why
     way_out = "ringlog topic delete-records t --partition 0 --before-offset 2; "
-    assert f"no replica can be filled past them before {way_out}" in why
+    assert f"no replica can copy past these records until you run {way_out}" in why
     for number in (1, 4):
         (warning,) = describe(brokers.bench(number)).warnings
         assert warning.startswith("broker 1 leads partition t-0 and cannot read all of it: records")
@@ -103,14 +103,14 @@ def test_leaderless_move_suggests_starting_brokers_or_a_recovery() -> None:
     apply(cluster, stuck)
     cluster.advance(5_000)
     way_out = (
-        f"start broker {gone}; if what was there is lost for good, ringlog cluster recover t goes "
-        "on from what is left"
+        f"start broker {gone}; if that data is permanently lost, ringlog cluster recover t "
+        "continues from the remaining replicas"
     )
     assert cancel(cluster, stuck) == "cancelling"
     cluster.advance(5_000)
     refused = refusal(cluster, other)
     assert f"plan {stuck} is cancelling" in refused.cause
-    assert "its move of t-0 does not get on: nobody leads partition t-0" in refused.cause
+    assert "its move of t-0 is stuck: partition t-0 has no leader" in refused.cause
     assert refused.hint == way_out
     cluster.start(gone)
     cluster.until(lambda: state(cluster, stuck) == "cancelled")
@@ -123,7 +123,10 @@ def test_move_of_a_down_sole_replica_suggests_starting_it_or_deleting_the_topic(
     apply(cluster, plan(cluster, "decommission", 1))
     cluster.advance(5_000)
     (why,) = obstacles(cluster)
-    assert "cluster recover t goes on from what is left; if nothing is, ringlog topic delete" in why
+    assert (
+        "recover t continues from the remaining replicas; if there are none, ringlog topic delete"
+        in why
+    )
     assert why.endswith("ringlog topic delete t ends the move")
 
 
@@ -142,15 +145,15 @@ def test_brokers_unreachable_from_the_leader_are_reported_by_all_its_peers(
     else:
         cluster.part(cluster.leader, 4)
     cluster.advance(5_000)
-    leader = f"broker {cluster.leader}, which leads it, cannot reach broker 4"
+    leader = f"its leader, broker {cluster.leader}, cannot reach broker 4"
     refused = refusal(cluster, second)
     assert leader in refused.cause
     assert refused.hint.endswith(f"cancel {first}")
     (why,) = obstacles(cluster, besides=4)
-    assert why == f"{leader}; start broker 4, or end the plan: ringlog cluster cancel {first}"
+    assert why == f"{leader}; start broker 4, or cancel the plan: ringlog cluster cancel {first}"
     assert cancel(cluster, first) == "cancelling"
     (why,) = obstacles(cluster, besides=4)
-    assert why == f"{leader}; start broker 4", "to cancel it once more changes nothing"
+    assert why == f"{leader}; start broker 4", "cancelling again would not help"
     cluster.until(lambda: state(cluster, first) == "cancelled")
 
 
@@ -174,7 +177,7 @@ def test_full_target_broker_is_reported_with_a_remedy() -> None:
     cluster.bench(4).core._space.reserve_bytes = 1 << 60
     cluster.advance(5_000)
     (why,) = obstacles(cluster)
-    assert why.startswith("the new replica on broker 4 is not filled: broker 4 has no space")
+    assert why.startswith("the new replica on broker 4 cannot copy the log: broker 4 has no space")
     assert "free some space there" in why
 
 
@@ -185,5 +188,5 @@ def test_new_replica_that_cannot_be_created_reports_why() -> None:
     apply(cluster, first)
     cluster.advance(5_000)
     (why,) = obstacles(cluster)
-    assert why.startswith("the new replica on broker 4 is not filled: writing")
-    assert "no space is left; free space" in why
+    assert why.startswith("the new replica on broker 4 cannot copy the log: writing")
+    assert "no space is left; free up space" in why

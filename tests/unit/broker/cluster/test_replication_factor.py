@@ -45,11 +45,11 @@ def test_default_ignores_down_brokers_if_enough_are_up(
 @pytest.mark.parametrize(
     ("brokers", "away", "cause"),
     [
-        (1, {3, 2}, "3 replicas are usual, and 1 of 3 known brokers is there (away: 2, 3)"),
-        (2, {3}, "3 replicas are usual, and 2 of 3 known brokers are there (away: 3)"),
-        (2, {3, 4}, "3 replicas are usual, and 2 of 4 known brokers are there (away: 3, 4)"),
-        (1, {2}, "2 replicas are usual, and 1 of 2 known brokers is there (away: 2)"),
-        (1, set(range(2, 20)), "(away: 2, 3, 4, 5, 6, 7, 8, 9, 10, 11 and 8 more)"),
+        (1, {3, 2}, "factor is 3, but only 1 of 3 known brokers is up (down: 2, 3)"),
+        (2, {3}, "factor is 3, but only 2 of 3 known brokers are up (down: 3)"),
+        (2, {3, 4}, "factor is 3, but only 2 of 4 known brokers are up (down: 3, 4)"),
+        (1, {2}, "factor is 2, but only 1 of 2 known brokers is up (down: 2)"),
+        (1, set(range(2, 20)), "(down: 2, 3, 4, 5, 6, 7, 8, 9, 10, 11 and 8 more)"),
     ],
 )
 def test_default_is_rejected_with_a_hint_if_too_few_brokers_are_up(
@@ -58,7 +58,7 @@ def test_default_is_rejected_with_a_hint_if_too_few_brokers_are_up(
     with pytest.raises(InvalidReplicationFactor) as caught:
         choose(LEFT_OUT, brokers, is_weak=False, away=away)
     assert cause in caught.value.cause
-    assert "start them, or ask for fewer" in caught.value.hint
+    assert "start the others, or accept permanently fewer" in caught.value.hint
     assert f"(--replication-factor {brokers})" in caught.value.hint
     assert choose(brokers, brokers, is_weak=False, away=away) == brokers
     assert choose(LEFT_OUT, brokers, is_weak=True, away=away) == 1
@@ -73,15 +73,15 @@ def test_explicit_factor_is_used_unchanged(asked: int, is_weak: bool) -> None:
 @pytest.mark.parametrize(
     ("asked", "brokers", "text", "hint"),
     [
-        (3, 2, "factor 3 was asked for; 2 brokers are registered", "start 1 more"),
-        (3, 2, "each replica needs a broker of its own", ", or ask for 1 to 2"),
-        (2, 1, "factor 2 was asked for; 1 broker is registered", "or ask for 1 to 1"),
-        (5, 2, "factor 5 was asked for", "start 3 more"),
-        (5, 2, "factor 5 was asked for", "one that is just starting takes a moment"),
-        (0, 3, "a topic has at least 1 replica", "ask for 1 to 3"),
-        (-2, 9, "factor -2 was asked for", "ask for 1 to 8"),
-        (9, 20, "has at most 8 replicas", "ask for 1 to 8"),
-        (9, 2, "has at most 8 replicas", "ask for 1 to 2"),
+        (3, 2, "factor 3 was requested; 2 brokers are registered", "start 1 more"),
+        (3, 2, "each replica needs its own broker", ", or use 1 to 2"),
+        (2, 1, "factor 2 was requested; 1 broker is registered", "or use 1 to 1"),
+        (5, 2, "factor 5 was requested", "start 3 more"),
+        (5, 2, "factor 5 was requested", "a new broker takes a moment to register"),
+        (0, 3, "a topic has at least 1 replica", "use 1 to 3"),
+        (-2, 9, "factor -2 was requested", "use 1 to 8"),
+        (9, 20, "has at most 8 replicas", "use 1 to 8"),
+        (9, 2, "has at most 8 replicas", "use 1 to 2"),
     ],
 )
 def test_error_names_the_request_the_valid_range_and_a_remedy(
@@ -98,7 +98,7 @@ def test_standalone_broker_allows_one_replica() -> None:
     for asked in (LEFT_OUT, 1):
         check_alone(asked, 7)
     for asked in (0, 2, 3, -2):
-        with pytest.raises(InvalidReplicationFactor, match="broker 7 stands alone"):
+        with pytest.raises(InvalidReplicationFactor, match="broker 7 is standalone"):
             check_alone(asked, 7)
 
 
@@ -108,7 +108,7 @@ def test_only_a_factor_of_two_gets_a_warning() -> None:
         assert warnings_of(topic(*replicas)) == ()
     (text,) = warnings_of(topic(1, 2))
     assert text == fragility(topic(1, 2))
-    assert text.startswith("topic t: replication factor 2; with one of the two brokers lost")
+    assert text.startswith("topic t: replication factor 2; losing either broker stops writes")
 
 
 def test_weak_flush_policy_adds_its_own_warning() -> None:

@@ -171,9 +171,7 @@ def test_condition_of_each_replica_is_reported() -> None:
     error = world.leader.error
     assert isinstance(error, LeaderNotAvailable)
     assert error.retriable
-    assert "t-0; it is held by broker 1 (waiting), broker 2 (not there), broker 3 (starting)" in (
-        error.cause
-    )
+    assert "are on broker 1 (waiting), broker 2 (not there), broker 3 (starting)" in (error.cause)
     assert "majority" in error.hint
     assert world.leader.leader_epoch == 4
 
@@ -194,7 +192,7 @@ def test_conditions_are_in_replica_order() -> None:
     told = ("no link", "waiting", "not there")
     assert world.routing.conditions(world.topic, 0, -1) == told
     told = ("no link", "following", "not there")
-    assert world.routing.conditions(world.topic, 0, 3) == told, "nor is it said to lead"
+    assert world.routing.conditions(world.topic, 0, 3) == told, "it is not shown as leading either"
 
 
 def test_broker_that_never_gossiped_is_named_with_its_address() -> None:

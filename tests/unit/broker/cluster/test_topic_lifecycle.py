@@ -167,7 +167,7 @@ def test_topic_missing_from_the_registry_is_not_removed(
     assert host.bench.core.partitions.topics["t"].slots[0].partition is not None
     assert host.directories == {"t-0"}
     assert host.announced.states() == {0: HoldingState.LEADING}
-    assert "the registry does not list it" in caplog.text
+    assert "but not in the registry" in caplog.text
     caplog.clear()
     host.follow(topic(ONLINE, 8, uuid=b"o" * 16))
     assert caplog.text == ""  # logged only once
@@ -391,7 +391,7 @@ def test_unparsable_settings_keep_the_previous_ones(
     host.follow(topic(ONLINE, ME, retention_ms="abc"))
     assert host.bench.produce(batch()) == [0]
     assert host.bench.partition().settings.values["retention.ms"] == "5000"
-    assert "settings of no use here" in caplog.text
+    assert "settings that this broker cannot use" in caplog.text
     host.follow(topic(ONLINE, ME, retention_ms="7000"))
     assert host.bench.partition().settings.values["retention.ms"] == "7000"
 

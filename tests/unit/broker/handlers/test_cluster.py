@@ -100,8 +100,8 @@ def test_every_broker_warns_about_full_brokers() -> None:
     for bench in cluster.brokers.values():
         found = describe(bench)
         (warning,) = found.warnings
-        assert warning.startswith("broker 2 has no space for records: when that began, ")
-        assert "; what it holds goes on where a majority has space; free some space" in warning
+        assert warning.startswith("broker 2 has no space for records: about ")
+        assert "; its partitions continue where a majority has space; free some space" in warning
         assert found.troubles == []
     cluster.kill(2)
     cluster.settle()
@@ -124,7 +124,7 @@ def test_partition_is_a_problem_when_no_majority_has_space(
         cluster.brokers[broker].core._space.reserve_bytes = 1 << 60
         cluster.advance(2_000)
     names = ", ".join(map(str, sorted(replicas)))
-    wanted = [c.TopicTrouble("t", 0, f"refuses records: no disk space on brokers {names}")]
+    wanted = [c.TopicTrouble("t", 0, f"rejects records: no disk space on brokers {names}")]
     assert [describe(bench).troubles for bench in cluster.brokers.values()] == [wanted] * 3
 
 
@@ -134,9 +134,9 @@ def test_full_standalone_broker_is_a_problem_and_mentions_no_other_brokers() -> 
     bench.core._space.reserve_bytes = 1 << 60
     bench.advance(2_000)
     found = describe(bench)
-    assert [row.trouble for row in found.troubles] == ["refuses records: no disk space on broker 7"]
+    assert [row.trouble for row in found.troubles] == ["rejects records: no disk space on broker 7"]
     (warning,) = found.warnings
-    assert "goes on" not in warning
+    assert "continue" not in warning
 
 
 def test_replicas_that_need_an_operator_get_a_warning_with_a_hint() -> None:
@@ -152,14 +152,14 @@ def test_replicas_that_need_an_operator_get_a_warning_with_a_hint() -> None:
     for number in (1, 2, 3):
         found = describe(cluster.bench(number))
         (warning,) = found.warnings
-        assert warning.startswith("broker 3 is out of 2 partitions")
-        assert "t-0 for one" in warning
+        assert warning.startswith("broker 3 has a failed replica that needs an operator in 2 part")
+        assert "for example t-0" in warning
         assert "raft-state" in warning
         assert "stop the broker, move its data directory away" in warning
         assert found.troubles == []
     cluster.kill(3)
     cluster.settle()
-    assert not any("is out of" in warning for warning in describe(cluster.bench(1)).warnings)
+    assert not any("failed replica" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
 def test_replicas_that_recover_automatically_get_no_warning() -> None:
@@ -168,8 +168,8 @@ def test_replicas_that_recover_automatically_get_no_warning() -> None:
     cluster._disks[3].fail(Call.WRITE, name="t-0/raft-log.new", code=errno.ENOSPC)
     cluster.start(3)
     cluster.advance(1_000)
-    assert cluster.row(1, 3) is HoldingState.DOWN, "the test wants one that is out for a while"
-    assert not any("is out of" in warning for warning in describe(cluster.bench(1)).warnings)
+    assert cluster.row(1, 3) is HoldingState.DOWN, "the replica must be temporarily down"
+    assert not any("failed replica" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
 def test_every_broker_warns_about_a_broker_with_a_new_disk(
@@ -188,15 +188,15 @@ def test_every_broker_warns_about_a_broker_with_a_new_disk(
     for number in (1, 2, 3):
         found = describe(cluster.bench(number))
         (warning,) = found.warnings
-        assert warning.startswith("broker 3 holds 3 partitions without a vote, t-0 for one: ")
-        assert warning.endswith(" all records the loss of another broker stops them")
+        assert warning.startswith("broker 3 cannot vote in 3 partitions, for example t-0: ")
+        assert warning.endswith(" all records, losing another broker stops them")
         assert found.troubles == []
-    lines = [row.getMessage() for row in caplog.records if "without a vote" in row.getMessage()]
+    lines = [row.getMessage() for row in caplog.records if "non-voting" in row.getMessage()]
     assert len(lines) == 1, "one line for the broker, not one for each partition"
-    assert lines[0].startswith("replicas without a vote: 3, t-0 for one")
+    assert lines[0].startswith("non-voting replicas: 3 (for example t-0)")
     cluster.kill(3)
     cluster.settle()
-    assert not any("a vote" in warning for warning in describe(cluster.bench(1)).warnings)
+    assert not any("vote" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
 def test_five_replicas_with_one_non_voter_still_tolerate_a_failure() -> None:
@@ -207,8 +207,8 @@ def test_five_replicas_with_one_non_voter_still_tolerate_a_failure() -> None:
     cluster.bench(3).hold_flushes = True
     cluster.advance(3_000)
     (warning,) = describe(cluster.bench(1)).warnings
-    assert "broker 3 holds 1 partition without a vote" in warning
-    assert warning.endswith(" all records it stands the loss of one broker less")
+    assert "broker 3 cannot vote in 1 partition," in warning
+    assert warning.endswith(" all records, it tolerates one broker failure fewer")
     cluster.bench(3).hold_flushes = False
     cluster.advance(5_000)
     assert describe(cluster.bench(1)).warnings == []
@@ -220,7 +220,7 @@ def test_disconnected_leader_is_a_problem_even_if_registered() -> None:
     cluster.settle()
     assert cluster.leader == 1
     found = describe(cluster.bench(2))
-    told = "led by broker 1, to which broker 2 has no link"
+    told = "led by broker 1, to which broker 2 has no connection"
     assert found.troubles == [c.TopicTrouble("t", 0, told)]
     assert describe(cluster.bench(3)).troubles == []
     cluster = Replicated()

@@ -91,7 +91,7 @@ def test_waiting_fetch_responds_as_soon_as_a_record_arrives(bench: Bench) -> Non
     assert not reply.done
     bench.produce(batch())
     assert fetched(reply) == [0]
-    assert bench.timers.next_deadline_ms() != 777, "the timer was left behind"
+    assert bench.timers.next_deadline_ms() != 777, "the timer was not cancelled"
 
 
 def test_fetch_returns_empty_at_its_deadline(bench: Bench) -> None:
@@ -184,7 +184,7 @@ def test_error_in_one_partition_ends_the_wait_and_does_not_hide_the_others(bench
 
 
 def test_stale_topic_uuid_is_rejected(bench: Bench) -> None:
-    with pytest.raises(StaleTopic, match="made again"):
+    with pytest.raises(StaleTopic, match="recreated"):
         bench.fetch(uuid=bytes(16))
 
 

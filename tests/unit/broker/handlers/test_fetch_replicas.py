@@ -38,13 +38,13 @@ def test_reader_with_a_matching_epoch_continues(cluster: Replicated) -> None:
 def test_reader_with_a_different_epoch_is_told_where_the_logs_diverge(cluster: Replicated) -> None:
     error = error_of(cluster.bench(2).send_fetch(3, epoch=1, max_wait_ms=1_000))
     assert isinstance(error, LogDiverged)
-    assert "read up to offset 3 (exclusive) with records of epoch 1" in error.cause
-    assert "offset 2 is of epoch 2 now: records from offset 2 on" in error.cause
+    assert "read up to offset 3 (exclusive) in epoch 1" in error.cause
+    assert "offset 2 now has epoch 2: the records read from offset 2 onwards" in error.cause
     assert "seek to offset 2" in error.hint
     assert not error.retriable
     error = error_of(cluster.bench(2).send_fetch(2, epoch=2))
     assert isinstance(error, LogDiverged)
-    assert "records from offset 2 on" in error.cause
+    assert "records read from offset 2 onwards" in error.cause
     assert isinstance(error_of(cluster.bench(2).send_fetch(2, epoch=0)), LogDiverged)
 
 
@@ -54,9 +54,9 @@ def test_epoch_is_not_checked_above_the_high_watermark(cluster: Replicated) -> N
     cluster.bench(2).send_produce(batch(b"never committed"))
     reply = cluster.bench(2).send_fetch(4, epoch=1, max_wait_ms=60_000)
     cluster.bench(2).settle()
-    assert not reply.done, "this log may be the one that is cut"
+    assert not reply.done, "this log may yet be truncated"
     cluster.until(lambda: cluster.leaders() not in ([2], []) and 2 not in cluster.leaders())
-    assert not reply.done, "it does not know where to send it"
+    assert not reply.done, "there is no leader to redirect to"
     for number in (1, 3):
         cluster.join(2, number)
     cluster.until(lambda: reply.done)
@@ -156,9 +156,9 @@ def test_fetches_are_not_redirected_while_no_other_leader_is_known(cluster: Repl
 
 def test_reader_beyond_the_log_end_is_told_of_replaced_records(cluster: Replicated) -> None:
     error = error_of(cluster.bench(2).send_fetch(9, epoch=1))
-    assert isinstance(error, LogDiverged), "out of range, it would go on behind offset 2"
-    assert "it ends at offset 3 now: records from offset 2 on" in error.cause
+    assert isinstance(error, LogDiverged), "out of range would make it skip offset 2"
+    assert "it now ends at offset 3: the records read from offset 2 onwards" in error.cause
     hand_over(cluster, 3)
     reply = cluster.bench(3).send_fetch(9, epoch=2)
     cluster.until(lambda: reply.done)
-    assert isinstance(error_of(reply), OffsetOutOfRange), "nothing is new: the end is the place"
+    assert isinstance(error_of(reply), OffsetOutOfRange), "no records were replaced"

@@ -78,7 +78,7 @@ def test_rejection_is_reported() -> None:
     world.ask("a")
     ((name, error),) = world.failed
     assert (name, type(error)) == ("a", TopicExists)
-    assert str(error) == "topic 'a' is to be made on first use (auto_create_topics): taken"
+    assert str(error) == "could not create topic 'a' on first use (auto_create_topics): taken"
 
 
 def test_every_broker_gives_a_usable_hint_while_one_is_down() -> None:
@@ -87,12 +87,12 @@ def test_every_broker_gives_a_usable_hint_while_one_is_down() -> None:
     cluster.advance(3_000)
     cluster.kill(3)
     cluster.advance(5_000)
-    for broker_id, hint in ((1, "start 1 more"), (2, "ringlog topic create a makes it, or says")):
+    for broker_id, hint in ((1, "start 1 more"), (2, "run ringlog topic create a to")):
         reply = cluster.brokers[broker_id].send(ApiKey.METADATA, MetadataRequest(["a"]))
         cluster.advance(5_000)
         error = reply.result(MetadataResponse).topics[0].error
         assert error is not None
-        assert error.cause.startswith("topic 'a' is to be made on first use")
+        assert error.cause.startswith("could not create topic 'a' on first use")
         assert error.hint.startswith(hint)
 
 

@@ -130,9 +130,7 @@ def test_delete_above_the_high_watermark_is_rejected(bench: Bench, before: int) 
     bench.produce(batch(), batch())
     with pytest.raises(OffsetOutOfRange, match=r"of t-0 is outside \[0, 2\]") as caught:
         bench.delete_records(before)
-    assert (
-        caught.value.hint == "give an offset in that range, or -1 to delete all that is committed"
-    )
+    assert caught.value.hint == "use an offset in that range, or -1 to delete all committed records"
 
 
 def test_timeout_says_that_the_log_start_may_still_advance(bench: Bench) -> None:
@@ -140,7 +138,7 @@ def test_timeout_says_that_the_log_start_may_still_advance(bench: Bench) -> None
     bench.hold_flushes = True
     reply = bench.send(m.ApiKey.DELETE_RECORDS, m.DeleteRecordsRequest("t", b"", 0, 1, 30))
     bench.advance(30)
-    with pytest.raises(RequestTimedOut, match="may still move"):
+    with pytest.raises(RequestTimedOut, match="may still do so"):
         reply.result(m.DeleteRecordsResponse)
     bench.hold_flushes = False
     bench.settle()

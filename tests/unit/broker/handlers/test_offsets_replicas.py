@@ -81,7 +81,7 @@ def test_deposed_leader_never_returns_latest(cluster: Replicated) -> None:
     assert ok(earliest).offset == 0
     assert isinstance(error_of(latest), BrokerError)
     assert error_of(latest).retriable
-    assert not isinstance(error_of(latest), RequestTimedOut), "a question has no outcome"
+    assert not isinstance(error_of(latest), RequestTimedOut), "a read has no unknown outcome"
 
 
 def test_request_during_a_transfer_is_redirected_to_the_next_leader(cluster: Replicated) -> None:

@@ -113,10 +113,10 @@ def test_plan_without_disk_space_is_rejected_on_create_and_on_apply() -> None:
     reply = plans_bench.send_apply(cluster, plan_id)
     cluster.settle()
     for refused in (another, reply):
-        why = "broker 4 is to get 65536 bytes and has 0 free above its disk_reserve_bytes"
+        why = "broker 4 needs 65536 bytes and has 0 free above its disk_reserve_bytes"
         with pytest.raises(InvalidRequest, match=why) as caught:
             refused.result(c.PlanDescription)
-        assert "free some space there" in caught.value.hint
+        assert "free some space on that broker" in caught.value.hint
     assert [one.plan_id for one in cluster.shared.plans] == [plan_id]
     assert plans_bench.state(cluster, plan_id) == "made"
 
@@ -137,7 +137,7 @@ def test_plan_that_runs_out_of_space_waits_with_a_reason_and_resumes() -> None:
         ).plans
         states = {move.state for move in found.moves}
         assert (found.state, states) == ("running", {"done", "waiting"})
-        assert found.waits_because.startswith("broker 2 is to get 65536 bytes and has 0 free")
+        assert found.waits_because.startswith("broker 2 needs 65536 bytes and has 0 free")
     cluster.bench(2).core._space.reserve_bytes = 0
     cluster.until(lambda: plans_bench.is_done(cluster, plan_id))
 
@@ -146,9 +146,9 @@ def test_partition_size_is_the_one_last_reported_by_its_leader() -> None:
     cluster = plans_bench.four()
     cluster.produce(bytes(300_000))
     leave_room(cluster, 4, 300_000)
-    assert plans_bench.plan(cluster, "replace", 3, by=4), "nobody has told yet that it has grown"
+    assert plans_bench.plan(cluster, "replace", 3, by=4), "the new size is not gossiped yet"
     cluster.advance(80_000)
     reply = cluster.controller.send(m.ApiKey.MAKE_PLAN, c.MakePlanRequest("replace", 2, 4, 0, 9))
     cluster.settle()
-    with pytest.raises(InvalidRequest, match="is to get 393216 bytes and has 262144 free"):
+    with pytest.raises(InvalidRequest, match="needs 393216 bytes and has 262144 free"):
         reply.result(c.PlanDescription)

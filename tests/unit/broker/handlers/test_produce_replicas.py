@@ -48,7 +48,7 @@ def test_acks_1_waits_for_the_leader_and_acks_all_for_a_majority(cluster: Replic
     cluster.settle()
     assert offset_of(one) == 0
     assert not every.done
-    assert cluster.part_of(1).high_watermark == 0, "acknowledged, but not to be read yet"
+    assert cluster.part_of(1).high_watermark == 0, "acknowledged but not yet readable"
     hold(cluster, 3, held=False)
     assert offset_of(every) == 1
 
@@ -57,7 +57,7 @@ def test_acks_1_is_not_answered_before_the_leader_has_flushed(cluster: Replicate
     hold(cluster, 1)
     reply = cluster.bench(1).send_produce(batch(b"a"), acks=1)
     cluster.settle()
-    assert not reply.done, "the others hold it, which is a majority, but the leader was asked"
+    assert not reply.done, "a majority has it, but acks=1 waits for the leader"
     hold(cluster, 1, held=False)
     assert offset_of(reply) == 0
 
@@ -121,7 +121,7 @@ def test_batch_retried_on_the_next_leader_is_stored_once(cluster: Replicated) ->
     rows = again.result(m.ProduceResponse).results
     assert [ok(row).base_offset for row in rows] == [1, 2]
     assert cluster.part_of(leader).log.end.offset == 3
-    assert held_before == 2, "the next leader had it, and knew it again"
+    assert held_before == 2, "the next leader had it and detected the duplicate"
 
 
 def test_batch_missing_on_the_next_leader_is_stored_by_a_retry(
@@ -135,14 +135,14 @@ def test_batch_missing_on_the_next_leader_is_stored_by_a_retry(
     cluster.until(lambda: len(cluster.leaders()) == 1 and cluster.leader != 1)
     cluster.until(lambda: cluster.part_of(cluster.leader).is_ready)
     leader = cluster.bench(cluster.leader)
-    assert leader.fetch(1) == [], "what acks=1 promised went with that leader"
+    assert leader.fetch(1) == [], "the acks=1 record was lost with its leader"
     again = leader.send_produce(numbered(0))
     cluster.settle()
     assert offset_of(again) == 1
     for number in (2, 3):
         cluster.join(1, number)
     cluster.until(lambda: cluster.part_of(1).high_watermark == 2)
-    assert cluster.part_of(1).log.end.offset == 2, "cut where the logs part"
+    assert cluster.part_of(1).log.end.offset == 2, "truncated where the logs diverge"
 
 
 def test_acks_0_on_a_follower_is_rejected(cluster: Replicated) -> None:

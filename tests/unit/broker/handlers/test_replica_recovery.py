@@ -223,7 +223,7 @@ def test_old_disks_keep_a_log_with_the_same_start_as_the_recovered_one(log_start
     brokers.refetch(2)
     brokers.advance(5_000)
     assert brokers.is_whole(2)
-    assert brokers.renewed(2) == 1, "what this leader sends of the time before is not doubted"
+    assert brokers.renewed(2) == 1, "entries from before the recovery cause no second discard"
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])

@@ -74,7 +74,7 @@ def test_concurrent_creates_of_one_name_create_one_topic(bench: Bench) -> None:
 
 def test_second_create_without_the_request_id_is_rejected(bench: Bench) -> None:
     bench.create()
-    with pytest.raises(TopicExists, match="'t' exists"):
+    with pytest.raises(TopicExists, match="'t' already exists"):
         bench.create()
 
 
@@ -104,7 +104,7 @@ def test_longest_name_can_be_created_used_and_deleted(bench: Bench) -> None:
 
 @pytest.mark.parametrize("factor", [0, 2, 3])
 def test_more_than_one_replica_needs_a_cluster(bench: Bench, factor: int) -> None:
-    with pytest.raises(InvalidReplicationFactor, match="stands alone"):
+    with pytest.raises(InvalidReplicationFactor, match="is standalone"):
         bench.create(replication_factor=factor)
 
 
@@ -115,7 +115,7 @@ def test_standalone_broker_uses_one_replica(bench: Bench, factor: int) -> None:
 
 
 def test_unknown_setting_suggests_the_closest_name(bench: Bench) -> None:
-    with pytest.raises(InvalidConfig, match=r"nearest is retention\.ms"):
+    with pytest.raises(InvalidConfig, match=r"did you mean retention\.ms"):
         bench.create(retentionms="1")
     assert not bench.registry.view().topics
 
@@ -129,9 +129,7 @@ def test_topic_needs_at_least_one_partition(bench: Bench, partitions: int) -> No
 def test_topic_and_partition_limits_name_their_setting() -> None:
     bench = Bench(max_topics=2, max_partitions=5)
     bench.create("a", 3)
-    with pytest.raises(
-        LimitExceeded, match="6 partitions, each replica counted, on 1 broker, and max_"
-    ):
+    with pytest.raises(LimitExceeded, match="6 partition replicas on 1 broker, and max_"):
         bench.create("b", 3)
     bench.create("b", 2)
     with pytest.raises(LimitExceeded, match="max_topics is 2"):
@@ -219,7 +217,7 @@ def test_delete_fails_waiting_produce_requests(bench: Bench) -> None:
         error = reply.result(m.ProduceResponse).results[0].error
         assert error is not None
         assert "was deleted" in error.cause
-    assert not delete.done, "files were removed under a job"
+    assert not delete.done, "a write job still uses the files"
     bench.hold_flushes = False
     bench.settle()
     delete.result(m.Done)
@@ -254,11 +252,11 @@ def test_altered_settings_apply_immediately_and_survive_a_restart(bench: Bench) 
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"retention_mss": "1"}, r"nearest is retention\.ms"),
-        ({"segment_bytes": "1"}, "outside 16384"),
-        ({"segment_bytes": "x"}, "no whole number"),
-        ({"flush_policy": "never"}, "none of majority, interval, os"),
-        ({"storage": "memory"}, "fixed when a topic is created"),
+        ({"retention_mss": "1"}, r"did you mean retention\.ms"),
+        ({"segment_bytes": "1"}, "outside the range 16384"),
+        ({"segment_bytes": "x"}, "not an integer"),
+        ({"flush_policy": "never"}, "valid values: majority, interval, os"),
+        ({"storage": "memory"}, "cannot be changed after a topic is created"),
     ],
 )
 def test_invalid_alter_changes_nothing(bench: Bench, changes: dict[str, str], text: str) -> None:
@@ -294,7 +292,7 @@ def test_added_partitions_accept_records_and_survive_a_restart(bench: Bench) -> 
 @pytest.mark.parametrize("total", [2, 1, 0, -1])
 def test_partitions_cannot_be_removed(bench: Bench, total: int) -> None:
     bench.create(partitions=2)
-    with pytest.raises(InvalidPartitions, match="never taken away"):
+    with pytest.raises(InvalidPartitions, match="added but not removed"):
         grow(bench, total)
 
 

@@ -137,7 +137,7 @@ def test_aborted_transfer_is_reported_immediately(world: World) -> None:
     reply = world.ask(2)
     world.led.is_handing_over = False
     world.pass_time(LOOK_MS)
-    with pytest.raises(RequestTimedOut, match="broker 2 was asked to lead"):
+    with pytest.raises(RequestTimedOut, match="broker 2 did not take over"):
         reply.result(m.Done)
 
 
@@ -148,7 +148,7 @@ def test_lagging_target_is_reported_with_its_lag(world: World) -> None:
     world.led.missing = 9  # the leader accepts records again
     world.led.is_handing_over = False
     world.pass_time(LOOK_MS)
-    with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* it still lacked 7 records"):
+    with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* still 7 records behind"):
         reply.result(m.Done)
 
 
@@ -168,7 +168,7 @@ def gone(world: World, elsewhere: BrokerError) -> None:
     ("broker_id", "error", "before", "told"),
     [
         (4, None, None, InvalidRequest("broker 4 holds no replica of partition t-0")),
-        (3, None, None, InvalidRequest(f"{CANNOT.format(3)}it is not there")),
+        (3, None, None, InvalidRequest(f"{CANNOT.format(3)}it is down")),
         (2, Busy("no link"), refused, InvalidRequest(f"{CANNOT.format(2)}no link")),
         (2, PartitionDamaged("bad"), refused, PartitionDamaged(f"{CANNOT.format(2)}bad")),
         (2, PartitionDamaged("no file"), down, PartitionDamaged(f"{CANNOT.format(2)}no file")),
@@ -194,9 +194,11 @@ def test_rejections_are_immediate_and_start_no_transfer(
 
 def test_full_broker_is_rejected_by_name(world: World) -> None:
     world.full[2] = DiskFull("broker 2 has no space for records", hint="free some there").info()
-    with pytest.raises(DiskFull, match="t-0 is not handed over: broker 2 has no space") as told:
+    with pytest.raises(
+        DiskFull, match="leadership of partition t-0: broker 2 has no space"
+    ) as told:
         world.ask(2)
-    assert told.value.hint == "free some there; or name another of brokers 1, 2, 3"
+    assert told.value.hint == "free some there; or choose another of brokers 1, 2, 3"
     assert world.led.asked == []
     del world.full[2]
     assert not world.ask(2).done
@@ -208,5 +210,5 @@ def test_broker_leads_its_single_replica_partition(world: World) -> None:
     bench.create()
     body = m.TransferLeaderRequest("t", b"", 0, 7, 1000)
     assert bench.ask(m.ApiKey.TRANSFER_LEADER, body, m.Done) == m.Done()
-    with pytest.raises(InvalidRequest, match="it is held by brokers 7"):
+    with pytest.raises(InvalidRequest, match="its replicas are on brokers 7"):
         bench.ask(m.ApiKey.TRANSFER_LEADER, m.TransferLeaderRequest("t", b"", 0, 8, 1000), m.Done)

@@ -101,7 +101,7 @@ def test_logs_that_do_not_open_keep_batches_that_only_they_have(
         brokers.flip(number, LAST, DAMAGED_AT)
         brokers.start(number)
     brokers.until(lambda: brokers.renewed(2) and brokers.renewed(3))
-    assert "never acknowledged" not in caplog.text, "what was let go of was"
+    assert "above the durable mark" not in caplog.text, "the discarded records were acknowledged"
     everybody_serves(brokers)
     assert brokers.renewed(1) == 0
 
@@ -132,7 +132,7 @@ def test_segment_is_repaired_with_two_replicas() -> None:
     brokers = Brokers(2)
     for number in (1, 2):
         damage_now(brokers, number, f"t-0/{segment_name(Offset(2 * number))}")
-    with pytest.raises(LeaderNotAvailable, match="comes back from others"):
+    with pytest.raises(LeaderNotAvailable, match="being repaired from other"):
         served(brokers.bench(1))
     brokers.until(lambda: brokers.mended(1) == 1)
     assert brokers.leaders() == [1]
@@ -162,7 +162,7 @@ def test_damaged_leader_continues_until_another_replica_returns(brokers: Brokers
     brokers.advance(10_000)
     assert brokers.leaders() == [1]
     assert brokers.renewed(1) == 0
-    assert served(brokers.bench(1), 2) == VALUES[2:], "only the damaged segment is refused"
+    assert served(brokers.bench(1), 2) == VALUES[2:], "only the damaged segment is unreadable"
     brokers.start(3)
     brokers.until(lambda: brokers.mended(1) == 1)
     brokers.bench(2).hold_flushes = False
@@ -192,7 +192,7 @@ def test_replica_that_cannot_vote_is_reported_with_a_remedy() -> None:
     brokers.bench(2).hold_flushes = True
     brokers.until(lambda: brokers.renewed(2) == 1)
     brokers.advance(1_000)
-    assert brokers.row_of(1, 2).error is None, "a leader fills it"
+    assert brokers.row_of(1, 2).error is None, "a leader is restoring it"
     brokers.kill(1)
     brokers.start(1)
     brokers.bench(2).hold_flushes = False
@@ -200,8 +200,8 @@ def test_replica_that_cannot_vote_is_reported_with_a_remedy() -> None:
     for number in (1, 2):
         with pytest.raises(LeaderNotAvailable) as told:
             served(brokers.bench(number))
-        assert "broker 1 (waiting), broker 2 (gives no vote before a leader has" in str(told.value)
-        assert "if no broker is away, ringlog cluster recover t lets" in str(told.value)
+        assert "broker 1 (waiting), broker 2 (cannot vote until a leader has" in str(told.value)
+        assert "if all brokers are up, ringlog cluster recover t lets" in str(told.value)
     force(brokers, number=1)
     brokers.until(partial(brokers.serves, 1))
 
@@ -251,7 +251,7 @@ def test_partition_recovers_from_one_replica_repaired_offline(brokers: Brokers) 
     assert refused.refusal == REPLICATED
     plan = plan_repair(directory, marks, replicated=True)
     assert plan is not None
-    assert any("takes its vote" in line for line in plan.lines())
+    assert any("bars this replica from elections" in line for line in plan.lines())
     apply_repair(directory, marks, plan)
     for number in (1, 2, 3):
         brokers.start(number)
@@ -296,7 +296,7 @@ def test_repair_does_not_wait_for_a_replaced_disk(brokers: Brokers) -> None:
         served(brokers.bench(1))
     brokers.wipe(3)
     brokers.start(3)
-    brokers.until(lambda: "no replica can be filled past them" in "".join(lost_places(brokers)))
+    brokers.until(lambda: "no replica can copy past these" in "".join(lost_places(brokers)))
     with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \("):
         served(brokers.bench(1))
     brokers.delete_records(2)
@@ -367,7 +367,7 @@ def test_another_broker_serves_damaged_batches_next_to_a_lost_one(brokers: Broke
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1), 1)
     brokers.advance(5_000)
-    with pytest.raises(PartitionDamaged, match="no replica can read offset 0 of it") as told:
+    with pytest.raises(PartitionDamaged, match="no replica can read offset 0 ") as told:
         served(brokers.bench(1), 1)
     assert "ringlog topic transfer t 0 BROKER" in told.value.hint
     brokers.until(partial(brokers.leads, 2))
@@ -432,10 +432,10 @@ def test_damage_below_the_log_start_does_not_block_an_empty_replica(
     assert "ringlog cluster refetch t 0" in place
     brokers.until(partial(brokers.leads, 1))
     brokers.advance(2 * LOST_LOOK_MS)
-    assert brokers.leaders() == [1], "it holds up nobody now"
+    assert brokers.leaders() == [1], "the leader no longer blocks a follower"
     brokers.refetch(3)
     brokers.advance(5_000)
-    assert brokers.part_of(3).high_watermark == 12, "damage that is known is not waited for"
+    assert brokers.part_of(3).high_watermark == 12, "known damage causes no further delay"
 
 
 def test_damage_below_the_log_start_does_not_block_a_plan(damaged_below_start: Brokers) -> None:

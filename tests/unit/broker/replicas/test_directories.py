@@ -58,10 +58,10 @@ def test_prepared_partition_is_created_with_four_flushes() -> None:
     many = [msgspec.structs.replace(identity(), partition=number) for number in range(64)]
     before = disk.flush_count
     files.prepare(many, in_memory=False)
-    assert disk.flush_count - before == 1 + 2 * 2, "of names, and of two pages of marks twice"
+    assert disk.flush_count - before == 1 + 2 * 2, "the directory, and two pages of marks twice"
     for one in many:
         files.create(one, CONFIG, ["voter"], in_memory=False, now_ms=0)
-    assert disk.flush_count - before == 5 + 4 * len(many), "three state files, and their names"
+    assert disk.flush_count - before == 5 + 4 * len(many), "three state files and their directory"
     root = disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
     again = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
     for one in many:

@@ -74,10 +74,10 @@ def test_full_disk_report_names_the_broker_and_the_remedy() -> None:
     news.look()
     (told,) = news.full().values()
     assert told.code == ErrorCode.DISK_FULL
-    assert "broker 1 has no space for records: when that began, about 79 bytes" in told.cause
-    assert "disk_reserve_bytes keeps 80" in told.cause
-    assert "free some space there" in told.hint
-    assert "what is free now" in told.hint
+    assert "broker 1 has no space for records: about 79 bytes were free" in told.cause
+    assert "when it became full, and disk_reserve_bytes is 80" in told.cause
+    assert "free some space on that broker" in told.hint
+    assert "shows the current figure" in told.hint
 
 
 def test_one_report_per_broker_reaches_every_broker() -> None:

@@ -23,7 +23,7 @@ def test_check_passes_before_the_first_measurement() -> None:
     space.check(1)
     assert not is_full(space)
     measured(space, 1 << 40)
-    with pytest.raises(DiskFull, match=f"keeps {1 << 60}"):
+    with pytest.raises(DiskFull, match=f"disk_reserve_bytes is {1 << 60}"):
         space.check(1)
 
 
@@ -31,7 +31,7 @@ def test_reserve_is_enforced_to_the_byte() -> None:
     space = DiskSpace(100)
     measured(space, 150)
     space.check(50)
-    with pytest.raises(DiskFull, match="keeps 100"):
+    with pytest.raises(DiskFull, match="disk_reserve_bytes is 100"):
         space.check(51)
 
 
@@ -127,13 +127,13 @@ def test_disk_stays_full_until_the_rejected_batch_fits() -> None:
 
 def test_followers_store_down_to_half_of_the_reserve() -> None:
     space = DiskSpace(100)
-    assert space.why_not_stored() is None, "unknown space passes"
+    assert space.why_not_stored() is None, "passes before the first measurement"
     measured(space, 50)
     assert space.why_not_stored() is None
     with pytest.raises(DiskFull):
         space.check(1)
     space.appended(1, SEGMENT_BYTES)
-    assert "49 bytes are free" in str(space.why_not_stored()), "V1: what was taken since counts"
+    assert "49 bytes are free" in str(space.why_not_stored()), "bytes appended since then count"
     measured(space, 49)
     assert "49 bytes are free" in str(space.why_not_stored())
 
@@ -156,7 +156,7 @@ def test_inode_reserve_follows_the_byte_reserve_and_is_capped() -> None:
 
 def test_leaders_stop_at_the_inode_reserve_and_followers_at_half() -> None:
     with_inodes(100).check(1)
-    with pytest.raises(DiskFull, match=r"99 inodes are free.* keeps 100"):
+    with pytest.raises(DiskFull, match=r"99 inodes are free.* reserves 100"):
         with_inodes(99).check(1)
     with pytest.raises(DiskFull, match="10 are needed"):
         with_inodes(109).check(1, inodes=10)
@@ -194,4 +194,4 @@ def test_group_logs_may_use_all_but_the_last_part_of_the_reserve(
     measured(space, last_bytes)
     assert space.why_no_commands() is None
     space.appended(1, SEGMENT_BYTES)
-    assert f"nothing in the last {last_bytes} of" in str(space.why_no_commands())
+    assert f"may not use the last {last_bytes} bytes of" in str(space.why_no_commands())

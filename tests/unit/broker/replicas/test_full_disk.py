@@ -101,7 +101,7 @@ def test_delete_topic_on_a_full_disk_reports_that_it_continues() -> None:
     bench = Bench()
     bench.create()
     bench.disk.fail(Call.RENAME, name="t-0", code=errno.ENOSPC)
-    with pytest.raises(RequestTimedOut, match=r"ENOSPC.*was begun"):
+    with pytest.raises(RequestTimedOut, match=r"ENOSPC.*has started"):
         bench.ask(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 10_000), m.Done)
     bench.advance(5_000)
     assert not bench.registry.view().topics
@@ -120,7 +120,7 @@ def test_delete_records_on_a_full_disk_fails_but_continues(name: str) -> None:
     bench.create()
     bench.produce(batch(b"a"), batch(b"b"))
     fail(bench, name, times=2)
-    with pytest.raises(RequestTimedOut, match=r"ENOSPC.*was begun"):
+    with pytest.raises(RequestTimedOut, match=r"ENOSPC.*has started"):
         delete_records(bench).result(m.DeleteRecordsResponse)
     bench.advance(5_000)
     assert delete_records(bench).result(m.DeleteRecordsResponse).log_start == 1
@@ -133,10 +133,10 @@ def test_full_disk_warnings_are_rate_limited(caplog: pytest.LogCaptureFixture) -
     bench.send_produce(batch(b"a"))
     bench.settle()
     bench.advance(20_000)
-    assert caplog.text.count("it is tried again") == 1
+    assert caplog.text.count("; retrying") == 1
     assert "free some space in" in caplog.text
     bench.advance(30_000)
-    assert caplog.text.count("it is tried again") == 1
+    assert caplog.text.count("; retrying") == 1
 
 
 def test_producer_is_told_of_a_full_disk_and_its_retry_is_stored_once() -> None:
@@ -179,7 +179,7 @@ def test_sole_voter_reports_that_it_cannot_store_its_vote(caplog: pytest.LogCapt
     with pytest.raises(DiskFull):
         after.fetch()
     assert "free some space" in caplog.text
-    assert after.core.partitions.metrics.disk_full_retries == 0, "it is opened anew instead"
+    assert after.core.partitions.metrics.disk_full_retries == 0, "the partition is reopened instead"
 
 
 def test_rejected_requests_share_one_warning(caplog: pytest.LogCaptureFixture) -> None:
@@ -187,4 +187,4 @@ def test_rejected_requests_share_one_warning(caplog: pytest.LogCaptureFixture) -
     for _ in range(3):
         with pytest.raises(DiskFull):
             partitions.check_space(1 << 60)
-    assert caplog.text.count("requests are refused") == 1
+    assert caplog.text.count("rejecting requests") == 1

@@ -48,7 +48,7 @@ def test_leadership_stays_while_the_preferred_broker_lags(cluster: Replicated) -
     cluster.produce(b"a")
     for _ in range(3 * BALANCE_MS // 50):
         cluster.advance(50)
-        assert not cluster.part_of(leader).group.is_handing_over, "batches are refused meanwhile"
+        assert not cluster.part_of(leader).group.is_handing_over, "a transfer would reject batches"
     assert cluster.leader == leader
     cluster.bench(1).hold_flushes = False
     cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS)
@@ -208,7 +208,7 @@ def test_leadership_moves_a_few_partitions_at_a_time(
         return sum(slot.partition is not None and slot.partition.is_leader for slot in slots)
 
     before = led()
-    assert before > 3, "the test wants several"
+    assert before > 3, "the test needs several"
     fill(cluster, 1)
     fewest = []
     for _ in range(100):
@@ -264,7 +264,7 @@ def test_leadership_does_not_return_to_a_replica_that_may_not_vote(
     bar(cluster, monkeypatch, 1)
     for _ in range(3 * BALANCE_MS // 50):
         cluster.advance(50)
-        assert not cluster.part_of(2).group.is_handing_over, "batches are refused meanwhile"
+        assert not cluster.part_of(2).group.is_handing_over, "a transfer would reject batches"
     assert cluster.leader == 2
     monkeypatch.undo()
     cluster.until(lambda: cluster.leaders() == [1], 2 * BALANCE_MS)
@@ -278,7 +278,7 @@ def test_transfer_to_a_replica_that_may_not_vote_is_rejected(
     body = m.TransferLeaderRequest("t", b"", 0, 2, 30_000)
     with pytest.raises(PartitionDamaged, match=r"broker 2 cannot .* was damaged") as told:
         cluster.bench(1).ask(m.ApiKey.TRANSFER_LEADER, body, m.Done)
-    assert not told.value.retriable, "clients would ask for half a minute, and say nothing"
+    assert not told.value.retriable, "clients would retry silently for 30 seconds"
     cluster.produce(b"b")
 
 
@@ -291,9 +291,9 @@ def test_transfer_to_a_replica_that_is_catching_up_is_rejected(cluster: Replicat
     cluster.bench(2).hold_flushes = True
     cluster.advance(2_000)
     body = m.TransferLeaderRequest("t", b"", 0, 2, 30_000)
-    with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* has no vote") as told:
+    with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* cannot vote") as told:
         cluster.bench(1).ask(m.ApiKey.TRANSFER_LEADER, body, m.Done)
-    assert "directory-uuid" not in str(told.value), "people know brokers by their numbers"
+    assert "directory-uuid" not in str(told.value), "errors name brokers by id"
 
 
 def test_stopping_broker_transfers_to_a_replica_that_may_vote(
@@ -339,7 +339,7 @@ def test_transfers_from_a_full_broker_continue_between_measurements(
         return sum(slot.partition is not None and slot.partition.is_leader for slot in slots)
 
     before = led()
-    assert before > 1, "the test wants several"
+    assert before > 1, "the test needs several"
     fill(cluster, 1)
     cluster.until(lambda: led() < before)
     cluster.advance(before * leadership.MAKE_WAY_PAUSE_MS)

@@ -103,7 +103,7 @@ def test_replica_that_lost_its_raft_state_stays_offline(
     assert cluster.row(1, 3) is HoldingState.DOWN
     ((_key, error),) = cluster.bench(3).core.partitions.damaged()
     assert "raft-state" in error.cause
-    (line,) = [row.getMessage() for row in caplog.records if "answers nothing" in row.message]
+    (line,) = [row.getMessage() for row in caplog.records if "and offline" in row.message]
     for words in ("partition t-0", "raft-state", "stop the broker, move its data directory away"):
         assert words in line
     assert error.hint in line
@@ -124,11 +124,11 @@ def test_startup_warns_only_about_non_voting_replicas(
 ) -> None:
     cluster.kill(3)
     cluster.start(3)
-    assert "without a vote" not in caplog.text
+    assert "non-voting" not in caplog.text
     cluster.kill(3)
     cluster.wipe(3)
     cluster.start(3)
-    cluster.until(lambda: "replicas without a vote: 1" in caplog.text)
+    cluster.until(lambda: "non-voting replicas: 1" in caplog.text)
 
 
 def test_broker_with_an_empty_disk_rejoins_as_a_learner(cluster: Replicated) -> None:
@@ -163,7 +163,7 @@ def test_damage_while_handling_a_raft_message_does_not_stop_the_broker(
 
 def test_directory_not_in_the_assignment_creates_an_empty_replica() -> None:
     cluster = Replicated()
-    rows = (Assignment((1, 2), directories=("directory-uuid-1", "of a disk that was lost")),)
+    rows = (Assignment((1, 2), directories=("directory-uuid-1", "uuid-of-a-lost-disk")),)
     topic = TopicInfo("u", bytes(16), TopicState.CREATING, {}, rows, 1)
     cluster.registries[1].create_topic(topic)
     cluster.settle()

@@ -53,7 +53,7 @@ LOSSES: dict[str, Callable[[Brokers], None]] = {
     "a bit": flip,
     "a bit and the seal": lambda brokers: flip(brokers, CACHES[0]),
     "a bit and all caches": lambda brokers: flip(brokers, *CACHES),
-    "a bit that tells who has sent what": lambda brokers: flip(brokers, *PRODUCERS),
+    "a bit in the producer fields": lambda brokers: flip(brokers, *PRODUCERS),
     "the seal": lambda brokers: remove(brokers, CACHES[0]),
 }
 
@@ -144,12 +144,12 @@ def test_segment_unproven_on_all_replicas_is_accepted_by_offline_repair() -> Non
     directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
     plan = plan_repair(directory, marks, replicated=True)
     assert plan is not None
-    assert plan.raft_state is None, "nothing is dropped, so that it keeps its vote"
+    assert plan.raft_state is None, "nothing is dropped, so the replica keeps its vote"
     for number in (1, 2, 3):
         brokers.start(number)
     brokers.until(lambda: len(brokers.leaders()) == 1)
     brokers.advance(5_000)
-    with pytest.raises(PartitionDamaged, match=r"nothing proves that offsets 2 to 4 ") as told:
+    with pytest.raises(PartitionDamaged, match=r"cannot verify that offsets 2 to 4 ") as told:
         served(brokers.bench(brokers.leader))
     assert "--repair --replicated" in told.value.hint
     brokers.kill(3)
@@ -195,7 +195,7 @@ def test_deleted_file_is_reported_even_though_it_is_restored(
     brokers.settle()
     assert len(partitions.damage_notes.rows()) == 1
     assert segment_name(SECOND) in caplog.text
-    assert "there again" in caplog.text
+    assert "restored the deleted file" in caplog.text
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

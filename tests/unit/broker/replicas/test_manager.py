@@ -70,7 +70,7 @@ def test_damage_is_reported_once_with_file_position_and_offsets(
     assert bench.core.metrics.damaged_partitions == 1
     with pytest.raises(PartitionDamaged, match=r"t-0/x\.log at byte 9.*offsets 1 to 4"):
         bench.fetch()
-    assert caplog.text.count("is damaged and answers nothing") == 1
+    assert caplog.text.count("is damaged and offline") == 1
     assert "ringlog log verify" in caplog.text
     assert bench.produce(batch(), partition=1) == [0]
 

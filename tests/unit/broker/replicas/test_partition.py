@@ -86,7 +86,7 @@ def test_produce_is_rejected_while_the_producer_state_is_loading(bench: Bench) -
     partition = bench.partition()
     produce(partition, sequence=0)
     partition.log._history.is_known = False
-    with pytest.raises(NotLeader, match="still reads") as caught:
+    with pytest.raises(NotLeader, match="still loading") as caught:
         produce(partition, sequence=1)
     assert caught.value.retriable
     assert partition.log.end.offset == 1

@@ -154,7 +154,7 @@ def test_leadership_transfer_needs_no_timeout(cluster: Replicated) -> None:
 def test_transfer_to_an_unreachable_replica_is_rejected(cluster: Replicated) -> None:
     cluster.part(1, 2)
     cluster.settle()
-    with pytest.raises(Busy, match="cannot be reached"):
+    with pytest.raises(Busy, match="cannot reach it"):
         cluster.part_of(1).group.transfer("directory-uuid-2")
     assert cluster.part_of(1).group.successor() == "directory-uuid-3"
 
@@ -165,7 +165,7 @@ def test_leader_rejects_records_during_a_transfer(cluster: Replicated) -> None:
     cluster.part_of(1).group.transfer("directory-uuid-2")
     error = refused(_produce_at(cluster, 1))
     assert isinstance(error, NotLeader)
-    assert "is handing over" in error.cause
+    assert "is transferring leadership" in error.cause
     assert cluster.bench(1).fetch(0) == [0]
 
 
@@ -257,9 +257,9 @@ def test_lone_leader_of_two_serves_reads_and_rejects_records() -> None:
     cluster.advance(10_000)
     assert (cluster.leader, cluster.part_of(1).is_ready) == (1, True)
     assert cluster.bench(1).fetch(0) == [0]
-    with pytest.raises(NotLeader, match="does not reach its other replica") as told:
+    with pytest.raises(NotLeader, match="cannot reach the other replica") as told:
         cluster.bench(1).produce(batch(b"refused"))
-    assert "once that one is back" in told.value.hint
+    assert "once that replica is back" in told.value.hint
     cluster.start(2)
     cluster.until(lambda: cluster.part_of(1).group._raft.leads)
     assert cluster.produce(b"b") == [1]

@@ -64,7 +64,7 @@ def test_broker_with_an_empty_disk_regains_its_vote(cluster: Replicated) -> None
     assert voters(cluster) == tuple(sorted(directories(cluster, 1, 2, 3)))
     cluster.kill(3)
     cluster.advance(3_000)
-    assert cluster.produce(b"c") == [2], "two of three are there"
+    assert cluster.produce(b"c") == [2], "two of three replicas are up"
 
 
 def test_cancelled_plan_rolls_back(cluster: Replicated) -> None:

@@ -46,7 +46,7 @@ def test_peer_that_lacks_one_batch_is_still_asked_for_the_next(brokers: Brokers,
     damage(brokers, 5 - one, SECOND_AT)
     assert not brokers.serves(1)
     brokers.settle()
-    assert brokers.serves(1), "without another try"
+    assert brokers.serves(1), "repaired without a retry"
 
 
 def test_misdirected_block_is_not_used_for_repair(brokers: Brokers) -> None:
@@ -82,7 +82,7 @@ def test_batch_is_not_declared_lost_while_a_peer_is_unresponsive(brokers: Broker
     damage(brokers, 1, DAMAGED_AT)
     damage(brokers, 2, DAMAGED_AT)
     for _ in range(10):
-        assert not brokers.serves(1), "nothing is called lost"
+        assert not brokers.serves(1), "nothing is declared lost"
         brokers.advance(PATIENCE_MS)
     group.on_batches = whole
     brokers.until(partial(brokers.serves, 1))

@@ -51,7 +51,7 @@ def test_jump_is_accepted_after_a_day(
     assert clock.now_ms() == NOW_MS
     pass_time(bench, BELIEVED_MS - 1)
     assert clock.now_ms() == NOW_MS + BELIEVED_MS - 1
-    assert caplog.text.count("the clock of this machine stepped") == 1
+    assert caplog.text.count("the system clock jumped") == 1
     pass_time(bench, 1)
     assert clock.now_ms() == bench.wall_ms
     pass_time(bench, 1)
@@ -155,4 +155,4 @@ def test_lost_saved_time_is_harmless(bench: Bench, caplog: pytest.LogCaptureFixt
     bench.settle()
     bench.disk.damage(STATE_NAME, 0, bytes(10_000))
     assert clock_of(bench).now_ms() == NOW_MS
-    assert "is believed as it is" in caplog.text
+    assert "trusting the system clock" in caplog.text

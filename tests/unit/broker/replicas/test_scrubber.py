@@ -160,7 +160,7 @@ def test_partition_that_cannot_be_scrubbed_now_is_skipped(
         bench.advance(HOUR_MS // 2)
     metrics = bench.core.metrics
     assert (run.call_count, metrics.scrub_rounds, metrics.scrub_damage) == (4, 1, 0)
-    assert "a-0 cannot be checked now" in caplog.text
+    assert "a-0 cannot be scrubbed now" in caplog.text
 
 
 def test_disk_failure_while_saving_the_position_stops_the_broker() -> None:

@@ -29,7 +29,7 @@ def test_clients_are_redirected_before_the_broker_exits() -> None:
     told = refusal_of(bench.send_produce(batch(b"on")))
     assert isinstance(told, NotLeader)
     assert told.broker_id == cluster.leader
-    assert not stopped, "whoever asks next is not told"
+    assert not stopped, "the broker must stay up to redirect clients"
     assert cluster.produce(b"on") == [1]
     cluster.advance(HAND_OVER_REST_MS)
     assert stopped

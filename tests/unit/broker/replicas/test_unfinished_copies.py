@@ -38,7 +38,7 @@ def test_broker_starts_with_a_partial_log_in_which_it_was_the_sole_voter() -> No
     brokers.advance(3_000)
     group = brokers.part_of(1).group
     assert group.configuration.voters == (group.me,)
-    assert brokers.bench(1).core.cluster._hosting._idle is None, "its start still waits"
+    assert brokers.bench(1).core.cluster._hosting._idle is None, "startup must have finished"
 
 
 def test_copy_of_records_older_than_a_recovery_survives_leader_changes_and_restarts() -> None:
@@ -106,7 +106,7 @@ def test_replica_can_move_away_and_back_while_a_worker_discards_it(
     brokers.until(lambda: bool(held))
     apply(brokers, plan(brokers, "replace", 2, 4))
     brokers.advance(5_000)
-    assert slow.disk.directory().exists("t-0"), "files are not taken from under a worker"
+    assert slow.disk.directory().exists("t-0"), "a worker still uses the files"
     if not is_back_first:
         held.pop()()
     plan_id = plan(brokers, "replace", 4, 2)
@@ -132,7 +132,7 @@ def test_damaged_copy_of_a_sole_replica_gives_a_working_hint() -> None:
     brokers.flip(2, FIRST, 100)
     brokers.start(2)
     brokers.advance(3_000)
-    assert "cancel the plan and make it anew" in hint_of(brokers, 2)
+    assert "cancel the plan and create a new one" in hint_of(brokers, 2)
     cancel(brokers, plan_id)
     brokers.advance(9_000)
     apply(brokers, plan(brokers, "replace", 1, 2))

@@ -36,7 +36,7 @@ def test_recoveries_without_truncation_share_one_line(caplog: pytest.LogCaptureF
     news.started()
     news.started()
     (line,) = lines(caplog, logging.INFO)
-    assert line.startswith("partitions that were not closed in order: 50;")
+    assert line.startswith("partitions recovered after an unclean shutdown: 50;")
     assert lines(caplog, logging.WARNING) == []
 
 
@@ -46,7 +46,7 @@ def test_truncation_is_logged_as_a_readable_warning(caplog: pytest.LogCaptureFix
     news.started()
     assert lines(caplog, logging.INFO) == []
     (line,) = lines(caplog, logging.WARNING)
-    assert line.startswith("partition t-3: cut 7 bytes and 0 own entries")
+    assert line.startswith("partition t-3: truncated 7 bytes and 0 control entries")
     assert line.endswith("too short; the log ends at offset 4")
 
 
@@ -67,7 +67,7 @@ def test_log_start_changes_are_rate_limited(caplog: pytest.LogCaptureFixture) ->
     now_ms = 60_000
     news.log_start_moved(TopicPartition("t", 7), Offset(10), cause="a request")
     assert lines(caplog, logging.WARNING) == [
-        "95 more lines about moves of the log start were left out"
+        "suppressed 95 more log lines (log start offset changes)"
     ]
     assert lines(caplog, logging.INFO)[-1].startswith("partition t-7: a request removed")
 
@@ -81,7 +81,7 @@ def test_killed_broker_logs_one_recovery_summary(
     caplog.clear()
     after = bench.crashed()
     assert after.fetch() == [0]
-    assert caplog.text.count("not closed in order: 8;") == 1
+    assert caplog.text.count("unclean shutdown: 8;") == 1
     assert lines(caplog, logging.WARNING) == []
 
 

@@ -82,7 +82,7 @@ def test_deleted_records_are_not_an_error(brokers: Brokers) -> None:
 def test_damage_found_by_a_digest_is_handled_like_any_other(brokers: Brokers) -> None:
     disk = brokers.bench(3).disk
     disk.damage(FIRST, 5_000, b"damage")
-    with pytest.raises(InvalidRequest, match="comes back from others"):  # not retriable
+    with pytest.raises(InvalidRequest, match="being repaired from other"):  # not retriable
         digest(brokers.bench(3))
     brokers.until(lambda: brokers.mended(3) == 1)
     assert digest(brokers.bench(3)) == digest(brokers.bench(1))
@@ -94,7 +94,7 @@ def test_damaged_replica_awaiting_a_leader_fails_immediately(brokers: Brokers) -
     brokers.write(3, LAST, 5_000, b"damage")
     brokers.start(3)
     brokers.settle()
-    with pytest.raises(InvalidRequest, match="is damaged; it is fetched anew once another"):
+    with pytest.raises(InvalidRequest, match="is damaged; it will be re-replicated once"):
         digest(brokers.bench(3), -1)
 
 

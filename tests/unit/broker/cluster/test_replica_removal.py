@@ -56,7 +56,7 @@ def test_files_that_cannot_be_removed_are_logged(
 ) -> None:
     cluster.bench(2).disk.directory().subdirectory("t-0").unlink("raft-state")
     apply(cluster, plan(cluster, "replace", 2, by=4))
-    cluster.until(lambda: "t-0 is held by others now; its files stay" in caplog.text)
+    cluster.until(lambda: "t-0 moved to other brokers, but its files could not" in caplog.text)
     assert "raft-state" in caplog.text
 
 
@@ -66,4 +66,4 @@ def test_moved_partitions_are_logged(cluster: Replicated, caplog: pytest.LogCapt
         apply(cluster, plan_id)
         cluster.until(partial(is_done, cluster, plan_id))
         cluster.advance(1_000)
-    assert caplog.messages.count("topic t: others hold its partitions 0 now") == 1
+    assert caplog.messages.count("topic t: partitions 0 moved to other brokers") == 1

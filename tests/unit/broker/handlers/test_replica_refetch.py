@@ -31,7 +31,7 @@ def copies(brokers: Brokers) -> int:
 
 def test_follower_is_discarded_and_re_replicated(brokers: Brokers) -> None:
     brokers.refetch(3)
-    assert brokers.renewed(3) == 1, "answered once it was given up"
+    assert brokers.renewed(3) == 1, "the response follows the discard"
     brokers.until(lambda: brokers.is_whole(3))
     brokers.until(lambda: brokers.leads(3))
     assert served(brokers.bench(3)) == VALUES
@@ -49,7 +49,7 @@ def test_no_other_replica_is_discarded_during_a_refetch(brokers: Brokers) -> Non
     assert (brokers.renewed(2), brokers.renewed(3)) == (1, 1)
 
 
-@pytest.mark.parametrize("is_new", [False, True], ids=["a log given up", "a new data directory"])
+@pytest.mark.parametrize("is_new", [False, True], ids=["a discarded log", "a new data directory"])
 def test_replica_already_being_re_replicated_is_left_alone(brokers: Brokers, is_new: bool) -> None:
     if is_new:
         brokers.kill(3)
@@ -61,7 +61,7 @@ def test_replica_already_being_re_replicated_is_left_alone(brokers: Brokers, is_
         brokers.refetch(3)
     renewed = brokers.renewed(3)
     reply = asked(brokers, 3)
-    with pytest.raises(InvalidRequest, match="broker 3 fetches partition t-0 anew already"):
+    with pytest.raises(InvalidRequest, match="broker 3 is already re-replicating partition t-0"):
         reply.result(m.Done)
     assert brokers.renewed(3) == renewed
 
@@ -69,12 +69,14 @@ def test_replica_already_being_re_replicated_is_left_alone(brokers: Brokers, is_
 def test_down_or_failed_replica_is_rejected_at_once_with_the_cause(brokers: Brokers) -> None:
     brokers.kill(3)
     brokers.settle()
-    with pytest.raises(InvalidRequest, match="broker 3, which is to fetch partition t-0 anew, is"):
+    with pytest.raises(InvalidRequest, match="broker 3 is down and cannot re-replicate"):
         asked(brokers, 3).result(m.Done)
     brokers.disk(3).directory().subdirectory("t-0").unlink("raft-state")
     brokers.start(3)
     brokers.advance(5_000)
-    with pytest.raises(PartitionDamaged, match="broker 3 cannot fetch partition t-0") as refused:
+    with pytest.raises(
+        PartitionDamaged, match="broker 3 cannot re-replicate partition t-0"
+    ) as refused:
         asked(brokers, 3).result(m.Done)
     assert "move its data directory away" in refused.value.hint
 
@@ -117,7 +119,7 @@ def test_leader_that_lost_its_log_must_catch_up_first(brokers: Brokers) -> None:
 
 
 def test_refetch_of_the_leader_is_rejected(brokers: Brokers) -> None:
-    with pytest.raises(InvalidRequest, match="hand over first"):
+    with pytest.raises(InvalidRequest, match="first move leadership"):
         brokers.refetch(1)
     with pytest.raises(InvalidRequest, match="broker 7 holds no replica"):
         brokers.refetch(7)
@@ -127,7 +129,7 @@ def test_refetch_of_the_leader_is_rejected(brokers: Brokers) -> None:
 def test_refetch_needs_at_least_three_replicas(count: int) -> None:
     cluster = Replicated(count)
     cluster.produce(b"precious")
-    with pytest.raises(InvalidRequest, match=f"without broker {count} no majority would hold"):
+    with pytest.raises(InvalidRequest, match=f"without broker {count}, no majority would have"):
         asked(cluster, count).result(m.Done)
     assert cluster.part_of(count).log.end.offset == 1
 
@@ -138,7 +140,7 @@ def test_outcome_is_unknown_if_the_follower_does_not_respond(brokers: Brokers) -
     brokers.part(1, 3)
     brokers.part(2, 3)
     brokers.until(lambda: reply.done)
-    with pytest.raises(RequestTimedOut, match="has not answered yet"):
+    with pytest.raises(RequestTimedOut, match="has not responded yet"):
         reply.result(m.Done)
 
 
@@ -169,6 +171,6 @@ def test_replica_is_reported_while_it_is_re_replicated(
     brokers.advance(3_000)
     condition, warnings = told_of(brokers, 2)
     assert condition == "being fetched anew"
-    assert "broker 2 fetches 1 partition anew, t-0 for one" in warnings[0]
+    assert "broker 2 is re-replicating 1 partition, for example t-0" in warnings[0]
     brokers.bench(2).hold_flushes = False
     brokers.until(lambda: told_of(brokers, 2) == ("following", []), 3_000)

@@ -79,7 +79,7 @@ def test_change_whose_last_step_hits_a_full_disk_is_not_reported_as_rejected(
 ) -> None:
     bench = Bench()
     bench.create()
-    with refusing(bench, step, FULL), pytest.raises(RequestTimedOut, match=r"no room.*was begun"):
+    with refusing(bench, step, FULL), pytest.raises(RequestTimedOut, match=r"no room.*has started"):
         bench.ask(*change, m.Done)
 
 

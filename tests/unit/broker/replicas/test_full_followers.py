@@ -179,7 +179,7 @@ def test_without_a_majority_with_space_records_are_rejected_but_deletes_commit(
     with pytest.raises(DiskFull, match=f"t-0 .* no disk space on {named}"):
         cluster.bench(1).produce(batch(b"b"), acks=1)
     assert cluster.part_of(1).log.end.offset == 1
-    assert troubles(cluster) == [f"t-0 refuses records: no disk space on {named}"]
+    assert troubles(cluster) == [f"t-0 rejects records: no disk space on {named}"]
     delete(cluster, 1)
     set_reserve(cluster, full[-1], 0)
     cluster.advance(1_000 * (CALM_MEASUREMENTS + 1))
@@ -208,12 +208,12 @@ def test_new_leader_reports_that_it_waits_for_a_full_follower() -> None:
     cluster.kill(1)
     cluster.until(lambda: cluster.leaders() == [2])
     cluster.advance(1_000)
-    told = "taken over.* no disk space on broker 3; free some there, or bring back"
+    told = "not confirmed yet.* no disk space on broker 3; free some there, or restart"
     with pytest.raises(OffsetNotAvailable, match=told):
         cluster.part_of(2).readable_from(Offset(0))
     with pytest.raises(OffsetNotAvailable, match=told):
         cluster.bench(2).offset_at(m.EARLIEST)
-    assert troubles(cluster) == ["t-0 refuses records: no disk space on broker 3"]
+    assert troubles(cluster) == ["t-0 rejects records: no disk space on broker 3"]
     set_reserve(cluster, 3, 0)
     cluster.until(lambda: cluster.part_of(2).is_ready, 2_000)
 
@@ -269,7 +269,7 @@ def test_delete_blocked_by_a_full_follower_names_it(is_asked_before: bool) -> No
         assert not reply.done, "a slow disk is not a full one"
         cluster.kill(2)
     cluster.advance(2_000)
-    told = "no disk space on broker 3; free some there, or bring back.* delete a topic"
+    told = "no disk space on broker 3; free some there, or restart.* delete a topic"
     with pytest.raises(RequestTimedOut, match=told):
         reply.result(m.DeleteRecordsResponse)
     set_reserve(cluster, 3, 0)
@@ -306,4 +306,4 @@ def test_lowering_retention_succeeds_but_frees_nothing_and_status_says_so() -> N
     )
     (warning,) = (text for text in status.warnings if "no space" in text)
     assert "remove other programs" in warning
-    assert warning.endswith("a replica there that is behind"), "nothing is cut off on the way"
+    assert warning.endswith("a lagging replica on it"), "gossip does not truncate the hint"
