@@ -21,7 +21,7 @@ from tests.features.consumer_group import (
     member,
     read,
 )
-from tests.features.test_group_whims import take
+from tests.features.test_group_pause_seek_commit import take
 from tests.fixtures.clients import fill
 from tests.fixtures.waiting import until
 

@@ -95,10 +95,10 @@ asyncio.run(main())
 
 CHILDREN = """
 import multiprocessing
-from tests.complaints.test_c34_fork import have_last_word, work
+from tests.complaints.test_fork import have_last_word, work
 
 # The last of them loads the client in the midst of its work, the others before.
-late = "from tests.complaints.test_c34_fork import work; work(*arguments)"
+late = "from tests.complaints.test_fork import work; work(*arguments)"
 for method, target, arguments in (
     ("fork", work, (address, topic)),
     ("forkserver", work, (address, topic)),

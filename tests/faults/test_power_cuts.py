@@ -1,6 +1,6 @@
 """D4 and D6: all brokers lose power at once; the last batch was being written meanwhile.
 
-Power cuts in an order that broke others are in `test_schedules_that_broke_others`.
+Power cuts in an order that broke others are in `test_known_fault_schedules`.
 """
 
 import random

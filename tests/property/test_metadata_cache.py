@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from ringlog.broker.runtime.memo import Kept
 from ringlog.client.protocol import messages as m
-from tests.property.test_topics_over_brokers import ACTIONS, NAMES, World
+from tests.property.test_topic_lifecycle import ACTIONS, NAMES, World
 from tests.unit.broker.core_bench import Bench
 
 STEPS = 8

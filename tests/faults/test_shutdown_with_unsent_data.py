@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.config.endpoint import parse_endpoint
-from tests.faults.test_w1_slow_and_vanished_clients import ask, fill
+from tests.faults.test_slow_and_vanished_clients import ask, fill
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.raw_sockets import dealer
