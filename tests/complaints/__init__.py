@@ -1,1 +1,1 @@
-"""What users of other systems suffer from, shown not to happen here: docs/testing.md."""
+"""Tests that problems often reported for other brokers do not occur in ringlog."""

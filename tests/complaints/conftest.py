@@ -1,4 +1,4 @@
-"""One broker process for all rows, behind a proxy that may cut: the address it advertises."""
+"""One broker process shared by these tests. It advertises the address of a faulty proxy."""
 
 from collections.abc import Iterator
 
@@ -11,14 +11,14 @@ from tests.fixtures.cutting_proxy import CuttingProxy
 
 @pytest.fixture(scope="session")
 def way() -> Iterator[CuttingProxy]:
-    """The proxy to the broker, all session long. Tests take `proxy`."""
+    """Yield the session-wide proxy to the broker. Tests should use `proxy` instead."""
     with CuttingProxy(f"{HOST}:{free_port()}") as made:
         yield made
 
 
 @pytest.fixture(scope="session")
 def address(way: CuttingProxy, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of a broker that no test ends, past the proxy."""
+    """Yield the direct address of the shared broker, which tests must not stop."""
     made = BrokerProcess(
         tmp_path_factory.mktemp("complaints"), ["--advertise", way.address], address=way.target
     )
@@ -32,7 +32,7 @@ def address(way: CuttingProxy, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 @pytest.fixture
 def proxy(address: str, way: CuttingProxy) -> Iterator[CuttingProxy]:
-    """The only way to the broker for who comes by it; a test may hold it up or cut it."""
+    """Yield the broker's advertised proxy, which a test may pause or cut. Reset it afterwards."""
     assert way.target == address
     yield way
     way.restore()

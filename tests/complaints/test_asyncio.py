@@ -1,6 +1,6 @@
-"""Rows 39 and 40: a cancellation is its caller's alone, and nothing holds up the loop.
+"""The asyncio clients: cancellation affects only the caller, and calls need no threads.
 
-Nor does the end of a loop lose what was sent in it.
+Records that are still buffered when the event loop ends are delivered.
 """
 
 import asyncio
@@ -32,9 +32,9 @@ asyncio.run(main())
 
 
 @looped
-async def test_c39_who_is_cancelled_harms_nobody(address: str) -> None:
-    """Awaits are cut short wherever they stand: what was taken comes once, no task fails unseen."""
-    topic = make_topic(address, "c39")
+async def test_cancelled_calls_lose_and_duplicate_nothing(address: str) -> None:
+    """Cancel calls at varying points. Each accepted record must be consumed exactly once."""
+    topic = make_topic(address, "cancelled")
     taken: list[bytes] = []
     seen: list[Record] = []
     async with (
@@ -69,9 +69,8 @@ async def test_c39_who_is_cancelled_harms_nobody(address: str) -> None:
 
 
 @looped
-async def test_c40_no_thread_is_made_for_a_call(address: str) -> None:
-    """A thousand calls at once wait in the loop itself."""
-    topic = make_topic(address, "c40")
+async def test_concurrent_calls_start_no_threads(address: str) -> None:
+    topic = make_topic(address, "concurrent")
     async with (
         AsyncBatchProducer(address) as producer,
         AsyncConsumer(topic, bootstrap_servers=address, auto_offset_reset="earliest") as consumer,
@@ -87,9 +86,9 @@ async def test_c40_no_thread_is_made_for_a_call(address: str) -> None:
         assert sorted(found) == list(range(1_001))
 
 
-def test_c39_nor_does_who_closes_nothing(address: str) -> None:
-    """`asyncio.run` delivers what was sent, and members leave."""
-    topic = make_topic(address, "c39-left-open")
+def test_unclosed_clients_are_shut_down_when_the_loop_ends(address: str) -> None:
+    """Before `asyncio.run` returns, the producer flushes and the consumer leaves its group."""
+    topic = make_topic(address, "exit-left-open")
     ended = run_program(LEFT_OPEN, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
     with Admin(address) as admin:

@@ -1,4 +1,4 @@
-"""Row 16: a record that no deserializer takes holds up nobody, and is never lost in silence."""
+"""A record that cannot be deserialized can be bypassed, and is never lost silently."""
 
 import json
 
@@ -21,10 +21,10 @@ def with_a_bad_one(broker: str, name: str) -> str:
     return topic
 
 
-def test_c16_fail_names_the_place_and_stands_still_until_a_seek(
+def test_default_policy_reports_the_offset_and_blocks_until_a_seek(
     address: str, clients: Clients
 ) -> None:
-    topic = with_a_bad_one(address, f"c16-fail-{clients.kind}")
+    topic = with_a_bad_one(address, f"payload-fail-{clients.kind}")
     settings = {"auto_offset_reset": "earliest", "value_deserializer": json.loads}
     with clients.consumer(address, topic, **settings) as consumer:
         assert [one.value for one in read(consumer, 1)] == [{"n": 0}]
@@ -37,11 +37,11 @@ def test_c16_fail_names_the_place_and_stands_still_until_a_seek(
         assert [one.value for one in read(consumer, 1)] == [{"n": 2}]
 
 
-def test_c16_in_a_group_its_error_brings_it_along_for_a_verdict(
+def test_in_a_group_the_error_carries_the_record_so_it_can_be_rejected(
     address: str, clients: Clients
 ) -> None:
-    """It does not come again, neither here nor to the next member."""
-    topic = with_a_bad_one(address, f"c16-verdict-{clients.kind}")
+    """The rejected record is committed, so no member receives it again."""
+    topic = with_a_bad_one(address, f"payload-verdict-{clients.kind}")
     settings = {"group_id": topic, "value_deserializer": json.loads}
     with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
         consumer.ack(read(consumer, 1)[0])
@@ -51,16 +51,16 @@ def test_c16_in_a_group_its_error_brings_it_along_for_a_verdict(
         assert consumer.reject(caught.value.record, "no json")
         (record,) = read(consumer, 1)
         assert (record.value, consumer.ack(record)) == ({"n": 2}, True)
-        until(lambda: consumer.committed(topic, 0) == 3, "nothing is left over")
+        until(lambda: consumer.committed(topic, 0) == 3, "all records are committed")
         (letter,) = admin.list_dead_letters(topic, topic)
         assert (letter.offset, letter.record.value, letter.reason) == (1, BAD, "no json")
 
 
 @pytest.mark.parametrize("policy", ["skip", "dead-letter"])
-def test_c16_a_group_passes_it_over_or_parks_it(
+def test_group_can_skip_or_dead_letter_a_bad_record(
     address: str, clients: Clients, policy: str
 ) -> None:
-    topic = with_a_bad_one(address, f"c16-{policy}-{clients.kind}")
+    topic = with_a_bad_one(address, f"payload-{policy}-{clients.kind}")
     settings = {
         "group_id": topic,
         "value_deserializer": json.loads,
@@ -71,7 +71,7 @@ def test_c16_a_group_passes_it_over_or_parks_it(
         assert [one.value for one in records] == [{"n": 0}, {"n": 2}]
         for record in records:
             consumer.ack(record)
-        until(lambda: consumer.committed(topic, 0) == 3, "nothing is left over")
+        until(lambda: consumer.committed(topic, 0) == 3, "all records are committed")
         letters = admin.list_dead_letters(topic, topic)
         if policy == "skip":
             assert letters == []

@@ -1,4 +1,4 @@
-"""Rows 42, 45, 48: each address with its own reason, and no word about what does no harm."""
+"""Connection errors give a reason for each address, and harmless disconnects log no warning."""
 
 import logging
 import socket
@@ -17,7 +17,7 @@ from tests.fixtures.waiting import PATIENCE_S, until
 
 @pytest.fixture
 def web_server() -> Iterator[str]:
-    """Something that speaks HTTP."""
+    """Yield the address of a server that responds to everything with HTTP 400."""
     with socket.create_server((HOST, 0)) as listener:
 
         def serve() -> None:
@@ -37,7 +37,9 @@ def web_server() -> Iterator[str]:
         thread.join(PATIENCE_S)
 
 
-def test_c42_no_broker_says_why_for_each_address(web_server: str, clients: Clients) -> None:
+def test_no_broker_reachable_gives_a_reason_for_each_address(
+    web_server: str, clients: Clients
+) -> None:
     with socket.create_server((HOST, 0)) as silent:
         nobody, mute = f"{HOST}:{free_port()}", f"{HOST}:{silent.getsockname()[1]}"
         addresses = ["no..such:5555", nobody, web_server, mute]
@@ -47,26 +49,26 @@ def test_c42_no_broker_says_why_for_each_address(web_server: str, clients: Clien
         def told() -> NoBrokerReachable | None:
             with pytest.raises(NoBrokerReachable) as caught:
                 producer.send("t", b"x")
-            # On a busy machine not all of them were tried the first time.
+            # On a busy machine, the first call may not get a result for every address.
             return None if NO_ANSWER in dict(caught.value.reasons).values() else caught.value
 
-        error = until(told, "each has its reason")
+        error = until(told, "each address has a reason")
         producer.close(0)
     assert error is not None
     reasons = dict(error.reasons)
     assert "does not resolve" in reasons["no..such:5555"]
     assert reasons[nobody] == "connection refused"
     assert "accepts connections, but is no ringlog broker" in reasons[web_server]
-    # What ZeroMQ's greeting or ours says, whichever gives up first.
+    # The rest depends on which handshake times out first, ZeroMQ's or ringlog's.
     assert reasons[mute].startswith("accepts connections, but")
     assert all(address in error.cause for address in addresses)
 
 
-def test_c45_an_advertised_address_out_of_reach_is_named_with_who_advertises_it(
+def test_unreachable_advertised_address_is_reported_with_its_broker_id(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    """As from outside a container. While the address one was given works, it does no harm."""
-    topic = make_topic(address, f"c45-{clients.kind}")
+    """This is typical from outside a container, and harmless while the bootstrap address works."""
+    topic = make_topic(address, f"advertised-{clients.kind}")
     with CuttingProxy(address) as given:
         proxy.refuse()
         producer = clients.producer(given.address, delivery_timeout_ms=2_000)
@@ -75,22 +77,22 @@ def test_c45_an_advertised_address_out_of_reach_is_named_with_who_advertises_it(
         given.cut()
         lost = producer.send(topic, b"by none")
         words = f"{proxy.address}: connection refused (broker 0 advertises this address)"
-        until(lambda: producer.health().state == "waiting", "it says that it is in trouble")
+        until(lambda: producer.health().state == "waiting", "health shows the outage")
         with pytest.raises(DeadlineExceeded) as caught:
             lost.result(PATIENCE_S)
         assert words in caught.value.cause
         producer.close(0)
 
 
-def test_c48_connections_that_end_in_idle_times_are_no_news(
+def test_idle_disconnects_log_no_warnings(
     address: str,
     proxy: CuttingProxy,
     clients: Clients,
     caplog: pytest.LogCaptureFixture,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """Neither in the log nor beside it; what follows gets through."""
-    topic = make_topic(address, f"c48-{clients.kind}", records=1)
+    """Nothing is printed to stdout or stderr either, and later records are delivered."""
+    topic = make_topic(address, f"idle-{clients.kind}", records=1)
     caplog.set_level(logging.INFO)
     with (
         clients.producer(proxy.address) as producer,
@@ -103,6 +105,6 @@ def test_c48_connections_that_end_in_idle_times_are_no_news(
             proxy.cut()
     lines = [one for one in caplog.records if one.name.startswith("ringlog")]
     assert [one for one in lines if one.levelno > logging.INFO] == []
-    # Who waits for an answer when it is cut has a line for who wants to read them.
+    # A client that was waiting for a response may log one INFO line per disconnect.
     assert len(lines) <= 5 * 2
     assert capfd.readouterr() == ("", "")

@@ -1,4 +1,4 @@
-"""Rows 27 and 28: acked, failed or unknown; what was tried again is stored once, in order."""
+"""A delivery is acked, failed or unknown. Retried records are stored once and in order."""
 
 import pytest
 
@@ -9,11 +9,11 @@ from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy, contains
 from tests.fixtures.waiting import PATIENCE_S
 
 
-def test_c27_what_may_be_stored_is_never_called_failed(
+def test_possibly_stored_record_is_reported_as_unknown_not_failed(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    """Its answer is lost, and it is there all the same; what never left is not."""
-    topic = make_topic(address, f"c27-{clients.kind}")
+    """A record whose response was lost is in the log. A record that was never sent is not."""
+    topic = make_topic(address, f"unknown-{clients.kind}")
     producer = clients.producer(proxy.address, delivery_timeout_ms=1_000)
     get_through(producer, topic)
     proxy.pause(TO_CLIENT)
@@ -22,7 +22,7 @@ def test_c27_what_may_be_stored_is_never_called_failed(
         lost.result(PATIENCE_S)
     proxy.refuse()
     proxy.cut()
-    # By its end the cut is noticed, whichever came first.
+    # By the time this record expires, the producer has noticed the disconnect.
     with pytest.raises(DeadlineExceeded):
         producer.send(topic, b"on the way").result(PATIENCE_S)
     never = producer.send(topic, b"never")
@@ -38,10 +38,10 @@ def test_c27_what_may_be_stored_is_never_called_failed(
         assert consumer.poll(0.1) == []
 
 
-def test_c28_lost_answers_and_cuts_double_nothing_and_keep_the_order(
+def test_retries_after_lost_responses_keep_order_without_duplicates(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    topic = make_topic(address, f"c28-{clients.kind}")
+    topic = make_topic(address, f"retried-{clients.kind}")
     sent = []
     with clients.producer(proxy.address, batch_size=10) as producer:
         for round_ in range(4):

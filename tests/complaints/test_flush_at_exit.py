@@ -1,4 +1,4 @@
-"""Row 39: what was sent is delivered when the program ends, whatever its producer was doing."""
+"""Sent records are delivered at program exit, whatever state the producer is in."""
 
 import pytest
 
@@ -60,8 +60,8 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_c39_the_end_of_a_program_costs_no_record(address: str, end: str) -> None:
-    place = TopicPartition(make_topic(address, f"c39-{end}"), 0)
+def test_program_exit_loses_no_record(address: str, end: str) -> None:
+    place = TopicPartition(make_topic(address, f"exit-{end}"), 0)
     done = run_program(BEGIN + ENDS[end], address, place.topic)
     assert (done.returncode, done.stderr) == (0, "")
     with Consumer(bootstrap_servers=address) as consumer:

@@ -1,6 +1,7 @@
-"""Row 34: after a fork the child is told at once, makes clients of its own, and the parent goes on.
+"""After a fork, inherited clients raise in the child and keep working in the parent.
 
-The programs fork while the parent's clients are busy, as servers with several workers do.
+The child can create its own clients. The programs fork while the parent's clients are busy, as
+pre-forking servers do.
 """
 
 import atexit
@@ -17,8 +18,8 @@ import os, signal, sys, threading, warnings
 from ringlog.client import AsyncBatchProducer, BatchProducer, Consumer
 from ringlog.client.errors import ClientForked
 
-warnings.filterwarnings("ignore", message=".*multi-threaded")  # What Python says of any fork.
-# Whatever hangs ends, in a child too, which inherits no alarm.
+warnings.filterwarnings("ignore", message=".*multi-threaded")  # Python warns on any fork.
+# Kill the process if it hangs. A child inherits no alarm, so it sets its own.
 signal.alarm(50)
 os.register_at_fork(after_in_child=lambda: signal.alarm(50))
 address, topic = sys.argv[1:]
@@ -46,7 +47,7 @@ def send():
     while not ends.is_set():
         producer.send(topic, b"parent").result(30)
 
-producer.send(topic, b"first").result(30)  # One that was never used is nobody's yet.
+producer.send(topic, b"first").result(30)  # Only a used client is tied to its process.
 sender = threading.Thread(target=send, daemon=True)
 sender.start()
 for _ in range(3):
@@ -59,7 +60,7 @@ for _ in range(3):
         producer.close()
         producer.close()
         consumer.close()
-        # What ends here drains `unused`, and leaves alone what is the parent's.
+        # This exit flushes `unused`, but not the parent's clients.
         sys.exit(0)
     end_well(child)
 ends.set()
@@ -97,7 +98,7 @@ CHILDREN = """
 import multiprocessing
 from tests.complaints.test_fork import have_last_word, work
 
-# The last of them loads the client in the midst of its work, the others before.
+# The last child imports the client inside its target function, the others before it.
 late = "from tests.complaints.test_fork import work; work(*arguments)"
 for method, target, arguments in (
     ("fork", work, (address, topic)),
@@ -131,7 +132,7 @@ kept: list[object] = []
 
 
 def work(address: str, topic: str) -> None:
-    """What a child of `multiprocessing` does: it closes nothing, and a thread outlasts it."""
+    """Run in a child process: leave the clients open, and send again after the main thread ends."""
     producer = BatchProducer(address, linger_ms=60_000)
     kept.extend((producer, Consumer(topic, bootstrap_servers=address, group_id=topic)))
     producer.send(topic, b"at work")
@@ -144,28 +145,28 @@ def work(address: str, topic: str) -> None:
 
 
 def have_last_word(address: str, topic: str) -> None:
-    """The same, where functions of `atexit` run: they may still send."""
+    """Run in a spawned child process: send a record from an `atexit` function."""
     producer = BatchProducer(address)
     atexit.register(producer.send, topic, b"last word")
 
 
-def test_c34_threads_of_the_parent_are_no_trap_for_its_children(address: str) -> None:
-    topic = make_topic(address, "c34")
+def test_fork_while_the_parent_sends_from_threads(address: str) -> None:
+    topic = make_topic(address, "fork")
     ended = run_program(BEGIN + THREADS, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_c34_nor_is_its_event_loop(address: str) -> None:
-    topic = make_topic(address, "c34-loop")
+def test_fork_inside_a_running_event_loop(address: str) -> None:
+    topic = make_topic(address, "fork-loop")
     ended = run_program(BEGIN + LOOP, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
     with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 3
 
 
-def test_c34_children_of_multiprocessing_end_as_other_programs_do(address: str) -> None:
-    """What they sent is delivered, and members leave, though nobody closed anything."""
-    topic = make_topic(address, "c34-children")
+def test_multiprocessing_children_shut_down_their_clients_at_exit(address: str) -> None:
+    """Records are delivered and members leave the group, although no client is closed."""
+    topic = make_topic(address, "fork-children")
     ended = run_program(BEGIN + CHILDREN, address, topic)
     assert (ended.returncode, ended.stderr) == (0, "")
     with Admin(address) as admin:
@@ -173,8 +174,8 @@ def test_c34_children_of_multiprocessing_end_as_other_programs_do(address: str) 
         assert admin.describe_group(topic).members == ()
 
 
-def test_c34_the_child_of_a_handler_does_not_try_to_close_as_a_handler(address: str) -> None:
-    ended = run_program(BEGIN + HANDLER, address, make_topic(address, "c34-handler"))
+def test_child_forked_from_a_handler_exits_cleanly(address: str) -> None:
+    ended = run_program(BEGIN + HANDLER, address, make_topic(address, "fork-handler"))
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
@@ -220,9 +221,9 @@ else:
 
 
 @pytest.mark.parametrize("how", ["thread", "executor", "of-executor"])
-def test_c34_children_deliver_whichever_thread_has_forked_them(address: str, how: str) -> None:
-    """A `Pool` forks all but its first workers from a daemon."""
-    topic = make_topic(address, f"c34-{how}")
+def test_child_flushes_at_exit_whichever_thread_forked_it(address: str, how: str) -> None:
+    """`multiprocessing.Pool` forks its replacement workers from a daemon thread."""
+    topic = make_topic(address, f"fork-{how}")
     assert run_program(FORKED_BY_THREADS, address, topic, how).returncode == 0
     with Admin(address) as admin:
         assert admin.describe_topic(topic).partitions[0].high_watermark == 20_000

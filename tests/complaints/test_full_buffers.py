@@ -1,4 +1,4 @@
-"""Rows 24 and 30: room is bounded by bytes and waited for; what is too large is told at once."""
+"""Producer limits: a buffer bounded in bytes, the maximum record size, and call timeouts."""
 
 import pytest
 
@@ -16,11 +16,11 @@ def send_4_mib(producer: BatchProducer, topic: str) -> None:
         producer.send(topic, b"x" * 64 * KIB)
 
 
-def test_c24_a_full_buffer_waits_for_room_and_then_says_so(
+def test_send_waits_for_buffer_space_and_then_raises_buffer_full(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    """4 MiB through a buffer of 1: no error; while the broker hangs: one, after `max_block_ms`."""
-    topic = make_topic(address, f"c24-{clients.kind}")
+    """4 MiB pass through a 1 MiB buffer, unless the broker hangs for `max_block_ms`."""
+    topic = make_topic(address, f"buffer-{clients.kind}")
     settings = {"buffer_memory": KIB * KIB, "batch_bytes": 256 * KIB, "max_block_ms": 60_000}
     with clients.producer(proxy.address, **settings) as producer:
         send_4_mib(producer, topic)
@@ -36,10 +36,8 @@ def test_c24_a_full_buffer_waits_for_room_and_then_says_so(
     proxy.restore()
 
 
-def test_c24_without_acks_the_buffer_is_as_bounded(
-    address: str, proxy: CuttingProxy, clients: Clients
-) -> None:
-    topic = make_topic(address, f"c24-acks-0-{clients.kind}")
+def test_buffer_is_bounded_with_acks_0(address: str, proxy: CuttingProxy, clients: Clients) -> None:
+    topic = make_topic(address, f"buffer-acks-0-{clients.kind}")
     settings = {"acks": 0, "buffer_memory": KIB * KIB, "batch_bytes": 256 * KIB}
     with clients.producer(proxy.address, **settings) as producer:
         send_4_mib(producer, topic)
@@ -52,26 +50,26 @@ def test_c24_without_acks_the_buffer_is_as_bounded(
     producer.close(PATIENCE_S)
 
 
-def test_c30_a_record_that_is_too_large_names_size_limit_and_setting(
+def test_record_too_large_error_names_the_size_limit_and_setting(
     address: str, clients: Clients
 ) -> None:
-    topic = make_topic(address, f"c30-{clients.kind}")
+    topic = make_topic(address, f"large-{clients.kind}")
     with clients.producer(address) as producer, Admin(address) as admin:
         producer.send(topic, b"met the broker").result(PATIENCE_S)
         with pytest.raises(RecordTooLarge, match=r"takes 20971\d\d\d bytes uncompressed") as caught:
             producer.send(topic, b"x" * 20 * KIB * KIB)
         assert "take at most 105" in caught.value.cause
         assert "max.message.bytes" in caught.value.hint
-        # A topic of a smaller limit: what was batched together is divided until it fits.
+        # With a lower topic limit, batches are split until they fit.
         admin.alter_topic(topic, {"max.message.bytes": "4096"})
         sent = [producer.send(topic, b"%04d" % number * 100) for number in range(100)]
         assert [one.result(PATIENCE_S).offset for one in sent] == list(range(1, 101))
 
 
-def test_c26_no_call_outlasts_its_deadline_while_the_broker_is_silent(
+def test_calls_honour_their_timeouts_while_the_broker_is_silent(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    topic = make_topic(address, f"c26-{clients.kind}", records=1)
+    topic = make_topic(address, f"timeouts-{clients.kind}", records=1)
     producer = clients.producer(proxy.address)
     consumer = clients.consumer(proxy.address, topic, group_id=topic)
     producer.send(topic, b"one").result(PATIENCE_S)

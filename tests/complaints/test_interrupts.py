@@ -1,4 +1,4 @@
-"""Row 37: Ctrl-C ends every wait at once, and the program soon, with what it has sent delivered."""
+"""Ctrl-C interrupts every blocking call promptly, and sent records are delivered at exit."""
 
 import gc
 import json
@@ -56,11 +56,11 @@ os.kill(os.getpid(), signal.SIGINT)
 """
 
 
-def test_c37_every_wait_ends_at_once_and_nothing_hangs_afterwards(
+def test_ctrl_c_interrupts_every_blocking_call_and_the_program_exits(
     address: str, proxy: CuttingProxy
 ) -> None:
-    """Waits of a minute, while no answer comes. At the end the program is killed by the signal."""
-    topic = make_topic(address, "c37", records=1)
+    """Interrupt calls that would block for a minute. A final SIGINT ends the program."""
+    topic = make_topic(address, "interrupt", records=1)
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM, proxy.address, topic],
         cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -75,7 +75,7 @@ def test_c37_every_wait_ends_at_once_and_nothing_hangs_afterwards(
         proxy.restore()
         _, errors = program.communicate("\n", timeout=PATIENCE_S)
     assert list(waits) == ["poll", "iterate", "result", "flush", "lag", "full buffer"]
-    # The best of them: a busy machine may stop a process at any time.
+    # Only the fastest has a strict limit, because a busy machine can stall any of them.
     assert min(waits.values()) < 0.1
     assert max(waits.values()) < 15
     assert program.returncode == -signal.SIGINT
@@ -87,8 +87,10 @@ def test_c37_every_wait_ends_at_once_and_nothing_hangs_afterwards(
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", ["producer", "reader", "member"])
-def test_c37_a_close_that_was_interrupted_ends_with_its_client(address: str, kind: str) -> None:
-    topic = make_topic(address, f"c37-close-{kind}")
+def test_io_thread_ends_when_a_client_is_collected_after_an_interrupted_close(
+    address: str, kind: str
+) -> None:
+    topic = make_topic(address, f"interrupt-close-{kind}")
     client: BatchProducer | Consumer
     if kind == "producer":
         client = BatchProducer(address)
@@ -100,4 +102,4 @@ def test_c37_a_close_that_was_interrupted_ends_with_its_client(address: str, kin
         client.close()
     del client
     gc.collect()
-    until(lambda: not io.has_thread, "its thread has ended")
+    until(lambda: not io.has_thread, "the I/O thread has ended")

@@ -1,4 +1,4 @@
-"""Row 33: a key has one partition, whichever client, process or machine sends it."""
+"""A key maps to the same partition in every client and process."""
 
 import zlib
 
@@ -8,9 +8,9 @@ from tests.fixtures.processes import ringlog
 PARTITIONS = 6
 
 
-def test_c33_equal_keys_meet_in_the_published_partition(address: str, clients: Clients) -> None:
-    """CRC-32 of the key, modulo their number; also in another process, where hash() differs."""
-    topic = make_topic(address, f"c33-{clients.kind}", partitions=PARTITIONS)
+def test_equal_keys_go_to_the_documented_partition(address: str, clients: Clients) -> None:
+    """The partition is the key's CRC-32 modulo the count, unaffected by hash randomization."""
+    topic = make_topic(address, f"keys-{clients.kind}", partitions=PARTITIONS)
     keys = [b"key-%d" % number for number in range(20)]
     with clients.producer(address) as producer:
         for key in keys:

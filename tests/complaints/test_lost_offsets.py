@@ -1,4 +1,4 @@
-"""Row 14: records that retention took are an event with their range, and never a silent jump."""
+"""Records deleted before they were consumed are reported with their range, not skipped silently."""
 
 import pytest
 
@@ -10,9 +10,10 @@ from tests.fixtures.clients import Clients, fill, make_topic, read
 from tests.fixtures.waiting import until
 
 
-def test_c14_a_reader_is_told_what_it_missed_and_reads_on(address: str, clients: Clients) -> None:
-    """Whatever the reset: it goes on where the log begins, or at its end; nothing comes twice."""
-    topic = make_topic(address, f"c14-{clients.kind}", records=10)
+def test_on_lost_reports_the_deleted_range_and_reading_continues(
+    address: str, clients: Clients
+) -> None:
+    topic = make_topic(address, f"lost-{clients.kind}", records=10)
     told: list[Lost] = []
     settings = {"auto_offset_reset": "earliest", "on_lost": told.append}
     with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
@@ -23,8 +24,8 @@ def test_c14_a_reader_is_told_what_it_missed_and_reads_on(address: str, clients:
         assert [(one.from_offset, one.to_offset) for one in told] == [(3, 7)]
 
 
-def test_c14_with_none_it_is_an_error(address: str, clients: Clients) -> None:
-    topic = make_topic(address, f"c14-none-{clients.kind}", records=10)
+def test_deleted_offset_raises_with_auto_offset_reset_none(address: str, clients: Clients) -> None:
+    topic = make_topic(address, f"lost-none-{clients.kind}", records=10)
     with Admin(address) as admin:
         admin.delete_records(topic, 0, 7)
     with clients.consumer(address, topic, auto_offset_reset="none") as consumer:
@@ -37,11 +38,11 @@ def test_c14_with_none_it_is_an_error(address: str, clients: Clients) -> None:
 
 
 @pytest.mark.parametrize("reset", ["earliest", "latest"])
-def test_c14_a_group_counts_what_it_never_got(
+def test_group_counts_records_deleted_before_it_consumed_them(
     address: str, clients: Clients, reset: OffsetReset
 ) -> None:
-    """It was away while retention went over its offset; what is left is read."""
-    topic = make_topic(address, f"c14-group-{clients.kind}-{reset}", records=10)
+    """Records past the committed offset are deleted while the group has no members."""
+    topic = make_topic(address, f"lost-group-{clients.kind}-{reset}", records=10)
     with clients.consumer(address, topic, group_id=topic) as consumer:
         consumer.ack(read(consumer, 1)[0])
     told: list[Lost] = []
@@ -57,10 +58,10 @@ def test_c14_a_group_counts_what_it_never_got(
         assert row.lost == 6
 
 
-def test_c14_a_commit_behind_the_end_is_refused_and_records_to_come_are_read(
+def test_commit_beyond_the_log_end_is_rejected_and_new_records_are_consumed(
     address: str, clients: Clients
 ) -> None:
-    topic = make_topic(address, f"c14-behind-{clients.kind}", records=5)
+    topic = make_topic(address, f"lost-behind-{clients.kind}", records=5)
     with clients.consumer(address, topic, group_id=topic) as consumer:
         assert len(read(consumer, 5)) == 5
         with pytest.raises(OffsetOutOfRange, match=r"offset 50 .* its end, 5"):
@@ -71,16 +72,16 @@ def test_c14_a_commit_behind_the_end_is_refused_and_records_to_come_are_read(
         assert [one.offset for one in read(consumer, 3)] == [5, 6, 7]
 
 
-def test_c14_a_group_does_not_pretend_to_stop_at_a_gap(address: str, clients: Clients) -> None:
+def test_group_rejects_auto_offset_reset_none(address: str, clients: Clients) -> None:
     with pytest.raises(InvalidArgument, match="on_lost"):
-        clients.consumer(address, "c14", group_id="c14", auto_offset_reset="none")
+        clients.consumer(address, "lost", group_id="lost", auto_offset_reset="none")
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_c14_so_it_is_with_a_partition_that_no_member_has_seen(
+def test_group_counts_deleted_records_of_a_partition_it_never_consumed(
     address: str, clients: Clients, mode: str
 ) -> None:
-    topic = make_topic(address, f"c14-added-{clients.kind}-{mode}", records=1)
+    topic = make_topic(address, f"lost-added-{clients.kind}-{mode}", records=1)
     with clients.consumer(address, topic, group_id=topic, group_mode=mode) as consumer:
         consumer.ack(read(consumer, 1)[0])
     told: list[Lost] = []

@@ -1,4 +1,4 @@
-"""Row 32: thousands of topics cost a record nothing."""
+"""The cost of sending a record does not grow with the number of topics."""
 
 import sys
 from types import FrameType
@@ -8,7 +8,7 @@ from tests.unit.client.producer_world import World
 
 
 def calls_per_record(topics: int) -> float:
-    """How many functions it takes to send a record, with so many topics in use."""
+    """Return the function calls needed to send one record, with `topics` topics in use."""
     world = World()
     names = [f"topic-{number}" for number in range(topics)]
     rows = [PartitionMetadata(0, 1, 1, [1])]
@@ -34,6 +34,6 @@ def calls_per_record(topics: int) -> float:
     return calls / 100
 
 
-def test_c32_a_record_is_as_cheap_with_5000_topics_as_with_5() -> None:
-    """Counted in function calls, which no busy machine changes."""
+def test_send_is_as_cheap_with_5000_topics_as_with_5() -> None:
+    """Count function calls instead of time, so that machine load does not matter."""
     assert calls_per_record(5_000) < 1.1 * calls_per_record(5)

@@ -1,4 +1,4 @@
-"""Rows 2, 3, 7, 8, 9, 23: members that come, go and die, and what the others notice of it."""
+"""The effect on a group of members that join, leave, expire or crash."""
 
 import gc
 import re
@@ -17,16 +17,16 @@ from tests.fixtures.waiting import until
 SOON = {"session_timeout_ms": 1_000, "retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
 
 
-def test_c02_c07_who_loses_nothing_goes_on_while_others_join(address: str) -> None:
-    """Commits and records flow through three joins; what moves goes from one owner to the next."""
-    topic = make_topic(address, "c07", partitions=4)
+def test_members_keep_consuming_while_others_join(address: str) -> None:
+    """Polls and commits succeed during three joins, and only the moved partitions are revoked."""
+    topic = make_topic(address, "joins", partitions=4)
     lost: list[TopicPartition] = []
     seen: list[tuple[int, int]] = []
     with ExitStack() as stack:
         members: list[Consumer] = []
 
         def work() -> None:
-            """What members do; none of it ever fails."""
+            """Poll and commit once with each member. Neither call may fail."""
             for member in members:
                 for record in member.poll(0.01):
                     seen.append((record.partition, record.offset))
@@ -43,7 +43,7 @@ def test_c02_c07_who_loses_nothing_goes_on_while_others_join(address: str) -> No
                 work()
                 return sorted(len(one.assignment) for one in members) == SHARES[len(members)]
 
-            until(is_settled, "each has its share")
+            until(is_settled, "each member has its share")
         assert len(lost) == 2 + 1 + 1, "what those who joined got, and no other"
     assert len(seen) == len(set(seen)), "each record once"
 
@@ -52,7 +52,7 @@ SHARES = {1: [4], 2: [2, 2], 3: [1, 1, 2], 4: [1, 1, 1, 1]}
 
 
 def work_off(consumer: Consumer, count: int) -> list[tuple[bytes | None, int]]:
-    """(value, attempt) of the next records, each acked before the next one is asked for."""
+    """Read and ack `count` records one at a time, and return their (value, attempt) pairs."""
     done = []
     for _ in range(count):
         (record,) = read(consumer, 1)
@@ -61,17 +61,17 @@ def work_off(consumer: Consumer, count: int) -> list[tuple[bytes | None, int]]:
     return done
 
 
-def test_c03_c08_c23_who_was_away_too_long_is_told_so_and_changes_nothing(
+def test_expired_member_is_fenced_and_cannot_change_group_state(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    """Its records go to the next member without a command, and its late words count for nothing."""
-    topic = make_topic(address, f"c08-{clients.kind}", records=3)
+    """Its records move to another member, and its late commits and nacks have no effect."""
+    topic = make_topic(address, f"expired-{clients.kind}", records=3)
     settings = {"group_id": topic, **SOON}
     with clients.consumer(proxy.address, topic, **settings) as away:
         held = read(away, 3)
         proxy.pause()
         with consumer_of(address, topic, **settings) as owner:
-            # Which of them ended the first member nobody knows: the first one counts an attempt.
+            # It is unknown which record stopped the member, so the first one counts an attempt.
             assert work_off(owner, 3) == [(b"0", 2), (b"1", 1), (b"2", 1)]
             owner.commit()
             proxy.restore()
@@ -91,9 +91,9 @@ def test_c03_c08_c23_who_was_away_too_long_is_told_so_and_changes_nothing(
             assert owner.poll(0.1) == [], "nothing comes again"
 
 
-def test_c09_members_that_died_hold_up_nobody(address: str, proxy: CuttingProxy) -> None:
-    """Not even with what they had in hand."""
-    topic = make_topic(address, "c09", partitions=6)
+def test_dead_members_do_not_block_the_group(address: str, proxy: CuttingProxy) -> None:
+    """The records that they had in flight are redelivered too."""
+    topic = make_topic(address, "dead", partitions=6)
     settings = {"group_id": topic, **SOON}
     dead = [consumer_of(proxy.address, topic, **settings) for _ in range(3)]
 
@@ -102,7 +102,7 @@ def test_c09_members_that_died_hold_up_nobody(address: str, proxy: CuttingProxy)
             one.poll(0)
         return [len(one.assignment) for one in dead] == [2, 2, 2]
 
-    until(share_it, "they share it")
+    until(share_it, "the partitions are balanced")
     fill(address, topic, 6, partitions=6)
     for one in dead:
         read(one, 2)
@@ -115,16 +115,16 @@ def test_c09_members_that_died_hold_up_nobody(address: str, proxy: CuttingProxy)
         one.close(0)
 
 
-def test_c09_a_member_whose_thread_died_holds_up_nobody(address: str) -> None:
-    """Though its process lives, and with it what keeps its session."""
-    topic = make_topic(address, "c09-thread", records=3)
+def test_member_whose_polling_thread_died_does_not_block_the_group(address: str) -> None:
+    """The process is still alive, and its I/O thread keeps sending heartbeats."""
+    topic = make_topic(address, "dead-thread", records=3)
     settings = {"group_id": topic, "ack_timeout_ms": 500, **SOON}
     left_alone = consumer_of(address, topic, **settings)
 
     def work() -> None:
         for record in left_alone:
             if record.value == b"1":
-                return  # as at an error that nobody catches
+                return  # end the thread, as an uncaught exception would
             left_alone.ack(record)
 
     worker = threading.Thread(target=work, name="worker")
@@ -142,16 +142,16 @@ def test_c09_a_member_whose_thread_died_holds_up_nobody(address: str) -> None:
 
 def forget(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
     def is_collected() -> bool:
-        gc.collect()  # does nothing while another thread is amid a collection
+        gc.collect()  # does nothing while another thread is collecting
         return len(warned) > 0
 
     references.clear()
     until(is_collected, "the consumer is collected")
 
 
-def test_c23_a_member_that_nobody_refers_to_any_more_leaves(address: str) -> None:
-    """Not after its session of a minute, which nobody would end: its thread goes on."""
-    topic = make_topic(address, "c23", records=1)
+def test_garbage_collected_member_leaves_the_group(address: str) -> None:
+    """Session expiry would not help here, because the I/O thread keeps the session alive."""
+    topic = make_topic(address, "collected", records=1)
     settings = {"group_id": topic, "session_timeout_ms": 60_000}
     references = [consumer_of(address, topic, **settings)]
     read(references[0], 1)
@@ -164,7 +164,7 @@ def test_c23_a_member_that_nobody_refers_to_any_more_leaves(address: str) -> Non
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_a_new_group_has_its_offsets_though_its_first_member_closes_at_once(
+def test_new_group_has_offsets_even_if_its_first_member_closes_immediately(
     address: str, clients: Clients, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.consumer.group_operations.BEGINNINGS_MS", 30_000)

@@ -1,4 +1,4 @@
-"""Rows 1 and 43: a broker comes back at another address, and everybody finds it."""
+"""Clients find a broker that restarts at another IP address."""
 
 import asyncio
 import socket
@@ -20,7 +20,7 @@ NAME = "ringlog.test"
 
 @pytest.fixture
 def kinds() -> Iterator[list[Clients]]:
-    """Both kinds at once: a restart costs time."""
+    """Yield factories for blocking and asyncio clients, so that one broker restart tests both."""
     made = [Clients("blocking"), Clients("asyncio")]
     yield made
     for one in made:
@@ -29,7 +29,7 @@ def kinds() -> Iterator[list[Clients]]:
 
 @pytest.fixture
 def brokers() -> Iterator[list[BrokerProcess]]:
-    """Those that a test puts here end with it, also if it fails."""
+    """Yield a list of broker processes to kill after the test, even if it fails."""
     made: list[BrokerProcess] = []
     yield made
     for one in made:
@@ -47,25 +47,25 @@ def is_refused(client: BatchProducer | Consumer) -> bool:
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """The name service."""
+    """Replace DNS with a mapping from hostname to IP address that the test can change."""
     known, resolve = {NAME: "127.0.0.2"}, socket.getaddrinfo
 
     def look_up(host: str, *rest: object, **named: object) -> object:
-        return resolve(known.get(host, host), *rest, **named)  # type: ignore[arg-type]  # passed on
+        return resolve(known.get(host, host), *rest, **named)  # type: ignore[arg-type]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     return known
 
 
-def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
+def test_clients_reconnect_when_the_hostname_resolves_to_a_new_address(
     tmp_path: Path, names: dict[str, str], kinds: list[Clients], brokers: list[BrokerProcess]
 ) -> None:
-    """All addresses they know are dead. Members get on by themselves, and say how they are."""
+    """While every known address is down, `health()` says so. Recovery is automatic."""
     port = free_port()
     broker = BrokerProcess(tmp_path, address=f"{names[NAME]}:{port}")
     brokers.append(broker)
     broker.start()
-    topic = make_topic(broker.address, "c43")
+    topic = make_topic(broker.address, "moved")
     settings = {"reconnect_backoff_max_ms": 100}
     producers = [kind.producer(f"{NAME}:{port}", retry_backoff_max_ms=100) for kind in kinds]
     consumers = [
@@ -81,7 +81,7 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     waiting = [producer.send(topic, b"meanwhile") for producer in producers]
     clients: list[BatchProducer | Consumer] = [*producers, *consumers]
     for client in clients:
-        until(partial(is_refused, client), "it says how it is")
+        until(partial(is_refused, client), "health reports the refused connection")
     names[NAME] = "127.0.0.3"
     broker.address = f"{names[NAME]}:{port}"
     broker.start()
@@ -90,7 +90,7 @@ def test_c01_c43_clients_find_a_broker_whose_name_leads_elsewhere(
     for consumer in consumers:
         records = read(consumer, 2)
         assert [(one.value, one.attempt) for one in records] == [(b"meanwhile", 1)] * 2
-        until(partial(is_well, consumer), "its coordinator has answered, too")
+        until(partial(is_well, consumer), "the coordinator has responded too")
     for client in clients:
         client.close()
     broker.stop()
@@ -100,7 +100,7 @@ def is_turned_away(producer: BatchProducer) -> bool:
     return "a broker of another cluster answers" in producer.health().why
 
 
-def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
+def test_no_record_is_sent_to_another_cluster_at_the_old_address(
     tmp_path_factory: pytest.TempPathFactory,
     names: dict[str, str],
     kinds: list[Clients],
@@ -108,12 +108,12 @@ def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
 ) -> None:
     port = free_port()
     broker, stranger = (
-        BrokerProcess(tmp_path_factory.mktemp("c43"), address=f"{names[NAME]}:{port}")
+        BrokerProcess(tmp_path_factory.mktemp("moved"), address=f"{names[NAME]}:{port}")
         for _ in range(2)
     )
     brokers += broker, stranger
     broker.start()
-    topic = make_topic(broker.address, "c43")
+    topic = make_topic(broker.address, "moved")
     producers = [kind.producer(f"{NAME}:{port}", retry_backoff_max_ms=100) for kind in kinds]
     for producer in producers:
         producer.send(topic, b"before").result(PATIENCE_S)
@@ -124,7 +124,7 @@ def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
         admin.create_topic(topic)
     waiting = [producer.send(topic, b"meanwhile") for producer in producers]
     for producer in producers:
-        until(partial(is_turned_away, producer), "it names the stranger")
+        until(partial(is_turned_away, producer), "health reports the other cluster")
     broker.address = f"{names[NAME]}:{port}"
     broker.start()
     assert {delivery.result(PATIENCE_S).offset for delivery in waiting} == {2, 3}
@@ -134,9 +134,9 @@ def test_c43_no_record_goes_to_a_stranger_at_the_old_address(
     stranger.stop()
 
 
-def test_c43_a_replay_knows_the_brokers_of_its_consumer(address: str) -> None:
-    """The address that they began with is dead by then."""
-    topic = make_topic(address, "c43")
+def test_replay_uses_the_brokers_known_to_its_consumer(address: str) -> None:
+    """The bootstrap address is down by the time of the replay."""
+    topic = make_topic(address, "moved")
     with BatchProducer(address) as producer:
         producer.send(topic, b"one")
 

@@ -1,4 +1,4 @@
-"""Rows 10 and 11: an ack speaks for its own record, never for one before it that is not done."""
+"""An ack applies only to its own record, never to an earlier unfinished one."""
 
 import pytest
 
@@ -7,9 +7,9 @@ from tests.fixtures.clients import Clients, make_topic, read
 SOON = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
 
 
-def test_c10_what_is_still_in_work_is_not_committed_past(address: str, clients: Clients) -> None:
-    """Ten records handled at once; all but two are done when the member goes."""
-    topic = make_topic(address, f"c10-{clients.kind}", records=10)
+def test_committed_offset_does_not_pass_a_record_in_flight(address: str, clients: Clients) -> None:
+    """Ten records are in flight, and all but two are acked before the member leaves."""
+    topic = make_topic(address, f"unacked-{clients.kind}", records=10)
     with clients.consumer(address, topic, group_id=topic) as consumer:
         for record in reversed(read(consumer, 10)):
             if record.offset not in {3, 7}:
@@ -20,10 +20,10 @@ def test_c10_what_is_still_in_work_is_not_committed_past(address: str, clients: 
 
 
 @pytest.mark.parametrize("ack_policy", ["manual", "after"])
-def test_c11_a_success_does_not_commit_over_a_failure(
+def test_acking_later_records_does_not_commit_a_nacked_record(
     address: str, clients: Clients, ack_policy: str
 ) -> None:
-    topic = make_topic(address, f"c11-{ack_policy}-{clients.kind}", records=3)
+    topic = make_topic(address, f"nacked-{ack_policy}-{clients.kind}", records=3)
     settings = {"group_id": topic, "ack_policy": ack_policy, **SOON}
     with clients.consumer(address, topic, **settings) as consumer:
         (first,) = read(consumer, 1)

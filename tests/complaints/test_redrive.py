@@ -1,12 +1,12 @@
-"""Rows 17 and 18: dead letters without any setting, and a command that brings them back whole."""
+"""Dead letters need no configuration, and one command redrives them intact."""
 
 from tests.fixtures.clients import consumer_of, make_topic, producer_of, read
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
 
 
-def test_c17_c18_what_was_rejected_goes_back_as_it_was_by_one_command(address: str) -> None:
-    topic = make_topic(address, "c18")
+def test_rejected_record_is_redriven_with_its_key_value_and_headers(address: str) -> None:
+    topic = make_topic(address, "redrive")
     with producer_of(address) as producer:
         for value in (b"good", b"bad", b"worse"):
             producer.send(topic, value, key=b"k", headers={"trace": "1"})
@@ -15,7 +15,7 @@ def test_c17_c18_what_was_rejected_goes_back_as_it_was_by_one_command(address: s
         consumer.ack(good)
         for record in others:
             consumer.reject(record, reason=f"{record.value!r} is in stock no more")
-        until(lambda: consumer.committed(topic, 0) == 3, "both are parked")
+        until(lambda: consumer.committed(topic, 0) == 3, "both are dead-lettered")
         options = ["dlq", "redrive", topic, "g", "-b", address]
         tried = ringlog(*options, "--match", "bad", "--dry-run")
         assert b"1 record would go back" in tried.stderr, tried

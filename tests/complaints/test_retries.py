@@ -1,4 +1,4 @@
-"""Rows 19, 21, 22: failures are counted once each, in the broker, and wait there."""
+"""The broker counts each failed attempt once and keeps track of retry delays."""
 
 import time
 
@@ -7,9 +7,9 @@ from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.waiting import until
 
 
-def test_c19_instant_nacks_do_not_burn_all_attempts_at_once(address: str) -> None:
-    """Backoff also without a delay of one's own; a dead letter is there before it is settled."""
-    topic = make_topic(address, "c19", records=1)
+def test_immediate_nacks_are_retried_with_backoff(address: str) -> None:
+    """No explicit delay is needed. The dead letter is stored before the offset is committed."""
+    topic = make_topic(address, "backoff", records=1)
     settings = {"group_id": topic, "retry_backoff_ms": 200, "max_attempts": 3}
     with consumer_of(address, topic, **settings) as consumer, Admin(address) as admin:
         begun = time.monotonic()
@@ -17,16 +17,16 @@ def test_c19_instant_nacks_do_not_burn_all_attempts_at_once(address: str) -> Non
             (record,) = read(consumer, 1)
             assert record.attempt == attempt
             consumer.nack(record, reason="no")
-        # 200 and 400 ms, less what the jitter may take.
+        # The backoffs are 200 and 400 ms, minus jitter.
         assert time.monotonic() - begun > 0.3
-        until(lambda: consumer.committed(topic, 0) == 1, "it is settled")
+        until(lambda: consumer.committed(topic, 0) == 1, "the record is committed")
         (letter,) = admin.list_dead_letters(topic, topic)
         assert (letter.attempts, letter.reason) == (3, "no")
 
 
-def test_c21_a_nack_behind_the_ack_timeout_counts_no_second_time(address: str) -> None:
-    """Each delivery is one attempt, however often its end is told; and the last one parks."""
-    topic = make_topic(address, "c21", records=1)
+def test_nack_after_the_ack_timeout_counts_no_second_attempt(address: str) -> None:
+    """Each delivery counts as one attempt, however often its failure is reported."""
+    topic = make_topic(address, "late-nack", records=1)
     settings = {
         "group_id": topic,
         "ack_timeout_ms": 800,
@@ -42,13 +42,13 @@ def test_c21_a_nack_behind_the_ack_timeout_counts_no_second_time(address: str) -
         assert not consumer.ack(first)
         assert consumer.nack(second, reason="in time")
         assert not consumer.nack(second, reason="once more")
-        (letter,) = until(lambda: admin.list_dead_letters(topic, topic), "it is parked")
+        (letter,) = until(lambda: admin.list_dead_letters(topic, topic), "dead-lettered")
         assert (letter.attempts, letter.reason) == (2, "in time")
 
 
-def test_c22_a_long_delay_is_kept_by_the_broker(address: str) -> None:
-    """Longer than ack timeout and session, and the member is gone: it comes once, not before."""
-    topic = make_topic(address, "c22", records=1)
+def test_broker_enforces_a_long_retry_delay(address: str) -> None:
+    """The delay outlasts the ack timeout, the session timeout and the member itself."""
+    topic = make_topic(address, "delay", records=1)
     settings = {"group_id": topic, "ack_timeout_ms": 1_000, "session_timeout_ms": 1_000}
     with consumer_of(address, topic, **settings) as consumer:
         (record,) = read(consumer, 1)

@@ -1,4 +1,4 @@
-"""Row 5: a handler that takes long keeps its record; one that hangs gives it up, and is counted."""
+"""A slow handler keeps its record. A hanging handler loses its record and is reported."""
 
 import asyncio
 import threading
@@ -13,9 +13,9 @@ from tests.fixtures.waiting import PATIENCE_S, until
 SOON = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1, "ack_timeout_ms": 300}
 
 
-def test_c05_run_keeps_a_record_for_as_long_as_its_handler_works(address: str) -> None:
-    """The handler takes six times the ack timeout, and a second member stands by."""
-    topic = make_topic(address, "c05-run", records=2)
+def test_run_extends_the_ack_timeout_while_the_handler_works(address: str) -> None:
+    """The handler outlasts the ack timeout, while a second member polls for records."""
+    topic = make_topic(address, "slow-run", records=2)
     seen: list[tuple[int, int]] = []
     settings = {"group_id": topic, "group_mode": "shared", **SOON}
     consumer = consumer_of(address, topic, **settings)
@@ -36,11 +36,11 @@ def test_c05_run_keeps_a_record_for_as_long_as_its_handler_works(address: str) -
     assert sorted(seen) == [(0, 1), (1, 1)]
 
 
-def test_c05_a_handler_that_hangs_gives_its_record_up_and_holds_up_nobody_else(
+def test_hanging_handler_loses_its_record_and_blocks_no_other(
     address: str,
 ) -> None:
-    """`max_processing_ms` is the cap, four times: no second handler hangs in the record."""
-    topic = make_topic(address, "c05-hangs", records=5)
+    """The record is dead-lettered after 4 x `max_processing_ms`, so no second handler hangs."""
+    topic = make_topic(address, "slow-hangs", records=5)
     settings = {"group_id": topic, "max_processing_ms": 200, **SOON}
     seen: list[tuple[int, int]] = []
     goes_on = threading.Event()
@@ -54,7 +54,7 @@ def test_c05_a_handler_that_hangs_gives_its_record_up_and_holds_up_nobody_else(
 
         running = threading.Thread(target=consumer.run, args=(handle, 2))
         running.start()
-        until(lambda: consumer.committed(topic, 0) == 5, "all others are done, and it is parked")
+        until(lambda: consumer.committed(topic, 0) == 5, "all records are committed")
         goes_on.set()
         consumer.close()
         running.join(PATIENCE_S)
@@ -66,11 +66,11 @@ def test_c05_a_handler_that_hangs_gives_its_record_up_and_holds_up_nobody_else(
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_c05_where_the_only_handler_hangs_others_get_on_and_everybody_is_told(
+def test_member_with_a_hanging_handler_is_reported_and_others_take_over(
     address: str, clients: Clients, mode: str
 ) -> None:
-    """Its record goes to the dead letters, the other member has the rest."""
-    topic = make_topic(address, f"c05-all-{mode}-{clients.kind}", records=40, partitions=4)
+    """The record is dead-lettered, and the other member processes the rest."""
+    topic = make_topic(address, f"slow-all-{mode}-{clients.kind}", records=40, partitions=4)
     settings = {"group_id": topic, "group_mode": mode, "max_processing_ms": 300}
     goes_on = threading.Event()
 
@@ -90,22 +90,22 @@ def test_c05_where_the_only_handler_hangs_others_get_on_and_everybody_is_told(
     for thread in running:
         thread.start()
     with Admin(address) as admin:
-        until(lambda: "busy for more than 300 ms" in admin.describe_group(topic).why, "told")
-        until(lambda: admin.describe_group(topic).lag == 0, "all others are done")
+        until(lambda: "busy for more than 300 ms" in admin.describe_group(topic).why, "reported")
+        until(lambda: admin.describe_group(topic).lag == 0, "all records are committed")
         (letter,) = admin.list_dead_letters(topic, topic)
         assert (letter.partition, letter.offset) == (1, 1)
         assert sorted(member.health().state for member in members) == ["ok", "stuck"]
         goes_on.set()
-        until(lambda: admin.describe_group(topic).health == "ok", "it has ended")
+        until(lambda: admin.describe_group(topic).health == "ok", "the handler has returned")
     for member in members:
         member.close()
     for thread in running:
         thread.join(PATIENCE_S)
 
 
-def test_c05_by_hand_a_record_may_be_extended(address: str) -> None:
-    """Those that came with it wait: nobody works on them meanwhile."""
-    topic = make_topic(address, "c05-extend", records=2)
+def test_extend_prolongs_the_ack_timeout_of_a_record(address: str) -> None:
+    """A later record from the same poll does not time out while it waits."""
+    topic = make_topic(address, "slow-extend", records=2)
     with consumer_of(address, topic, group_id=topic, **SOON) as consumer:
         first, second = read(consumer, 2)
         assert consumer.extend(first, 60_000)
@@ -115,11 +115,11 @@ def test_c05_by_hand_a_record_may_be_extended(address: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_c05_a_slow_record_costs_its_neighbours_nothing(
+def test_slow_record_does_not_fail_other_records_of_its_poll(
     address: str, clients: Clients, mode: str
 ) -> None:
-    """It takes two and a half times the ack timeout, and goes to the dead letters alone."""
-    topic = make_topic(address, f"c05-neighbours-{mode}-{clients.kind}", records=6)
+    """The record takes 2.5 times the ack timeout, and is the only one to fail."""
+    topic = make_topic(address, f"slow-neighbours-{mode}-{clients.kind}", records=6)
     settings = {"group_id": topic, "group_mode": mode, "max_attempts": 1, "ack_timeout_ms": 1_000}
     seen: list[tuple[int, int, bool]] = []
     consumer = clients.consumer(address, topic, **settings)

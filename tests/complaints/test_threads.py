@@ -1,4 +1,4 @@
-"""Rows 35, 38, 41: threads share a client, and no thread of it waits for one of the application."""
+"""Threads can share a client, and the client's own threads never wait for the application's."""
 
 import logging
 import threading
@@ -12,9 +12,9 @@ from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import PATIENCE_S
 
 
-def test_c35_threads_poll_ack_look_and_close_one_consumer(address: str) -> None:
-    """Each record comes once; whoever waits when another thread closes goes on at once."""
-    topic = make_topic(address, "c35", records=3_000, partitions=3)
+def test_threads_can_poll_ack_inspect_and_close_one_consumer(address: str) -> None:
+    """Each record is delivered once, and `close()` wakes the threads that are waiting."""
+    topic = make_topic(address, "threads", records=3_000, partitions=3)
     seen: list[tuple[int, int]] = []
     ended: list[str] = []
     consumer = consumer_of(address, topic, group_id=topic)
@@ -43,11 +43,11 @@ def test_c35_threads_poll_ack_look_and_close_one_consumer(address: str) -> None:
     assert sorted(seen) == [(part, offset) for part in range(3) for offset in range(1_000)]
 
 
-def test_c38_close_ends_in_its_time_though_nobody_answers(
+def test_close_honours_its_timeout_while_the_broker_is_silent(
     address: str, proxy: CuttingProxy, clients: Clients
 ) -> None:
-    """A member leaves as well as may be, also with a poll under way in another thread."""
-    topic = make_topic(address, f"c38-{clients.kind}", records=1)
+    """A poll in progress on another thread also ends."""
+    topic = make_topic(address, f"close-{clients.kind}", records=1)
     consumer = clients.consumer(proxy.address, topic, group_id=topic)
     consumer.ack(read(consumer, 1)[0])
     polling = threading.Thread(target=poll_to_the_end, args=(consumer,))
@@ -55,7 +55,7 @@ def test_c38_close_ends_in_its_time_though_nobody_answers(
     proxy.pause()
     begun = time.monotonic()
     consumer.close(0.5)
-    # Its time, and a machine that is busy; without a bound it is that of a request, 30 s.
+    # Generous for busy machines, but below the 30 s request timeout of an unbounded close.
     assert time.monotonic() - begun < 15
     polling.join(PATIENCE_S)
     assert not polling.is_alive()
@@ -67,7 +67,7 @@ def poll_to_the_end(consumer: Consumer) -> None:
 
 
 class Shipping(logging.Handler):
-    """Sends each line as a record, as people do who have a broker."""
+    """A logging handler that produces each log line as a record."""
 
     def __init__(self, address: str, topic: str) -> None:
         super().__init__()
@@ -78,12 +78,12 @@ class Shipping(logging.Handler):
         self.producer.send(self.topic, record.getMessage())
 
 
-def test_c41_a_log_that_is_sent_through_the_client_does_not_lock_it(
-    address: str, proxy: CuttingProxy
-) -> None:
-    """The first line waits for a connection, with the handler's lock held; the client, which cannot
-    connect yet, has that to tell to the same handler."""
-    topic = make_topic(address, "c41")
+def test_logging_through_the_producer_does_not_deadlock(address: str, proxy: CuttingProxy) -> None:
+    """The first line waits for a connection while it holds the handler's lock.
+
+    At the same time, the client logs its failed connection attempts to the same handler.
+    """
+    topic = make_topic(address, "logging")
     log = logging.getLogger("ringlog.client")
     handler, level = Shipping(proxy.address, topic), log.level
     log.addHandler(handler)

@@ -1,5 +1,6 @@
-"""Three whole broker cores with one topic, for tests of damage: disks are changed while they are
-down, and everything is read back as clients read it.
+"""A simulated cluster with one filled topic, for tests of disk damage.
+
+Tests corrupt a broker's disk while it is down, and read the records back with fetch requests.
 """
 
 from collections.abc import Iterator
@@ -19,19 +20,23 @@ from tests.unit.broker.replicated import Replicated
 
 SEGMENT_BYTES = 65_536
 VALUES = [bytes([65 + number]) * 25_000 for number in range(8)]
-"""Two to a segment: three are closed, the last one is written to."""
+"""The topic's values. Two fit in a segment, giving three closed segments and the active one."""
 
 FIRST = f"t-0/{segment_name(Offset(0))}"
 LAST = f"t-0/{segment_name(Offset(6))}"
 
 
 def served(bench: Bench, offset: int = 0) -> list[bytes | None]:
-    """Values of all records of `t-0` from `offset` on, as a broker serves them."""
+    """Fetch and return the values of all records in `t-0` from `offset` on."""
     return [value for values in batches_of(bench, offset) for value in values]
 
 
 def batches_of(bench: Bench, offset: int = 0) -> Iterator[list[bytes | None]]:
-    """The same, batch by batch. Raises BrokerError."""
+    """Fetch `t-0` from `offset` on, and yield the values of each batch.
+
+    Raises:
+        BrokerError: A fetch failed.
+    """
     while True:
         reply = bench.send_fetch(offset)
         bench.settle()
@@ -45,7 +50,7 @@ def batches_of(bench: Bench, offset: int = 0) -> Iterator[list[bytes | None]]:
 
 
 class Brokers(Replicated):
-    """Brokers 1 to `count`, all with `VALUES`; 1 leads."""
+    """Brokers 1 to `count`, each with a replica that contains `VALUES`. Broker 1 is the leader."""
 
     def __init__(self, count: int = 3, *, spare: int = 0) -> None:
         super().__init__(count, spare=spare)
@@ -57,51 +62,52 @@ class Brokers(Replicated):
         self.until(lambda: all(map(self.is_whole, range(1, count + 1))))
 
     def send(self, sent: bytes) -> list[int]:
-        """Produce a batch as it is; its base offset, once it is acknowledged."""
+        """Produce an encoded batch, wait for the ack, and return its base offset in a list."""
         reply = self.brokers[self.leader].send_produce(sent)
         self.until(lambda: reply.done)
         return [ok(row).base_offset for row in reply.result(m.ProduceResponse).results]
 
     def delete_records(self, before_offset: int) -> None:
-        """Have the records below an offset removed."""
+        """Delete the records below `before_offset`."""
         body = m.DeleteRecordsRequest("t", b"", 0, before_offset, 10_000)
         reply = self.brokers[self.leader].send(m.ApiKey.DELETE_RECORDS, body)
         self.until(lambda: reply.done)
         reply.result(m.DeleteRecordsResponse)
 
     def is_whole(self, number: int) -> bool:
-        """Whether the replica of a broker is open, and knows that all of `VALUES` are committed."""
+        """Return True if the broker's replica is open and has committed all of `VALUES`."""
         slot = self.brokers[number].core.partitions.topics["t"].slots[0]
         return slot.partition is not None and slot.partition.high_watermark >= len(VALUES)
 
     def disk(self, number: int) -> SimulatedDisk:
-        """The disk of a broker that is down."""
+        """Return the disk of a stopped broker."""
         return self._disks[number]
 
     def file(self, number: int, path: str) -> bytes:
-        """Content of a file of a broker that is down."""
+        """Return the contents of a file of a stopped broker."""
         data = self.disk(number).durable_bytes(path)
         assert data is not None, path
         return data
 
     def file_now(self, number: int, path: str) -> bytes:
-        """What a broker that runs has flushed of a file."""
+        """Return the flushed contents of a file of a running broker."""
         data = self.brokers[number].disk.durable_bytes(path)
         assert data is not None, path
         return data
 
     def write(self, number: int, path: str, at: int, data: bytes) -> None:
-        """Change bytes of a broker that is down, as a bad disk does."""
+        """Overwrite bytes in a file of a stopped broker, as a faulty disk would."""
         self.disk(number).damage(path, at, data)
 
     def flip(self, number: int, path: str, at: int, bit: int = 0) -> None:
-        """Turn one bit over."""
+        """Flip one bit in a file of a stopped broker."""
         self.write(number, path, at, bytes([self.file(number, path)[at] ^ (1 << bit)]))
 
     def differ(self, number: int, text: bytes) -> None:
-        """Put a good batch with another value into the last segment.
+        """Make a replica diverge in a way that its broker cannot detect.
 
-        The broker ends for that and starts again, and cannot know.
+        Kill the broker, replace a batch in its last segment with a valid batch that has another
+        value, and restart it.
         """
         self.kill(number)
         header = read_header(self.file(number, LAST))
@@ -117,28 +123,32 @@ class Brokers(Replicated):
         self.until(lambda: self.is_whole(number))
 
     def write_unseen(self, number: int, data: bytes) -> None:
-        """Exchange the begin of the last segment, and forget the checksum that the mark has."""
+        """Overwrite the start of the last segment, and clear the durable marks' checksums."""
         self.write(number, LAST, 0, data)
         marks = DurableMarks.open(self.disk(number).directory())
-        for key in marks.keys():  # noqa: SIM118  # it is no mapping
+        for key in marks.keys():  # noqa: SIM118  # DurableMarks is not a mapping
             mark = marks.get(key)
             assert mark is not None
             marks.lower(key, msgspec.structs.replace(mark, segment_crc=None))
 
     def come_back(self, number: int) -> None:
-        """Start a broker, and let it lead: then every byte that is served is its own.
+        """Start a broker, make it the leader, and wait until it serves all of `VALUES`.
 
-        It may meet damage only then. Whatever it serves meanwhile has to be right.
+        As the leader it serves its own copy, and may only then discover damage. Every record that
+        it serves during the wait must be correct.
         """
         self.start(number)
         self.until(lambda: self.is_whole(number) and self.leads(number) and self.serves(number))
 
     def serves(self, number: int) -> bool:
-        """Whether a broker serves all of `VALUES` and nothing else; a wrong one fails the test."""
+        """Return True if the broker serves exactly `VALUES`. A wrong value fails the test."""
         return self.count_served(number) == len(VALUES)
 
     def count_served(self, number: int) -> int:
-        """How many records a broker serves now; the first ones have to be `VALUES`."""
+        """Return the number of records that the broker serves, or -1 if it is not the leader.
+
+        The records must start with `VALUES`.
+        """
         place = 0
         try:
             for values in batches_of(self.brokers[number]):
@@ -150,7 +160,7 @@ class Brokers(Replicated):
         return place
 
     def leads(self, number: int) -> bool:
-        """Ask who leads to hand over to a broker; whether that leads now."""
+        """Return True if the broker is the ready leader. Otherwise request a transfer to it."""
         if self.leaders() == [number] and self.part_of(number).is_ready:
             return True
         body = m.TransferLeaderRequest("t", b"", 0, number, 1_000)
@@ -158,9 +168,9 @@ class Brokers(Replicated):
         return False
 
     def mended(self, number: int) -> int:
-        """How many of its segments a broker has mended."""
+        """Return the number of segments that the broker has repaired."""
         return self.brokers[number].core.metrics.mended_segments
 
     def renewed(self, number: int) -> int:
-        """How often a broker has given its replica up since it started."""
+        """Return how often the broker has discarded its replica since it started."""
         return self.brokers[number].core.metrics.renewed_replicas

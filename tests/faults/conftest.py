@@ -1,4 +1,4 @@
-"""A real broker for the faults of wires: each test must leave it serving, and without a bug."""
+"""A broker process for network fault tests. It must keep serving and log no internal error."""
 
 from collections.abc import Iterator
 
@@ -9,12 +9,12 @@ from tests.fixtures.processes import CliBroker
 
 MIB = 1 << 20
 OUTBOUND_BYTES = 12 * MIB
-"""Replies that may wait for one client of it."""
+"""The shared broker's limit on queued responses for one client."""
 
 
 @pytest.fixture(scope="session")
 def lasting_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliBroker]:
-    """One process for all tests that do not end it."""
+    """Yield one broker process for all tests that do not stop it."""
     limits = {
         "RINGLOG_MAX_SESSION_OUTBOUND_BYTES": str(OUTBOUND_BYTES),
         "RINGLOG_SEND_QUEUE": "1",
@@ -32,7 +32,7 @@ def broker_process(lasting_broker: CliBroker) -> Iterator[CliBroker]:
 
 
 def assert_serving(broker: CliBroker) -> None:
-    """It takes a record, and has not met anything that it did not expect."""
+    """Assert that the broker accepts a record and has logged no internal error."""
     with BatchProducer(broker.address) as producer:
         producer.send("honest", b"x").result(60)
     assert "a bug of the broker" not in broker.log(), broker.log()

@@ -1,6 +1,7 @@
-"""Five replicas in the raft world, and faults in an order that a test says, not drawn at random.
+"""Scripted fault schedules for five replicas in the Raft simulator.
 
-Every event is judged as in any other run, and the end is the same calm.
+The test chooses the faults and their order. The invariant checks and the final fault-free phase are
+the same as in a random run.
 """
 
 import random
@@ -26,7 +27,7 @@ PLAN = Plan(
 
 
 class Stage:
-    """One run. Methods are faults and waits."""
+    """One simulator run, with methods to inject faults and let time pass."""
 
     def __init__(self, seed: int) -> None:
         self.world = World(seed, Options(plan=PLAN))
@@ -37,49 +38,49 @@ class Stage:
 
     @property
     def leader(self) -> Replica:
-        """Who leads the latest term."""
+        """The leader of the latest term."""
         leader = self.world.leader_of(0)
         assert leader is not None
         return leader
 
     @property
     def acked(self) -> int:
-        """Batches acknowledged so far."""
+        """The number of batches acknowledged so far."""
         return self.world.counts["acked"]
 
     def wait(self, ms: int) -> None:
-        """Let time pass, under load."""
+        """Run the simulation for `ms` milliseconds while the producers keep sending."""
         self.world.schedule.run_until(self.world.schedule.now_ms + ms)
 
     def nodes(self, names: str) -> list[Node]:
-        """Nodes by name, a letter each."""
+        """Return the nodes with these names. Each letter of `names` is one name."""
         return [self.world.nodes[name] for name in names]
 
     def order(self) -> str:
-        """All nodes: two followers, a third, then the leader and another follower."""
+        """Return all node names: three random followers, the leader, and the last follower."""
         followers = [name for name in NAMES if name != self.leader.name]
         self.rng.shuffle(followers)
         return "".join([*followers[:3], self.leader.name, followers[3]])
 
     def pause(self, names: str) -> None:
-        """SIGSTOP."""
+        """Freeze the nodes, like SIGSTOP."""
         for node in self.nodes(names):
             node.pause(FOREVER_MS)
 
     def resume(self, names: str) -> None:
-        """SIGCONT."""
+        """Unfreeze the nodes, like SIGCONT."""
         for node in self.nodes(names):
             if node.is_paused:
                 node.resume()
 
     def cut_power(self, names: str) -> None:
-        """Everything that was not flushed is lost. They start again within a second."""
+        """Crash the nodes and lose all unflushed data. They restart within a second."""
         for node in self.nodes(names):
             if node.is_up:
                 node.crash(CrashMode.LOSE_ALL)
 
     def flip(self, names: str) -> int:
-        """Kill nodes and turn a bit over in what each has flushed; how many were hit."""
+        """Kill the nodes, flip a bit in each one's flushed data, and return the number of flips."""
         hit = 0
         for node in self.nodes(names):
             if not node.is_up:
@@ -91,15 +92,15 @@ class Stage:
         return hit
 
     def split(self, names: str) -> None:
-        """Cut nodes off from the others."""
+        """Partition the nodes from the rest of the cluster."""
         self.world.network.split(set(names), self.world.nodes)
 
     def mend(self) -> None:
-        """All links are whole again."""
+        """Remove all network partitions."""
         self.world.network.cuts = set()
 
     def remove(self, name: str) -> bool:
-        """Ask who leads to take a replica out of the group; False: nobody can now."""
+        """Ask the leader to remove a replica. Return False if there is no leader."""
         leader = self.world.leader_of(0)
         if leader is None or leader.raft.role is not RoleName.LEADER:
             return False
@@ -107,7 +108,7 @@ class Stage:
         return True
 
     def end(self) -> None:
-        """Nothing fails any more: everybody settles, and all that was acknowledged is there."""
+        """Stop all faults, wait for recovery, and check that no acknowledged record is lost."""
         for node in self.world.node_list:
             if node.is_paused:
                 node.resume()

@@ -1,4 +1,4 @@
-"""T1: the wall clock of a broker jumps by an hour or ten years, forward or back."""
+"""A broker's wall clock jumps forward or backward by an hour or by ten years."""
 
 import pytest
 
@@ -18,7 +18,7 @@ JUMPS = [HOUR_MS, -HOUR_MS, 10 * YEAR_MS, -10 * YEAR_MS]
 
 
 def filled() -> Bench:
-    """Five records of today, in segments of their own, kept for two days."""
+    """Return a broker with five current records, one per segment, and two days of retention."""
     bench = Bench(
         disk_check_interval_ms=600_000,
         digest_interval_ms=600_000,
@@ -32,12 +32,12 @@ def filled() -> Bench:
 
 
 @pytest.mark.parametrize("jump_ms", JUMPS)
-def test_t01_no_record_expires_by_a_jump_and_all_do_in_their_time(jump_ms: int) -> None:
+def test_clock_jump_neither_hastens_nor_prevents_retention(jump_ms: int) -> None:
     bench = filled()
     bench.wall_ms += jump_ms
     bench.advance(6 * HOUR_MS)
     assert bench.offset_at(m.EARLIEST) == 0
-    # Closed while the clock is wrong: a close ten years ahead must not keep it for ten years.
+    # Close a segment while the clock is wrong. A future close time must not delay its expiry.
     bench.produce(batch(b"x" * 16_000, at_ms=min(NOW_MS, bench.wall_ms)))
     bench.wall_ms -= jump_ms
     bench.advance(DAY_MS)
@@ -48,7 +48,7 @@ def test_t01_no_record_expires_by_a_jump_and_all_do_in_their_time(jump_ms: int) 
     assert bench.offset_at(m.EARLIEST) >= 5
 
 
-def test_t01_a_start_with_a_clock_ten_years_ahead_drops_nothing(
+def test_restart_with_the_clock_ten_years_ahead_deletes_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bench = filled()
@@ -60,7 +60,7 @@ def test_t01_a_start_with_a_clock_ten_years_ahead_drops_nothing(
     assert after.offset_at(m.EARLIEST) == 0
 
 
-def test_t01_a_clock_that_is_put_right_is_followed_after_a_day(
+def test_lasting_clock_change_is_accepted_after_a_day(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     bench = filled()
@@ -72,7 +72,7 @@ def test_t01_a_clock_that_is_put_right_is_followed_after_a_day(
     assert bench.offset_at(m.EARLIEST) == 4
 
 
-def test_t01_no_groups_offsets_expire_by_a_jump() -> None:
+def test_clock_jump_does_not_expire_group_offsets() -> None:
     bench, _, _ = office(group_offsets_retention_ms=7 * DAY_MS)
     user = User(bench)
     user.join()
@@ -84,7 +84,7 @@ def test_t01_no_groups_offsets_expire_by_a_jump() -> None:
 
 
 @pytest.mark.parametrize("jump_ms", JUMPS)
-def test_t01_nobody_is_elected_and_no_retry_is_stored_twice(jump_ms: int) -> None:
+def test_clock_jump_causes_no_election_and_no_duplicate(jump_ms: int) -> None:
     brokers = Brokers()
     epoch = brokers.part_of(1).leader_epoch
     sent = batch(b"once", producer_id=ProducerId(5), producer_epoch=0, base_sequence=0)
@@ -98,7 +98,7 @@ def test_t01_nobody_is_elected_and_no_retry_is_stored_twice(jump_ms: int) -> Non
     assert brokers.part_of(1).log.end.offset == len(VALUES) + 1
 
 
-def test_t01_a_record_far_ahead_of_the_brokers_clock_is_refused_by_name() -> None:
+def test_record_far_ahead_of_the_broker_clock_is_rejected() -> None:
     bench = filled()
     bench.wall_ms -= 10 * YEAR_MS
     with pytest.raises(InvalidTimestamp, match="ahead of the broker's clock"):

@@ -1,4 +1,4 @@
-"""W6: thousands of connections that say nothing, at a broker that keeps few."""
+"""Many idle connections to a broker with a low `max_connections`."""
 
 import contextlib
 import socket
@@ -19,7 +19,7 @@ MOST = 50
 ROUNDS, AT_ONCE = 5, 300
 
 
-def test_w6_a_flood_takes_no_more_than_the_cap_and_not_from_who_is_there(tmp_path: Path) -> None:
+def test_flood_is_dropped_and_existing_clients_keep_working(tmp_path: Path) -> None:
     limits = {
         "RINGLOG_MAX_CONNECTIONS": str(MOST),
         "RINGLOG_HANDSHAKE_TIMEOUT_MS": "500",
@@ -43,7 +43,7 @@ def test_w6_a_flood_takes_no_more_than_the_cap_and_not_from_who_is_there(tmp_pat
         until(lambda: "max_connections" in broker.log())
 
 
-def test_w6_groups_work_while_clients_hold_every_place(tmp_path: Path) -> None:
+def test_groups_work_when_clients_use_all_connection_slots(tmp_path: Path) -> None:
     with (
         CliBroker(tmp_path, RINGLOG_MAX_CONNECTIONS="3") as broker,
         contextlib.ExitStack() as stack,

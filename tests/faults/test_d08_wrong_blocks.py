@@ -1,4 +1,4 @@
-"""D8: good blocks stand where others belong: written to a wrong place, or of yesterday."""
+"""Misdirected and lost writes: a disk block holds intact data that is not the right data."""
 
 from collections.abc import Callable
 
@@ -13,13 +13,13 @@ BLOCK_BYTES = 4_096
 
 
 def another_batch(segment: bytes) -> bytes:
-    """The second batch of the segment in the place of the first."""
+    """Return the segment's second batch, to be written over the first."""
     size = read_header(segment).size_bytes
     return segment[size : 2 * size]
 
 
 def a_twin(segment: bytes) -> bytes:
-    """The same offset, epoch and size, a good CRC, and another value."""
+    """Return a valid batch with the first batch's offset, epoch and size, but another value."""
     header = read_header(segment)
     return encode_batch(
         [b"!" * len(VALUES[0])],
@@ -30,18 +30,18 @@ def a_twin(segment: bytes) -> bytes:
 
 
 def yesterdays_block(segment: bytes) -> bytes:
-    """The first block as it was before anything was written to it."""
+    """Return the first block as it was before any write."""
     return bytes(BLOCK_BYTES)
 
 
 def a_block_of_elsewhere(segment: bytes) -> bytes:
-    """A block inside the first value comes from inside the second."""
+    """Return the segment's start, with a block of the first value taken from the second value."""
     size = read_header(segment).size_bytes
     return segment[:BLOCK_BYTES] + segment[size + BLOCK_BYTES : size + 2 * BLOCK_BYTES]
 
 
 @pytest.mark.parametrize("wrong", [another_batch, a_twin, yesterdays_block, a_block_of_elsewhere])
-def test_d08_a_wrong_block_is_found_and_never_served(wrong: Callable[[bytes], bytes]) -> None:
+def test_wrong_block_is_repaired_and_never_served(wrong: Callable[[bytes], bytes]) -> None:
     brokers = Brokers()
     brokers.kill(3)
     good = brokers.file(3, FIRST)
@@ -53,8 +53,8 @@ def test_d08_a_wrong_block_is_found_and_never_served(wrong: Callable[[bytes], by
     assert brokers.file_now(3, FIRST) == good
 
 
-def test_d08_a_wrong_block_in_the_last_segment_is_found_after_a_crash() -> None:
-    """The durable mark tells what it held."""
+def test_wrong_block_in_the_active_segment_is_detected_after_a_crash() -> None:
+    """The checksum in the durable mark reveals the change."""
     brokers = Brokers()
     brokers.kill(3)
     good = brokers.file(3, LAST)
@@ -64,20 +64,20 @@ def test_d08_a_wrong_block_in_the_last_segment_is_found_after_a_crash() -> None:
 
 
 def misdirect(brokers: Brokers, number: int) -> None:
-    """A running broker has read and served a closed segment; then its disk puts a twin there."""
+    """Replace a batch in a closed segment that a running broker has already served."""
     assert served(brokers.bench(number)) == VALUES
     good = brokers.file_now(number, FIRST)
     brokers.bench(number).disk.damage(FIRST, 0, a_twin(good))
     assert served(brokers.bench(number)) != VALUES, "batches do not say whose they are"
 
 
-def test_d08_a_wrong_block_of_a_running_leader_is_copied_to_nobody() -> None:
+def test_wrong_block_on_a_running_leader_is_not_replicated() -> None:
     brokers = Brokers()
     misdirect(brokers, 1)
     brokers.refetch(2)
-    brokers.until(lambda: brokers.mended(1) == 1)  # it has seen what it was about to send
+    brokers.until(lambda: brokers.mended(1) == 1)  # detected before it was sent to the follower
     brokers.until(lambda: all(brokers.is_whole(n) for n in (1, 2, 3)))
     assert [brokers.renewed(n) for n in (1, 2, 3)] == [0, 1, 0]
     for number in (1, 2, 3):
-        brokers.until(lambda number=number: brokers.leads(number))  # type: ignore[misc]  # bound now
+        brokers.until(lambda number=number: brokers.leads(number))  # type: ignore[misc]
         assert served(brokers.bench(number)) == VALUES

@@ -1,4 +1,4 @@
-"""D9: files beside the batches are missing, empty, torn, flipped, or of another partition."""
+"""Index and state files are missing, empty, torn, corrupt, or copied from another partition."""
 
 import functools
 from collections.abc import Callable
@@ -26,7 +26,7 @@ def torn(directory: Directory, name: str, _other: Directory) -> None:
 
 
 def flipped(directory: Directory, name: str, _other: Directory) -> None:
-    """In every copy that the file keeps of its content."""
+    """Flip a bit every 16 bytes, to corrupt every redundant copy that the file holds."""
     file = directory.open(name)
     data = bytearray(file.pread(file.size_bytes(), 0))
     for at in range(5, len(data), 16):
@@ -55,7 +55,7 @@ Way = Callable[[Directory, str, Directory], None]
 
 @pytest.fixture
 def brokers() -> Brokers:
-    """Broker 3 is down."""
+    """Return a cluster in which broker 3 is down."""
     made = Brokers()
     made.kill(3)
     return made
@@ -63,7 +63,7 @@ def brokers() -> Brokers:
 
 @functools.cache
 def another_partition() -> Directory:
-    """Of another topic, with the same records."""
+    """Return the partition directory of another topic with the same records."""
     bench = Bench()
     bench.create(segment_bytes=str(SEGMENT_BYTES))
     for value in VALUES:
@@ -77,13 +77,13 @@ def damage(brokers: Brokers, way: Way, name: str) -> None:
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", CACHES)
-def test_d09_a_cache_is_made_again(brokers: Brokers, way: Way, name: str) -> None:
+def test_damaged_cache_file_is_rebuilt(brokers: Brokers, way: Way, name: str) -> None:
     damage(brokers, way, name)
     brokers.come_back(3)
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_d09_a_segment_that_lost_all_its_caches_is_proven_by_the_others(
+def test_segment_without_indexes_and_seal_is_verified_against_other_replicas(
     brokers: Brokers, way: Way
 ) -> None:
     for name in CACHES[:3]:
@@ -97,9 +97,7 @@ def test_d09_a_segment_that_lost_all_its_caches_is_proven_by_the_others(
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", STATE)
-def test_d09_a_log_that_lost_its_state_is_fetched_again(
-    brokers: Brokers, way: Way, name: str
-) -> None:
+def test_log_with_damaged_state_is_replicated_again(brokers: Brokers, way: Way, name: str) -> None:
     damage(brokers, way, name)
     brokers.come_back(3)
     assert brokers.renewed(3) == 1
@@ -107,7 +105,7 @@ def test_d09_a_log_that_lost_its_state_is_fetched_again(
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", IDENTITY)
-def test_d09_who_cannot_know_its_votes_takes_no_part_and_nothing_is_deleted(
+def test_replica_with_damaged_identity_stays_offline_and_keeps_its_files(
     brokers: Brokers, way: Way, name: str
 ) -> None:
     damage(brokers, way, name)
@@ -118,7 +116,7 @@ def test_d09_who_cannot_know_its_votes_takes_no_part_and_nothing_is_deleted(
     assert files(brokers.bench(3).disk.directory().subdirectory("t-0")) == before
     assert brokers.serves(brokers.leader)
     assert brokers.produce(b"next") == [len(VALUES)]
-    # With one of the others gone nobody leads: it gives no vote.
+    # The damaged replica does not vote, so losing the leader leaves no majority.
     brokers.kill(brokers.leader)
     brokers.advance(10_000)
     assert brokers.leaders() == []
@@ -126,7 +124,7 @@ def test_d09_who_cannot_know_its_votes_takes_no_part_and_nothing_is_deleted(
 
 
 @pytest.mark.parametrize("way", [missing, empty])
-def test_d09_without_durable_marks_the_logs_are_fetched_again(brokers: Brokers, way: Way) -> None:
+def test_logs_are_replicated_again_without_durable_marks(brokers: Brokers, way: Way) -> None:
     root = brokers.disk(3).directory()
     way(root, "durable-marks", root)
     brokers.come_back(3)
@@ -134,7 +132,7 @@ def test_d09_without_durable_marks_the_logs_are_fetched_again(brokers: Brokers, 
 
 
 def files(directory: Directory) -> dict[str, bytes]:
-    """Names and contents."""
+    """Return the contents of the directory's files by name."""
     found = {}
     for name in directory.names():
         try:

@@ -1,4 +1,4 @@
-"""With one replica, damage in old segments can go with the oldest records, not with the newest."""
+"""With one replica, deleting the oldest records removes damage and keeps the newest records."""
 
 import random
 
@@ -16,7 +16,7 @@ from tests.unit.broker.core_bench import Bench, batch
 
 
 def filled(*, is_stopped: bool = True) -> tuple[Bench, SimulatedDisk]:
-    """Segments at offsets 0, 2, 4 and 6; the first record is deleted."""
+    """Return a broker and a disk image with segments 0, 2, 4 and 6, and a log start of 1."""
     bench = Bench()
     bench.create(segment_bytes="16384")
     for _ in range(8):
@@ -33,7 +33,7 @@ def damage(disk: SimulatedDisk, *bases: int) -> None:
 
 
 def advice(disk: SimulatedDisk) -> list[str] | None:
-    """None: nothing is damaged."""
+    """Return the suggested alternatives to a repair, or None if nothing is damaged."""
     root = disk.directory()
     directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
     plan = plan_repair(directory, marks)
@@ -42,7 +42,7 @@ def advice(disk: SimulatedDisk) -> list[str] | None:
 
 @pytest.mark.parametrize("is_stopped", [True, False])
 @pytest.mark.parametrize(("bases", "edge"), [([0], 2), ([2], 4), ([0, 4], 6)])
-def test_the_deletion_that_is_named_leaves_a_whole_log(
+def test_suggested_deletion_leaves_an_intact_log(
     bases: list[int], edge: int, *, is_stopped: bool
 ) -> None:
     bench, disk = filled(is_stopped=is_stopped)
@@ -58,14 +58,14 @@ def test_the_deletion_that_is_named_leaves_a_whole_log(
     assert advice(bench.disk) is None
 
 
-def test_none_is_named_for_the_last_segment() -> None:
+def test_no_deletion_is_suggested_for_damage_in_the_last_segment() -> None:
     _bench, disk = filled()
     damage(disk, 0, 6)
     assert advice(disk) == []
 
 
 @pytest.mark.parametrize("base", [0, 2])
-def test_nor_where_a_missing_segment_keeps_the_log_from_opening(base: int) -> None:
+def test_no_deletion_is_suggested_if_a_missing_segment_prevents_opening(base: int) -> None:
     _bench, disk = filled()
     disk.directory().subdirectory("t-0").unlink(segment_name(Offset(base)))
     assert advice(disk) == []

@@ -1,4 +1,4 @@
-"""D7: a bit turns over in what one of three replicas has flushed."""
+"""A bit flips in a replica's flushed data."""
 
 import tracemalloc
 
@@ -18,7 +18,7 @@ PLACES = {
 
 @pytest.mark.parametrize("path", [FIRST, LAST])
 @pytest.mark.parametrize("place", PLACES)
-def test_d07_a_flipped_bit_is_made_good_and_never_served(path: str, place: str) -> None:
+def test_flipped_bit_is_repaired_and_never_served(path: str, place: str) -> None:
     brokers = Brokers()
     brokers.kill(3)
     brokers.flip(3, path, PLACES[place])
@@ -28,7 +28,7 @@ def test_d07_a_flipped_bit_is_made_good_and_never_served(path: str, place: str) 
     assert brokers.file_now(3, path) == brokers.file_now(1, path)
 
 
-def test_d07_a_length_of_gigabytes_allocates_none() -> None:
+def test_corrupt_length_field_causes_no_large_allocation() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"x" * 1_000))

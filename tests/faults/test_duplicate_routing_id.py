@@ -1,4 +1,4 @@
-"""W2: a second client claims the routing id of a first one that waits for an answer."""
+"""A second client uses the ZeroMQ routing id of a client that is waiting for a response."""
 
 import pytest
 
@@ -15,23 +15,23 @@ pytestmark = pytest.mark.cluster
 HELLO = framing.encode_request(m.ApiKey.VERSIONS, 0, 1, m.VersionsRequest("test", "0"))
 
 
-def test_w2_answers_go_to_who_asked(broker_process: CliBroker) -> None:
+def test_response_goes_to_the_client_that_sent_the_request(broker_process: CliBroker) -> None:
     endpoint = parse_endpoint(broker_process.address, listener=False)
     with (
         WireClient(broker_process.address) as writer,
-        dealer(endpoint, ROUTING_ID=b"same") as first,  # type: ignore[arg-type]  # of bytes
+        dealer(endpoint, ROUTING_ID=b"same") as first,  # type: ignore[arg-type]
     ):
-        writer.create_topic("w2")
+        writer.create_topic("routing")
         first.send(HELLO)
         assert first.poll(60_000)
         first.recv_multipart()
-        # From here on the id is that of the first.
-        with dealer(endpoint, ROUTING_ID=b"same") as second:  # type: ignore[arg-type]  # of bytes
-            row = m.FetchPartition("w2", b"", 0, 0, 1000)
+        # The first client now owns the routing id.
+        with dealer(endpoint, ROUTING_ID=b"same") as second:  # type: ignore[arg-type]
+            row = m.FetchPartition("routing", b"", 0, 0, 1000)
             request = m.FetchRequest(30_000, 1, 1000, [row])
             first.send(framing.encode_request(m.ApiKey.FETCH, 0, 2, request))
             second.send(HELLO)
-            writer.produce("w2", encode_batch([b"secret"], timestamps=0))
+            writer.produce("routing", encode_batch([b"secret"], timestamps=0))
             assert first.poll(60_000)
             assert b"secret" in first.recv_multipart()[1]
             assert not second.poll(100), "the second is not answered at all, least of all with that"

@@ -1,4 +1,4 @@
-"""D2 and D3: a write fails, perhaps in the middle; a flush fails once and would then succeed."""
+"""A write fails, possibly partway, or a flush fails once and would succeed if retried."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def bench() -> Bench:
 
 
 def fails_to_store(bench: Bench) -> FakeReply:
-    """Send a record; the broker has to stop, with a reason, and may not acknowledge it."""
+    """Produce a record, and assert that the broker fails without acknowledging it."""
     reply = bench.send_produce(batch(b"open"))
     bench.settle()
     assert isinstance(bench.failure, LogDirFailed)
@@ -29,7 +29,7 @@ def fails_to_store(bench: Bench) -> FakeReply:
 
 
 @pytest.mark.parametrize("written_bytes", [0, 7, HEADER_SIZE, HEADER_SIZE + 3])
-def test_d02_a_write_that_fails_is_not_acknowledged_and_stops_the_broker(
+def test_failed_write_is_not_acknowledged_and_stops_the_broker(
     bench: Bench, written_bytes: int
 ) -> None:
     bench.disk.fail(Call.WRITE, name=".log", short=written_bytes)
@@ -40,11 +40,11 @@ def test_d02_a_write_that_fails_is_not_acknowledged_and_stops_the_broker(
     assert served(after.crashed()) == [b"acked", b"next"]
 
 
-def test_d03_a_flush_that_failed_is_not_tried_again_nor_its_pages_believed(bench: Bench) -> None:
+def test_failed_flush_is_not_retried_and_the_page_cache_is_not_trusted(bench: Bench) -> None:
     bench.disk.fail(Call.SYNC, name=".log")
     fails_to_store(bench)
     assert not bench.flushes, "no second attempt: it would report success"
-    # The page cache still shows the record. Whoever has read it once must find it again.
+    # The record is still in the page cache. Once served, it must survive a power cut.
     after = bench.crashed(CrashMode.KILL)
     shown = served(after)
     assert shown == [b"acked", b"open"]

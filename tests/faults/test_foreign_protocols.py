@@ -1,4 +1,4 @@
-"""W5: what connects is no client: HTTP, TLS, a port scan, a peer of ZMTP 1.0, or hardly a byte."""
+"""Connections that are not ringlog clients: HTTP, TLS, a port scan, one byte, or ZMTP 1.0."""
 
 import contextlib
 import socket
@@ -21,7 +21,7 @@ OPENINGS = [
 ]
 
 
-def test_w5_strangers_are_hung_up_on_and_clients_are_served(tmp_path: Path) -> None:
+def test_foreign_connections_are_closed_and_clients_are_still_served(tmp_path: Path) -> None:
     soon = {"RINGLOG_HANDSHAKE_TIMEOUT_MS": "500", "RINGLOG_HEARTBEAT_INTERVAL_MS": "500"}
     with CliBroker(tmp_path, **soon) as broker, contextlib.ExitStack() as stack:
         broker.output_of("topic", "create", "honest")

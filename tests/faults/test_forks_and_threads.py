@@ -1,4 +1,4 @@
-"""W8: a client's sockets after a fork, and a client that many threads use."""
+"""A producer's sockets after a fork, and a producer shared by many threads."""
 
 import subprocess
 import sys
@@ -30,7 +30,7 @@ producer.close()
 THREADS = """
 import sys, threading
 from ringlog.client import BatchProducer
-sys.setswitchinterval(1e-6)  # threads take turns within `send`, not only between two of them
+sys.setswitchinterval(1e-6)  # switch threads inside `send`, not only between calls
 producer = BatchProducer(sys.argv[1])
 together = threading.Barrier(8)
 def send(name):
@@ -47,7 +47,7 @@ pytestmark = pytest.mark.cluster
 
 
 def run(program: str, broker: CliBroker) -> None:
-    """To its end, which must be a good one."""
+    """Run a Python program and assert that it exits with status 0."""
     command = [sys.executable, "-c", program, broker.address]
     done = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=False
@@ -55,7 +55,7 @@ def run(program: str, broker: CliBroker) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_w8_a_child_is_told_and_its_parent_goes_on_and_threads_share(
+def test_producer_is_safe_across_a_fork_and_between_threads(
     broker_process: CliBroker,
 ) -> None:
     broker_process.output_of("topic", "create", "w8")

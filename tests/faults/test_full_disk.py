@@ -1,4 +1,4 @@
-"""D1: the disk runs full, and has room again later."""
+"""The disk fills up, and space is freed later."""
 
 import pytest
 
@@ -16,14 +16,14 @@ RESERVE_BYTES = 1 << 20
 RECORD_BYTES = 60_000
 
 
-def test_d01_producers_are_refused_before_the_disk_is_full_and_go_on_when_there_is_room() -> None:
+def test_produce_is_rejected_at_the_disk_reserve_and_resumes_with_free_space() -> None:
     disk = SimulatedDisk(capacity_bytes=CAPACITY_BYTES)
     bench = Bench(disk, disk_reserve_bytes=RESERVE_BYTES, disk_check_interval_ms=1_000)
     bench.create(segment_bytes="262144")
     acked = fill(bench)
     assert disk.free_bytes() >= RESERVE_BYTES - RECORD_BYTES
     assert acked > 40
-    # What frees space lives on the reserve.
+    # Operations that free space may use the reserve.
     bench.alter(retention_ms="86400000")
     assert bench.delete_records(acked // 2) == acked // 2
     bench.advance(5_000)
@@ -34,7 +34,7 @@ def test_d01_producers_are_refused_before_the_disk_is_full_and_go_on_when_there_
 
 
 def fill(bench: Bench) -> int:
-    """Produce until that is refused; how many records were acknowledged."""
+    """Produce until DiskFull is raised, and return the number of acknowledged records."""
     for acked in range(CAPACITY_BYTES // RECORD_BYTES):
         try:
             bench.produce(sized(RECORD_BYTES))
@@ -44,11 +44,11 @@ def fill(bench: Bench) -> int:
 
 
 def leave_no_byte(disk: SimulatedDisk) -> None:
-    """As another program may, whatever the reserve."""
+    """Use up all free space, including the reserve, as another program could."""
     disk.capacity_bytes -= disk.free_bytes()
 
 
-def test_d01_who_has_no_room_for_a_vote_gives_none_and_lives_to_give_it_later() -> None:
+def test_replica_with_a_full_disk_withholds_its_vote_until_space_is_free() -> None:
     brokers = Brokers()
     full = brokers.bench(3)
     leave_no_byte(full.disk)
@@ -61,7 +61,7 @@ def test_d01_who_has_no_room_for_a_vote_gives_none_and_lives_to_give_it_later() 
 
 
 @pytest.mark.parametrize("end", ["deleted", "moved"])
-def test_d01_a_job_of_a_replica_that_has_gone_may_find_no_room(end: str) -> None:
+def test_full_disk_during_a_flush_of_a_removed_replica_is_not_fatal(end: str) -> None:
     brokers = Brokers(spare=1)
     full = brokers.bench(3)
     full.hold_flushes = True
@@ -77,7 +77,7 @@ def test_d01_a_job_of_a_replica_that_has_gone_may_find_no_room(end: str) -> None
     assert full.failure is None
 
 
-def test_d01_a_stop_does_not_wait_for_room_for_a_term() -> None:
+def test_stop_does_not_wait_for_space_to_save_a_term() -> None:
     brokers = Brokers()
     full, stopped = brokers.bench(3), list[bool]()
     leave_no_byte(full.disk)
@@ -89,7 +89,7 @@ def test_d01_a_stop_does_not_wait_for_room_for_a_term() -> None:
     assert full.failure is None
 
 
-def test_d01_an_abandoned_state_that_waits_for_space_is_given_up() -> None:
+def test_abandoned_driver_drops_a_state_write_that_waits_for_space() -> None:
     world = World()
     idle: list[bool] = []
     world.driver.start(0)

@@ -1,7 +1,7 @@
-"""Schedules that made another system lose acknowledged records, or whole streams.
+"""Fault schedules that made another system lose acknowledged records or whole streams.
 
-Each is that of a public report on NATS JetStream 2.12.1 (issues 7545, 7549, 7556, 7564 and 7567 of
-nats-io/nats-server), told there with the order of events. Here they run in the raft world.
+They come from a public report on NATS JetStream 2.12.1 (issues 7545, 7549, 7556, 7564 and 7567 of
+nats-io/nats-server), which gives the order of events. Here they run in the Raft simulator.
 """
 
 import pytest
@@ -14,7 +14,7 @@ SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in ran
 
 
 def power_cut_between_two_majorities(stage: Stage) -> None:
-    """One node loses power; before it one majority was awake with it, behind it the other."""
+    """Cut the power of the only node that two successive majorities have in common."""
     names = stage.order()
     asleep, crasher, awake = names[:2], names[2], names[3:]
     stage.pause(asleep)
@@ -32,15 +32,15 @@ def power_cut_between_two_majorities(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_d04_one_power_cut_between_two_majorities_loses_nothing(seed: int) -> None:
-    """Issues 7564 and 7567: lost writes, and replicas that differ for good."""
+def test_power_cut_between_two_majorities_loses_nothing(seed: int) -> None:
+    """NATS issues 7564 and 7567: lost writes and permanently diverged replicas."""
     stage = Stage(seed)
     power_cut_between_two_majorities(stage)
     stage.end()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_d04_the_same_with_cut_links(seed: int) -> None:
+def test_power_cut_between_two_network_partitions_loses_nothing(seed: int) -> None:
     stage = Stage(seed)
     names = stage.order()
     stage.split(names[:2])
@@ -56,10 +56,10 @@ def test_d04_the_same_with_cut_links(seed: int) -> None:
     stage.end()
 
 
-def test_d05_without_flushes_the_same_schedule_is_seen_to_lose(
+def test_power_cut_schedule_loses_data_when_flushes_are_disabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else the tests above would prove nothing."""
+    """This shows that the power cut tests can fail."""
     for seed in range(2):
         stage = Stage(seed)
         with monkeypatch.context() as patch:
@@ -70,13 +70,13 @@ def test_d05_without_flushes_the_same_schedule_is_seen_to_lose(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_d07_flipped_bits_of_a_minority_cost_no_record(seed: int) -> None:
-    """Issues 7549 and 7556: two of five disks err again and again, while processes end."""
+def test_bit_flips_on_a_minority_lose_no_record(seed: int) -> None:
+    """NATS issues 7549 and 7556: two of five nodes are repeatedly killed and corrupted."""
     stage = Stage(seed)
     names = stage.order()
     hit = 0
     for _turn in range(3):
-        hit += stage.flip(names[2:4])  # the leader of the beginning is one of them
+        hit += stage.flip(names[2:4])  # includes the initial leader
         before = stage.acked
         stage.wait(4_000)
         assert stage.acked > before
@@ -86,8 +86,8 @@ def test_d07_flipped_bits_of_a_minority_cost_no_record(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_m01_a_removal_beside_cuts_and_kills_costs_no_record(seed: int) -> None:
-    """Issue 7545: one node is cut off, three are killed, a fourth is removed at that moment."""
+def test_replica_removal_during_partitions_and_crashes_loses_no_record(seed: int) -> None:
+    """NATS issue 7545: a node is removed while one is partitioned and three crash."""
     stage = Stage(seed)
     names = stage.order()
     stage.split(names[0])

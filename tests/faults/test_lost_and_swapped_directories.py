@@ -1,4 +1,4 @@
-"""D10: a data directory is wiped, is not mounted, or is that of another broker."""
+"""A data directory is wiped, is not mounted, or belongs to another broker."""
 
 import random
 from pathlib import Path
@@ -12,22 +12,22 @@ from ringlog.storage.types import BrokerId
 from tests.faults.brokers import VALUES, Brokers
 
 
-def test_d10_a_wiped_broker_has_no_vote_until_it_holds_everything_again() -> None:
+def test_wiped_broker_does_not_vote_until_it_has_caught_up() -> None:
     brokers = Brokers()
     brokers.kill(1)
     brokers.kill(3)
     brokers.wipe(3)  # an empty mount point looks the same
     brokers.start(3)
     brokers.advance(10_000)
-    # Had it a vote, these two would elect somebody, and it has forgotten what it acked.
+    # Broker 3 has forgotten what it acked, so it must not help broker 2 to elect a leader.
     assert brokers.leaders() == []
     brokers.start(1)
-    brokers.until(lambda: brokers.is_whole(3), patience_ms=700_000)  # the leader's next look
+    brokers.until(lambda: brokers.is_whole(3), patience_ms=700_000)  # until the leader's next check
     assert brokers.serves(brokers.leader)
     assert brokers.produce(b"next") == [len(VALUES)]
 
 
-def test_d10_swapped_directories_are_refused_and_left_as_they_are(tmp_path: Path) -> None:
+def test_swapped_directories_are_rejected_and_left_unchanged(tmp_path: Path) -> None:
     def opened(broker_id: int) -> str:
         found = open_data_directory(
             RealDirectory(tmp_path / f"disk-{broker_id}"),

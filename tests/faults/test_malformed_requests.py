@@ -1,6 +1,6 @@
-"""W4: every truncation and every flipped byte of a request, for every API.
+"""Every truncation and every flipped byte of a request, for every API.
 
-What values of the right type can do is tried in `tests/property/fuzz_requests.py`.
+`tests/property/fuzz_requests.py` covers well-formed requests with hostile values.
 """
 
 import random
@@ -19,12 +19,12 @@ LIKELY: dict[str, list[object]] = {
     **{name: ["//"] for name in ("name", "topic", "group_id", "client_name", "client_version")},
     **{name: [[]] for name in ("topics", "partitions", "config", "owned")},
 }
-"""Names that no topic and no group may have: nothing is made, however often a byte is flipped."""
+"""Field values with invalid topic and group names, so that no corrupted request creates one."""
 LAST = 2**40
 
 
 def damaged(key: m.ApiKey) -> list[bytes]:
-    """All headers that differ from a good one of this API in one byte, or end early."""
+    """Return every truncation and every one-byte corruption of a request header for this API."""
     body = Hostile(random.Random(key), LIKELY).message(m.APIS[key].request)
     good = framing.encode_request(key, 0, 1, body)[:200]
     places = range(len(good))
@@ -32,7 +32,7 @@ def damaged(key: m.ApiKey) -> list[bytes]:
     return [*(good[:end] for end in places), *flipped]
 
 
-def test_w4_damaged_requests_are_read_to_the_last(broker_process: CliBroker) -> None:
+def test_broker_keeps_responding_after_malformed_requests(broker_process: CliBroker) -> None:
     client = WireClient(broker_process.address)
     hello = framing.encode_request(m.ApiKey.VERSIONS, 0, LAST, m.VersionsRequest("test", "0"))
     for key in m.ApiKey:

@@ -1,4 +1,4 @@
-"""W9: one bit that a network card or a proxy flips costs a client its connection, and no record."""
+"""A bit flipped in transit causes a reconnect, and no record is lost or duplicated."""
 
 from collections.abc import Iterator
 
@@ -14,22 +14,22 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def proxy(broker_process: CliBroker) -> Iterator[CuttingProxy]:
-    """The way to the broker on which a bit is flipped."""
+    """Yield a proxy to the broker that can flip bits."""
     with CuttingProxy(broker_process.address) as made:
         yield made
 
 
-@pytest.mark.parametrize("group", [None, "w9"])
+@pytest.mark.parametrize("group", [None, "flip"])
 @pytest.mark.parametrize("damaged", ["request", "answer"])
-def test_w9_a_consumer_gets_every_record_once(
+def test_consumer_receives_every_record_once(
     broker_process: CliBroker,
     proxy: CuttingProxy,
     clients: Clients,
     damaged: str,
     group: str | None,
 ) -> None:
-    """Whether its request asks for another topic, or another record comes."""
-    topic = make_topic(broker_process.address, f"w9-{damaged}-{clients.kind}-{group}")
+    """The flip changes either the topic name in a request or a record in a response."""
+    topic = make_topic(broker_process.address, f"flip-{damaged}-{clients.kind}-{group}")
     needle, way = (topic.encode(), TO_SERVER) if damaged == "request" else (b"two", TO_CLIENT)
     settings = {"group_id": group, "auto_offset_reset": "earliest"}
     with (
@@ -48,10 +48,10 @@ def test_w9_a_consumer_gets_every_record_once(
 
 
 @pytest.mark.parametrize("damaged", ["record", "topic"])
-def test_w9_a_producer_stores_every_record_once(
+def test_producer_stores_every_record_once(
     broker_process: CliBroker, proxy: CuttingProxy, clients: Clients, damaged: str
 ) -> None:
-    topic = make_topic(broker_process.address, f"w9-{damaged}-{clients.kind}")
+    topic = make_topic(broker_process.address, f"flip-{damaged}-{clients.kind}")
     with clients.producer(proxy.address) as producer:
         producer.send(topic, b"one").result(PATIENCE_S)
         flipped = proxy.flip(b"two" if damaged == "record" else topic.encode(), TO_SERVER)

@@ -1,4 +1,4 @@
-"""W3: each frame is within its limit, and the message is not."""
+"""Messages that exceed a limit although each of their frames is small enough."""
 
 import pytest
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
     [([b""] * 300_000, "1024 payload frames"), ([bytes(MIB)] * 70, f"{64 * MIB} payload bytes")],
     ids=["300,000 empty frames", "70 frames of 1 MiB"],
 )
-def test_w3_it_is_refused_by_the_name_of_the_limit(
+def test_oversized_message_is_rejected_with_the_limit_in_the_error(
     broker_process: CliBroker, frames: list[bytes], limit: str
 ) -> None:
     client = WireClient(broker_process.address)

@@ -1,6 +1,6 @@
-"""D4 and D6: all brokers lose power at once; the last batch was being written meanwhile.
+"""All brokers lose power at once, or power fails while the last batch is being written.
 
-Power cuts in an order that broke others are in `test_known_fault_schedules`.
+`test_known_fault_schedules.py` has sequences of power cuts that broke other systems.
 """
 
 import random
@@ -13,11 +13,11 @@ from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 from tests.faults.brokers import VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, batch
 
-NOWHERE = random.Random(0)  # a kill loses nothing, so nothing is drawn
+NOWHERE = random.Random(0)  # never used, because a kill loses no data
 SEGMENT = f"t-0/{segment_name(Offset(0))}"
 
 
-def test_d04_all_brokers_lose_power_at_once_and_every_acked_record_is_there() -> None:
+def test_acked_records_survive_a_power_cut_on_all_brokers() -> None:
     brokers = Brokers()
     brokers.crash_all(CrashMode.LOSE_ALL)
     for number in (1, 2, 3):
@@ -26,7 +26,7 @@ def test_d04_all_brokers_lose_power_at_once_and_every_acked_record_is_there() ->
     assert brokers.produce(b"next") == [len(VALUES)]
 
 
-def test_d06_a_tail_torn_at_any_byte_or_full_of_garbage_costs_nothing_that_was_acked() -> None:
+def test_torn_or_garbage_tail_loses_no_acked_record() -> None:
     bench = Bench()
     bench.create()
     bench.produce(batch(b"acked"))
@@ -49,5 +49,5 @@ def test_d06_a_tail_torn_at_any_byte_or_full_of_garbage_costs_nothing_that_was_a
 
 
 def file_of(disk: SimulatedDisk) -> File:
-    """The only segment."""
+    """Open the partition's only segment file."""
     return disk.directory().subdirectory("t-0").open(segment_name(Offset(0)))

@@ -1,6 +1,7 @@
-"""D1 on a real file system that runs full, and D11 for a process that may open few files.
+"""A real file system runs out of space or inodes, or the broker may open only a few files.
 
-A file system that is written to cannot be made read-only on command: that is done in simulation.
+Read-only disks are tested in simulation, because a file system cannot be remounted read-only while
+it is being written.
 """
 
 import contextlib
@@ -24,7 +25,7 @@ MIB = 1 << 20
 
 @pytest.fixture
 def mount(tmp_path: Path) -> Iterator[Path]:
-    """A small file system of its own."""
+    """Mount a 24 MiB tmpfs and yield its path."""
     if os.geteuid() != 0:
         pytest.skip("only root may mount a file system")
     path = tmp_path / "disk"
@@ -41,7 +42,7 @@ def mount(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", str(path)], check=True, timeout=60)
 
 
-def test_d01_a_disk_runs_full_and_the_producer_goes_on_once_it_has_room(mount: Path) -> None:
+def test_producer_waits_on_a_full_disk_and_resumes_with_free_space(mount: Path) -> None:
     broker = CliBroker(mount, RINGLOG_DISK_RESERVE_BYTES=str(8 * MIB))
     lines = b"".join(b"%0999d\n" % number for number in range(24_000))
     with broker:
@@ -60,9 +61,9 @@ def test_d01_a_disk_runs_full_and_the_producer_goes_on_once_it_has_room(mount: P
         assert broker.everything_in("t") == lines
 
 
-def test_a_disk_that_runs_out_of_inodes_refuses_records_and_still_deletes(mount: Path) -> None:
+def test_disk_out_of_inodes_rejects_records_and_still_allows_deletion(mount: Path) -> None:
     subprocess.run(["mount", "-o", "remount,nr_inodes=150", mount], check=True, timeout=60)
-    # Never measured again: the estimate alone has to stop the producer.
+    # The disk is not measured again, so the broker's estimate alone must stop the producer.
     settings = {"DISK_RESERVE_BYTES": str(8 * MIB), "DISK_CHECK_INTERVAL_MS": "600000"}
     broker = CliBroker(mount, **{f"RINGLOG_{name}": value for name, value in settings.items()})
     with broker, Admin(broker.address) as admin:
@@ -73,7 +74,7 @@ def test_a_disk_that_runs_out_of_inodes_refuses_records_and_still_deletes(mount:
             sent[5].result(PATIENCE_S)
             until(lambda: "inodes are free" in broker.log())
         finally:
-            with contextlib.suppress(DeadlineExceeded):  # what was refused is given up
+            with contextlib.suppress(DeadlineExceeded):  # abandon the rejected records
                 producer.close(timeout=0)
         admin.delete_records("t", 0, 5)
         admin.delete_topic("t")
@@ -81,7 +82,7 @@ def test_a_disk_that_runs_out_of_inodes_refuses_records_and_still_deletes(mount:
         assert "ENOSPC" not in broker.log()
 
 
-def test_d11_a_broker_that_may_open_few_files_serves_more_partitions(tmp_path: Path) -> None:
+def test_broker_serves_more_partitions_than_max_open_files(tmp_path: Path) -> None:
     partitions = 60
     with CliBroker(tmp_path, RINGLOG_MAX_OPEN_FILES="16") as broker:
         resource.prlimit(broker.pid, resource.RLIMIT_NOFILE, (100, 100))

@@ -1,4 +1,4 @@
-"""W7: either side ends while something waits to be sent to the other."""
+"""A client or the broker shuts down while it still has data to send to the other."""
 
 import os
 import signal
@@ -20,10 +20,10 @@ import sys
 from ringlog.client import BatchProducer
 from ringlog.client.errors import RinglogError
 producer = BatchProducer(sys.argv[1])
-producer.send("w7", b"first").result(60)
+producer.send("unsent", b"first").result(60)
 print("stop", flush=True)
 sys.stdin.readline()
-sent = [producer.send("w7", bytes(1000)) for _ in range(10_000)]
+sent = [producer.send("unsent", bytes(1000)) for _ in range(10_000)]
 try:
     producer.close(timeout=0.5)
 except RinglogError as error:
@@ -34,9 +34,9 @@ print(all(delivery.done() for delivery in sent), flush=True)
 pytestmark = pytest.mark.cluster
 
 
-def test_w7_neither_a_client_nor_the_broker_hangs_at_its_end(tmp_path: Path) -> None:
+def test_neither_client_nor_broker_hangs_at_shutdown(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
-        fill(broker, "w7")
+        fill(broker, "unsent")
         command = [sys.executable, "-c", PRODUCER, broker.address]
         with subprocess.Popen(
             command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -52,7 +52,7 @@ def test_w7_neither_a_client_nor_the_broker_hangs_at_its_end(tmp_path: Path) -> 
         assert client.returncode == 0
         assert said.splitlines()[-1] == "True", f"each delivery has an outcome: {said}"
         with dealer(parse_endpoint(broker.address, listener=False), RCVHWM=1, RCVBUF=4096) as slow:
-            ask(slow, "w7")
+            ask(slow, "unsent")
             assert slow.poll(60_000)
-            broker.stop()  # with exit code 0, before `stop_timeout_ms` is over
+            broker.stop()  # must exit with status 0 within `stop_timeout_ms`
     assert "stop_timeout_ms" not in broker.log()

@@ -1,4 +1,4 @@
-"""W1: a client reads slower than it asks, or is gone when its answers come."""
+"""Clients that read responses too slowly, or disconnect before the responses arrive."""
 
 import pytest
 import zmq
@@ -22,21 +22,21 @@ REPLY_BYTES = MIB
 
 
 def fill(broker: CliBroker, topic: str) -> None:
-    """A topic with one batch of `REPLY_BYTES`."""
+    """Create a topic with one batch of `REPLY_BYTES`."""
     with WireClient(broker.address) as client:
         client.create_topic(topic)
         client.produce(topic, encode_batch([bytes(REPLY_BYTES)], timestamps=0))
 
 
 def ask(client: "zmq.Socket[bytes]", topic: str) -> None:
-    """Fetch that batch, again and again, and read nothing."""
+    """Send `REQUESTS` fetches for the topic's batch without reading any response."""
     row = m.FetchPartition(topic, b"", 0, 0, 2 * REPLY_BYTES)
     body = m.FetchRequest(0, 1, 2 * REPLY_BYTES, [row])
     for number in range(REQUESTS):
         client.send(framing.encode_request(m.ApiKey.FETCH, 0, number, body))
 
 
-def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(
+def test_responses_to_a_slow_client_are_bounded_and_in_order(
     broker_process: CliBroker,
 ) -> None:
     fill(broker_process, "slow")
@@ -46,12 +46,13 @@ def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(
     ) as slow:
         ask(slow, "slow")
         with WireClient(broker_process.address) as other:
-            # The broker takes turns: by the last of these it has looked at all of the slow one's.
+            # Clients are served in rotation, so after these all the slow client's requests are
+            # read.
             for _ in range(REQUESTS):
                 assert other.fetch("slow", 0, max_bytes=2 * REPLY_BYTES)[1]
         grown_bytes = usage_of(broker_process.pid).rss_bytes - before_bytes
         assert grown_bytes < 4 * OUTBOUND_BYTES < REQUESTS * REPLY_BYTES
-        # A last question, once there is room again: all before it has come, or never will.
+        # Read responses until none has arrived for two seconds.
         answered: list[int] = []
         refused = 0
         while slow.poll(2_000):
@@ -64,11 +65,11 @@ def test_w1_what_a_slow_client_asked_for_is_bounded_and_comes_in_order(
                 assert all(len(frame) > REPLY_BYTES for frame in frames)
             answered.append(response.correlation_id)
         assert answered == sorted(set(answered)), "in order, and each once"
-        # Nothing goes unsaid.
+        # The overload must be reported, to the client or in the log.
         until(lambda: refused > 0 or "does not read its replies" in broker_process.log())
 
 
-def test_w1_replies_to_clients_that_vanished_are_given_up(broker_process: CliBroker) -> None:
+def test_responses_to_disconnected_clients_are_freed(broker_process: CliBroker) -> None:
     fill(broker_process, "vanished")
     before_bytes = usage_of(broker_process.pid).rss_bytes
     for _ in range(5):

@@ -1,6 +1,6 @@
-"""D11: the leader's disk is read-only from one moment to the next, or a flush takes for ever.
+"""The leader's disk suddenly becomes read-only, or flushes hang.
 
-On real file systems, with too few file descriptors too: `test_real_disks`.
+`test_real_disks.py` covers real file systems and file descriptor limits.
 """
 
 import errno
@@ -11,7 +11,7 @@ from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker.core_bench import batch
 
 
-def test_d11_a_leader_whose_disk_turns_read_only_steps_down_and_nothing_acked_is_lost() -> None:
+def test_leader_with_a_read_only_disk_stops_and_loses_no_acked_record() -> None:
     brokers = Brokers()
     bench = brokers.bench(1)
     for call in (Call.WRITE, Call.SYNC, Call.RENAME, Call.CREATE):
@@ -21,12 +21,12 @@ def test_d11_a_leader_whose_disk_turns_read_only_steps_down_and_nothing_acked_is
     assert isinstance(bench.failure, LogDirFailed)
     assert "EROFS" in str(bench.failure)
     assert not reply.done
-    brokers.kill(1)  # its process ends by that error
+    brokers.kill(1)  # a real process would exit on this error
     brokers.until(lambda: brokers.leaders() and brokers.count_served(brokers.leader) >= len(VALUES))
     assert brokers.produce(b"next")[0] >= len(VALUES)
 
 
-def test_d11_while_the_leaders_flush_hangs_the_others_are_a_majority() -> None:
+def test_followers_commit_while_the_leaders_flush_hangs() -> None:
     brokers = Brokers()
     bench = brokers.bench(1)
     bench.hold_flushes = True
@@ -39,14 +39,14 @@ def test_d11_while_the_leaders_flush_hangs_the_others_are_a_majority() -> None:
     brokers.until(lambda: brokers.part_of(1).log.durable.offset == len(VALUES) + 1)
 
 
-def test_d11_while_a_majority_of_flushes_hangs_nothing_is_acknowledged() -> None:
+def test_nothing_is_acked_while_flushes_hang_on_a_majority() -> None:
     brokers = Brokers()
     for number in (2, 3):
         brokers.bench(number).hold_flushes = True
     reply = brokers.bench(1).send_produce(batch(b"next"), timeout_ms=3_000)
     brokers.advance(2_000)
     assert not reply.done
-    brokers.until(lambda: reply.done, patience_ms=2_000)  # the wait has a deadline
+    brokers.until(lambda: reply.done, patience_ms=2_000)  # the request times out
     for number in (2, 3):
         brokers.bench(number).hold_flushes = False
     brokers.until(lambda: brokers.part_of(1).high_watermark == len(VALUES) + 1)

@@ -1,4 +1,4 @@
-"""A log that is cut back to before its log start hides nothing that it takes afterwards."""
+"""After a log is truncated to below its start offset, newly appended records are readable."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def damage_and_repair(disk: SimulatedDisk, at: int, *, replicated: bool) -> Repa
 
 
 @pytest.mark.parametrize("damaged", [0, 2])
-def test_what_a_lone_broker_takes_behind_such_a_repair_can_be_read(damaged: int) -> None:
+def test_standalone_broker_serves_records_appended_after_the_repair(damaged: int) -> None:
     bench, old = Bench(), batch(b"x" * 100)
     bench.create()
     for _ in range(8):
@@ -43,7 +43,7 @@ def test_what_a_lone_broker_takes_behind_such_a_repair_can_be_read(damaged: int)
     assert bench.delete_records(damaged + 1) == damaged + 1
 
 
-def test_what_is_taken_behind_such_a_recovery_can_be_read_on_all() -> None:
+def test_replicas_serve_records_appended_after_forced_recovery() -> None:
     brokers = Brokers()
     brokers.delete_records(1)
     brokers.advance(1_000)

@@ -1,4 +1,4 @@
-"""A broker with a topic, and members of a group, for the rows about consumers."""
+"""Helpers for consumer group tests: a broker with one topic, and group members."""
 
 import contextlib
 import time
@@ -16,25 +16,28 @@ PATIENCE_S = 90
 
 @contextlib.contextmanager
 def broker_with_topic(folder: Path, partitions: int = 1, records: int = 0) -> Iterator[str]:
-    """The address of a broker with topic `orders`, filled in turns with `0`, `1`, ..."""
+    """Yield the address of a broker with the topic `orders`.
+
+    The values `0`, `1`, ... are spread round-robin over its partitions.
+    """
     with InProcessBroker(folder) as broker:
         make_topic(broker.address, TOPIC, records, partitions)
         yield broker.address
 
 
 def member(address: str, **settings: object) -> Consumer:
-    """A member of the group; retries come at once."""
+    """Return a new group member with a retry backoff of 1 ms."""
     values: dict[str, object] = {
         "group_id": GROUP,
         "retry_backoff_ms": 1,
         "retry_backoff_max_ms": 1,
         **settings,
     }
-    return Consumer(TOPIC, bootstrap_servers=address, **values)  # type: ignore[arg-type]  # by name
+    return Consumer(TOPIC, bootstrap_servers=address, **values)  # type: ignore[arg-type]
 
 
 def read(consumer: Consumer, done: Callable[[list[Record]], bool]) -> list[Record]:
-    """What comes until it is enough."""
+    """Poll until `done` accepts the records received so far, and return them."""
     found: list[Record] = []
     until = time.monotonic() + PATIENCE_S
     while not done(found):
@@ -44,7 +47,10 @@ def read(consumer: Consumer, done: Callable[[list[Record]], bool]) -> list[Recor
 
 
 def group_when(address: str, done: Callable[[GroupInfo], bool], *idle: Consumer) -> GroupInfo:
-    """The group, once it is as wanted. `idle`: members that poll meanwhile, and get nothing."""
+    """Wait until `done` accepts the group's description, and return that description.
+
+    The `idle` members are polled during the wait and must receive no records.
+    """
     until = time.monotonic() + PATIENCE_S
     with Admin(address) as admin:
         while not done(found := admin.describe_group(GROUP)):

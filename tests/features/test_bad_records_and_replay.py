@@ -1,4 +1,4 @@
-"""Long runs of records that no deserializer takes, and replays of topics that change under them."""
+"""Long runs of undeserializable records, and replays of topics that change during the replay."""
 
 import ast
 import asyncio
@@ -30,7 +30,10 @@ def number(value: bytes | None) -> int:
 
 @pytest.fixture
 def spoiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """A broker with one number behind many words; each record uses up the time of a take."""
+    """Yield a broker with `BAD` non-numeric records followed by one number.
+
+    The time slice for deserializing is set to zero, so that each record uses it up.
+    """
     monkeypatch.setattr(poller, "TAKE_MS", 0)
     with broker_with_topic(tmp_path, records=0) as address:
         send(address, 0, *[b"word"] * BAD, b"1")
@@ -38,7 +41,7 @@ def spoiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("group_id", [None, "g"])
-def test_a_poll_keeps_its_time_amid_records_that_are_passed_over(
+def test_poll_honours_its_timeout_while_skipping_bad_records(
     spoiled: str, group_id: str | None
 ) -> None:
     seen: list[bytes | None] = []
@@ -58,7 +61,7 @@ def test_a_poll_keeps_its_time_amid_records_that_are_passed_over(
 
 
 @looped
-async def test_a_loop_runs_amid_records_that_are_passed_over(spoiled: str) -> None:
+async def test_event_loop_keeps_running_while_skipping_bad_records(spoiled: str) -> None:
     steps: list[str] = []
 
     def noted(value: bytes | None) -> int:
@@ -73,19 +76,21 @@ async def test_a_loop_runs_amid_records_that_are_passed_over(spoiled: str) -> No
     assert steps[: 2 * BAD] == ["record", "loop"] * BAD
 
 
-def test_a_replay_that_passes_records_over_gets_on(
+def test_replay_counts_skipped_records_as_progress(
     spoiled: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has patience for 30 empty polls."""
+    """A replay gives up after 30 empty polls without progress, and 50 records are skipped here."""
     with Consumer(bootstrap_servers=spoiled, value_deserializer=number, **SKIPPING) as consumer:
         send(spoiled, 0, b"2", *[b"word"] * BAD, b"3")
         records = consumer.replay(TOPIC)
         assert [next(records).value for _ in range(2)] == [1, 2]
-        monkeypatch.setattr(replay, "POLL_S", 0)  # the batch is here: a poll for each record
+        monkeypatch.setattr(
+            replay, "POLL_S", 0
+        )  # the batch is already fetched; one poll per record
         assert [one.value for one in records] == [3]
 
 
-def test_who_follows_the_hints_of_a_replay_gets_each_good_record_once(tmp_path: Path) -> None:
+def test_resuming_replay_as_hinted_yields_each_good_record_once(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, partitions=2, records=0) as address,
         Consumer(bootstrap_servers=address, value_deserializer=number) as consumer,
@@ -102,7 +107,7 @@ def test_who_follows_the_hints_of_a_replay_gets_each_good_record_once(tmp_path: 
         assert sorted(seen) == [1, 2, 3, 4]
 
 
-def test_a_replay_reads_no_partition_that_came_later(tmp_path: Path) -> None:
+def test_replay_ignores_partitions_added_after_it_started(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=1) as address,
         Consumer(bootstrap_servers=address) as reader,
@@ -111,12 +116,12 @@ def test_a_replay_reads_no_partition_that_came_later(tmp_path: Path) -> None:
         reader._run(replay.Replay(TOPIC, None, None, patience_ms=1).begin(reader))
         admin.add_partitions(TOPIC, 2)
         later = TopicPartition(TOPIC, 1)
-        assert reader.end_offsets([later]) == {later: 0}  # so it has heard of it
+        assert reader.end_offsets([later]) == {later: 0}  # the client now knows the partition
         assert later not in reader.assignment
 
 
 @looped
-async def test_a_cancelled_wait_ends_an_iteration_and_the_next_goes_on(tmp_path: Path) -> None:
+async def test_cancelled_wait_ends_the_iterator_and_a_new_one_continues(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=0) as address:
         async with AsyncConsumer(TOPIC, bootstrap_servers=address, group_id="g") as consumer:
             records = aiter(consumer)

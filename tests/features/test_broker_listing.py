@@ -1,4 +1,4 @@
-"""B33: `get_brokers()`. Ours: `membership().brokers`, without a question to ZooKeeper."""
+"""`membership().brokers` lists the live brokers without a request to ZooKeeper."""
 
 from collections.abc import Iterator
 
@@ -18,7 +18,7 @@ def world(own_zookeeper: ZooKeeperProcess) -> Iterator[Registries]:
         yield made
 
 
-def test_b33_all_brokers_with_their_endpoints(
+def test_brokers_are_listed_with_their_endpoints(
     world: Registries, own_zookeeper: ZooKeeperProcess
 ) -> None:
     one, _, _ = world.open(1), world.open(2), world.open(3)
@@ -30,4 +30,4 @@ def test_b33_all_brokers_with_their_endpoints(
     ]
     own_zookeeper.kill()
     until(lambda: not one.membership().connected)
-    assert one.membership().brokers == listed  # as it was last
+    assert one.membership().brokers == listed  # the last known list

@@ -1,6 +1,7 @@
-"""B32: `register_broker(broker_id, endpoint)` makes an ephemeral znode.
+"""A broker registers itself with an ephemeral znode.
 
-Ours: it also says who made it, so that a broker knows its own node from one it left behind.
+The znode identifies its creator, so that a broker can distinguish its current znode from one left
+by an earlier run.
 """
 
 import json
@@ -15,7 +16,7 @@ from tests.fixtures.zookeeper import SHORT_SESSION_MS
 pytestmark = pytest.mark.cluster
 
 
-def test_b32_a_registered_broker_is_an_ephemeral_node(registries: Registries) -> None:
+def test_registered_broker_has_an_ephemeral_znode(registries: Registries) -> None:
     registries.open(7)
     with registries.client() as client:
         data, stat = client.get("/ringlog/brokers/ids/7")
@@ -27,7 +28,7 @@ def test_b32_a_registered_broker_is_an_ephemeral_node(registries: Registries) ->
     assert node["directory_id"] == "directory-7"
 
 
-def test_b32_it_vanishes_when_the_broker_leaves_or_dies(registries: Registries) -> None:
+def test_znode_is_removed_when_the_broker_stops_or_crashes(registries: Registries) -> None:
     left, _, died = (
         registries.open(1),
         registries.open(2),

@@ -1,4 +1,4 @@
-"""B34: `watch_brokers(callback)`. Ours: `subscribe`, which outlives cuts and sessions."""
+"""Registry subscribers are notified of broker changes, even across disconnections."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.fixtures.zookeeper import ZooKeeperChroot
 pytestmark = pytest.mark.cluster
 
 
-def test_b34_whoever_comes_or_goes_is_told(
+def test_subscriber_is_notified_when_brokers_join_or_leave(
     registries: Registries, zookeeper: ZooKeeperChroot
 ) -> None:
     with CuttingProxy(zookeeper.server.address) as proxy:
@@ -22,13 +22,13 @@ def test_b34_whoever_comes_or_goes_is_told(
         until(lambda: [1, 2] in seen)
         proxy.refuse()
         proxy.cut()
-        two.close()  # while nobody watches
+        two.close()  # while broker 1 is disconnected
         proxy.restore()
         until(lambda: seen[-1] == [1])
         one.close()
 
 
-def test_b34_a_broker_that_came_back_with_another_address_is_told(registries: Registries) -> None:
+def test_restarted_broker_is_seen_with_a_new_boot_id(registries: Registries) -> None:
     one, two = registries.open(1), registries.open(2)
     until(lambda: len(one.membership().brokers) == 2)
     before = one.membership().brokers[1].boot_id

@@ -1,4 +1,4 @@
-"""Callbacks that are cancelled with their call, and calls whose consumer is closed under them."""
+"""Callbacks cancelled along with their task, and calls in progress when the consumer closes."""
 
 import asyncio
 import threading
@@ -17,7 +17,7 @@ from tests.looped import looped
 
 
 class Callback:
-    """Its first calls are cancelled with their task."""
+    """An async callback that cancels its own task during its first `cuts` calls."""
 
     def __init__(self, cuts: int, then: Callable[[], object] = int) -> None:
         self.calls = 0
@@ -40,7 +40,7 @@ async def is_cancelled(call: Awaitable[object]) -> bool:
 
 @pytest.mark.parametrize("group_id", [None, "g"])
 @looped
-async def test_no_record_comes_before_a_cancelled_on_assign_has_run(
+async def test_no_record_is_delivered_until_cancelled_on_assign_completes(
     tmp_path: Path, group_id: str | None
 ) -> None:
     with broker_with_topic(tmp_path, records=10) as address:
@@ -57,7 +57,7 @@ async def test_no_record_comes_before_a_cancelled_on_assign_has_run(
 
 @pytest.mark.parametrize("name", ["on_lost", "on_revoke"])
 @looped
-async def test_a_callback_that_is_always_cancelled_is_given_up_aloud(
+async def test_repeatedly_cancelled_callback_is_dropped_with_an_error(
     tmp_path: Path, name: str
 ) -> None:
     callback = Callback(MAX_CUTS)
@@ -84,7 +84,7 @@ async def test_a_callback_that_is_always_cancelled_is_given_up_aloud(
             assert callback.calls == MAX_CUTS
 
 
-def test_a_replay_ends_with_its_consumer(tmp_path: Path) -> None:
+def test_replay_raises_after_its_consumer_is_closed(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1_000) as address:
         with Consumer(bootstrap_servers=address) as consumer:
             begun, not_begun = consumer.replay(TOPIC), consumer.replay(TOPIC)
@@ -95,7 +95,7 @@ def test_a_replay_ends_with_its_consumer(tmp_path: Path) -> None:
 
 
 @looped
-async def test_a_replay_ends_with_its_consumer_in_a_loop(tmp_path: Path) -> None:
+async def test_async_replay_raises_after_its_consumer_is_closed(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1_000) as address:
         async with AsyncConsumer(bootstrap_servers=address) as consumer:
             records = consumer.replay(TOPIC)
@@ -104,7 +104,7 @@ async def test_a_replay_ends_with_its_consumer_in_a_loop(tmp_path: Path) -> None
             _ = [one async for one in records]
 
 
-def test_a_commit_that_a_close_ends_promises_nothing_more(
+def test_commit_interrupted_by_close_reports_unconfirmed_acks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with broker_with_topic(tmp_path, records=1) as address:

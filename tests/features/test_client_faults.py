@@ -1,4 +1,4 @@
-"""A client that was made before a fork, runs out of files, or meets an address that is silent."""
+"""Clients that are created before a fork, run out of file descriptors or meet silent addresses."""
 
 import asyncio
 import socket
@@ -59,13 +59,13 @@ for free in (3, 5, 8):
 """
 
 
-def test_children_of_one_consumer_are_members_of_their_own(tmp_path: Path) -> None:
+def test_forked_children_of_one_consumer_join_as_separate_members(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address:
         subprocess.run([sys.executable, "-c", PRELOADED, address, TOPIC], check=True)
         assert len(group_when(address, bool).members) == 2
 
 
-def test_a_client_goes_on_once_files_can_be_opened_again(tmp_path: Path) -> None:
+def test_client_recovers_when_file_descriptors_are_available_again(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address:
         subprocess.run([sys.executable, "-c", FEW_FILES, address], check=True, timeout=60)
 
@@ -74,7 +74,7 @@ def test_a_client_goes_on_once_files_can_be_opened_again(tmp_path: Path) -> None
     "dial", [dialling.dial, lambda *given: asyncio.run(aio_dialling.dial(*given))]
 )
 @pytest.mark.parametrize("count", [1, 4])
-def test_the_addresses_of_a_name_share_the_time(
+def test_addresses_of_one_hostname_share_the_connect_timeout(
     monkeypatch: pytest.MonkeyPatch, dial: Callable[[str, float], dialling.Dialled], count: int
 ) -> None:
     with silent_at("127.0.0.1", 0) as port:
@@ -85,7 +85,7 @@ def test_the_addresses_of_a_name_share_the_time(
 
 @contextmanager
 def silent_at(host: str, port: int) -> Iterator[int]:
-    """A listener whose backlog is full says nothing. Gives its port."""
+    """Yield the port of a listener whose backlog is full, so that connection attempts hang."""
     with (
         socket.create_server((host, port), backlog=0) as silent,
         socket.create_connection(silent.getsockname()),
@@ -106,7 +106,7 @@ async def topics_in_a_loop_at(address: str) -> int:
 @pytest.mark.parametrize(
     "count", [topics_at, lambda address: asyncio.run(topics_in_a_loop_at(address))]
 )
-def test_addresses_of_a_name_at_which_no_broker_answers_make_way_for_the_next(
+def test_next_address_of_a_hostname_is_tried_when_no_broker_responds(
     monkeypatch: pytest.MonkeyPatch, count: Callable[[str], int]
 ) -> None:
     with (
@@ -125,7 +125,7 @@ def test_addresses_of_a_name_at_which_no_broker_answers_make_way_for_the_next(
 @pytest.mark.parametrize(
     "count", [topics_at, lambda address: asyncio.run(topics_in_a_loop_at(address))]
 )
-def test_the_last_address_of_a_name_is_reached_however_many_are_silent(
+def test_last_address_of_a_hostname_is_reached_after_many_silent_ones(
     monkeypatch: pytest.MonkeyPatch, count: Callable[[str], int]
 ) -> None:
     with ScriptedBroker({"t": 1}) as broker, silent_at("127.0.0.2", broker.port):
@@ -137,7 +137,7 @@ def test_the_last_address_of_a_name_is_reached_however_many_are_silent(
         assert count(f"six:{broker.port}") == 1
 
 
-def test_neither_a_full_executor_nor_a_cancelled_callback_holds_a_producer_up(
+def test_busy_executor_and_cancelled_callback_do_not_block_the_producer(
     tmp_path: Path,
 ) -> None:
     def cancelled(_delivery: object) -> None:
@@ -176,7 +176,7 @@ def ask_in_a_loop(address: str, connect_timeout_ms: int) -> None:
 
 @pytest.mark.parametrize("call", [ask, ask_in_a_loop])
 @pytest.mark.parametrize("connect_timeout_ms", [100, 60_000])
-def test_a_look_up_that_hangs_is_named(
+def test_error_reports_a_hanging_dns_lookup(
     monkeypatch: pytest.MonkeyPatch, call: Callable[[str, int], None], connect_timeout_ms: int
 ) -> None:
     free = threading.Event()
@@ -189,13 +189,13 @@ def test_a_look_up_that_hangs_is_named(
 
 
 @pytest.mark.parametrize("call", [ask, ask_in_a_loop])
-def test_a_look_up_that_has_ended_is_not_blamed(call: Callable[[str, int], None]) -> None:
+def test_error_does_not_blame_a_completed_dns_lookup(call: Callable[[str, int], None]) -> None:
     with silent_at("127.0.0.1", 0) as port, pytest.raises(NoBrokerReachable) as raised:
         call(f"localhost:{port}", 60_000)
     assert "look-up" not in raised.value.cause
 
 
-def test_a_member_whose_heartbeat_is_refused_for_good_says_goodbye(
+def test_member_leaves_the_group_after_a_fatal_heartbeat_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_self: Attendance, _request: GroupHeartbeatRequest, _reply: Reply) -> None:

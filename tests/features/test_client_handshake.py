@@ -1,8 +1,7 @@
-"""B09: `REGISTER` enters a worker in a table under a lock, and is answered with `ACK`.
+"""The Versions request, which opens each connection.
 
-Ours: the first request of a connection says who asks and is answered with who serves and what
-it speaks. There is no table of workers to outgrow memory, and no lock: a session exists while
-it has work.
+The client identifies itself, and the broker responds with its identity and supported APIs. The
+broker keeps no table of clients: a session exists only while it has work.
 """
 
 import contextlib
@@ -16,7 +15,7 @@ from tests.fixtures.wire_client import WireClient
 WORKER = VersionsRequest("worker-1", "1.0")
 
 
-def test_b09_a_worker_says_who_it_is_and_is_acknowledged(broker: InProcessBroker) -> None:
+def test_versions_response_identifies_the_broker_and_its_apis(broker: InProcessBroker) -> None:
     client = WireClient(broker.address)
     answer = client.call_next(ApiKey.VERSIONS, WORKER, VersionsResponse)
     client.close()
@@ -26,14 +25,14 @@ def test_b09_a_worker_says_who_it_is_and_is_acknowledged(broker: InProcessBroker
     assert [row.api_key for row in answer.apis] == sorted(APIS)
 
 
-def test_b09_registering_again_is_no_error(broker: InProcessBroker) -> None:
+def test_versions_request_can_be_repeated(broker: InProcessBroker) -> None:
     client = WireClient(broker.address)
     answers = [client.call_next(ApiKey.VERSIONS, WORKER, VersionsResponse) for _ in range(3)]
     client.close()
     assert len({answer.cluster_id for answer in answers}) == 1
 
 
-def test_b09_workers_that_left_leave_nothing_behind(broker: InProcessBroker) -> None:
+def test_disconnected_clients_leave_no_sessions(broker: InProcessBroker) -> None:
     with contextlib.ExitStack() as stack:
         for _ in range(30):
             client = WireClient(broker.address)

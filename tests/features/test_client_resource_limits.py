@@ -1,4 +1,4 @@
-"""Clients in a process that has no file or no thread to spare, for a while."""
+"""Clients in a process that temporarily has no spare file descriptors or threads."""
 
 import os
 import queue
@@ -40,7 +40,7 @@ def refused(call):
         return f"{error.cause} | {error.hint}"
 
 def goes_on(call):
-    while refused(call):  # the pause before the next attempt may be longer than its patience
+    while refused(call):  # the reconnect backoff may be longer than the bootstrap timeout
         pass
 """
 
@@ -60,7 +60,7 @@ for call in each_call():
 """
 
 NO_THREADS = """
-import encodings.idna  # nothing more can be read below
+import encodings.idna  # files may be unreadable after the setuid below
 _, most = resource.getrlimit(resource.RLIMIT_NPROC)
 os.setuid(2_000_000 + os.getpid())  # a user whose only threads are those of this process
 for call in each_call():
@@ -79,7 +79,10 @@ def broker() -> Iterator[ScriptedBroker]:
 
 
 def refusals(program: str, broker: ScriptedBroker, free: int) -> list[str]:
-    """What each kind of client says at first; all of them work afterwards."""
+    """Run `program` and return the first error of each kind of client.
+
+    The program also checks that each client works once the limit is lifted.
+    """
     typed = [sys.executable, "-c", CALLS + program, broker.address, str(free)]
     said = subprocess.check_output(typed, text=True, timeout=60).splitlines()
     assert len(said) == 4
@@ -87,7 +90,7 @@ def refusals(program: str, broker: ScriptedBroker, free: int) -> list[str]:
 
 
 @pytest.mark.parametrize("free", [1, 2])
-def test_a_first_call_without_files_says_so_and_a_later_one_works(
+def test_first_call_reports_missing_descriptors_and_a_later_call_works(
     broker: ScriptedBroker, free: int
 ) -> None:
     for line in refusals(NO_FILES, broker, free):
@@ -97,7 +100,7 @@ def test_a_first_call_without_files_says_so_and_a_later_one_works(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be a user without other threads")
 @pytest.mark.parametrize("free", [0, 1])
-def test_a_first_call_without_threads_says_so_and_a_later_one_works(
+def test_first_call_reports_missing_threads_and_a_later_call_works(
     broker: ScriptedBroker, free: int
 ) -> None:
     for line in refusals(NO_THREADS, broker, free):
@@ -105,10 +108,10 @@ def test_a_first_call_without_threads_says_so_and_a_later_one_works(
         assert "ulimit" in line
 
 
-def test_a_client_that_has_begun_connects_again_without_a_new_thread(
+def test_running_client_reconnects_without_starting_a_thread(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As at the end of a program, where Python starts none since 3.12."""
+    """Since Python 3.12, no thread can be started during interpreter shutdown."""
 
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -122,7 +125,7 @@ def test_a_client_that_has_begun_connects_again_without_a_new_thread(
         assert producer.send("t", b"second").result(20).offset == 1
 
 
-def test_a_close_in_the_background_waits_for_a_thread_and_the_client_goes_on(
+def test_background_close_retries_until_a_thread_can_start(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     refusals, start = threading.Semaphore(0), threading.Thread.start
@@ -138,12 +141,14 @@ def test_a_close_in_the_background_waits_for_a_thread_and_the_client_goes_on(
     with BatchProducer(broker.address) as producer:
         producer.send("t", b"first").result(20)
         monkeypatch.setattr(threading.Thread, "start", start_if_there_is_room)
-        producer._client.post(lambda _now_ms: producer.close())  # as a callback does
+        producer._client.post(
+            lambda _now_ms: producer.close()
+        )  # on the I/O thread, like a callback
         assert all(refusals.acquire(timeout=20) for _ in range(2))
         ran_on = producer._client.is_running
         assert ran_on
         has_room.set()
         began.get(timeout=20).join(20)
         assert not producer._client.is_running
-    io_log.flush()  # its thread could not be started either
+    io_log.flush()  # the logging thread could not be started either
     assert caplog.text.count("is closed later") == 1

@@ -1,4 +1,4 @@
-"""What ends a program, or holds its end up, costs the other clients nothing."""
+"""A client that exits the program, or delays its exit, does not harm the other clients."""
 
 import asyncio
 import gc
@@ -52,12 +52,12 @@ ONE_IS_AWAY = """
 import asyncio, atexit, sys, threading
 
 sent = []
-atexit.register(lambda: print(sent))  # before that of the clients, so that it runs behind it
+atexit.register(lambda: print(sent))  # registered first, so it runs after the clients' exit hook
 
 from ringlog.client import AsyncBatchProducer, BatchProducer
 from ringlog.client.network import shutdown
 
-class InOrder(list):  # in the place of a set, whose order is chance
+class InOrder(list):  # replaces a set, to make the order deterministic
     add = list.append
 
 shutdown.producers, shutdown.DRAIN_S = InOrder(), 3.0
@@ -81,14 +81,14 @@ def broker() -> Iterator[ScriptedBroker]:
         yield running
 
 
-def test_a_program_ends_amid_the_look_up_of_a_name() -> None:
+def test_program_exits_during_a_hanging_dns_lookup() -> None:
     said = subprocess.check_output([sys.executable, "-c", NO_ANSWER_OF_DNS], text=True, timeout=20)
     assert said == "given up\n" * 2
 
 
-@pytest.mark.parametrize("end", ["with", "amid a wait", "left open"])
+@pytest.mark.parametrize("end", ["with", "during a wait", "left open"])
 @pytest.mark.usefixtures("no_turn_by_time")
-def test_callbacks_that_exit_end_the_program_once_and_behind_all_deliveries(
+def test_exit_in_callbacks_ends_the_program_once_after_all_deliveries(
     broker: ScriptedBroker, end: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     told: list[int] = []
@@ -114,7 +114,7 @@ def test_callbacks_that_exit_end_the_program_once_and_behind_all_deliveries(
         if end == "with":
             async with producer:
                 pass
-        elif end == "amid a wait":
+        elif end == "during a wait":
             await sent[0]
             await asyncio.Event().wait()
 
@@ -130,8 +130,10 @@ def test_callbacks_that_exit_end_the_program_once_and_behind_all_deliveries(
     assert caplog.text == ""
 
 
-def test_a_producer_whose_broker_is_away_leaves_the_others_time(broker: ScriptedBroker) -> None:
-    """What they took while they waited for their turn has to leave, too."""
+def test_producer_with_unresponsive_broker_leaves_others_time_to_flush(
+    broker: ScriptedBroker,
+) -> None:
+    """Records that the other producers accept while waiting to be flushed are delivered too."""
 
     def slow(request: RequestHeader, _count: int) -> None:
         if request.api_key == ApiKey.PRODUCE:
@@ -145,7 +147,7 @@ def test_a_producer_whose_broker_is_away_leaves_the_others_time(broker: Scripted
     assert said.count("stored at offset 1") == 2
 
 
-def test_a_client_that_was_left_in_a_closed_loop_holds_no_collection_of_garbage_up(
+def test_client_left_in_a_closed_loop_does_not_block_garbage_collection(
     broker: ScriptedBroker,
 ) -> None:
     subprocess.run([sys.executable, "-c", LEFT_IN_A_LOOP, broker.address], check=True, timeout=10)
@@ -183,7 +185,9 @@ reporter = Reporter()
 """
 
 
-def test_a_finalizer_at_the_end_of_the_program_waits_for_no_thread(broker: ScriptedBroker) -> None:
+def test_finalizer_at_interpreter_shutdown_does_not_wait_for_threads(
+    broker: ScriptedBroker,
+) -> None:
     typed = [sys.executable, "-c", TOO_LATE, broker.address]
     said = subprocess.check_output(typed, text=True, timeout=20).split()
     assert said == ["UnsupportedRuntime"] * 4 + ["ClientClosed"] + ["None"] * 3

@@ -1,7 +1,7 @@
-"""P03: one storage manager per node; the owner of (topic, bucket_id) by consistent hashing.
+"""Partitions are placed on brokers by consistent hashing.
 
-Ours: a broker per node; whoever asks computes the same owner from the list of brokers, and a
-further broker takes over its share of the buckets and moves no other.
+The placement depends only on the set of brokers. A new broker takes over its share of the
+partitions, and no other partition moves.
 """
 
 from pathlib import Path
@@ -19,18 +19,18 @@ NODES = [BrokerInfo(number, f"node{number}:5555") for number in range(4)]
 BUCKETS = [f"queue-{bucket}" for bucket in range(2000)]
 
 
-def test_p03_every_node_computes_the_same_owner() -> None:
+def test_placement_does_not_depend_on_broker_order() -> None:
     (owner, *others) = {place("queue", 4, 1, nodes) for nodes in (NODES, NODES[::-1])}
     assert not others
     assert {bucket.replicas[0] for bucket in owner} <= {0, 1, 2, 3}
 
 
-def test_p03_buckets_spread_over_the_nodes() -> None:
+def test_partitions_are_spread_over_the_brokers() -> None:
     owners = [bucket.replicas[0] for bucket in place("queue", 100, 1, NODES)]
     assert max(owners.count(node) for node in range(4)) <= 32  # 1.25 x 25, rounded up
 
 
-def test_p03_a_further_node_takes_over_buckets_and_moves_no_other() -> None:
+def test_adding_a_broker_moves_partitions_only_to_that_broker() -> None:
     four = broker_ring(tuple((number, 1) for number in range(4)))
     five = broker_ring(tuple((number, 1) for number in range(5)))
     moved = [bucket for bucket in BUCKETS if four.owner(bucket) != five.owner(bucket)]
@@ -39,7 +39,7 @@ def test_p03_a_further_node_takes_over_buckets_and_moves_no_other() -> None:
 
 
 @pytest.mark.cluster
-def test_p03_every_broker_names_the_owner_that_the_ring_gives(
+def test_every_broker_reports_the_leader_chosen_by_the_ring(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     with cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:

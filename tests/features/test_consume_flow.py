@@ -1,8 +1,7 @@
-"""B19: consume flow: assign, pull, process and confirm, update the offset.
+"""Consuming at the wire level, without a group: discover, fetch, process, advance the offset.
 
-Ours, on the wire: partitions are known from Metadata, a worker pulls each from its own offset,
-moves on by what it has processed, and goes on from there after the broker was restarted. What
-was pulled but not processed is pulled again. (Groups that keep the offset come with consumers.)
+A worker learns the partitions from a Metadata request and keeps its own offsets, also across a
+broker restart. Records that were fetched but not processed are fetched again.
 """
 
 from pathlib import Path
@@ -14,14 +13,14 @@ from tests.fixtures.wire_client import WireClient, records_in
 
 
 class Worker:
-    """Processes at most `limit` records of each pull and confirms them one by one."""
+    """A minimal consumer that advances its offset after each processed record."""
 
     def __init__(self, partitions: list[int]) -> None:
         self.offsets = dict.fromkeys(partitions, 0)
         self.processed: list[tuple[int, bytes | None]] = []
 
     def pull(self, client: WireClient, limit: int) -> int:
-        """One round over the assignment; returns how many were processed."""
+        """Fetch once, process up to `limit` records per partition, and return the total."""
         targets = [
             m.FetchPartition("t", b"", number, offset, 1 << 20)
             for number, offset in self.offsets.items()
@@ -42,7 +41,7 @@ class Worker:
             self.offsets[partition] = record.offset + 1
 
 
-def test_b19_a_worker_goes_on_from_its_confirmed_offset(tmp_path: Path) -> None:
+def test_worker_resumes_from_its_last_processed_offset(tmp_path: Path) -> None:
     with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("t", 2)
         for number in range(2):
@@ -52,7 +51,7 @@ def test_b19_a_worker_goes_on_from_its_confirmed_offset(tmp_path: Path) -> None:
         body = m.MetadataRequest(["t"])
         metadata, _frames = client.call(m.ApiKey.METADATA, body, m.MetadataResponse)
         worker = Worker([partition.partition for partition in metadata.topics[0].partitions])
-        # Three of each five pulled are processed; the rest is not lost.
+        # Only three records per partition are processed. The rest must be fetched again.
         assert worker.pull(client, limit=3) == 6
     with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         while worker.pull(client, limit=3):

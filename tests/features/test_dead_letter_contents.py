@@ -1,4 +1,4 @@
-"""B30: a dead letter has the original, the reason, the time and the number of tries."""
+"""The contents of a dead letter."""
 
 import time
 from pathlib import Path
@@ -7,7 +7,7 @@ from ringlog.client import Admin, BatchProducer
 from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, group_when, member, read
 
 
-def test_b30_a_letter_has_the_original_the_reason_the_time_and_the_tries(tmp_path: Path) -> None:
+def test_dead_letter_has_original_record_reason_time_and_attempts(tmp_path: Path) -> None:
     began_ms = time.time_ns() // 1_000_000
     with broker_with_topic(tmp_path) as address:
         with BatchProducer(address) as producer:

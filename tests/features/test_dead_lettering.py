@@ -1,4 +1,4 @@
-"""B29: after three retries a record goes to the dead letters, and the others go on."""
+"""A record is dead-lettered after three retries, and does not block the other records."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ from ringlog.client import Admin
 from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, group_when, member
 
 
-def test_b29_what_keeps_failing_is_parked_after_four_deliveries(tmp_path: Path) -> None:
+def test_failing_record_is_dead_lettered_after_four_deliveries(tmp_path: Path) -> None:
     attempts: list[int] = []
     with broker_with_topic(tmp_path, records=3) as address, member(address) as consumer:
         while len(attempts) < 4:

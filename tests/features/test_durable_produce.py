@@ -1,8 +1,4 @@
-"""B10: `PRODUCE topic message` is stored, then answered with `ACK`.
-
-Ours: stored means flushed. The flush is seen before the answer, and what was answered is there
-after a kill.
-"""
+"""A produced record is flushed before it is acknowledged, and survives a kill."""
 
 import shutil
 from pathlib import Path
@@ -15,7 +11,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.wire_client import WireClient, records_in
 
 
-def test_b10_the_answer_comes_after_the_flush(
+def test_produce_response_is_sent_after_the_flush(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flushed: list[str] = []
@@ -34,11 +30,11 @@ def test_b10_the_answer_comes_after_the_flush(
             assert f"t-0/{0:020d}.log" in flushed
 
 
-def test_b10_what_was_acknowledged_is_there_after_a_kill(tmp_path: Path) -> None:
+def test_acknowledged_record_survives_a_kill(tmp_path: Path) -> None:
     with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("t")
         client.produce("t", encode_batch([b"message"], keys=[b"key"]))
-        # The files as they are now, before any graceful stop: what a kill leaves.
+        # Copy the files before the graceful stop, to get the state that a kill would leave.
         shutil.copytree(tmp_path / "data", tmp_path / "killed" / "data")
     with InProcessBroker(tmp_path / "killed") as broker, WireClient(broker.address) as client:
         (record,) = records_in(client.fetch("t", 0)[1])

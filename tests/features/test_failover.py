@@ -1,8 +1,9 @@
-"""B26: failover = heartbeat detection, election, data recovery; "seconds-level" on one failure.
+"""Failover to a new leader within seconds, without losing records.
 
-Ours: the broken connection tells of a death at once, the followers elect one that holds all that
-was acknowledged, and there is nothing to recover before it serves: it has the records.
-Here brokers, clients and ZooKeeper speak IPv6; tests/cluster/test_failover.py has IPv4.
+The broken connection reveals the leader's death at once. The followers elect a replica that has
+every acknowledged record, so it can serve without a recovery step.
+
+This test uses IPv6 throughout. tests/cluster/test_failover.py covers IPv4.
 """
 
 import time
@@ -28,7 +29,7 @@ from tests.fixtures.zookeeper import ZooKeeperProcess
 pytestmark = [pytest.mark.cluster, needs_ipv6]
 
 SECONDS = 20.0
-"""The bar is 3 s; a machine that stalls may take longer. Long tests hold it to the bar."""
+"""Time allowed for failover, generous for busy machines. The long tests check the 3 s target."""
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield made
 
 
-def test_b26_a_dead_leader_costs_seconds_and_no_record(cluster: LocalCluster) -> None:
+def test_leader_failover_takes_seconds_and_loses_no_record(cluster: LocalCluster) -> None:
     sent: list[bytes] = []
     with BatchProducer(cluster.addresses, linger_ms=0) as producer:
 

@@ -1,8 +1,4 @@
-"""B11: `CONSUME` gives a worker the next messages of a topic.
-
-Ours: a fetch names partition and offset, gives whole batches, and waits for new ones as long as
-asked; reading takes nothing away.
-"""
+"""A fetch returns whole batches from an offset, waits for new ones, and removes nothing."""
 
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
@@ -10,7 +6,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.wire_client import WireClient, records_in
 
 
-def test_b11_messages_are_consumed_from_an_offset_and_stay(broker: InProcessBroker) -> None:
+def test_fetch_reads_from_an_offset_and_can_be_repeated(broker: InProcessBroker) -> None:
     with WireClient(broker.address) as client:
         client.create_topic("t")
         for value in (b"a", b"b", b"c"):
@@ -21,7 +17,7 @@ def test_b11_messages_are_consumed_from_an_offset_and_stay(broker: InProcessBrok
             assert result.high_watermark == 3
 
 
-def test_b11_consuming_waits_for_the_next_message(broker: InProcessBroker) -> None:
+def test_fetch_waits_for_the_next_record(broker: InProcessBroker) -> None:
     with (
         WireClient(broker.address) as worker,
         WireClient(broker.address) as producer,

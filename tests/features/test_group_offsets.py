@@ -1,4 +1,4 @@
-"""P32: groups, acks and a log of commits: no record twice for two readers, none lost on restart."""
+"""Group members share a topic without duplicates, and their offsets survive a broker restart."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import fill
 
 
-def test_p32_two_readers_share_and_offsets_survive_a_restart(tmp_path: Path) -> None:
+def test_two_members_share_a_topic_and_offsets_survive_a_restart(tmp_path: Path) -> None:
     seen: list[tuple[int, int]] = []
 
     def note(records: list[Record]) -> None:

@@ -1,4 +1,4 @@
-"""Pauses, seeks, commits and a topic that is made again, between real members and a real broker."""
+"""Pause, seek, commit and topic re-creation, with real group members and a real broker."""
 
 import itertools
 import os
@@ -29,7 +29,7 @@ def take(consumer: Consumer, count: int) -> list[Record]:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_a_verdict_on_a_record_of_a_deleted_topic_is_none_on_the_new_one(
+def test_acks_for_a_deleted_topic_do_not_apply_to_the_recreated_topic(
     tmp_path: Path, mode: str
 ) -> None:
     with (
@@ -48,7 +48,7 @@ def test_a_verdict_on_a_record_of_a_deleted_topic_is_none_on_the_new_one(
 
 
 @pytest.mark.parametrize("named", [(), (ZERO, ONE)])
-def test_what_another_member_has_at_the_moment_is_resumed_too(
+def test_resume_includes_partitions_now_owned_by_another_member(
     tmp_path: Path, named: tuple[TopicPartition, ...]
 ) -> None:
     with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
@@ -63,7 +63,7 @@ def test_what_another_member_has_at_the_moment_is_resumed_too(
         assert {one.partition for one in take(first, 2)} == {0, 1}
 
 
-def test_a_pause_of_all_holds_what_a_member_gets_later(tmp_path: Path) -> None:
+def test_pausing_all_partitions_includes_those_assigned_later(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
         with member(address) as second:
             group_when(address, lambda _: len(second.assignment) == 1, first, second)
@@ -76,7 +76,7 @@ def test_a_pause_of_all_holds_what_a_member_gets_later(tmp_path: Path) -> None:
         assert [one.partition for one in take(first, 1)] == [1]
 
 
-def test_in_mode_shared_what_one_pauses_goes_to_the_others(tmp_path: Path) -> None:
+def test_in_shared_mode_paused_partition_goes_to_other_members(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, partitions=2) as address,
         member(address, group_mode="shared") as first,
@@ -89,7 +89,7 @@ def test_in_mode_shared_what_one_pauses_goes_to_the_others(tmp_path: Path) -> No
             assert {one.partition for one in take(second, 1_000)} == {0}
 
 
-def test_a_commit_that_does_not_go_back_leaves_later_verdicts_alone(tmp_path: Path) -> None:
+def test_forward_commit_preserves_acks_and_nacks_of_later_records(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=4) as address, member(address) as consumer:
         records = take(consumer, 4)
         consumer.nack(records[1])
@@ -101,7 +101,7 @@ def test_a_commit_that_does_not_go_back_leaves_later_verdicts_alone(tmp_path: Pa
         assert consumer.committed(*ZERO) == 4
 
 
-def test_health_tells_what_a_seek_or_a_commit_has_left_behind(tmp_path: Path) -> None:
+def test_health_reports_offsets_left_unacked_by_a_seek_or_commit(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=4) as address, member(address) as consumer:
         consumer.ack(consumer.poll(60, max_records=1)[0])
         consumer.seek(*ZERO, 3)
@@ -114,7 +114,7 @@ def test_health_tells_what_a_seek_or_a_commit_has_left_behind(tmp_path: Path) ->
         assert "left offset 2 behind" in consumer.health().why
 
 
-def test_a_poll_behind_an_iteration_leaves_the_rest_unseen(tmp_path: Path) -> None:
+def test_poll_after_iteration_does_not_commit_undelivered_records(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=20) as address, member(address) as consumer:
         records = iter(consumer)
         assert [next(records).offset for _ in range(3)] == [0, 1, 2]
@@ -123,7 +123,7 @@ def test_a_poll_behind_an_iteration_leaves_the_rest_unseen(tmp_path: Path) -> No
         assert consumer.committed(*ZERO) == 4
 
 
-def test_a_commit_behind_a_seek_back_settles_nothing_from_there_on(tmp_path: Path) -> None:
+def test_commit_after_seeking_back_stops_at_the_seek_offset(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=6) as address, member(address) as consumer:
         records = take(consumer, 6)
         consumer.seek(*ZERO, 3)
@@ -132,7 +132,7 @@ def test_a_commit_behind_a_seek_back_settles_nothing_from_there_on(tmp_path: Pat
         assert consumer.committed(*ZERO) == 3
 
 
-def test_the_same_commit_twice_does_not_go_back(tmp_path: Path) -> None:
+def test_repeating_a_commit_does_not_rewind(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=3) as address, member(address) as consumer:
         for record in take(consumer, 3)[1:]:
             consumer.ack(record)
@@ -142,7 +142,7 @@ def test_the_same_commit_twice_does_not_go_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared", None])
-def test_what_an_interrupted_poll_had_taken_out_comes_again(
+def test_records_taken_by_an_interrupted_poll_are_delivered_again(
     tmp_path: Path, mode: str | None
 ) -> None:
     calls = itertools.count()
@@ -170,7 +170,9 @@ def test_what_an_interrupted_poll_had_taken_out_comes_again(
             assert [one.offset for one in take(consumer, 2)] == [0, 1]
 
 
-def test_the_acks_of_a_list_do_not_fall_on_what_an_iteration_took_out_again(tmp_path: Path) -> None:
+def test_auto_ack_of_a_poll_does_not_apply_to_records_redelivered_by_iteration(
+    tmp_path: Path,
+) -> None:
     with (
         broker_with_topic(tmp_path, records=9) as address,
         member(address, ack_policy="after") as consumer,
@@ -185,7 +187,7 @@ def test_the_acks_of_a_list_do_not_fall_on_what_an_iteration_took_out_again(tmp_
 
 
 @pytest.mark.parametrize("order", ["block", "continue"])
-def test_nobody_waits_for_the_time_of_a_retry_that_the_ledger_has_no_more(
+def test_consumer_does_not_wait_for_the_delay_of_an_obsolete_retry(
     tmp_path: Path, order: str
 ) -> None:
     with (
@@ -202,7 +204,7 @@ def test_nobody_waits_for_the_time_of_a_retry_that_the_ledger_has_no_more(
         assert take(consumer, 1)[0].offset == (2 if order == "block" else 1)
 
 
-def test_a_seek_to_a_retry_in_hand_brings_the_same_attempt(tmp_path: Path) -> None:
+def test_seek_to_an_in_flight_retry_redelivers_the_same_attempt(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1) as address, member(address) as consumer:
         consumer.nack(take(consumer, 1)[0])
         assert take(consumer, 1)[0].attempt == 2
@@ -210,7 +212,7 @@ def test_a_seek_to_a_retry_in_hand_brings_the_same_attempt(tmp_path: Path) -> No
         assert [one.attempt for one in take(consumer, 1)] == [2]
 
 
-def test_a_commit_of_where_a_seek_went_leaves_the_position_there(tmp_path: Path) -> None:
+def test_committing_the_seek_offset_keeps_the_position(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=2) as address, member(address) as consumer:
         consumer.ack(take(consumer, 2)[1])
         consumer.seek(*ZERO, 1)
@@ -218,7 +220,7 @@ def test_a_commit_of_where_a_seek_went_leaves_the_position_there(tmp_path: Path)
         assert take(consumer, 1)[0].offset == 1
 
 
-def test_the_position_is_before_what_a_failure_has_taken_back(tmp_path: Path) -> None:
+def test_position_moves_back_to_records_withdrawn_by_a_nack(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=4) as address,
         member(address, retry_order="block") as consumer,
@@ -227,7 +229,7 @@ def test_the_position_is_before_what_a_failure_has_taken_back(tmp_path: Path) ->
         assert consumer.position(*ZERO) == 1
 
 
-def test_a_list_that_the_application_empties_is_acknowledged_all_the_same(tmp_path: Path) -> None:
+def test_auto_ack_works_after_the_application_empties_the_polled_list(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=1) as address,
         member(address, ack_policy="after") as consumer,
@@ -237,7 +239,7 @@ def test_a_list_that_the_application_empties_is_acknowledged_all_the_same(tmp_pa
         assert not consumer.nack(record)
 
 
-def test_a_commit_beside_a_poll_settles_nothing_of_its_list(tmp_path: Path) -> None:
+def test_commit_during_a_poll_does_not_ack_the_records_being_polled(tmp_path: Path) -> None:
     def commit_beside(value: bytes | None) -> bytes | None:
         pool.submit(consumer.commit).result()
         return value
@@ -249,7 +251,7 @@ def test_a_commit_beside_a_poll_settles_nothing_of_its_list(tmp_path: Path) -> N
             assert consumer.committed(*ZERO) == 0
 
 
-def test_the_child_of_a_fork_gets_nothing_that_was_taken_out_for_its_parent(tmp_path: Path) -> None:
+def test_forked_child_does_not_receive_records_prefetched_for_its_parent(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=9) as address, member(address) as consumer:
         records = iter(consumer)
         while not consumer._ahead:
@@ -263,7 +265,7 @@ def test_the_child_of_a_fork_gets_nothing_that_was_taken_out_for_its_parent(tmp_
 
 
 @pytest.mark.parametrize("offset", [1, 2])
-def test_a_retry_that_was_taken_back_comes_once_unless_a_commit_passes_it(
+def test_withdrawn_retry_is_delivered_once_unless_a_commit_skips_it(
     tmp_path: Path, offset: int
 ) -> None:
     with broker_with_topic(tmp_path) as address, member(address, retry_order="key") as consumer:
@@ -279,7 +281,7 @@ def test_a_retry_that_was_taken_back_comes_once_unless_a_commit_passes_it(
             assert [one.offset for one in take(consumer, 1) if consumer.ack(one)] == [expected]
 
 
-def test_nor_is_the_position_behind_what_waits_for_its_key(tmp_path: Path) -> None:
+def test_position_does_not_pass_a_record_blocked_by_its_key(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address, member(address, retry_order="key") as consumer:
         with BatchProducer(address) as producer:
             for key in (b"a", b"a", b"b"):
@@ -289,7 +291,7 @@ def test_nor_is_the_position_behind_what_waits_for_its_key(tmp_path: Path) -> No
         assert consumer.position(*ZERO) == 1
 
 
-def test_a_replay_passes_over_what_the_group_would_park(tmp_path: Path) -> None:
+def test_replay_skips_records_that_the_group_would_dead_letter(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=3) as address,
         member(
@@ -301,14 +303,14 @@ def test_a_replay_passes_over_what_the_group_would_park(tmp_path: Path) -> None:
         assert [one.offset for one in consumer.replay(TOPIC)] == [0, 2]
 
 
-def test_who_names_auto_is_not_let_in_where_dead_letters_are_off(tmp_path: Path) -> None:
+def test_explicit_auto_dead_letter_topic_is_refused_if_the_group_has_none(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address, member(address, dead_letter_topic=None):
         member(address).close()
         with pytest.raises(GroupSettingsDiffer, match="dead_letter_topic"):
             member(address, dead_letter_topic="auto")
 
 
-def test_health_names_the_record_that_a_partition_waits_for(tmp_path: Path) -> None:
+def test_health_names_the_record_that_blocks_a_partition(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=3) as address,
         member(address, retry_order="block") as consumer,
@@ -320,7 +322,7 @@ def test_health_names_the_record_that_a_partition_waits_for(tmp_path: Path) -> N
         assert "wait for offset 0, whose attempt 2 is due in 3" in health.why
 
 
-def test_names_may_be_of_a_subclass_of_str(tmp_path: Path) -> None:
+def test_topic_and_group_names_may_be_str_subclasses(tmp_path: Path) -> None:
     class Name(str):
         __slots__ = ()
 
@@ -335,7 +337,7 @@ def test_names_may_be_of_a_subclass_of_str(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fails_first", [True, False])
-def test_from_block_to_key_other_keys_go_on_and_each_keeps_its_order(
+def test_changing_retry_order_from_block_to_key_unblocks_only_other_keys(
     tmp_path: Path, *, fails_first: bool
 ) -> None:
     with (

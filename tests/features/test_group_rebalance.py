@@ -1,11 +1,11 @@
-"""B20: members join and leave a group, and each of it shares the partitions anew."""
+"""A group rebalances its partitions whenever a member joins or leaves."""
 
 from pathlib import Path
 
 from tests.features.consumer_group import broker_with_topic, group_when, member
 
 
-def test_b20_each_join_and_leave_shares_the_partitions_anew(tmp_path: Path) -> None:
+def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, partitions=4) as address, member(address) as first:
         first.poll(0)
         assert len(first.assignment) == 4

@@ -1,4 +1,4 @@
-"""Members that subscribe anew, begin at the end, or work on many records at once."""
+"""Group members that change subscriptions, start at the log end, or process concurrently."""
 
 import contextlib
 import threading
@@ -27,7 +27,7 @@ from tests.fixtures.waiting import until
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_verdicts_on_a_topic_count_when_another_is_subscribed_to(tmp_path: Path, mode: str) -> None:
+def test_acks_still_count_after_subscribing_to_another_topic(tmp_path: Path, mode: str) -> None:
     with (
         broker_with_topic(tmp_path, records=3) as address,
         member(address, group_mode=mode) as consumer,
@@ -44,7 +44,7 @@ def test_verdicts_on_a_topic_count_when_another_is_subscribed_to(tmp_path: Path,
 
 @pytest.mark.parametrize("iterates", [False, True])
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_nothing_comes_of_a_topic_that_was_left_and_all_of_it_to_who_comes_back(
+def test_unsubscribed_topic_stops_delivering_and_resumes_without_gaps(
     tmp_path: Path, mode: str, *, iterates: bool
 ) -> None:
     with (
@@ -73,7 +73,7 @@ def test_nothing_comes_of_a_topic_that_was_left_and_all_of_it_to_who_comes_back(
         assert sorted((one.offset, one.attempt) for one in seen) == [(n, 1) for n in range(200)]
 
 
-def test_in_mode_shared_no_offset_is_committed_over_what_others_hold(tmp_path: Path) -> None:
+def test_shared_mode_refuses_to_commit_explicit_offsets(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=3) as address,
         member(address, group_mode="shared") as consumer,
@@ -84,7 +84,7 @@ def test_in_mode_shared_no_offset_is_committed_over_what_others_hold(tmp_path: P
         assert consumer.committed(TOPIC, 0) == 0
 
 
-def test_a_group_that_begins_at_the_end_has_begun_when_its_member_is_made(tmp_path: Path) -> None:
+def test_latest_start_offsets_are_fixed_when_the_first_member_is_created(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, partitions=3, records=3) as address:
         member(address, auto_offset_reset="latest").close()
         fill(address, TOPIC, 3, 3)
@@ -93,10 +93,10 @@ def test_a_group_that_begins_at_the_end_has_begun_when_its_member_is_made(tmp_pa
 
 
 @pytest.mark.parametrize("deserializer", [None, len])
-def test_what_waits_for_its_key_is_held_to_buffer_memory(
+def test_records_waiting_for_their_key_are_limited_by_buffer_memory(
     tmp_path: Path, deserializer: object
 ) -> None:
-    """Else the record of another key, behind 2 MB of the first, would be begun beside them."""
+    """Without the limit, the second key's record would overtake the first key's 2 MB."""
     begun: list[int] = []
     overtaken = threading.Event()
 
@@ -119,7 +119,7 @@ def test_what_waits_for_its_key_is_held_to_buffer_memory(
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_all_handlers_are_at_work_behind_a_member_that_was_lost(tmp_path: Path, mode: str) -> None:
+def test_run_uses_full_concurrency_after_another_member_crashed(tmp_path: Path, mode: str) -> None:
     together = threading.Barrier(4, timeout=PATIENCE_S)
 
     def handle(record: Record) -> None:
@@ -135,8 +135,8 @@ def test_all_handlers_are_at_work_behind_a_member_that_was_lost(tmp_path: Path, 
     assert not together.broken
 
 
-def test_a_lease_stays_while_its_record_is_deserialized(tmp_path: Path) -> None:
-    """Else it would be deserialized once more, and a death meanwhile would count no attempt."""
+def test_lease_is_kept_while_its_record_is_deserialized(tmp_path: Path) -> None:
+    """Otherwise the record is deserialized twice, and a crash in between counts no attempt."""
     seen: list[bytes] = []
 
     def slowly(value: bytes) -> bytes:
@@ -152,12 +152,12 @@ def test_a_lease_stays_while_its_record_is_deserialized(tmp_path: Path) -> None:
     assert seen == [b"0"]
 
 
-def test_a_seek_to_what_retention_has_taken_goes_on_behind_that(tmp_path: Path) -> None:
+def test_seek_to_a_deleted_offset_continues_at_the_log_start(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=3) as address, Admin(address) as admin:
         admin.delete_records(TOPIC, 0, 2)
         with member(address, request_timeout_ms=5_000) as consumer:
             take(consumer, 1)
-            consumer.pause()  # so no fetch finds out that it is gone
+            consumer.pause()  # so that no fetch discovers the deletion
             consumer.seek(TOPIC, 0, 0)
             consumer.commit()
             consumer.resume()
@@ -165,7 +165,7 @@ def test_a_seek_to_what_retention_has_taken_goes_on_behind_that(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_a_deserializer_that_hangs_is_named_and_costs_its_group_one_record(
+def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
     monkeypatch.setattr("ringlog.client.group.member.REVOKE_PATIENCE_MS", 500)
@@ -203,8 +203,10 @@ def test_a_deserializer_that_hangs_is_named_and_costs_its_group_one_record(
             ends.set()
 
 
-def test_without_a_group_it_is_named_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its call seems to have begun `request_timeout_ms` ago."""
+def test_hanging_deserializer_is_reported_without_a_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clock is patched so that the call appears to have started `request_timeout_ms` ago."""
     monkeypatch.setattr(
         "ringlog.client.consumer.record_decoder.monotonic_ms", lambda: monotonic_ms() - 30_000
     )
@@ -226,10 +228,10 @@ def test_without_a_group_it_is_named_too(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("is_heard", [True, False])
-def test_a_member_that_joins_again_behind_an_alter_goes_on_or_says_why_not(
+def test_rejoin_after_alter_group_succeeds_only_if_the_member_saw_the_change(
     tmp_path: Path, *, is_heard: bool
 ) -> None:
-    """Not heard of: it was altered while the member was out."""
+    """With `is_heard` false, the member loses its session before it learns of the change."""
     with (
         broker_with_topic(tmp_path, records=1) as address,
         member(address, max_attempts=4) as consumer,
@@ -240,11 +242,11 @@ def test_a_member_that_joins_again_behind_an_alter_goes_on_or_says_why_not(
         consumer.ack(*take(consumer, 1))
         with contextlib.nullcontext() if is_heard else consumer._changed:
             admin.alter_group(inner.group_id, max_attempts=10)
-            until(lambda: not is_heard or inner.in_force.max_attempts == 10, "it is told")
+            until(lambda: not is_heard or inner.in_force.max_attempts == 10, "change is seen")
             with contextlib.nullcontext() if not is_heard else consumer._changed:
                 inner.forget("its session ended")
         consumer._group.wake()
-        until(lambda: inner.state is not MemberState.JOINING, "it is answered")
+        until(lambda: inner.state is not MemberState.JOINING, "the join is answered")
         if is_heard:
             assert inner.state is MemberState.IN
         else:

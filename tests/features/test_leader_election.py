@@ -1,7 +1,7 @@
-"""B25: a follower looks each 0.1 s, and after a heartbeat timeout it calls `start_election()`.
+"""Leader election after heartbeats stop.
 
-Ours: nobody looks in vain; each replica has one deadline, 1 to 2 s behind the last heartbeat and
-drawn anew each time. When it comes the replica asks first whether it would be elected.
+Each follower has an election deadline, drawn at random between 1 and 2 s after the last heartbeat.
+When the deadline passes, the follower starts with a pre-vote.
 """
 
 import pytest
@@ -22,7 +22,7 @@ def group() -> Bench:
     return made
 
 
-def test_b25_a_follower_campaigns_only_when_no_heartbeat_comes(group: Bench) -> None:
+def test_follower_campaigns_only_when_heartbeats_stop(group: Bench) -> None:
     due_ms = group["b"].raft.next_deadline_ms()
     assert due_ms is not None
     assert SETTINGS.election_min_ms <= due_ms - group.now_ms <= SETTINGS.election_max_ms
@@ -30,7 +30,7 @@ def test_b25_a_follower_campaigns_only_when_no_heartbeat_comes(group: Bench) -> 
     assert group["b"].role == "follower"
     group.cut_off = {"a"}
     heard_ms = group.now_ms
-    for _ in range(3):  # one that a heartbeat has moved, the last beat before it is due, and that
+    for _ in range(3):  # a postponed deadline, the last tick before the timeout, the timeout
         if group["b"].role == "follower":
             group["b"].time_out()
     assert group.now_ms - heard_ms <= SETTINGS.election_max_ms
@@ -38,7 +38,7 @@ def test_b25_a_follower_campaigns_only_when_no_heartbeat_comes(group: Bench) -> 
     assert [isinstance(vote, Vote) and vote.is_trial for vote in asked] == [True]
 
 
-def test_b25_a_dead_leader_is_replaced_within_seconds_by_one_that_has_all(group: Bench) -> None:
+def test_dead_leader_is_replaced_within_seconds_by_an_up_to_date_replica(group: Bench) -> None:
     group.cut_off = {"a"}
     group.pass_time(3_000)
     leader = next(one for one in group.all.values() if one.role == "leader" and one.name != "a")
@@ -49,7 +49,7 @@ def test_b25_a_dead_leader_is_replaced_within_seconds_by_one_that_has_all(group:
     assert leader.raft.committed.offset == 2
 
 
-def test_b25_who_cannot_win_deposes_nobody(group: Bench) -> None:
+def test_replica_that_cannot_win_does_not_depose_the_leader(group: Bench) -> None:
     term = group["a"].raft.term
     group.cut_off = {"c"}
     group["a"].append()

@@ -1,7 +1,6 @@
-"""B24: the leader sends a heartbeat with `commit_index` each 0.5 s, also past one unreachable.
+"""The leader sends a heartbeat with the commit position every 200 ms.
 
-Ours: each 200 ms, with the commit position; a follower that cannot be reached costs nobody else
-anything, and is sent what it missed when it is back.
+An unreachable follower does not delay the others, and catches up when it returns.
 """
 
 import pytest
@@ -18,7 +17,7 @@ def group() -> Bench:
     return made
 
 
-def test_b24_a_heartbeat_names_the_commit_position(group: Bench) -> None:
+def test_heartbeat_carries_the_commit_position(group: Bench) -> None:
     group["a"].append(2)
     group.settle()
     assert RaftSettings().heartbeat_ms == 200
@@ -27,13 +26,13 @@ def test_b24_a_heartbeat_names_the_commit_position(group: Bench) -> None:
     assert told == {name: Heartbeat(group["a"].raft.term, at(2, 1)) for name in "bc"}
 
 
-def test_b24_it_comes_again_and_again_and_keeps_followers_quiet(group: Bench) -> None:
+def test_regular_heartbeats_prevent_elections(group: Bench) -> None:
     group.pass_time(60_000)
     assert [replica.role for replica in group.all.values()] == ["leader", "follower", "follower"]
     assert {replica.raft.term for replica in group.all.values()} == {1}
 
 
-def test_b24_an_unreachable_follower_holds_up_nobody_and_catches_up(group: Bench) -> None:
+def test_unreachable_follower_delays_no_commit_and_catches_up(group: Bench) -> None:
     group.cut_off = {"c"}
     for _ in range(10):
         group["a"].append()

@@ -1,8 +1,6 @@
-"""P04: `BucketReady` from the node that owns a bucket, else a redirect that the client follows.
+"""A request sent to the wrong broker is redirected to the partition's leader.
 
-The old answers were `BucketReady(actor_id, node_id_hex)` and `Redirect(owner_node_id_hex,
-owner_addr)`. Ours: the owner does what was asked, at once; any other broker answers NOT_LEADER
-with the owner's id, address and epoch. Clients go there by themselves.
+The NOT_LEADER error carries the leader's id, address and epoch. Clients follow it automatically.
 """
 
 from collections.abc import Iterator
@@ -33,7 +31,7 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
         yield cluster
 
 
-def test_p04_the_owner_is_ready_and_any_other_redirects_to_it(cluster: LocalCluster) -> None:
+def test_leader_accepts_a_produce_and_other_brokers_redirect_to_it(cluster: LocalCluster) -> None:
     owners = ask.led(cluster.addresses[0], "queue")
     assert {row.leader for row in owners} == {1, 2}
     for bucket in owners:
@@ -49,7 +47,7 @@ def test_p04_the_owner_is_ready_and_any_other_redirects_to_it(cluster: LocalClus
             assert client.produce("queue", BATCH, partition=bucket.partition) == 0
 
 
-def test_p04_the_client_follows_the_redirect_by_itself(cluster: LocalCluster) -> None:
+def test_clients_follow_redirects_automatically(cluster: LocalCluster) -> None:
     for address in cluster.addresses:
         with (
             BatchProducer(address) as producer,
@@ -65,4 +63,4 @@ def test_p04_the_client_follows_the_redirect_by_itself(cluster: LocalCluster) ->
                 left -= {(row.partition, row.offset) for row in consumer.poll(0.1)}
                 return not left
 
-            until(read, f"all buckets are read through {address}")
+            until(read, f"all partitions are read through {address}")

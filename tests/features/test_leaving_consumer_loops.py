@@ -1,4 +1,7 @@
-"""A loop over a member is left at a record, and the program goes on with the same member."""
+"""The application leaves a consumer loop in the middle of a record and keeps the consumer.
+
+With `ack_policy="after"`, the abandoned record must never be acked automatically.
+"""
 
 import asyncio
 import contextlib
@@ -32,7 +35,7 @@ def loop(records: Iterable[Record], done: list[tuple[int, int]]) -> None:
 
 
 @pytest.mark.parametrize("in_thread", [False, True])
-def test_with_after_it_has_failed_before_any_other_comes(
+def test_abandoned_record_is_retried_before_later_records(
     tmp_path: Path, *, in_thread: bool
 ) -> None:
     done: list[tuple[int, int]] = []
@@ -47,7 +50,7 @@ def test_with_after_it_has_failed_before_any_other_comes(
     assert done == IN_ORDER
 
 
-def test_so_it_has_in_asyncio(tmp_path: Path) -> None:
+def test_abandoned_record_is_retried_before_later_records_in_asyncio(tmp_path: Path) -> None:
     done: list[tuple[int, int]] = []
 
     async def wrapped(consumer: AsyncConsumer) -> AsyncIterator[Record]:
@@ -78,9 +81,7 @@ def test_so_it_has_in_asyncio(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("policy", ["after", "manual"])
-def test_a_record_that_somebody_may_still_work_on_is_left_alone(
-    tmp_path: Path, policy: str
-) -> None:
+def test_record_that_may_still_be_in_use_is_not_nacked(tmp_path: Path, policy: str) -> None:
     with (
         broker_with_topic(tmp_path, records=2) as address,
         member(address, ack_policy=policy) as consumer,
@@ -93,7 +94,7 @@ def test_a_record_that_somebody_may_still_work_on_is_left_alone(
         assert consumer.ack(first)
 
 
-def test_no_handler_of_run_begins_before_it(tmp_path: Path) -> None:
+def test_run_retries_the_abandoned_record_before_later_records(tmp_path: Path) -> None:
     done: list[tuple[int, int]] = []
 
     def handle(record: Record) -> None:
@@ -112,7 +113,7 @@ def test_no_handler_of_run_begins_before_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("fails", "committed"), [(True, 1), (False, 2)])
-def test_a_commit_amid_an_exception_spares_it(
+def test_commit_while_handling_an_exception_does_not_ack_the_current_record(
     tmp_path: Path, *, fails: bool, committed: int
 ) -> None:
     with (
@@ -130,7 +131,7 @@ def test_a_commit_amid_an_exception_spares_it(
         assert consumer.committed(TOPIC, 0) == committed
 
 
-def test_a_commit_in_on_revoke_acknowledges_nothing_for_who_has_failed(tmp_path: Path) -> None:
+def test_commit_in_on_revoke_acks_nothing_after_an_application_error(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=4) as address:
         with contextlib.suppress(LookupError), member(address) as consumer:
             consumer.subscribe(TOPIC, on_revoke=lambda _partitions: consumer.commit())
@@ -139,7 +140,7 @@ def test_a_commit_in_on_revoke_acknowledges_nothing_for_who_has_failed(tmp_path:
         assert group_when(address, lambda group: not group.members).lag == 3
 
 
-def test_a_commit_behind_later_records_spares_it(tmp_path: Path) -> None:
+def test_commit_after_later_records_does_not_ack_the_abandoned_record(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=2) as address,
         member(address, ack_policy="after") as consumer,
@@ -150,7 +151,7 @@ def test_a_commit_behind_later_records_spares_it(tmp_path: Path) -> None:
         assert consumer.committed(TOPIC, 0) == 0
 
 
-def test_what_a_list_has_at_its_offset_is_another_delivery(tmp_path: Path) -> None:
+def test_record_polled_again_after_a_seek_is_not_treated_as_abandoned(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=2) as address,
         member(address, ack_policy="after", retry_order="block") as consumer,
@@ -161,7 +162,7 @@ def test_what_a_list_has_at_its_offset_is_another_delivery(tmp_path: Path) -> No
         assert next(iter(consumer)).offset == 1
 
 
-def test_the_next_step_of_a_loop_acknowledges_what_its_body_has_polled(tmp_path: Path) -> None:
+def test_next_iteration_acks_records_polled_in_the_loop_body(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=3) as address,
         member(address, ack_policy="after") as consumer,
@@ -173,7 +174,7 @@ def test_the_next_step_of_a_loop_acknowledges_what_its_body_has_polled(tmp_path:
         assert not consumer.ack(polled)
 
 
-def test_so_does_that_of_an_async_loop(tmp_path: Path) -> None:
+def test_next_async_iteration_acks_records_polled_in_the_loop_body(tmp_path: Path) -> None:
     async def work(address: str) -> None:
         async with AsyncConsumer(
             TOPIC, bootstrap_servers=address, group_id=GROUP, ack_policy="after"
@@ -209,7 +210,7 @@ async def fail_and_close_in_a_task(address: str) -> None:
 @pytest.mark.parametrize(
     "fail", [fail_in_a_generator, lambda address: asyncio.run(fail_and_close_in_a_task(address))]
 )
-def test_an_error_counts_though_close_does_not_run_amid_it(
+def test_error_counts_an_attempt_even_if_close_runs_outside_its_handler(
     tmp_path: Path, fail: Callable[[str], None]
 ) -> None:
     with broker_with_topic(tmp_path, records=1) as address:
@@ -220,8 +221,10 @@ def test_an_error_counts_though_close_does_not_run_amid_it(
             assert consumer.poll(PATIENCE_S)[0].attempt == 2
 
 
-def test_an_error_counts_for_a_member_that_was_made_amid_the_one_before(tmp_path: Path) -> None:
-    """That is gone by then, and the next one may well have its address."""
+def test_error_counts_an_attempt_for_a_member_created_during_an_earlier_error(
+    tmp_path: Path,
+) -> None:
+    """The earlier exception has been freed by then, so the new one may have the same `id()`."""
     attempts = []
     with broker_with_topic(tmp_path, records=1) as address:
         consumer = member(address, retry_backoff_ms=1)
@@ -238,12 +241,12 @@ def test_an_error_counts_for_a_member_that_was_made_amid_the_one_before(tmp_path
 
 
 class OwnError(Exception):
-    """Of a size that nothing else has: each takes the place of the one before."""
+    """An exception of an unusual size, so that each instance reuses the previous one's memory."""
 
     __slots__ = tuple(f"field_{number}" for number in range(41))
 
 
-def test_a_commit_heeds_no_error_that_is_older_than_its_member(tmp_path: Path) -> None:
+def test_commit_ignores_an_exception_raised_before_the_member_was_created(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1) as address:
         try:
             raise OwnError

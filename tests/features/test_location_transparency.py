@@ -1,7 +1,7 @@
-"""P05: `get_bucket_ref(topic, bucket_id)`: neither side knows on which node a bucket is.
+"""Clients name topics and partitions, and need not know which broker has them.
 
-Ours: clients name a topic and perhaps a partition, never a broker, and any broker will do as the
-way in, also one that holds nothing of the topic, and also while the bucket's broker moves.
+Any broker can serve as the bootstrap server, even one without a replica of the topic. A partition
+stays reachable when its broker's address changes.
 """
 
 import dataclasses
@@ -26,12 +26,12 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
         yield cluster
 
 
-def test_p05_a_bucket_is_reached_through_a_broker_that_does_not_have_it(
+def test_partition_is_reachable_through_a_broker_that_does_not_host_it(
     cluster: LocalCluster,
 ) -> None:
     for way_in, address in enumerate(cluster.addresses):
         with Admin(address) as admin, BatchProducer(address) as producer:
-            # Single buckets end up here and there; the code that uses them is the same.
+            # The topics land on different brokers, and the client code is the same for all.
             for topic in (f"single-{way_in}-{number}" for number in range(4)):
                 admin.create_topic(topic, replication_factor=1)
                 producer.send(topic, topic.encode(), partition=0).result(30)
@@ -45,7 +45,7 @@ def test_p05_a_bucket_is_reached_through_a_broker_that_does_not_have_it(
             assert record.value == topic.encode()
 
 
-def test_p05_a_bucket_keeps_its_name_when_its_broker_gets_another_address(
+def test_partition_stays_reachable_when_its_broker_changes_address(
     cluster: LocalCluster,
 ) -> None:
     with Admin(cluster.addresses[0]) as admin, BatchProducer(cluster.addresses[0]) as producer:

@@ -1,4 +1,4 @@
-"""B16: `append(partition, message)` returns the offset. Ours: of the batch's first record."""
+"""Appending a batch returns the offset of its first record."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.fixtures.partition_on_disk import PartitionOnDisk
 
 
-def test_b16_offsets_count_records_from_zero_without_gaps(tmp_path: Path) -> None:
+def test_offsets_count_records_from_zero_without_gaps(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data")
     assert partition.append([b"a"]) == 0
     assert partition.append([b"b", b"c", b"d"]) == 1
@@ -19,7 +19,7 @@ def test_b16_offsets_count_records_from_zero_without_gaps(tmp_path: Path) -> Non
     partition.close()
 
 
-def test_b16_each_partition_counts_for_itself(tmp_path: Path) -> None:
+def test_each_partition_has_its_own_offsets(tmp_path: Path) -> None:
     first = PartitionOnDisk(tmp_path / "data", partition=0)
     assert [first.append([b"a"]) for _ in range(3)] == [0, 1, 2]
     first.close()
@@ -28,7 +28,7 @@ def test_b16_each_partition_counts_for_itself(tmp_path: Path) -> None:
     second.close()
 
 
-def test_b16_a_restart_makes_no_gap_and_uses_no_offset_twice(tmp_path: Path) -> None:
+def test_restart_neither_skips_nor_reuses_offsets(tmp_path: Path) -> None:
     expected = 0
     for in_order in (True, False, True, False):
         partition = PartitionOnDisk(tmp_path / "data")
@@ -40,10 +40,10 @@ def test_b16_a_restart_makes_no_gap_and_uses_no_offset_twice(tmp_path: Path) -> 
 
 @settings(max_examples=8)
 @given(st.lists(st.integers(1, 9), max_size=12))
-def test_b16_the_record_at_the_offset_returned_is_the_one_appended(
+def test_returned_offset_reads_back_the_appended_record(
     tmp_path_factory: pytest.TempPathFactory, sizes: list[int]
 ) -> None:
-    partition = PartitionOnDisk(tmp_path_factory.mktemp("b16") / "data")
+    partition = PartitionOnDisk(tmp_path_factory.mktemp("append") / "data")
     values = [[b"%d.%d" % (batch, n) for n in range(size)] for batch, size in enumerate(sizes)]
     offsets = [partition.append(batch) for batch in values]
     for offset, batch in zip(offsets, values, strict=True):

@@ -1,8 +1,7 @@
-"""B15: a record in the file is its length, 4 bytes big-endian, and a body.
+"""A segment file is a sequence of length-prefixed record batches.
 
-Ours: a record batch, whose bytes 8 to 11 are the length of what follows; in the batch each
-record has its length as well. So any reader can step from one to the next, and a batch cut
-short is seen.
+Bytes 8 to 11 of a batch hold the length of the rest, big-endian. Any reader can therefore step from
+batch to batch and detect a truncated one.
 """
 
 import struct
@@ -27,7 +26,7 @@ def filled(data_dir: Path) -> bytes:
     return (partition.directory / f"{0:020}.log").read_bytes()
 
 
-def test_b15_big_endian_lengths_lead_from_batch_to_batch(tmp_path: Path) -> None:
+def test_big_endian_lengths_lead_from_batch_to_batch(tmp_path: Path) -> None:
     data = filled(tmp_path / "data")
     position, offsets = 0, []
     while position < len(data):
@@ -38,7 +37,7 @@ def test_b15_big_endian_lengths_lead_from_batch_to_batch(tmp_path: Path) -> None
     assert position == len(data)
 
 
-def test_b15_a_program_of_sixty_lines_reads_the_file(tmp_path: Path) -> None:
+def test_standalone_script_reads_a_segment_file(tmp_path: Path) -> None:
     filled(tmp_path / "data")
     done = subprocess.run(
         [sys.executable, "-I", "-S", READ_SEGMENT, tmp_path / f"data/orders-0/{0:020}.log"],
@@ -50,14 +49,12 @@ def test_b15_a_program_of_sixty_lines_reads_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost_bytes", [1, 20, 60])
-def test_b15_a_body_shorter_than_its_length_is_never_a_record(
-    tmp_path: Path, lost_bytes: int
-) -> None:
+def test_truncated_batch_is_discarded_on_recovery(tmp_path: Path, lost_bytes: int) -> None:
     partition = PartitionOnDisk(tmp_path / "data")
     partition.append([b"whole"])
     segment = partition.directory / f"{0:020}.log"
     whole = segment.read_bytes()
-    # a batch that a crash cut off while it was written, behind all that was flushed
+    # Simulate a crash during a write: a partial batch follows the flushed data.
     with segment.open("ab") as file:
         file.write(whole[:-lost_bytes])
     again = PartitionOnDisk(tmp_path / "data")

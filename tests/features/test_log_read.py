@@ -1,7 +1,7 @@
-"""B17: `read(partition, offset, max_bytes=1048576)` returns records from the offset on.
+"""Reading a log from an offset, with a size limit.
 
-Ours returns whole batches, at least one, so that a reader always goes on; a reader drops what
-lies before its offset. Reading takes nothing away.
+A read returns whole batches, and at least one, so that a reader always makes progress. The reader
+drops the records before its offset.
 """
 
 from pathlib import Path
@@ -16,7 +16,7 @@ MAX_BYTES = 1_048_576
 SMALL = LogConfig(retention_ms=-1, segment_size_bytes=8_000)
 
 
-def test_b17_reads_begin_at_the_offset_also_inside_a_batch(tmp_path: Path) -> None:
+def test_read_starts_at_the_offset_even_inside_a_batch(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data")
     partition.append([b"%d" % n for n in range(10)])
     partition.append([b"%d" % n for n in range(10, 20)], compression="lz4")
@@ -26,7 +26,7 @@ def test_b17_reads_begin_at_the_offset_also_inside_a_batch(tmp_path: Path) -> No
     partition.close()
 
 
-def test_b17_max_bytes_bounds_a_read_but_a_larger_batch_still_comes(tmp_path: Path) -> None:
+def test_max_bytes_limits_a_read_but_an_oversized_batch_is_still_returned(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data")
     for _ in range(30):
         partition.append([b"x" * 100_000])
@@ -39,7 +39,7 @@ def test_b17_max_bytes_bounds_a_read_but_a_larger_batch_still_comes(tmp_path: Pa
     partition.close()
 
 
-def test_b17_a_reader_that_goes_on_sees_every_record_once(tmp_path: Path) -> None:
+def test_sequential_reads_return_every_record_once(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data", config=SMALL)
     for number in range(40):
         partition.append([b"%d" % number * 300] * (1 + number % 3))
@@ -53,7 +53,7 @@ def test_b17_a_reader_that_goes_on_sees_every_record_once(tmp_path: Path) -> Non
     partition.close()
 
 
-def test_b17_at_the_end_there_is_nothing_and_beyond_it_is_an_error(tmp_path: Path) -> None:
+def test_read_at_the_end_is_empty_and_out_of_range_raises(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data")
     partition.append([b"only"])
     assert partition.read(1, MAX_BYTES) == []
@@ -64,7 +64,7 @@ def test_b17_at_the_end_there_is_nothing_and_beyond_it_is_an_error(tmp_path: Pat
     partition.close()
 
 
-def test_b17_a_flipped_byte_is_told_and_never_served(tmp_path: Path) -> None:
+def test_corrupt_batch_raises_and_is_never_returned(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data")
     partition.append([b"good"])
     partition.append([b"bad"])

@@ -1,8 +1,4 @@
-"""B14: a write-ahead log in a data directory, in segment files named by partition and offset.
-
-Theirs: `WriteAheadLog(data_dir)`, `partition-{partition}-{offset}.log`. Ours:
-`<topic>-<partition>/<20-digit offset>.log` below the data directory.
-"""
+"""A log is stored in segment files named `<topic>-<partition>/<20-digit offset>.log`."""
 
 from pathlib import Path
 
@@ -12,7 +8,7 @@ from tests.fixtures.partition_on_disk import PartitionOnDisk
 SMALL = LogConfig(retention_ms=-1, segment_size_bytes=2_000)
 
 
-def test_b14_segment_files_are_named_by_partition_and_first_offset(tmp_path: Path) -> None:
+def test_segment_files_are_named_by_partition_and_base_offset(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data", partition=7, config=SMALL)
     offsets = [partition.append([b"x" * 900]) for _ in range(5)]
     partition.close()
@@ -21,7 +17,7 @@ def test_b14_segment_files_are_named_by_partition_and_first_offset(tmp_path: Pat
     assert partition.segments() == [f"{offset:020}.log" for offset in (0, 2, 4)]
 
 
-def test_b14_the_name_of_a_segment_finds_an_offset_without_any_index(tmp_path: Path) -> None:
+def test_offsets_are_found_after_the_index_files_are_deleted(tmp_path: Path) -> None:
     partition = PartitionOnDisk(tmp_path / "data", config=SMALL)
     for number in range(9):
         partition.append([b"%d" % number * 800])
@@ -35,13 +31,13 @@ def test_b14_the_name_of_a_segment_finds_an_offset_without_any_index(tmp_path: P
     again.close()
 
 
-def test_b14_what_was_appended_is_there_after_a_stop_and_after_a_kill(tmp_path: Path) -> None:
+def test_appended_records_survive_a_stop_and_a_kill(tmp_path: Path) -> None:
     first = PartitionOnDisk(tmp_path / "data", config=SMALL)
     first.append([b"before the stop"])
     first.close()
     second = PartitionOnDisk(tmp_path / "data", config=SMALL)
     second.append([b"before the kill"])
-    # killed: nobody closes anything
+    # Simulate a kill by not closing `second`.
     third = PartitionOnDisk(tmp_path / "data", config=SMALL)
     third.append([b"after it"])
     values = [record.value for record in third.read(0, 1 << 20)]

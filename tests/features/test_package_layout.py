@@ -1,4 +1,4 @@
-"""B07: a layout by role, so that whoever looks for a part finds it by its name."""
+"""The main components are in modules named after their roles."""
 
 import importlib.util
 
@@ -17,5 +17,5 @@ import pytest
         "tests.features",
     ],
 )
-def test_b07_each_role_has_its_module(module: str) -> None:
+def test_each_role_has_its_module(module: str) -> None:
     assert importlib.util.find_spec(module) is not None

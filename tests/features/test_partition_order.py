@@ -1,7 +1,7 @@
-"""B02: the records of a partition come out in the order they went in.
+"""A partition returns its records in the order in which they were produced.
 
-Ours: also while many requests are in flight on one connection, over segment borders and a
-restart; offsets say the order, and only grow.
+This also holds with many requests in flight on one connection, across segments, and after a
+restart.
 """
 
 from pathlib import Path
@@ -24,7 +24,7 @@ def values_of(client: WireClient) -> list[tuple[int, bytes | None]]:
         found += [(record.offset, record.value) for record in records_in(data)]
 
 
-def test_b02_records_keep_their_order_over_requests_in_flight_and_a_restart(
+def test_order_is_kept_with_pipelined_requests_and_after_a_restart(
     tmp_path: Path,
 ) -> None:
     sent = [b"%d" % number for number in range(500)]

@@ -1,7 +1,7 @@
-"""B18: produce flow: discover through the registry, route, persist, acknowledge.
+"""Producing at the wire level: discover the leader, send, persist, acknowledge.
 
-Ours: Metadata answers from the registry and names leader and address; the batch goes there with
-the topic's UUID, is persisted, and its offset is the acknowledgement.
+The Metadata response names the leader and its address. The batch is sent there with the topic's
+UUID, and the response carries its offset.
 """
 
 from pathlib import Path
@@ -16,13 +16,13 @@ from tests.fixtures.wire_client import WireClient, records_in
 
 
 def discover(client: WireClient, topic: str) -> tuple[m.TopicMetadata, dict[int, str]]:
-    """The topic, and the address of each broker by id."""
+    """Return the topic's metadata and the broker addresses by broker id."""
     body = m.MetadataRequest([topic])
     answer, _frames = client.call(m.ApiKey.METADATA, body, m.MetadataResponse)
     return answer.topics[0], {broker.broker_id: broker.endpoint for broker in answer.brokers}
 
 
-def test_b18_a_message_is_routed_to_the_leader_persisted_and_acknowledged(tmp_path: Path) -> None:
+def test_record_is_routed_to_the_leader_persisted_and_acknowledged(tmp_path: Path) -> None:
     with InProcessBroker(tmp_path) as broker, WireClient(broker.address) as client:
         client.create_topic("orders", 3)
         topic, addresses = discover(client, "orders")
@@ -42,7 +42,7 @@ def test_b18_a_message_is_routed_to_the_leader_persisted_and_acknowledged(tmp_pa
         assert client.fetch("orders", 0, partition=0)[1] == b""
 
 
-def test_b18_a_route_that_is_out_of_date_is_refused_not_followed(broker: InProcessBroker) -> None:
+def test_produce_with_a_stale_topic_uuid_is_rejected(broker: InProcessBroker) -> None:
     with WireClient(broker.address) as client:
         client.create_topic("orders")
         stale, _addresses = discover(client, "orders")

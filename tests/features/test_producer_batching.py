@@ -1,8 +1,7 @@
-"""B36: `BatchProducer(broker, batch_size=1024, linger_ms=100)`, `send(topic, message)`.
+"""When `BatchProducer` sends a batch.
 
-There: flushed on size or linger, guarded by a lock, sent by `broker.send_batch`. Ours: the same
-constructor and `send`; a batch leaves when it is full, when nothing is under way, when somebody
-waits, and at the latest after linger; `send` gives a handle with the offset.
+A batch is sent when it is full, when no request is in flight, when a caller waits for it, or at the
+latest after `linger_ms`.
 """
 
 import threading
@@ -21,7 +20,7 @@ from tests.fixtures.wire_client import WireClient, records_in
 
 
 def values_of(address: str, topic: str, partition: int = 0) -> list[bytes | None]:
-    """Everything a partition holds, read without the code under test."""
+    """Return all values in a partition, read without the client library."""
     values: list[bytes | None] = []
     with WireClient(address) as client:
         while True:
@@ -32,7 +31,7 @@ def values_of(address: str, topic: str, partition: int = 0) -> list[bytes | None
             values += [record.value for record in records]
 
 
-def test_b36_a_message_is_sent_and_its_place_is_known(broker: InProcessBroker) -> None:
+def test_send_result_has_topic_partition_and_offset(broker: InProcessBroker) -> None:
     with Admin(broker.address) as admin:
         admin.create_topic("orders")
     with BatchProducer(broker.address, batch_size=1024, linger_ms=100) as producer:
@@ -41,8 +40,8 @@ def test_b36_a_message_is_sent_and_its_place_is_known(broker: InProcessBroker) -
     assert values_of(broker.address, "orders") == [b"message"]
 
 
-def test_b36_a_batch_leaves_when_full_or_when_nothing_is_under_way(broker: InProcessBroker) -> None:
-    """Nobody waits for a delivery here, and linger is an hour: nobody sits through it."""
+def test_batch_is_sent_when_full_or_when_nothing_is_in_flight(broker: InProcessBroker) -> None:
+    """Neither of the other triggers applies: no caller waits, and `linger_ms` is one hour."""
     with Admin(broker.address) as admin:
         admin.create_topic("orders")
     ended = threading.Semaphore(0)
@@ -56,8 +55,8 @@ def test_b36_a_batch_leaves_when_full_or_when_nothing_is_under_way(broker: InPro
     assert values_of(broker.address, "orders") == [b"%d" % number for number in range(1050)]
 
 
-def test_b36_linger_ends_the_wait_for_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One answer is withheld, so that something is under way; the next batch leaves anyway."""
+def test_batch_is_sent_after_linger_ms(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One response is withheld, so a request stays in flight. The next batch is sent anyway."""
     withheld: list[Message] = []
     send = PeerReply.send
 
@@ -85,7 +84,7 @@ def test_b36_linger_ends_the_wait_for_more(tmp_path: Path, monkeypatch: pytest.M
         assert values_of(broker.address, "orders") == [b"answered", b"withheld", b"lingers"]
 
 
-def test_b36_many_threads_may_send(tmp_path: Path) -> None:
+def test_many_threads_can_send_concurrently(tmp_path: Path) -> None:
     with InProcessBroker(tmp_path) as broker:
         with Admin(broker.address) as admin:
             admin.create_topic("orders")

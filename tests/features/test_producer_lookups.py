@@ -1,4 +1,4 @@
-"""What a producer has to ask a broker before it takes a record, blocking and in a loop."""
+"""The metadata and size limits that a producer needs from a broker before accepting records."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
-    """Call until it is true, and no longer raises `passing`."""
+    """Retry `call` until it returns a true value without raising `passing`."""
 
     def attempt() -> T | None:
         try:
@@ -27,12 +27,12 @@ def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) 
         except passing:
             return None
 
-    found = until(attempt, f"a call that is true, and raises no {passing.__name__}")
+    found = until(attempt, f"the call returns true without {passing.__name__}")
     assert found is not None
     return found
 
 
-def test_a_producer_that_never_blocks_comes_to_take_records(
+def test_non_blocking_producer_accepts_records_once_the_lookup_completes(
     tmp_path: Path, clients: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 600_000)
@@ -53,7 +53,7 @@ def test_a_producer_that_never_blocks_comes_to_take_records(
                 at_last(lambda: producer.send("unheard-of", b"x"))
 
 
-def test_a_producer_that_never_blocks_names_the_broker_that_is_not_there(clients: Clients) -> None:
+def test_non_blocking_producer_reports_an_unreachable_broker(clients: Clients) -> None:
     with clients.producer(f"{HOST}:{free_port()}", max_block_ms=0) as producer:
         with pytest.raises(DeadlineExceeded):
             producer.send(TOPIC, b"x")
@@ -62,7 +62,7 @@ def test_a_producer_that_never_blocks_names_the_broker_that_is_not_there(clients
             producer.send(TOPIC, b"x")
 
 
-def test_a_record_is_held_against_the_limit_that_the_broker_has_now(
+def test_record_size_is_checked_against_the_current_broker_limit(
     tmp_path: Path, clients: Clients
 ) -> None:
     listen, value = f"{HOST}:{free_port()}", bytes(11 << 20)
@@ -75,14 +75,14 @@ def test_a_record_is_held_against_the_limit_that_the_broker_has_now(
             with Admin(listen) as admin:
                 admin.alter_topic(TOPIC, {"max.message.bytes": str(12 << 20)})
             assert new.send(TOPIC, value).result(PATIENCE_S).offset == 0
-            # Once it has heard that its connection is gone.
+            # The old producer learns the new limit after it notices the disconnection.
             assert (
                 at_last(lambda: old.send(TOPIC, value), RecordTooLarge).result(PATIENCE_S).offset
                 == 1
             )
 
 
-def test_what_waited_for_a_broker_is_divided_for_the_limit_it_comes_back_with(
+def test_queued_batches_are_split_if_the_broker_restarts_with_a_lower_limit(
     tmp_path: Path,
 ) -> None:
     listen = f"{HOST}:{free_port()}"

@@ -1,4 +1,4 @@
-"""A producer ends with records open: amid an interruption, and behind the end of the program."""
+"""Closing a producer with undelivered records, on interruption and at program exit."""
 
 import asyncio
 import contextlib
@@ -36,7 +36,7 @@ from ringlog.client import BatchProducer
 """
 
 
-def test_what_a_function_of_atexit_sends_is_delivered(tmp_path: Path) -> None:
+def test_records_sent_from_an_atexit_function_are_delivered(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address, Admin(address) as admin:
         subprocess.run([sys.executable, "-c", LAST_WORDS, address, TOPIC], check=True)
         assert admin.describe_topic(TOPIC).partitions[0].high_watermark == 500
@@ -45,7 +45,7 @@ def test_what_a_function_of_atexit_sends_is_delivered(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cause", "seen"), [(KeyboardInterrupt, KeyboardInterrupt), (SystemExit, DeadlineExceeded)]
 )
-def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
+def test_delivery_error_replaces_system_exit_but_not_keyboard_interrupt(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     cause: type[BaseException],
@@ -63,7 +63,7 @@ def test_records_that_are_given_up_replace_an_exit_but_no_ctrl_c(
 
 @pytest.fixture
 def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedBroker]:
-    """It is slow: only who has the time of an orderly end gets an answer."""
+    """Yield a slow broker that responds only within the timeout of an orderly shutdown."""
     monkeypatch.setattr(shutdown, "INTERRUPTED_S", 0)
     monkeypatch.setattr(shutdown, "CANCELLED_S", 0)
     with ScriptedBroker({"t": 1}) as running:
@@ -72,7 +72,7 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedBroker]:
 
 
 def hold_back(broker: ScriptedBroker, at_most_s: float = PATIENCE_S) -> threading.Event:
-    """No record is answered until this is set."""
+    """Delay produce responses until the returned event is set, or for `at_most_s`."""
     gate = threading.Event()
 
     def late(request: RequestHeader, _count: int) -> None:
@@ -84,10 +84,10 @@ def hold_back(broker: ScriptedBroker, at_most_s: float = PATIENCE_S) -> threadin
 
 
 @pytest.mark.parametrize("kind", [SystemExit, GeneratorExit])
-def test_an_exit_gives_records_the_time_of_the_end_of_a_program(
+def test_exit_from_a_with_block_gets_the_full_flush_timeout(
     broker: ScriptedBroker, kind: type[BaseException]
 ) -> None:
-    """Not that of Ctrl-C: `with` is to be no worse than not to close at all."""
+    """With the short Ctrl-C timeout, using `with` would be worse than never closing."""
     producer = BatchProducer(broker.address, linger_ms=60_000)
     delivery = producer.send("t", b"x")
     with pytest.raises(kind), producer:
@@ -96,7 +96,7 @@ def test_an_exit_gives_records_the_time_of_the_end_of_a_program(
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, TimeoutError])
-def test_a_signal_amid_the_wait_of_close_gives_nothing_up(
+def test_signal_during_close_abandons_no_records(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, kind: type[BaseException]
 ) -> None:
     def interrupted(_timeout: float | None) -> None:
@@ -119,7 +119,7 @@ def test_a_signal_amid_the_wait_of_close_gives_nothing_up(
 
 
 class Program:
-    """Each public method is a way to end with a record open."""
+    """An asyncio program. Each public method ends it differently, with one undelivered record."""
 
     def __init__(self, broker: ScriptedBroker) -> None:
         self.producer = AsyncBatchProducer(broker.address, linger_ms=60_000)
@@ -141,7 +141,7 @@ class Program:
 
     async def exit_without_a_block(self) -> None:
         await self._send()
-        asyncio.get_running_loop().call_soon(sys.exit)  # as of a signal handler
+        asyncio.get_running_loop().call_soon(sys.exit)  # like a signal handler
         await asyncio.Event().wait()
 
     async def exit_elsewhere(self) -> None:
@@ -162,7 +162,7 @@ class Program:
 
     async def generator_amid_its_end(self) -> None:
         await self.generator_left()
-        for _ in range(2):  # its task is made, and begins
+        for _ in range(2):  # let the generator's cleanup task be created and start
             await asyncio.sleep(0)
 
     async def generator_kept(self) -> None:
@@ -181,7 +181,9 @@ class Program:
 
 
 @pytest.mark.parametrize("end", [one for one in vars(Program) if one.startswith(("exit", "gen"))])
-def test_so_does_every_orderly_end_of_a_loop(broker: ScriptedBroker, end: str) -> None:
+def test_every_orderly_end_of_an_event_loop_flushes_records(
+    broker: ScriptedBroker, end: str
+) -> None:
     program = Program(broker)
     with pytest.raises(SystemExit) if end.startswith("exit") else contextlib.nullcontext():
         asyncio.run(getattr(program, end)())
@@ -189,13 +191,13 @@ def test_so_does_every_orderly_end_of_a_loop(broker: ScriptedBroker, end: str) -
 
 
 @pytest.mark.parametrize("end", [Program.ctrl_c, Program.ctrl_c_beside_a_generator])
-def test_ctrl_c_does_not_wait_for_that_in_a_loop(
+def test_ctrl_c_in_an_event_loop_does_not_wait_for_the_full_flush(
     broker: ScriptedBroker,
     end: Callable[[Program], Coroutine[None, None, None]],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     program, gate = Program(broker), hold_back(broker)
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in the background
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore it
     try:
         with pytest.raises(KeyboardInterrupt):
             asyncio.run(end(program))
@@ -208,7 +210,7 @@ def test_ctrl_c_does_not_wait_for_that_in_a_loop(
 
 @pytest.mark.parametrize("is_leaving", [False, True])
 @looped
-async def test_a_timeout_returns_and_the_records_go_on(
+async def test_timeout_returns_at_once_and_delivery_continues_in_the_background(
     broker: ScriptedBroker, *, is_leaving: bool
 ) -> None:
     producer, gate = AsyncBatchProducer(broker.address), hold_back(broker)
@@ -231,7 +233,9 @@ async def test_a_timeout_returns_and_the_records_go_on(
     assert producer._client.loop is None
 
 
-def test_so_it_is_with_a_producer_of_threads_in_a_task(broker: ScriptedBroker) -> None:
+def test_cancelled_blocking_producer_continues_delivery_in_the_background(
+    broker: ScriptedBroker,
+) -> None:
     producer, gate = BatchProducer(broker.address), hold_back(broker)
     delivery, others = producer.send("t", b"x"), set(shutdown._leaving)
     with pytest.raises(asyncio.CancelledError), producer:
@@ -245,7 +249,7 @@ def test_so_it_is_with_a_producer_of_threads_in_a_task(broker: ScriptedBroker) -
     assert delivery.result(0).offset == 0
 
 
-def test_a_cancelled_block_delivers_before_its_loop_is_closed_by_hand(
+def test_cancelled_with_block_delivers_before_the_loop_is_closed_manually(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutdown, "CANCELLED_S", PATIENCE_S)
@@ -264,7 +268,7 @@ def test_a_cancelled_block_delivers_before_its_loop_is_closed_by_hand(
     assert "stored at offset 0" in repr(program.sent)
 
 
-def test_a_close_in_a_callback_gives_up_nothing(tmp_path: Path) -> None:
+def test_close_from_a_callback_abandons_no_records(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address, BatchProducer(address) as producer:
         producer.send(TOPIC, b"first").result()
         sent: queue.SimpleQueue[Delivery] = queue.SimpleQueue()

@@ -1,4 +1,4 @@
-"""B22: every member is told what it has: `assignment`, `on_assign`, `on_revoke`."""
+"""Members learn their partitions through `assignment`, `on_assign` and `on_revoke`."""
 
 import time
 from pathlib import Path
@@ -7,7 +7,7 @@ from ringlog.client import TopicPartition
 from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member
 
 
-def test_b22_every_member_is_told_what_it_gets_and_gives_back(tmp_path: Path) -> None:
+def test_callbacks_report_assigned_and_revoked_partitions(tmp_path: Path) -> None:
     told: list[tuple[str, int]] = []
     with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
         first.subscribe(

@@ -1,4 +1,4 @@
-"""A topic is deleted and made again under a member that has records of the old one in hand."""
+"""A topic is deleted and recreated while a member has records of the old topic in flight."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from tests.fixtures.clients import fill
 ZERO = TopicPartition(TOPIC, 0)
 
 
-def test_a_commit_of_old_records_passes_no_new_ones(tmp_path: Path) -> None:
+def test_commit_of_old_offsets_does_not_skip_records_of_the_new_topic(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=5) as address, member(address) as consumer:
         old = [consumer.poll(PATIENCE_S, 1)[0] for _ in range(5)]
         with Admin(address) as admin:

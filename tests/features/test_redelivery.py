@@ -1,11 +1,11 @@
-"""B28: a record that failed is delivered again, three times."""
+"""A nacked record is redelivered, by default up to three times."""
 
 from pathlib import Path
 
 from tests.features.consumer_group import broker_with_topic, group_when, member, read
 
 
-def test_b28_a_record_that_fails_three_times_and_then_works_is_done(tmp_path: Path) -> None:
+def test_record_acked_on_its_fourth_attempt_is_committed(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1) as address, member(address) as consumer:
         for attempt in (1, 2, 3):
             (record,) = read(consumer, lambda found: len(found) >= 1)

@@ -1,7 +1,7 @@
-"""B31: `ServiceRegistry(hosts)` with the paths brokers, topics and consumers below one root.
+"""The registry's znodes are under `/ringlog`, below an optional chroot.
 
-Ours: `/ringlog` below a chroot of the user's choice. Consumers are no znodes: groups live in an
-internal topic, so that a rebalance costs ZooKeeper nothing.
+Consumers have no znodes. Groups are stored in an internal topic, so a rebalance puts no load on
+ZooKeeper.
 """
 
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ def world(zookeeper: ZooKeeperChroot) -> Iterator[Registries]:
         yield made
 
 
-def test_b31_paths_of_the_registry(world: Registries) -> None:
+def test_registry_znode_layout(world: Registries) -> None:
     world.fetch()
     controller_of(world.open(1)).create_topic(topic("orders"))
     with world.client() as client:
@@ -34,7 +34,7 @@ def test_b31_paths_of_the_registry(world: Registries) -> None:
         assert client.get_children("/ringlog/topics") == ["orders"]
 
 
-def test_b31_two_clusters_share_one_zookeeper(world: Registries) -> None:
+def test_two_clusters_can_share_one_zookeeper(world: Registries) -> None:
     for name in ("a", "b"):
         settings = world.settings(f"{world.hosts}/{name}")
         assert world.fetch(settings, propose=f"cluster-{name}") == f"cluster-{name}"

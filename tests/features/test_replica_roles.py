@@ -1,8 +1,7 @@
-"""B23: `PartitionReplica(partition_id, role='follower')`, `commit_index`, `last_applied`.
+"""Leader and follower roles of a partition's replicas, and the commit position.
 
-Ours: each replica of a partition is one `Raft` with its log, a follower until it is elected; the
-commit index is the commit position. What is committed is applied as it stands in the log: nothing
-is copied elsewhere, and the high watermark says how far it may be read.
+Each replica is a `Raft` instance with its own log, and is a follower until elected. Committed
+records need no apply step: they are read directly from the log, up to the high watermark.
 """
 
 import pytest
@@ -18,17 +17,17 @@ def group() -> Bench:
     return made
 
 
-def test_b23_one_leads_and_the_others_follow(group: Bench) -> None:
+def test_one_replica_leads_and_the_others_follow(group: Bench) -> None:
     assert [replica.role for replica in group.all.values()] == ["leader", "follower", "follower"]
     assert {replica.raft.leader for replica in group.all.values()} == {"a"}
 
 
-def test_b23_what_a_majority_holds_is_committed_and_followers_hear_of_it(group: Bench) -> None:
+def test_records_commit_on_a_majority_and_followers_learn_the_commit(group: Bench) -> None:
     group["b"].hold = group["c"].hold = True
     group["a"].append(3)
     group.settle()
     assert group["a"].log.end.offset == 3
-    assert group["a"].raft.committed == at(0, 1)  # nobody else has it
+    assert group["a"].raft.committed == at(0, 1)  # only the leader has flushed them
     group["b"].hold = False
     group["b"].flush()
     group.settle()

@@ -1,4 +1,4 @@
-"""B13: `get_partition(key)` finds the owner by bisection, wraps, and is None on an empty ring."""
+"""A key belongs to the next point on the hash ring, wrapping around at the end."""
 
 import bisect
 import hashlib
@@ -12,7 +12,7 @@ def place_of(text: str) -> int:
     return int(hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()[:8], 16)
 
 
-def test_b13_keys_belong_where_bisection_with_wrap_puts_them() -> None:
+def test_lookup_matches_bisection_with_wraparound() -> None:
     ring = Ring(LABELS.items())
     points = sorted((place_of(label), owner) for label, owner in LABELS.items())
     hashes = [point for point, _ in points]
@@ -25,5 +25,5 @@ def test_b13_keys_belong_where_bisection_with_wrap_puts_them() -> None:
     assert wrapped > 0
 
 
-def test_b13_an_empty_ring_has_no_owner() -> None:
+def test_empty_ring_has_no_owner() -> None:
     assert Ring[tuple[int, int]]([]).owner("key") is None

@@ -1,7 +1,6 @@
-"""B12: `PartitionManager(partitions=3, replicas=3)` puts `partition-{p}-replica-{r}` on a ring.
+"""Virtual nodes on the hash ring.
 
-Ours: `Ring` takes any labels; brokers are the owners of ours. Their labels, put on it, lie where
-they lie on theirs: at the first 8 hexadecimal digits of the md5, as a number.
+`Ring` accepts arbitrary labels. The position of a label is the first 8 hex digits of its MD5 hash.
 """
 
 import hashlib
@@ -17,7 +16,7 @@ def place_of(text: str) -> int:
     return int(hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()[:8], 16)
 
 
-def test_b12_labels_lie_in_the_order_of_their_hashes() -> None:
+def test_labels_are_ordered_by_hash() -> None:
     ring = Ring(LABELS.items())
     clockwise = [LABELS[label] for label in sorted(LABELS, key=place_of)]
     first = min(LABELS, key=place_of)
@@ -25,11 +24,11 @@ def test_b12_labels_lie_in_the_order_of_their_hashes() -> None:
 
 
 @pytest.mark.parametrize("label", LABELS)
-def test_b12_a_label_is_its_own_owner(label: str) -> None:
+def test_label_used_as_a_key_maps_to_its_own_owner(label: str) -> None:
     assert Ring(LABELS.items()).owner(label) == LABELS[label]
 
 
-def test_b12_brokers_have_many_virtual_nodes_each() -> None:
+def test_virtual_nodes_spread_keys_evenly_over_brokers() -> None:
     keys = [f"topic-{number}" for number in range(3000)]
     owners = [broker_ring(((0, 1), (1, 1), (2, 1))).owner(key) for key in keys]
     assert VNODES == 128

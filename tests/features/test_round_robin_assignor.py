@@ -1,11 +1,11 @@
-"""B21: sorted members x sorted partitions, in turns (`assignor="roundrobin"`)."""
+"""`assignor="roundrobin"` assigns the sorted partitions to the sorted members in rotation."""
 
 from pathlib import Path
 
 from tests.features.consumer_group import broker_with_topic, group_when, member
 
 
-def test_b21_partitions_go_round_in_order(tmp_path: Path) -> None:
+def test_partitions_are_assigned_round_robin(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, partitions=5) as address,
         member(address, assignor="roundrobin") as first,

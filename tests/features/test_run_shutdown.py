@@ -1,4 +1,4 @@
-"""However `run` ends, no attempt counts for what the application has not failed at."""
+"""However `run()` ends, only records that the application failed on count an attempt."""
 
 import asyncio
 import contextlib
@@ -34,7 +34,7 @@ def attempts(consumer: Consumer, count: int) -> dict[int, int]:
 
 
 class Spoiler:
-    """A deserializer that refuses the second record once, which comes amid the first's handler."""
+    """A deserializer that fails once, on a second record that arrives during the first handler."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -48,12 +48,12 @@ class Spoiler:
 
     def strike(self, then_ms: int = 0) -> None:
         fill(self.address, TOPIC, 1)
-        until(lambda: self.calls >= 2, "the second record is refused")
-        time.sleep(then_ms / 1000)  # the handler's own work, which outlasts an ack timeout
+        until(lambda: self.calls >= 2, "the second record fails to deserialize")
+        time.sleep(then_ms / 1000)  # simulate handler work that outlasts the ack timeout
 
 
 @pytest.mark.parametrize("acks", [True, False])
-def test_the_time_of_a_bad_record_begins_when_run_raises(address: str, *, acks: bool) -> None:
+def test_ack_timeout_of_a_bad_record_starts_when_run_raises(address: str, *, acks: bool) -> None:
     spoiler = Spoiler(address)
     with member(address, value_deserializer=spoiler, ack_timeout_ms=ACK_TIMEOUT_MS) as consumer:
         with pytest.raises(DeserializationFailed) as raised:
@@ -62,7 +62,7 @@ def test_the_time_of_a_bad_record_begins_when_run_raises(address: str, *, acks: 
 
 
 @looped
-async def test_so_it_does_with_tasks(address: str) -> None:
+async def test_ack_timeout_of_a_bad_record_starts_when_async_run_raises(address: str) -> None:
     spoiler = Spoiler(address)
     consumer = async_member(address, value_deserializer=spoiler, ack_timeout_ms=ACK_TIMEOUT_MS)
     async with consumer:
@@ -71,7 +71,7 @@ async def test_so_it_does_with_tasks(address: str) -> None:
         assert consumer.ack(raised.value.record)
 
 
-def test_a_bad_record_has_not_failed_if_run_raises_something_else(address: str) -> None:
+def test_bad_record_counts_no_attempt_if_run_raises_another_error(address: str) -> None:
     spoiler = Spoiler(address)
 
     def handle(_: Record) -> None:
@@ -86,7 +86,9 @@ def test_a_bad_record_has_not_failed_if_run_raises_something_else(address: str) 
 
 @pytest.mark.parametrize("closes", [True, False])
 @looped
-async def test_nor_if_run_is_ended_before_it_raises(address: str, *, closes: bool) -> None:
+async def test_bad_record_counts_no_attempt_if_run_is_stopped_before_it_raises(
+    address: str, *, closes: bool
+) -> None:
     spoiler, struck = Spoiler(address), asyncio.Event()
 
     async def handle(_: Record) -> None:

@@ -1,4 +1,4 @@
-"""Links that are slow or silent, and brokers that take little at once."""
+"""Slow or silent network connections, and brokers with low size limits."""
 
 import contextlib
 import logging
@@ -27,11 +27,11 @@ def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
 def slow_link(
     folder: Path, bytes_per_s: int, partitions: int = 1, **settings: object
 ) -> Iterator[CuttingProxy]:
-    """To a broker with the topic."""
+    """Start a broker with the test topic, and yield a bandwidth-limited proxy to it."""
     listen = f"{HOST}:{free_port()}"
     with (
         CuttingProxy(listen) as proxy,
-        # Else a client that is cut would go round the proxy.
+        # Advertise the proxy, or a disconnected client would bypass it.
         InProcessBroker(folder, listen=listen, advertise=proxy.address, **settings),
     ):
         with Admin(listen) as admin:
@@ -43,7 +43,7 @@ def slow_link(
 @pytest.mark.parametrize(
     ("heartbeat_ms", "timeout_ms"), [(100, 30_000), (5_000, 500)], ids=["broker", "request"]
 )
-def test_a_download_outlasts_the_patience_of(
+def test_slow_download_outlasts_heartbeat_and_request_timeouts(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, heartbeat_ms: int, timeout_ms: int
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -59,11 +59,13 @@ def test_a_download_outlasts_the_patience_of(
         ) as one:
             proxy.bytes_per_s = len(value) // 3
             assert read(one, bool)[0].value == value
-    # What is in the kernel's buffers arrives even after a cut.
+    # Data in the kernel's buffers arrives even after a disconnect, so check the log as well.
     assert "sent nothing" not in caplog.text
 
 
-def test_a_producer_that_outruns_its_link_gets_on_and_says_what_is_true(tmp_path: Path) -> None:
+def test_producer_faster_than_the_network_progresses_and_reports_true_outcomes(
+    tmp_path: Path,
+) -> None:
     sent: list[Delivery] = []
     with slow_link(tmp_path, 1_000_000) as proxy:
         with BatchProducer(
@@ -85,18 +87,18 @@ def test_a_producer_that_outruns_its_link_gets_on_and_says_what_is_true(tmp_path
     assert any("than the link carries" in str(one.exception()) for one in sent)
 
 
-def test_of_a_burst_to_many_partitions_that_is_too_much_a_part_is_stored(tmp_path: Path) -> None:
+def test_part_of_an_oversized_burst_to_many_partitions_is_stored(tmp_path: Path) -> None:
     with slow_link(tmp_path, 1 << 24, partitions=40) as proxy:
         with BatchProducer(proxy.address, delivery_timeout_ms=3_000) as producer:
             producer.send(TOPIC, b"").result(PATIENCE_S)
-            proxy.pause()  # so that they all wait together, for the id or for the link
+            proxy.pause()  # so that all records queue up, for the producer id or the network
             proxy.bytes_per_s = 1_000_000
             sent = [producer.send(TOPIC, bytes(120_000), partition=at) for at in range(40)]
             proxy.restore()
         assert sum(one.exception() is None for one in sent) >= 4
 
 
-def test_without_acks_a_close_waits_for_a_slow_link(tmp_path: Path) -> None:
+def test_close_with_acks_0_waits_for_a_slow_connection(tmp_path: Path) -> None:
     with slow_link(tmp_path, 1_000_000) as proxy:
         with BatchProducer(proxy.address, acks=0) as producer:
             for _ in range(20):
@@ -107,7 +109,7 @@ def test_without_acks_a_close_waits_for_a_slow_link(tmp_path: Path) -> None:
             read(one, lambda found: len(found) == 20)
 
 
-def test_without_acks_a_close_says_what_has_not_arrived(tmp_path: Path) -> None:
+def test_close_with_acks_0_reports_records_that_have_not_arrived(tmp_path: Path) -> None:
     with slow_link(tmp_path, 1 << 24) as proxy, BatchProducer(proxy.address, acks=0) as producer:
         producer.send(TOPIC, b"through").result(PATIENCE_S)
         proxy.pause()
@@ -118,7 +120,7 @@ def test_without_acks_a_close_says_what_has_not_arrived(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("quick_heartbeats")
-def test_a_record_gets_there_and_back_that_takes_longer_than_silence_may(tmp_path: Path) -> None:
+def test_transfer_longer_than_the_silence_timeout_succeeds_both_ways(tmp_path: Path) -> None:
     value = os.urandom(500_000)
     with slow_link(tmp_path, len(value), heartbeat_interval_ms=100) as proxy:
         with BatchProducer(proxy.address) as producer:
@@ -128,7 +130,7 @@ def test_a_record_gets_there_and_back_that_takes_longer_than_silence_may(tmp_pat
 
 
 @pytest.mark.usefixtures("quick_heartbeats")
-def test_a_connection_on_which_nothing_comes_is_ended_and_said_to_be_silent(
+def test_silent_connection_is_closed_and_reported_in_health(
     broker: InProcessBroker,
 ) -> None:
     with (
@@ -141,7 +143,7 @@ def test_a_connection_on_which_nothing_comes_is_ended_and_said_to_be_silent(
             read(consumer, lambda _: "nothing came on it" in consumer.health().why)
 
 
-def test_a_burst_gets_through_a_broker_with_the_lowest_limits(tmp_path: Path) -> None:
+def test_burst_is_delivered_to_a_broker_with_the_lowest_limits(tmp_path: Path) -> None:
     limits = {"max_session_bytes": 65_536, "max_message_bytes": 65_536}
     with InProcessBroker(tmp_path, **limits) as broker, Admin(broker.address) as admin:
         admin.create_topic(TOPIC, partitions=8, config={"max.message.bytes": "32768"})

@@ -1,4 +1,8 @@
-"""A lambda around `async def`, wherever a function is given: never taken for having run."""
+"""A callback that returns an unexpected coroutine or generator is reported as an error.
+
+This happens when a lambda wraps an `async def` function. The body has not run, so the call must not
+count as a success.
+"""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +18,7 @@ def unrun(*_arguments: object) -> Any:
     return asyncio.sleep(0)
 
 
-def test_consumers_say_so_and_pass_no_record(tmp_path: Path) -> None:
+def test_consumer_raises_and_skips_no_record(tmp_path: Path) -> None:
     async def with_a_generator(address: str) -> None:
         async with AsyncConsumer(bootstrap_servers=address) as consumer:
             await consumer.subscribe(TOPIC, lambda new: (one for one in new))
@@ -35,7 +39,9 @@ def test_consumers_say_so_and_pass_no_record(tmp_path: Path) -> None:
             asyncio.run(with_a_generator(address))
 
 
-def test_producers_say_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_producer_raises_or_logs_the_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async def call_back(address: str) -> None:
         async with AsyncBatchProducer(address) as producer:
             (await producer.send(TOPIC, b"x")).add_done_callback(unrun)

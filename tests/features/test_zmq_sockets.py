@@ -1,8 +1,7 @@
-"""B08: `BrokerServer(host='localhost', port=5555)`: a ROUTER bound to tcp, DEALER clients, frames.
+"""The broker is a ZeroMQ ROUTER on TCP that serves any DEALER socket.
 
-Here `ringlog broker` with no option. The old frames were `[identity, command, ...]`; ours are
-`[header][record batch]*`, and any DEALER that sends them is served: these tests use no client
-library, only pyzmq and the documented frames.
+A message consists of the frames `[header][record batch]*`. These tests send the documented frames
+with plain pyzmq, without the client library.
 """
 
 import contextlib
@@ -22,7 +21,7 @@ PATIENCE_MS = 20_000
 def ask(
     socket: "zmq.Socket[bytes]", command: int, body: list[object], *frames: bytes
 ) -> tuple[list[object], list[bytes]]:
-    """Send `[api key, version, correlation id, body]` and frames; gives the answer's."""
+    """Send a request with payload frames, and return the response body and its frames."""
     socket.send_multipart([msgspec.msgpack.encode([command, 0, 42, body]), *frames])
     assert socket.poll(PATIENCE_MS), "no answer"
     header, *payload = socket.recv_multipart()
@@ -32,14 +31,14 @@ def ask(
     return answer, payload
 
 
-def test_b08_with_no_option_it_listens_on_port_5555_of_this_machine_only() -> None:
+def test_default_listen_address_is_loopback_port_5555() -> None:
     endpoint = BrokerConfig().listen_endpoint
     assert (endpoint.address, endpoint.port) == ("127.0.0.1", 5555)
     assert endpoint.is_loopback
     assert BrokerConfig(listen="localhost:5555").listen_endpoint.address == "127.0.0.1"
 
 
-def test_b08_a_bare_dealer_creates_produces_and_consumes(broker: InProcessBroker) -> None:
+def test_plain_dealer_can_create_produce_and_fetch(broker: InProcessBroker) -> None:
     batch = encode_batch([b"hello", b"world"], timestamps=1_700_000_000_000)
     with dealer(broker.endpoint) as socket:
         ask(socket, ApiKey.CREATE_TOPIC, ["orders", 1, -1, {}, b"r" * 16, 10_000])
@@ -52,7 +51,7 @@ def test_b08_a_bare_dealer_creates_produces_and_consumes(broker: InProcessBroker
         assert [record.value for record in records] == [b"hello", b"world"]
 
 
-def test_b08_many_dealers_are_told_apart_by_the_router(broker: InProcessBroker) -> None:
+def test_each_of_many_dealers_gets_its_own_response(broker: InProcessBroker) -> None:
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(dealer(broker.endpoint)) for _ in range(50)]
         for number, socket in enumerate(sockets):

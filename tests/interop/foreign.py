@@ -1,8 +1,7 @@
-"""Independent readers and writers of Kafka's record format, held against ours.
+"""Compare ringlog's record format with that of kafka-python and aiokafka.
 
-`assert_all_read(data, ours)` is the comparison: every reader gets the same bytes, each must find
-the CRC good, and all must agree on each header field and record. Bytes may be one batch or
-any number, such as a whole segment file.
+`assert_all_read` gives the same bytes to each decoder. All must accept the CRC and agree on every
+header field and record. The bytes may be one batch or many, such as a segment file.
 """
 
 import warnings
@@ -18,7 +17,7 @@ from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.types import Offset
 
 with warnings.catch_warnings():
-    # kafka-python 3.0.12 loads its schemas by a function that Python 3.11 calls deprecated.
+    # kafka-python 3.0.12 loads its schemas with a function that Python 3.11 deprecates.
     warnings.simplefilter("ignore", DeprecationWarning)
     from kafka.record.memory_records import MemoryRecords as KafkaPythonRecords
     from kafka.record.memory_records import MemoryRecordsBuilder
@@ -28,7 +27,7 @@ CODEC_NONE, CODEC_GZIP, CODEC_LZ4 = 0, 1, 3
 
 
 class ForeignBatch(msgspec.Struct, frozen=True):
-    """What any reader says of one batch."""
+    """A decoded batch, in a form that is the same for all decoders."""
 
     base_offset: int
     attributes: int
@@ -42,7 +41,7 @@ class ForeignBatch(msgspec.Struct, frozen=True):
 
 
 class Producer(msgspec.Struct, frozen=True):
-    """Producer fields to write into a batch."""
+    """The producer id, epoch and base sequence to write into a batch."""
 
     producer_id: int = -1
     epoch: int = -1
@@ -53,7 +52,7 @@ NO_PRODUCER = Producer()
 
 
 def read_with_ringlog(data: bytes) -> list[ForeignBatch]:
-    """All whole batches by our own decoder, each with its CRC checked."""
+    """Decode all complete batches with ringlog's decoder, checking each CRC."""
     found = []
     for position, _ in iter_batches(data):
         header = check_batch(data, position, max_bytes=BATCH_LIMIT_BYTES)
@@ -105,12 +104,12 @@ def _read(reader: KafkaPythonRecords | AiokafkaRecords) -> list[ForeignBatch]:
 
 
 def read_with_kafka_python(data: bytes) -> list[ForeignBatch]:
-    """All whole batches by kafka-python (pure Python)."""
+    """Decode all complete batches with kafka-python's pure-Python decoder."""
     return _read(KafkaPythonRecords(data))
 
 
 def read_with_aiokafka(data: bytes) -> list[ForeignBatch]:
-    """All whole batches by aiokafka (its compiled reader)."""
+    """Decode all complete batches with aiokafka's compiled decoder."""
     return _read(AiokafkaRecords(data))
 
 
@@ -118,7 +117,7 @@ FOREIGN_READERS = (read_with_kafka_python, read_with_aiokafka)
 
 
 def assert_all_read(data: bytes) -> list[ForeignBatch]:
-    """Read `data` with every reader, ours first; fail on the first difference; return ours."""
+    """Assert that all decoders agree on `data`, and return the decoded batches."""
     ours = read_with_ringlog(data)
     for reader in FOREIGN_READERS:
         theirs = reader(data)
@@ -129,16 +128,16 @@ def assert_all_read(data: bytes) -> list[ForeignBatch]:
 
 
 class Writer(Protocol):
-    """Writes one batch with offsets from 0."""
+    """A function that encodes records with another client library."""
 
     def __call__(self, records: Sequence[Record], *, codec: int, producer: Producer) -> bytes:
-        """The batch as that library's producer sends it."""
+        """Encode one batch with base offset 0, as that library's producer would."""
 
 
 def write_with_kafka_python(
     records: Sequence[Record], *, codec: int = CODEC_NONE, producer: Producer = NO_PRODUCER
 ) -> bytes:
-    """One batch with offsets from 0, as kafka-python's producer sends it."""
+    """Encode one batch with base offset 0, as kafka-python's producer would."""
     builder = MemoryRecordsBuilder(
         magic=2,
         compression_type=codec,
@@ -156,7 +155,7 @@ def write_with_kafka_python(
 def write_with_aiokafka(
     records: Sequence[Record], *, codec: int = CODEC_NONE, producer: Producer = NO_PRODUCER
 ) -> bytes:
-    """One batch with offsets from 0, as aiokafka's producer sends it."""
+    """Encode one batch with base offset 0, as aiokafka's producer would."""
     builder = DefaultRecordBatchBuilder(
         magic=2,
         compression_type=codec,

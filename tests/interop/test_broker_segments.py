@@ -1,7 +1,7 @@
-"""The segment files of a stopped broker, read by the decoders of other Kafka clients.
+"""kafka-python and aiokafka can read the segment files of a stopped broker.
 
-A thousand batches and more go in through the broker: from our producer, and from batches that
-kafka-python and aiokafka built. The files are then read by all three.
+The broker stores over a thousand batches, built by ringlog's producer, kafka-python and aiokafka.
+All three decoders then read the files.
 """
 
 import random
@@ -36,7 +36,7 @@ Sent = tuple[bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...]]
 
 
 def ours(address: str, draw: random.Random) -> list[list[Sent]]:
-    """Send from four producers in turn, each batch by itself; what went in, batch by batch."""
+    """Send batches from four ringlog producers in rotation, and return each batch's records."""
     batches: list[list[Sent]] = []
     producers = [
         BatchProducer(address, compression=compression)
@@ -48,7 +48,7 @@ def ours(address: str, draw: random.Random) -> list[list[Sent]]:
         for _ in range(draw.randrange(1, 6)):
             value = draw.choice(VALUES)
             if number % 250 in {0, 1}:
-                # Uncompressed and compressed, both above a frame block of 64 KiB.
+                # Make one uncompressed and one compressed batch larger than an LZ4 block (64 KiB).
                 value = draw.randbytes(MIB // 2) * 2
             records.append((draw.choice(KEYS), value, draw.choice(HEADERS)))
         for key, value, headers in records:
@@ -61,7 +61,7 @@ def ours(address: str, draw: random.Random) -> list[list[Sent]]:
 
 
 def theirs(address: str, draw: random.Random) -> list[list[Sent]]:
-    """Send batches that other clients built."""
+    """Send batches built by kafka-python and aiokafka, and return each batch's records."""
     batches: list[list[Sent]] = []
     with WireClient(address) as client:
         for number in range(40):
@@ -80,7 +80,7 @@ def theirs(address: str, draw: random.Random) -> list[list[Sent]]:
     return batches
 
 
-def test_a_thousand_batches_of_a_stopped_broker(tmp_path: Path) -> None:
+def test_all_decoders_agree_on_the_segments_of_a_stopped_broker(tmp_path: Path) -> None:
     draw = random.Random(20)
     with InProcessBroker(tmp_path, max_message_bytes=16 * MIB) as broker:
         address = broker.address
@@ -100,7 +100,7 @@ def test_a_thousand_batches_of_a_stopped_broker(tmp_path: Path) -> None:
     assert len(batches) >= OUR_BATCHES
     assert [plain(record) for batch in batches for record in batch.records] == sent
     assert offsets(batches[-1].records)[-1] == len(sent) - 1
-    assert len({batch.producer_id for batch in batches}) == 5  # four of ours, and none
+    assert len({batch.producer_id for batch in batches}) == 5  # four producers, plus -1 for none
     assert {batch.attributes & 7 for batch in batches} == {CODEC_NONE, CODEC_LZ4}
 
 

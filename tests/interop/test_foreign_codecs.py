@@ -1,7 +1,7 @@
-"""Batches of ours are read by kafka-python and aiokafka, and theirs by ours.
+"""kafka-python and aiokafka can read ringlog's batches, and ringlog can read theirs.
 
-The foreign decoders share no code with ours. What a stopped broker left on disk goes through
-the same comparison (`foreign.assert_all_read`).
+Their decoders share no code with ringlog's. `test_broker_segments.py` applies the same comparison
+to files written by a broker.
 """
 
 import random
@@ -46,7 +46,9 @@ def records_of(name: str, *, with_headers: bool) -> list[Record]:
 @pytest.mark.parametrize("compression", [None, "lz4"])
 @pytest.mark.parametrize("with_headers", [False, True])
 @pytest.mark.parametrize("name", ROWS)
-def test_ours_are_read_by_theirs(name: str, *, with_headers: bool, compression: str | None) -> None:
+def test_kafka_clients_read_ringlog_batches(
+    name: str, *, with_headers: bool, compression: str | None
+) -> None:
     records = records_of(name, with_headers=with_headers)
     batch = encode_records(
         records,
@@ -61,21 +63,21 @@ def test_ours_are_read_by_theirs(name: str, *, with_headers: bool, compression: 
 
 
 @pytest.mark.parametrize("size", [0, 10, 3000])
-def test_ours_from_the_plain_path_are_read_by_theirs(size: int) -> None:
+def test_kafka_clients_read_batches_with_only_values(size: int) -> None:
     values = [b"v" * size] * 9000
     (read,) = foreign.assert_all_read(encode_batch(values, timestamps=NOW_MS, base_offset=10**12))
     assert [record.value for record in read.records] == values
     assert read.records[-1].offset == 10**12 + 8999
 
 
-def test_lz4_frames_of_several_blocks_are_read_by_theirs() -> None:
+def test_kafka_python_reads_lz4_frames_of_several_blocks() -> None:
     batch = encode_records(records_of("above_one_lz4_block", with_headers=False), compression="lz4")
     assert read_header(batch).codec == CODEC_LZ4
     (read,) = foreign.read_with_kafka_python(batch)
     assert sum(len(record.value or b"") for record in read.records) > 3 * 65_536
 
 
-def test_a_file_of_many_batches_is_read_by_theirs() -> None:
+def test_kafka_clients_read_a_file_of_many_batches() -> None:
     rng = random.Random(11)
     data = b""
     offset = 0
@@ -99,7 +101,7 @@ def test_a_file_of_many_batches_is_read_by_theirs() -> None:
     ],
 )
 @pytest.mark.parametrize("name", ROWS)
-def test_theirs_are_read_and_taken_by_ours(
+def test_ringlog_accepts_and_reads_batches_of_kafka_clients(
     name: str, writer: foreign.Writer, codec: int, producer: Producer
 ) -> None:
     records = records_of(name, with_headers=True)
@@ -111,16 +113,16 @@ def test_theirs_are_read_and_taken_by_ours(
 
 
 @given(records=record_lists())
-def test_any_records_are_written_byte_for_byte_as_theirs(records: list[Record]) -> None:
+def test_encoding_is_byte_identical_to_that_of_kafka_clients(records: list[Record]) -> None:
     renumbered = [
         Record(Offset(number), record.timestamp, record.key, record.value, record.headers)
         for number, record in enumerate(records)
     ]
     ours = encode_records(renumbered)
-    # kafka-python writes leader epoch 0 into a produced batch, which lies outside the CRC.
+    # kafka-python writes leader epoch 0, so skip the header up to and including that field.
     theirs = foreign.write_with_kafka_python(renumbered)
     assert ours[16:] == theirs[16:]
     if renumbered[0].timestamp != NO_TIMESTAMP:
-        # aiokafka's builder takes a first timestamp of -1 for "not set yet" and loses it.
+        # aiokafka's builder treats a first timestamp of -1 as unset and drops it.
         assert foreign.write_with_aiokafka(renumbered) == ours
     foreign.assert_all_read(ours)

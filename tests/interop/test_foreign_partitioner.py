@@ -1,4 +1,4 @@
-"""A key goes to the same partition as in other clients."""
+"""The murmur2 partitioner maps a key to the same partition as kafka-python does."""
 
 import random
 import warnings
@@ -8,7 +8,7 @@ import pytest
 from ringlog.client.producer.partitioners import murmur2, murmur2_partition
 
 with warnings.catch_warnings():
-    # Their import warns about itself.
+    # Importing kafka-python emits warnings.
     warnings.simplefilter("ignore")
     from kafka.partitioner.default import DefaultPartitioner
     from kafka.partitioner.default import murmur2 as kafka_murmur2
@@ -23,7 +23,7 @@ def test_murmur2_agrees_with_kafka_python(seed: int) -> None:
 
 
 class Cluster:
-    """What kafka-python's partitioner asks about a topic."""
+    """A stub of the cluster metadata that kafka-python's partitioner needs."""
 
     def __init__(self, partitions: int) -> None:
         self.partitions = set(range(partitions))
@@ -38,7 +38,7 @@ class Cluster:
         return self.partitions
 
 
-def test_the_partition_agrees_with_kafka_pythons_default_partitioner() -> None:
+def test_partition_agrees_with_kafka_pythons_default_partitioner() -> None:
     rng = random.Random(5)
     theirs = DefaultPartitioner()
     for partitions in (1, 2, 3, 7, 12, 100):

@@ -1,6 +1,6 @@
-"""Programs around an `AsyncConsumer`, in each way that there is to write one.
+"""Simulated applications that use an `AsyncConsumer` in each of the supported styles.
 
-They use its public calls alone, and keep to docs/groups.md.
+They make only public calls and follow the rules in docs/groups.md.
 """
 
 import asyncio
@@ -14,15 +14,15 @@ from tests.property.virtual_loop import LineClient
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC
 
 TOO_LATE = errors.FencedMember, errors.UnknownMember, errors.UnknownPartition
-"""What a call on a partition raises that has changed hands."""
+"""Errors raised by a call on a partition that the member no longer owns."""
 
 
 class Uncaught(Exception):
-    """Ends a program amid a record."""
+    """An application error that ends the program while it processes a record."""
 
 
 class Application:
-    """One process."""
+    """One simulated process with one consumer."""
 
     def __init__(self, name: str, witness: Witness, styles: list[str]) -> None:
         self.name, self.witness, self.rng = name, witness, witness.loop.rng
@@ -41,11 +41,12 @@ class Application:
         self.busy: list[Record] = []
         self.touched: set[Place] = set()
         self.owed: set[Place] = set()
-        """What a seek of it has asked for."""
+        """Processed records that must be redelivered because this application sought back to them.
+        """
         self.chores: list[Callable[[], Awaitable[object]]] = []
-        """To be done between two lists, or two records."""
+        """Calls to make between two polls or two records."""
         self.is_unsure = False
-        """Whether its verdicts may be lost."""
+        """True if the session may have expired, so that acks may be lost."""
         self.is_closed = self.raises = False
         self.task = asyncio.create_task(self._live())
 
@@ -53,7 +54,7 @@ class Application:
         self.witness.tell(self.name, *words)
 
     def doubt(self) -> None:
-        """Its session may end."""
+        """Note that the session may expire, so this member's records may be redelivered."""
         self.is_unsure = self.witness.has_losses = True
         self.witness.repeatable |= self.touched
 
@@ -91,14 +92,14 @@ class Application:
         assert not there, f"told as lost: {there}"
 
     async def _succeeds(self, record: Record, *, at_once: bool = False) -> bool:
-        """Work on a record; one that fails gets its verdict."""
+        """Process a record, and nack or reject it if it fails. Return False if it was nacked."""
         witness, place = self.witness, place_of(record)
         self.tell(f"p{record.partition} begins", record.offset, record.key, record.attempt)
         self.touched.add(place)
         self.owed.discard(place)
         if self.is_unsure:
             witness.repeatable.add(place)
-        # `run` tells of a spoiled record while older ones may wait for a handler.
+        # `run()` raises for an undeserializable record while older ones may still await a handler.
         witness.begins(record, in_order=not (at_once and "runs" in self._styles))
         if not at_once:
             await self._take_time(record)
@@ -131,11 +132,12 @@ class Application:
             time_ms = timeout_ms + 300
             self.tell(f"p{record.partition} is slow", record.offset)
             if self.rng.random() < 0.5 or not self.consumer.extend(record, time_ms + 200):
-                # It may be one that was taken back: then the next of its list comes again (LI4).
+                # If this record was already withdrawn, the timeout hits the next record of its
+                # poll, which is then redelivered.
                 for partition in range(PARTITIONS) if self.witness.order != "continue" else ():
                     self.witness.repeatable |= self.witness.places(partition)
                 self.witness.guilt[place_of(record)] += 1
-                # Where order is kept, the rest of its list is taken back.
+                # If the group keeps order, the later records of the poll are withdrawn.
                 self.witness.repeatable |= self.witness.places(record.partition, record.offset)
         if time_ms:
             self.busy.append(record)
@@ -160,31 +162,35 @@ class Application:
             elif acks:
                 self.consumer.ack(record)
 
-    # -- Styles: each goes on until there may be a chore ---------------------------------------
+    # -- Consuming styles. Each returns when the application can make a pending call. ------
 
     async def polls(self) -> None:
-        """A list, record by record."""
+        """Poll once, and process and ack the records one by one."""
         records = await self._poll()
         if self._acks_after:
-            self.witness.repeatable.update(map(place_of, records))  # it may close before it asks
+            self.witness.repeatable.update(
+                map(place_of, records)
+            )  # it may close before the next poll
         await self._go_through(records, acks=not self._acks_after)
         if self._acks_after and self.chores and "ack_timeout_ms" in self.witness.settings:
-            self.witness.guilt.update(map(place_of, records))  # their time runs during the chores
+            self.witness.guilt.update(
+                map(place_of, records)
+            )  # they can time out during pending calls
 
     async def sorts(self) -> None:
-        """A list in another order, as far as the group's lets it."""
+        """Poll once, and process the records in another order that `retry_order` allows."""
         records = await self._poll()
         by_key = self.witness.order != "block"
         records.sort(key=lambda one: (str(one.key) * by_key, -one.partition))
         await self._go_through(records, acks=True)
 
     async def commits(self) -> None:
-        """One word for all of a list that has not failed."""
+        """Poll once, and ack all records that did not fail with one `commit()`."""
         await self._go_through(await self._poll(), acks=False)
         await self.consumer.commit()
 
     async def commits_offsets(self) -> None:
-        """As with Kafka: behind the last record of each partition. Nothing may fail."""
+        """Commit the offset after each partition's last record, as in Kafka. No record may fail."""
         records = await self._poll()
         await self._go_through(records, acks=False)
         for partition, offset in dict(map(place_of, records)).items():
@@ -193,7 +199,7 @@ class Application:
                 await self.consumer.commit({TopicPartition(TOPIC, partition): offset + 1})
 
     async def commits_positions(self) -> None:
-        """The same, by what `position` says."""
+        """Commit each partition's `position()`. No record may fail."""
         records = await self._poll()
         await self._go_through(records, acks=False)
         for partition in sorted({one.partition for one in records}):
@@ -203,7 +209,7 @@ class Application:
                 await self.consumer.commit({TopicPartition(TOPIC, partition): offset})
 
     async def iterates(self) -> None:
-        """And is cancelled when it has waited for a while."""
+        """Iterate over the consumer, and cancel the wait if no record arrives within 0.3 s."""
         records = aiter(self.consumer)
         with suppress(TimeoutError):
             while not self.chores:
@@ -213,7 +219,7 @@ class Application:
                     self.consumer.ack(record)
 
     async def runs(self) -> None:
-        """Handlers side by side, which are cancelled for a chore."""
+        """Process records with `run()`, and cancel it when there is a pending call."""
 
         async def handle(record: Record) -> None:
             try:
@@ -222,7 +228,7 @@ class Application:
                 ]
                 assert record.key not in keys, f"beside one of its key: {place_of(record)}"
                 await self._succeeds(record)
-            except AssertionError as error:  # else it would be a nack
+            except AssertionError as error:  # `run()` would turn it into a nack
                 self.witness.loop.call_exception_handler({"exception": error})
 
         self.tell("runs")

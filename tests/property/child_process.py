@@ -1,14 +1,14 @@
-"""Feed hostile inputs to a decoder in a child process with a hard limit on memory.
+"""Feed hostile inputs to a decoder in a child process with a hard memory limit.
 
-A target is a module with
+A target is a module that defines:
 
-    REFUSALS                 exception types that mean "refused", as they should be
-    make(rng, number)        one input: bytes
-    feed(data)               decode it
+    REFUSALS                 the exception types that mean a proper rejection
+    make(rng, number)        returns one input, as bytes
+    feed(data)               decodes the input
 
-The child gives itself `room_mib` of address space beyond what it has after its imports, and
-each input a few seconds. Anything but an answer or a refusal (another exception, MemoryError,
-a crash, a hang) fails the parent with the input in hex and the command that repeats it.
+The child may use `room_mib` MiB of address space beyond what its imports need, and `INPUT_SECONDS`
+for each input. Any other exception, a MemoryError, a crash or a hang fails the test. The failure
+shows the input in hex and a command to reproduce it, such as:
 
     python -m tests.property.child_process tests.property.fuzz_record_codec 1000 7 192
 """
@@ -31,7 +31,7 @@ _ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
 class Report(msgspec.Struct):
-    """What became of the inputs."""
+    """The counts of accepted and rejected inputs, and the child's peak memory use."""
 
     accepted: int
     refused: int
@@ -41,7 +41,7 @@ class Report(msgspec.Struct):
 def run_in_child(
     target: str, *, count: int, seed: int, room_mib: int, timeout_seconds: int = 100
 ) -> Report:
-    """Run `count` inputs of `target` in a limited child; AssertionError unless all went well."""
+    """Run `count` inputs of `target` in a child process, and assert that the child succeeds."""
     command = [
         sys.executable, "-m", "tests.property.child_process",
         target, str(count), str(seed), str(room_mib),
@@ -65,7 +65,7 @@ def _limit_address_space(room_mib: int) -> None:
 
 
 def main(target_name: str, count: int, seed: int, room_mib: int) -> int:
-    """The child's side: print a report, or the input that broke the decoder."""
+    """Run the inputs in this process. Print a report, or the input that broke the decoder."""
     target = importlib.import_module(target_name)
     rng = random.Random(seed)
     signal.signal(signal.SIGALRM, _on_alarm)

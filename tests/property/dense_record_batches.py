@@ -1,8 +1,8 @@
-"""Target of `child_process`: valid batches that cost a reader the most memory per byte.
+"""Fuzz target: valid batches that need the most memory per byte to decode.
 
-Empty records and empty headers, as many as a batch may have, plain and compressed, under the
-default bounds. Numbers 1 and 2 are refused; from 3 on they take a second or
-two each.
+The batches have as many empty records or empty headers as the default limits allow, with and
+without compression. Inputs 1 and 2 are rejected. Inputs from 3 on take a second or two each. See
+`child_process` for the interface.
 """
 
 import random
@@ -19,7 +19,7 @@ REFUSALS = (CorruptBatch,)
 
 
 def records_section(count: int, tail: bytes) -> bytes:
-    """`count` records without key; `tail` is value and headers. Built in place, in little room."""
+    """Encode `count` records without keys. `tail` is each record's encoded value and headers."""
     section = bytearray()
     for number in range(count):
         body = b"\0\0" + encode_varint(number) + b"\x01" + tail
@@ -28,12 +28,12 @@ def records_section(count: int, tail: bytes) -> bytes:
 
 
 def headers_tail(count: int) -> bytes:
-    """A null value and `count` headers of two bytes: an empty name, no value."""
+    """Encode a null value and `count` two-byte headers, each with an empty name and null value."""
     return b"\x01" + encode_varint(count) + b"\0\x01" * count
 
 
 def batch(section: bytes, count: int, *, packed: bool = True) -> bytes:
-    """A batch of `count` records with a CRC that fits."""
+    """Wrap a records section in a batch header with `count` records and a valid CRC."""
     if packed:
         section = lz4.frame.compress(section, block_linked=False, store_size=False)
     header = msgspec.structs.replace(
@@ -47,7 +47,7 @@ def batch(section: bytes, count: int, *, packed: bool = True) -> bytes:
 
 
 def make(rng: random.Random, number: int) -> bytes:
-    """The inputs are fixed; `rng` decides nothing."""
+    """Return the fixed input with this number. `rng` is not used."""
     if number == 0:
         return batch(records_section(1, headers_tail(MAX_HEADER_COUNT)), 1)
     if number == 1:
@@ -62,5 +62,5 @@ def make(rng: random.Random, number: int) -> bytes:
 
 
 def feed(data: bytes) -> None:
-    """Decode as a consumer does; the ratio bound is not what is tested here."""
+    """Decode the batch as a consumer does, but with a relaxed compression ratio limit."""
     decode_records(data, max_ratio=10_000)

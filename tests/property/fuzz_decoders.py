@@ -1,8 +1,8 @@
-"""Target of `child_process`: every decoder of bytes that come from a socket, a file or a znode.
+"""Fuzz target: every decoder of data from a socket, a file or a znode.
 
-A row is a way to make such bytes, with the checksum that belongs to them, from values at the
-edges; and the decoder with what it raises when it refuses. One of two inputs is then damaged.
-Record batches have a target of their own (`fuzz_record_codec`).
+For each format, an input is built from extreme values and given a valid checksum. Half of the
+inputs are then corrupted. Record batches are covered by `fuzz_record_codec`. See `child_process`
+for the interface.
 """
 
 import random
@@ -53,7 +53,7 @@ IN_NODES: dict[str, list[Any]] = {
 
 
 class Row(NamedTuple):
-    """One kind of bytes."""
+    """One format: its input generator, its decoder, and the errors that the decoder may raise."""
 
     make: Callable[[Hostile, random.Random], bytes]
     decode: Callable[[bytes], object]
@@ -61,27 +61,27 @@ class Row(NamedTuple):
 
 
 def packed(kind: Any, head: bytes = b"") -> Callable[[Hostile, random.Random], bytes]:
-    """MessagePack of a value of `kind` behind `head`."""
+    """Return a generator of `head` followed by a MessagePack value of type `kind`."""
     return lambda hostile, _: head + msgspec.msgpack.encode(hostile.message(kind))
 
 
 def written(kind: Any, head: bytes = b"") -> Callable[[Hostile, random.Random], bytes]:
-    """JSON of a value of `kind`, as in the registry."""
+    """Return a generator of `head` followed by a JSON value of type `kind`, as in the registry."""
     return lambda _, rng: head + msgspec.json.encode(Hostile(rng, IN_NODES).message(kind))
 
 
-# -- What comes from sockets ---------------------------------------------------------------
+# -- Data from sockets -----------------------------------------------------------------------
 
 
 def response(hostile: Hostile, rng: random.Random) -> bytes:
-    """A broker's answer to any request, behind the number of the API."""
+    """Return an API key byte followed by a response for that API."""
     key, api = rng.choice(list(messages.APIS.items()))
     error = hostile.message(errors.ErrorInfo) if rng.random() < 0.3 else None
     return bytes([key]) + framing.encode_response(1, error, hostile.message(api.response))
 
 
 def read_response(data: bytes) -> None:
-    """As a client does."""
+    """Decode a response as a client does."""
     head = framing.decode_response(data[1:])
     if head.error is not None:
         str(errors.error_from(head.error))
@@ -91,7 +91,7 @@ def read_response(data: bytes) -> None:
 
 
 def peer_message(hostile: Hostile, rng: random.Random) -> bytes:
-    """Format, kind and body of what one broker announces to others."""
+    """Return a gossip message: its format, kind and body."""
     kinds = (
         *(peer_messages.Hello, peer_messages.Announce, peer_messages.Digest),
         *(peer_messages.Resend, peer_messages.Wish),
@@ -101,7 +101,7 @@ def peer_message(hostile: Hostile, rng: random.Random) -> bytes:
 
 
 def raft_message(hostile: Hostile, rng: random.Random) -> bytes:
-    """A frame with messages between replicas."""
+    """Return a frame with up to two Raft messages."""
     rows = [
         (UUID, rng.choice([0, 0, 2**31]), rng.choice([0, 0, 1]), hostile.message(kind))
         for kind in rng.choices(raft_messages.Message.__args__, k=rng.randrange(3))
@@ -109,11 +109,11 @@ def raft_message(hostile: Hostile, rng: random.Random) -> bytes:
     return msgspec.msgpack.encode((raft_messages.FORMAT, rows))
 
 
-# -- What comes from files -----------------------------------------------------------------
+# -- Data from files -------------------------------------------------------------------------
 
 
 def own_entries(hostile: Hostile, rng: random.Random) -> bytes:
-    """A `raft-log`, each entry with its checksum."""
+    """Return a `raft-log` file in which each entry has a valid checksum."""
     data = b""
     for _ in range(rng.randrange(1, 4)):
         number, offset, term, kind, body = hostile.message(raft_log.OwnEntry).values()
@@ -123,19 +123,19 @@ def own_entries(hostile: Hostile, rng: random.Random) -> bytes:
 
 
 def producer_snapshot(hostile: Hostile, _rng: random.Random) -> bytes:
-    """A snapshot of the producer table with a right checksum."""
+    """Return a snapshot of the producer table with a valid checksum."""
     body = bytes(16) + msgspec.msgpack.encode(hostile.message(producer_state.TableSnapshot))
     head = producer_state._SNAPSHOT_HEAD
     return head.pack(producer_state.SNAPSHOT_FORMAT, crc32c(body)) + body
 
 
 def state(hostile: Hostile, rng: random.Random) -> bytes:
-    """A state file, both copies with a right checksum."""
+    """Return a state file in which both copies have a valid checksum."""
     return state_file.encode_state(hostile.message(StartState), format=rng.choice([1, 1, 2]))
 
 
 def read_state(data: bytes) -> None:
-    """As a start does."""
+    """Load a state file as the broker does at startup."""
     directory = MemoryDirectory()
     directory.create()
     file = directory.open("start-state", create=True)
@@ -144,7 +144,7 @@ def read_state(data: bytes) -> None:
 
 
 def index_file(hostile: Hostile, _rng: random.Random) -> bytes:
-    """An index with a right checksum."""
+    """Return an index file with a valid checksum."""
     numbers = hostile.message(index.Coverage).values()
     coverage = index.Coverage(*(number % 2**31 for number in numbers))
     return index.SparseIndex(coverage.base_offset, 4096).encode(coverage, seed=0)[0]
@@ -213,14 +213,14 @@ REFUSALS = tuple({kind for row in ROWS.values() for kind in row.refusals})
 
 
 def make(rng: random.Random, number: int) -> bytes:
-    """The number of a row, and bytes for it."""
+    """Return a byte that selects the format, followed by an input in that format."""
     place = number % len(NAMES)
     data = ROWS[NAMES[place]].make(Hostile(rng, LIKELY), rng)
     return bytes([place]) + (damaged(rng, data) if rng.random() < 0.5 else data)
 
 
 def feed(data: bytes) -> None:
-    """Decode it. A refusal of another row's kind is a bug, too."""
+    """Decode the input. An error that only another format may raise is a failure."""
     row = ROWS[NAMES[data[0]]]
     try:
         row.decode(data[1:])

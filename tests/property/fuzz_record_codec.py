@@ -1,7 +1,8 @@
-"""Target of `child_process`: hostile record batches, most of them with a CRC that fits.
+"""Fuzz target: hostile record batches, most with a valid CRC.
 
-A wrong CRC stops an input at the door, so nine of ten inputs get a right one and their damage
-reaches the header checks, the frame reader or the record reader.
+A batch with a wrong CRC is rejected before it is parsed. Nine of ten inputs therefore get a valid
+CRC, so that the corruption reaches the header checks, the decompressor and the record decoder. See
+`child_process` for the interface.
 """
 
 import contextlib
@@ -54,7 +55,7 @@ def good_batch(rng: random.Random) -> bytes:
 
 
 def soup(rng: random.Random) -> bytes:
-    """Varints and bytes in no order, small numbers most of the time."""
+    """Return a random sequence of varints, most of them small."""
     return b"".join(
         encode_varint(rng.choice(EDGES) if rng.random() < 0.1 else rng.randrange(-2, 12))
         for _ in range(rng.randrange(60))
@@ -62,7 +63,7 @@ def soup(rng: random.Random) -> bytes:
 
 
 def damaged(rng: random.Random, data: bytes) -> bytes:
-    """A few bytes changed, added or taken away."""
+    """Return `data` with a few bytes changed, inserted or removed."""
     out = bytearray(data)
     for _ in range(rng.choice([0, 1, 1, 2, 5])):
         place = rng.randrange(len(out) + 1)
@@ -83,7 +84,7 @@ def bomb(rng: random.Random) -> bytes:
 
 
 def make(rng: random.Random, number: int) -> bytes:
-    """One input; every two hundredth one is a bomb."""
+    """Return one input. About one in 200 is a decompression bomb."""
     batch = good_batch(rng)
     if rng.random() < 0.1:
         return damaged(rng, batch)
@@ -114,7 +115,7 @@ def with_header(rng: random.Random, header: BatchHeader, section: bytes, codec: 
 
 
 def feed(data: bytes) -> None:
-    """All that reads a batch: the broker's check, the log's, the decoder."""
+    """Pass the batch to the broker's append check, the log's check and the decoder."""
     for check in (
         lambda: check_for_append(data, max_bytes=LIMIT_BYTES, now_ms=10**6),
         lambda: check_batch(data, max_bytes=LIMIT_BYTES),

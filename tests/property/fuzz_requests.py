@@ -1,9 +1,11 @@
-"""Target of `child_process`: hostile requests of every API to a whole broker core.
+"""Fuzz target: hostile requests for every API, sent to a broker core on a simulated disk.
 
-Most have the types that the API asks for, values that fit the broker's state, and one or two at
-an edge; some are damaged bytes. The core lives on a simulated disk and goes on from one request to
-the next, so an input is the seed of its request, and a finding is repeated with all before it. A
-bug is an exception that the dispatcher has to catch, a broker that stops, or credit that is kept.
+Most requests are well-formed and fit the broker's state, except for one or two extreme values. Some
+are corrupted. An input is the random seed of a request. The broker keeps its state between
+requests, so reproducing a failure needs all earlier inputs too.
+
+An input fails if an exception escapes a handler, the broker stops, or a request is never answered.
+See `child_process` for the interface.
 """
 
 import functools
@@ -59,12 +61,12 @@ LIKELY: dict[str, Sequence[Any]] = {
 
 
 def make(rng: random.Random, number: int) -> bytes:
-    """The seed of a request."""
+    """Return the random seed of a request."""
     return rng.randbytes(8) + number.to_bytes(8)
 
 
 class World:
-    """One broker that meets all requests, and what a client would know of it."""
+    """The broker that receives all requests, and the ids and epochs that a client would know."""
 
     def __init__(self) -> None:
         self.bench = Bench(max_partitions=60, max_topics=20)
@@ -79,7 +81,7 @@ class World:
         )
 
     def meet(self, rng: random.Random) -> None:
-        """Let the broker take a message, and now and then as much time as anything may wait."""
+        """Send one random request. Sometimes wait an hour and check that none is still pending."""
         if rng.random() < 0.1:
             self._set_up(rng)
         self._key = rng.choice(list(m.ApiKey))
@@ -101,12 +103,12 @@ class World:
         assert self.bench.failure is None, self.bench.failure
 
     def _set_up(self, rng: random.Random) -> None:
-        """What others undid: a topic with a record, and a group with two members and a place."""
+        """Restore the state that requests may have destroyed: a topic, and a group with offsets."""
         bench = self.bench
         if "t" not in bench.core.partitions.topics:
             for name in list(bench.core.partitions.topics):
                 if not name.startswith("__"):
-                    bench.delete(name)  # others may have taken its room
+                    bench.delete(name)  # free capacity under the topic limits
             self._known["topic_uuid"] = [bench.create("t", 2)]
             bench.send_produce(batch(b"v"))
         (topic_uuid,) = self._known["topic_uuid"]
@@ -123,15 +125,15 @@ class World:
                 bench.settle()
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
-        framing.decode_response(bytes(frames[0]))  # a client can read it
+        framing.decode_response(bytes(frames[0]))  # check that a client can decode it
 
 
 @functools.cache
 def world() -> World:
-    """Made with the first input, under the limit on memory."""
+    """Return the broker, which is created on first use so that the memory limit applies to it."""
     return World()
 
 
 def feed(data: bytes) -> None:
-    """Make the request and hand it to the broker."""
+    """Send the broker the request that this seed generates."""
     world().meet(random.Random(data))

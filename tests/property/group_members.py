@@ -1,9 +1,8 @@
-"""A group in miniature: a coordinator around the real cores, members, a network that delays.
+"""A model of a consumer group: a coordinator around the real membership code, and members.
 
-The coordinator does what its rules ask for, in their order. Members follow the contract of
-`client.protocol.groups`: they hold what they are told, stop and later give back what they are not.
-A request may be repeated and may come late; an answer may be lost. A member that is out does not
-know it until an answer says so.
+Members follow the contract of `client.protocol.groups`. They keep the partitions assigned to them,
+and first stop and later release the others. Requests may be repeated or delayed, and responses may
+be lost. A removed member learns of its removal only from a response.
 """
 
 from collections.abc import Iterator, Sequence
@@ -44,19 +43,19 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Member:
-    """The client's half."""
+    """The client side of the membership protocol."""
 
     def __init__(self, member_id: str) -> None:
         self.member_id = member_id
         self.epoch = 1
         self.holding: set[PartitionKey] = set()
-        """Handed out, or held back until it is given back."""
+        """Partitions that the member consumes, or has stopped but not yet released."""
         self.revoking: set[PartitionKey] = set()
         self.made = 0
         self.answered: set[int] = set()
 
     def request(self) -> Request:
-        """One is under way at a time: answers to older ones no longer count."""
+        """Return the next heartbeat. Responses to earlier heartbeats are ignored from now on."""
         self.made += 1
         return Request(self.member_id, self.epoch, frozenset(self.holding), self.made)
 
@@ -75,7 +74,7 @@ class Member:
 
 
 class Group:
-    """The coordinator's half, and a follower that only replays."""
+    """The coordinator side of the protocol, with a replica that only replays the log."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -102,7 +101,7 @@ class Group:
         assert list(self.replica.image()) == list(self.membership.image())
 
     def wake(self) -> None:
-        """Everything that is due."""
+        """Mark the group as changed, and run all work that is due."""
         self.reconciler.note_change(self.now_ms)
         self.tick()
 
@@ -140,7 +139,7 @@ class Group:
         return late
 
     def heartbeat(self, request: Request) -> Answer | None:
-        """None: UnknownMember."""
+        """Handle a heartbeat and return the response, or None if the member is unknown."""
         try:
             self.membership.check(request.member_id, request.epoch)
         except UnknownMember:
@@ -162,7 +161,7 @@ class Group:
         self.image_at = len(self.log)
 
     def fail_over(self) -> None:
-        """Another coordinator replays; whatever was volatile is gone."""
+        """Simulate a new coordinator, which replays the log and has no in-memory state."""
         expected = list(self.membership.image())
         self.membership = Membership()
         for value in [self.image, *self.log[self.image_at :]]:

@@ -1,4 +1,4 @@
-"""What a group promises, judged by what applications saw and what the coordinator has stored."""
+"""Check a group's guarantees against what applications received and the coordinator stored."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ PARTITIONS = 3
 ALWAYS = 1_000
 
 Place = tuple[int, int]
-"""Partition and offset."""
+"""A record's partition and offset."""
 
 
 def place_of(record: Record) -> Place:
@@ -28,7 +28,7 @@ def place_of(record: Record) -> Place:
 
 
 class Witness:
-    """Writes the records, and knows what became of each."""
+    """Produces the test's records, and tracks and checks the outcome of each."""
 
     def __init__(self, loop: VirtualLoop, settings: dict[str, Any]) -> None:
         self.loop, self.settings = loop, settings
@@ -37,32 +37,32 @@ class Witness:
         self.keys: list[list[bytes | None]] = [[] for _ in range(PARTITIONS)]
         self.story: list[str] = []
         self.through: set[Place] = set()
-        """Processed, deleted, rejected, or on its way to the dead letters."""
+        """Records that are processed, deleted, rejected or being dead-lettered."""
         self.processed: set[Place] = set()
         self.repeatable: set[Place] = set()
-        """What may come at any time: its verdict can be lost, or somebody went back."""
+        """Records that may be redelivered at any time, because of a lost ack, a seek or a reset."""
         self.deleted: set[Place] = set()
         self.parked: set[Place] = set()
         self.will_fail: Counter[Place] = Counter()
         self.guilt: Counter[Place] = Counter()
-        """How often it failed, took too long, or was being worked on when its process died."""
+        """Per record, how often it failed, timed out, or was in progress when its process died."""
         self.not_before_ms: dict[Place, int] = {}
         self.has_losses = False
-        """Whether a member was lost: that may cost any record one attempt."""
+        """True if a member's session may have expired, which can cost any record one attempt."""
         self.is_fair = True
-        """Whether members are lost only while they work."""
+        """True if members have crashed only while processing a record."""
         self._letters = [0] * PARTITIONS
 
     def tell(self, *words: object) -> None:
-        """One line of what is shown with a failure."""
+        """Add a line to the trace that is shown when a test fails."""
         self.story.append(" ".join(map(str, (self.loop.bench.clock_ms, *words))))
 
     def places(self, partition: int, start: int = 0) -> set[Place]:
-        """Those of all records from an offset on."""
+        """Return the positions of the partition's records from offset `start` on."""
         return {(partition, at) for at in range(start, len(self.keys[partition]))}
 
     def fill(self, partition: int, *, spoils: bool, fails: bool) -> None:
-        """One more batch."""
+        """Produce a random batch, optionally with undeserializable and failing records."""
         rng = self.loop.rng
         keys = rng.choices((b"a", b"b", b"c", None), (5, 3, 2, 1), k=rng.randint(1, 8))
         values = rng.choices((b"1", b"no number"), (19, spoils), k=len(keys))
@@ -72,13 +72,13 @@ class Witness:
             if value != b"1" and self.settings["deserialization_errors"] != "fail":
                 self.give_up(place)
             elif value != b"1" and "ack_timeout_ms" in self.settings:
-                self.guilt[place] += ALWAYS  # its time runs while `run` waits for other handlers
+                self.guilt[place] += ALWAYS  # can time out while `run()` awaits other handlers
             self.keys[partition].append(key)
         batch = encode_batch(values, keys=keys, timestamps=NOW_MS)
         self.loop.bench.produce(batch, topic=TOPIC, partition=partition)
 
     def delete(self, partition: int) -> None:
-        """Retention takes a few records that are not through."""
+        """Delete the finished records at the start of a partition, and up to three more."""
         offset = self.first_open(partition) + self.loop.rng.randrange(4)
         offset = min(len(self.keys[partition]), offset)
         self.tell(f"p{partition} deleted below", offset)
@@ -88,24 +88,24 @@ class Witness:
         self.through |= self.deleted
 
     def give_up(self, place: Place) -> None:
-        """Nobody wants a record."""
+        """Mark a record as finished without being processed, so that it may be dead-lettered."""
         self.through.add(place)
         self.guilt[place] += ALWAYS
 
     def group(self) -> Group | None:
-        """As the coordinator has it."""
+        """Return the coordinator's state of the group, or None if it is not loaded."""
         host = self.loop.bench.core._groups._host
         coordinator = host.coordinators().get(coordinator_partition(GROUP))
         is_there = isinstance(coordinator, GroupCoordinator)
-        return coordinator.desk.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]  # see above
+        return coordinator.desk.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]
 
     def ledgers(self) -> list[Ledger]:
-        """Those of the group."""
+        """Return the group's ledgers, one per partition."""
         group = self.group()
         return [] if group is None else list(group.ledgers.values())
 
     def check_ledgers(self) -> None:
-        """Nothing is settled that is not through."""
+        """Assert that only finished records are acked or committed."""
         self._read_letters()
         for ledger in self.ledgers():
             for start, end in pairs([0, ledger.committed, *ledger.settled.flat()]):
@@ -113,11 +113,11 @@ class Witness:
                 assert not passed, f"passed over: {passed}"
 
     def first_open(self, partition: int) -> int:
-        """The oldest offset that is not through."""
+        """Return the partition's lowest unfinished offset."""
         return next(self._open(partition), len(self.keys[partition]))
 
     def waits(self, record: Record, older: Place) -> bool:
-        """Whether the group's order has a record wait for another."""
+        """Return True if `retry_order` makes `record` wait for the record at `older`."""
         partition, offset = older
         if partition != record.partition or offset >= record.offset:
             return False
@@ -125,7 +125,7 @@ class Witness:
         return self.order == "block" or (self.order == "key" and has_key)
 
     def begins(self, record: Record, *, in_order: bool) -> None:
-        """Nothing comes twice or early without a cause, or before what it has to wait for."""
+        """Assert that a delivery is not an unexplained duplicate, too early, or out of order."""
         place = place_of(record)
         if place not in self.repeatable and place not in self.deleted:
             assert place not in self.processed, f"comes twice: {place}"
@@ -140,7 +140,7 @@ class Witness:
         return (at for at in offsets if (partition, at) not in self.through)
 
     def _read_letters(self) -> None:
-        """No record is parked before it has had its attempts."""
+        """Note new dead letters, and assert that each record had used up its attempts."""
         least = max(1, self.settings["max_attempts"] - self.has_losses) if self.is_fair else 0
         for ledger in self.ledgers():
             number = ledger.partition

@@ -1,7 +1,7 @@
-"""Messages of any wire type with values that a hostile or broken peer might put there.
+"""Generate wire messages of any type with values that a hostile or broken peer might send.
 
-Owns the choice of values: those of the right type that stand at an edge, most of them beside
-plausible ones, so that they get past the first check. Must not know what a message is for.
+The values have the right type but are extreme. Most are mixed with plausible values, so that the
+message gets past the first validation.
 """
 
 import random
@@ -32,14 +32,17 @@ EDGES: dict[type[inspect.Type], list[Any]] = {
 
 
 class Hostile:
-    """Draws values of a type. `likely` are right ones by name of field, taken nine times of ten."""
+    """Generates random values of a type.
+
+    `likely` maps field names to plausible values, which are used nine times out of ten.
+    """
 
     def __init__(self, rng: random.Random, likely: Mapping[str, Sequence[Any]]) -> None:
         self._rng = rng
         self._likely = likely
 
     def message(self, kind: type[Any]) -> Any:
-        """What travels of one value of `kind`: lists and mappings, with fields of its types."""
+        """Return a random value of type `kind` in its wire form, as lists and dicts."""
         return self._value(inspect.type_info(kind))
 
     def _field(self, field: inspect.Field) -> Any:
@@ -78,7 +81,7 @@ class Hostile:
 
 
 def damaged(rng: random.Random, data: bytes) -> bytes:
-    """Some bytes changed, added or taken away; sometimes none."""
+    """Return `data` with a few bytes changed, inserted or removed, or sometimes unchanged."""
     out = bytearray(data)
     for _ in range(rng.choice([0, 1, 1, 2, 5])):
         place = rng.randrange(len(out) + 1)

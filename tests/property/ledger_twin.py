@@ -1,4 +1,4 @@
-"""A ledger as dictionaries of single records; every question walks them all."""
+"""A reference model of the ledger that stores each record separately and uses linear scans."""
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
@@ -8,11 +8,11 @@ from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.protocol.groups import REJECT, Failure
 
 Wait = Callable[[int], int]
-"""Time before which a record does not come again, as the ledger under test drew it."""
+"""Maps an offset to its retry time, as chosen with jitter by the real ledger."""
 
 
 class Again(NamedTuple):
-    """Comes again."""
+    """A record that is waiting to be retried."""
 
     attempt: int
     not_before_ms: int
@@ -20,7 +20,7 @@ class Again(NamedTuple):
 
 
 class Out(NamedTuple):
-    """Goes to the dead letters."""
+    """A record that is being dead-lettered."""
 
     attempts: int
     reason: str
@@ -29,7 +29,7 @@ class Out(NamedTuple):
 
 
 class Lent(NamedTuple):
-    """Is in the hands of a member."""
+    """A record that is leased to a member."""
 
     member_id: str
     attempt: int
@@ -75,7 +75,7 @@ class LedgerTwin:
         self.lent.pop(offset, None)
         self.out[offset] = fate
 
-    # -- Verdicts ------------------------------------------------------------------------------
+    # -- Acks, nacks and rejects -----------------------------------------------------------------
 
     def settle(
         self,
@@ -124,7 +124,7 @@ class LedgerTwin:
                 self.harmless.add(offset)
             self.again[offset] = Again(failure.attempt + 1, wait(offset), failure.reason)
 
-    # -- Losses --------------------------------------------------------------------------------
+    # -- Expired members -------------------------------------------------------------------------
 
     def lose(
         self,
@@ -191,7 +191,7 @@ class LedgerTwin:
             attempt if is_last and not is_sure else attempt + 1, wait(offset), reason
         )
 
-    # -- Giving out ----------------------------------------------------------------------------
+    # -- Leasing ---------------------------------------------------------------------------------
 
     def acquire(
         self,
@@ -203,7 +203,7 @@ class LedgerTwin:
         settings: Settings,
         now_ms: int,
     ) -> tuple[dict[int, int], bool]:
-        """(offset -> attempt, whether alone) of what is to be given."""
+        """Return the records to lease as {offset: attempt}, and whether they are isolated."""
         if self.committed < 0:
             return {}, False
         places = [
@@ -240,11 +240,11 @@ class LedgerTwin:
         return {at: self.attempt(at) for at in chosen}, is_alone
 
     def in_sweep(self, due: list[int]) -> list[int]:
-        """Those of them that are left of this sweep; all, if none is."""
+        """Return the due offsets in the current pass over the retries, or all if it has none."""
         return [at for at in due if at in self.sweep] or due
 
     def lot(self, start: int, most: int, high_watermark: int) -> list[int]:
-        """Records that go out alone: one that comes again, or fresh ones in a row."""
+        """Return the isolation batch at `start`: one retry, or consecutive undelivered records."""
         found = [start]
         while (
             start not in self.again
@@ -258,7 +258,11 @@ class LedgerTwin:
         return found
 
     def named_lot(self, start: int, most: int, high_watermark: int) -> list[int]:
-        """The same where the owner names it: it goes on with the careful ones that are fresh."""
+        """Return the isolation batch that a partition's owner requests at `start`.
+
+        Unlike `isolation_batch`, it may extend over gaps to later suspect records that are not
+        retries.
+        """
         found = self.lot(start, most, high_watermark)
         if not (self.lent or start in self.again):
             later = range(found[-1] + 1, min(self.careful_until, high_watermark))
@@ -266,7 +270,7 @@ class LedgerTwin:
         return found[:most]
 
     def begins(self, offset: int) -> bool:
-        """Whether a lease begins there."""
+        """Return True if a lease begins at `offset`."""
         return offset in self.lent and self.lent.get(offset - 1) != self.lent[offset]
 
     # -- Offsets -------------------------------------------------------------------------------
@@ -301,6 +305,6 @@ class LedgerTwin:
 
 
 def bounds(attempt: int, settings: Settings) -> tuple[int, int]:
-    """Shortest and longest wait after a failed delivery, in milliseconds."""
+    """Return the minimum and maximum backoff after a failed attempt, in milliseconds."""
     wait = min(settings.retry_backoff_ms * 2 ** (attempt - 1), settings.retry_backoff_max_ms)
     return wait * 8 // 10, min(wait * 12 // 10 + 1, settings.retry_backoff_max_ms)

@@ -1,7 +1,7 @@
-"""A decoder of the records section that is too simple to be wrong: one field after another.
+"""A reference decoder for a batch's records section, which reads one field at a time.
 
-It knows no fast path and no position arithmetic, only "take this many bytes". The property
-tests hold the real decoder against it, on good sections and on damaged ones.
+It has no fast paths and no position arithmetic. The property tests compare the real decoder with it
+on valid and corrupt sections.
 """
 
 from ringlog.storage.errors import CorruptBatch
@@ -11,7 +11,7 @@ from ringlog.storage.types import Offset
 
 
 class Reader:
-    """Takes bytes off the front of `data`."""
+    """Consumes bytes from the front of `data`."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -69,7 +69,7 @@ def _count(count: int) -> int:
 
 
 def decode_plainly(section: bytes, header: BatchHeader) -> list[Record]:
-    """The records of an uncompressed section, or CorruptBatch."""
+    """Decode an uncompressed records section, or raise CorruptBatch."""
     reader = Reader(section)
     records = [read_record(reader, header) for _ in range(header.record_count)]
     offsets = [record.offset for record in records]

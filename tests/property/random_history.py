@@ -1,4 +1,4 @@
-"""Random histories of a truthful cluster, and lies to put into them."""
+"""Random histories of a correct cluster, and anomalies to inject into them."""
 
 import itertools
 import random
@@ -14,12 +14,12 @@ Event = tuple[str, tuple[str | int, ...]]
 
 
 class RandomHistory:
-    """What clients did, and the log that they should find.
+    """A random sequence of client operations, and the log that results from it.
 
     Attributes:
-        log: by partition, the records by offset, which is what the last reading finds.
-        keeps_ms: 0: records may be deleted.
-        seen: by reader and partition, (offset, record) in the order they came.
+        log: The records of each partition by offset, as the final read finds them.
+        keeps_ms: The retention time. 0 means that records may be deleted.
+        seen: The (offset, record) pairs in the order received, by reader and partition.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -35,13 +35,13 @@ class RandomHistory:
         late: list[Event] = []
         for _ in range(rng.randrange(20, 60)):
             late.append(self._send())
-            while late and rng.random() < 0.6:  # answers come in any order
+            while late and rng.random() < 0.6:  # responses arrive in any order
                 self.events.append(late.pop(rng.randrange(len(late))))
         self.events += late
         self._read()
 
     def _send(self) -> Event:
-        """A few records in one batch; gives the line that ends them."""
+        """Send a batch of a few records, and return the event that reports its outcome."""
         rng = self.rng
         producer, partition = rng.choice(PRODUCERS), rng.randrange(PARTITIONS)
         first, count = self._next[producer, partition], rng.randrange(1, 5)
@@ -62,7 +62,7 @@ class RandomHistory:
         return "stored", (*what, offset)
 
     def _read(self) -> None:
-        """Two readers, a group in which some records come twice, and records that are deleted."""
+        """Add two readers, a group member that gets some duplicates, and some deletions."""
         for partition, log in enumerate(self.log):
             rows = list(enumerate(log))
             for reader in ("r1", "r2"):
@@ -73,7 +73,7 @@ class RandomHistory:
                 self.begins[partition] = self.rng.randrange(len(log) // 3 + 1)
 
     def write(self, path: Path) -> None:
-        """The file that its clients leave."""
+        """Write the history to a journal file, as the soak test's clients do."""
         with Journal(path, "soak", lambda: 0, group="g", keeps_ms=self.keeps_ms) as journal:
             for partition in range(PARTITIONS):
                 journal.add("start", partition, 0)
@@ -92,7 +92,7 @@ class RandomHistory:
 
 
 def _kept(history: RandomHistory) -> list[tuple[int, Sent]]:
-    """Acknowledged records that nobody deleted."""
+    """Return the acknowledged records that were not deleted."""
     return [row for row in history.acked if row[0] >= history.begins[row[1].partition]]
 
 
@@ -100,13 +100,13 @@ def _lose(history: RandomHistory) -> None:
     offset, record = history.rng.choice(_kept(history))
     log = history.log[record.partition]
     if history.rng.random() < 0.5:
-        del log[offset:]  # as a log that was cut
+        del log[offset:]  # as if the log was truncated
     else:
         del log[offset]
 
 
 def _delete(history: RandomHistory) -> None:
-    """A log start moves over a record, and nobody was to delete any."""
+    """Move the log start past a record although retention is unlimited."""
     offset, record = history.rng.choice(_kept(history))
     history.begins[record.partition] = offset + 1
     history.keeps_ms = FOR_EVER
@@ -119,7 +119,7 @@ def _invent(history: RandomHistory) -> None:
 
 
 def _swap(history: RandomHistory) -> None:
-    """Two records of one producer change places."""
+    """Swap two records of one producer."""
     pairs = [
         (log, *pair)
         for log, begin in zip(history.log, history.begins, strict=True)
@@ -136,7 +136,7 @@ def _double(history: RandomHistory) -> None:
 
 
 def _rows(history: RandomHistory, reader: str, least: int) -> list[tuple[int, Sent]]:
-    """What one reader saw of the partition that has the most."""
+    """Return a reader's longest sequence of records, replacing it if shorter than `least`."""
     rows = max(
         (rows for (name, _), rows in history.seen.items() if name == reader), key=len, default=[]
     )
@@ -148,7 +148,7 @@ def _rows(history: RandomHistory, reader: str, least: int) -> list[tuple[int, Se
 
 
 def _differ(history: RandomHistory) -> None:
-    """One reader is given the record of another offset."""
+    """Give one reader the wrong record at an offset."""
     rows = _rows(history, "r1", 2)
     place = history.rng.randrange(len(rows))
     offset, record = rows[place]
@@ -183,4 +183,4 @@ LIES: dict[str, Callable[[RandomHistory], None]] = {
     "backwards": _go_back,
     "missed": _miss,
 }
-"""By the kind of anomaly that each makes."""
+"""Functions that inject an anomaly, by the kind that the checker should report."""

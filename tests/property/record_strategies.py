@@ -24,7 +24,7 @@ headers: st.SearchStrategy[Header] = st.tuples(header_names, st.none() | st.bina
 def record_lists(
     draw: st.DrawFn, *, gaps: bool = False, fields: st.SearchStrategy[bytes | None] = blobs
 ) -> list[Record]:
-    """One to a dozen records at ascending offsets, the first one anywhere."""
+    """Generate 1 to 12 records with ascending offsets from an arbitrary start."""
     offset = draw(st.integers(0, 2**40))
     same_time = draw(st.none() | times)
     found = []
@@ -47,7 +47,7 @@ wrong_by = st.sampled_from([0] * 40 + [-1, 1, 2, -3])
 
 @st.composite
 def near_miss_fields(draw: st.DrawFn) -> bytes:
-    """A length and bytes that mostly have it; none or empty now and then."""
+    """Generate a length-prefixed field whose length is occasionally wrong."""
     content = draw(st.sampled_from([None, b"", b"h", b"\xc3\xa4", b"\xc3", b"x" * 70]))
     length = -1 if content is None else len(content)
     return encode_varint(length + draw(wrong_by)) + (content or b"")
@@ -55,7 +55,7 @@ def near_miss_fields(draw: st.DrawFn) -> bytes:
 
 @st.composite
 def near_miss_records(draw: st.DrawFn, offset_delta: int = 0) -> bytes:
-    """The bytes of one record, each number in it now and then a little wrong."""
+    """Generate an encoded record in which each number is occasionally slightly wrong."""
     count = draw(st.sampled_from([0, 0, 0, 1, 2]))
     parts = [
         bytes([abs(draw(wrong_by)) // 3]),
@@ -72,7 +72,7 @@ def near_miss_records(draw: st.DrawFn, offset_delta: int = 0) -> bytes:
 
 @st.composite
 def near_miss_sections(draw: st.DrawFn) -> tuple[int, bytes]:
-    """A record count, and about as many records, nearly right, at offset deltas from 0."""
+    """Generate a record count and a records section, both occasionally slightly wrong."""
     count = draw(st.integers(1, 4))
     section = b"".join(draw(near_miss_records(number)) for number in range(count))
     return max(1, count + draw(st.sampled_from([0, 0, 0, 0, -1, 1]))), section

@@ -27,7 +27,7 @@ directory_ids = st.text(string.hexdigits + "-", min_size=1, max_size=36)
 
 @st.composite
 def assignments(draw: st.DrawFn) -> Assignment:
-    """With a directory for each replica, or none."""
+    """Generate an assignment with a directory id for every replica or for none."""
     replicas = draw(replica_lists)
     count = len(replicas)
     named = st.lists(directory_ids, min_size=count, max_size=count, unique=True).map(tuple)
@@ -62,7 +62,7 @@ brokers = st.builds(
 
 @st.composite
 def states(draw: st.DrawFn) -> RegistryState:
-    """A state whose topics differ in name and UUID."""
+    """Generate a registry state with unique topic names and UUIDs."""
     listed = draw(
         st.lists(topics, max_size=4, unique_by=(lambda t: t.name, lambda t: t.topic_uuid))
     )

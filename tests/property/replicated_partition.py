@@ -1,14 +1,19 @@
-"""The producer core over a model of one replicated partition, with leaders that come and go.
+"""A model of one replicated partition with leader changes, driven by the real producer core.
 
-A leader appends, a prefix of its log is committed, and the next leader keeps what was committed and
-a part of the rest, whatever the old one had promised alone. With acks=all a batch is answered when
-it is committed, with acks=1 when it is appended. A leader that steps down says that the outcome is
-unknown; one that dies says nothing; one that hangs answers too late or never; one that was replaced
-and does not know it takes batches in that nobody will ever see. A request may hold another
-partition as well, whose commit its answer waits for while younger requests are answered.
+The leader appends batches, and a prefix of its log is committed. The next leader keeps that prefix
+and an arbitrary part of the rest. A batch is acknowledged on commit with acks=all, and on append
+with acks=1. The old leader can:
 
-The partition remembers as many batches of a producer as a broker does. `World` fails as soon as
-one that was stored, and is not settled, is refused as forgotten; `check` is for the end.
+- step down, and respond that the outcome is unknown;
+- die without responding;
+- hang, and respond late or never;
+- not notice that it was replaced, and accept batches that will never be read.
+
+A response can also be held back as if it waited for another partition of its request, while later
+requests are answered.
+
+The partition remembers as many batches per producer as a real broker. `World` fails as soon as the
+retry of a stored batch is rejected because the batch was forgotten. Call `check` at the end.
 """
 
 import random
@@ -55,7 +60,7 @@ UNKNOWN = RequestTimedOut("it has ceased to lead; the outcome is unknown").info(
 
 
 class Log:
-    """A log with the real table of producers, which a truncation takes back."""
+    """An in-memory log with a real producer table, which is rebuilt on truncation."""
 
     def __init__(self, payloads: list[bytes] | None = None) -> None:
         self.payloads: list[bytes] = []
@@ -65,7 +70,10 @@ class Log:
             self.append(payload)
 
     def append(self, payload: bytes) -> tuple[int, int] | ErrorInfo:
-        """(base offset, end) of the batch or of its original, or why it is refused."""
+        """Append a batch and return its (base offset, end offset), or the error.
+
+        A duplicate is not appended and gets the offsets of the original.
+        """
         header = check_batch(payload, max_bytes=1 << 20)
         try:
             original = self.table.check(header)
@@ -82,27 +90,27 @@ class Log:
         return base, len(self.values)
 
     def first(self, count: int) -> "Log":
-        """A log that holds the first `count` batches."""
+        """Return a new log with only the first `count` batches."""
         return Log(self.payloads[:count])
 
 
 @dataclass(eq=False)
 class Flight:
-    """One produce request on its way, or at a broker that has not answered yet."""
+    """A produce request that is in transit or awaiting its response."""
 
     produce: Produce
     frames: list[bytes]
     carrier: Request
     late_ms: int
     log: Log | None = None
-    """Where it was appended, of one leader's time."""
+    """The log of the leader that appended the request's batches."""
     rows: list[tuple[int, int] | ErrorInfo] = field(default_factory=list)
     is_held: bool = False
-    """Its answer waits for another partition."""
+    """True if the response waits for another partition."""
 
 
 class World:
-    """The core, three brokers, and a clock."""
+    """The producer core, three modelled brokers and a clock."""
 
     def __init__(self, acks: Acks = "all", in_flight: int = MAX_IN_FLIGHT) -> None:
         self.rng = random.Random(11)
@@ -111,9 +119,9 @@ class World:
         self.is_kind = False
         self.log = Log()
         self.committed = 0
-        """Batches that no leader will ever lack."""
+        """The number of committed batches."""
         self.stale: dict[int, Log] = {}
-        """Broker -> what it leads in its own opinion, after it was replaced."""
+        """The logs of replaced leaders that still believe they lead, by broker id."""
         self.leader, self.epoch = 1, 1
         self.metadata = MetadataCache()
         self.flights: list[Flight] = []
@@ -141,7 +149,7 @@ class World:
         )
         self.learn()
 
-    # -- the application and the driver ---------------------------------------------------------
+    # -- Application and driver ------------------------------------------------------------------
 
     def send(self, records: int) -> None:
         for _ in range(records):
@@ -198,13 +206,13 @@ class World:
                 self.lose(flight)
 
     def lose(self, flight: Flight) -> None:
-        """The core hears of it no more; a broker may."""
+        """Report a request as lost to the producer. A broker may still process it later."""
         if flight.log is None:
             self.limbo.append(flight)
         self.core.on_produced(flight.produce, Answer(error=LOST, lost=True), self.now_ms)
 
     def learn(self) -> None:
-        """Metadata is answered, and a producer id if one is wanted."""
+        """Give the producer metadata, which may be stale, and a producer id if it needs one."""
         leader, epoch = self.leader, self.epoch
         if not self.is_kind and self.rng.random() < 0.3:
             leader, epoch = self.rng.choice([(-1, epoch), (1 + self.epoch % 3, epoch - 1)])
@@ -218,10 +226,10 @@ class World:
             self.ids += 1
             self.core.on_producer_id(self.ids, 0)
 
-    # -- brokers --------------------------------------------------------------------------------
+    # -- Brokers ---------------------------------------------------------------------------------
 
     def arrive(self, number: int) -> None:
-        """The oldest request reaches its broker; with some numbers it does not, or is refused."""
+        """Deliver the oldest request. `number` 0 loses it, 1 rejects it, 2 loses the response."""
         if not self.flights:
             return
         flight = self.flights.pop(0)
@@ -233,7 +241,7 @@ class World:
         else:
             self.process(flight)
             if number == 2 and flight in self.waiting:
-                # The connection breaks; the broker goes on.
+                # The connection breaks after the broker has appended the batches.
                 self.waiting.remove(flight)
                 self.lose(flight)
 
@@ -265,7 +273,7 @@ class World:
                 assert batch.done or frame not in log.payloads, "stored, and forgotten"
 
     def hold(self, number: int) -> None:
-        """A request waits for another partition from here on; or none does any more."""
+        """Hold back the oldest request's response, or release all, depending on `number`."""
         if number % 3 == 0:
             for flight in self.flights + self.waiting:
                 flight.is_held = False
@@ -274,7 +282,7 @@ class World:
         self.answer_waiting()
 
     def answer_waiting(self) -> None:
-        """Answer whoever waits for nothing more."""
+        """Respond to every request that has nothing left to wait for."""
         committed = len(self.log.first(self.committed).values)
         for flight in list(self.waiting):
             is_done = not flight.is_held and (
@@ -296,26 +304,26 @@ class World:
         self.answer_waiting()
 
     def elect(self, number: int) -> None:
-        """Another leader; `number` says how the old one goes, and how much is kept."""
+        """Elect another leader. `number` selects it and decides how the old leader fails."""
         old, old_log = self.leader, self.log
         self.leader, self.epoch = 1 + (old + number % 2) % 3, self.epoch + 1
         keep = self.committed + self.rng.randint(0, len(old_log.payloads) - self.committed)
         self.log = old_log.first(keep)
-        # Its opening commits all that it has kept.
+        # The new leader's first entry commits everything in its log.
         self.committed = keep
         self.stale.pop(self.leader, None)
         at_old = [one for one in self.waiting if one.log is old_log]
         match number % 3:
-            case 0:  # steps down
+            case 0:  # the old leader steps down
                 for flight in at_old:
                     self.waiting.remove(flight)
                     self.answer(flight, [_stepped_down(row) for row in flight.rows])
-            case 1:  # dies
+            case 1:  # the old leader dies
                 gone = [one for one in self.flights if one.produce.broker_id == old]
                 for flight in gone + at_old:
                     (self.flights if flight in self.flights else self.waiting).remove(flight)
                     self.lose(flight)
-            case _:  # goes on in vain
+            case _:  # the old leader believes that it still leads
                 self.stale[old] = old_log
 
     def haunt(self) -> None:
@@ -351,7 +359,7 @@ class World:
         self.settle()
 
     def finish(self) -> None:
-        """A kind world from here on; then everything late arrives."""
+        """Stop all faults, let the producer finish, and then deliver the delayed requests."""
         self.is_kind = True
         self.stale.clear()
         for _ in range(600):

@@ -1,7 +1,7 @@
-"""Whatever applications do: nothing is passed over, overtaken or blamed in vain, and all ends.
+"""Random applications never make a group skip, reorder or wrongly dead-letter records, or stall.
 
-The simulator has hostile disks and leaders, and members that only read and settle. Here whole
-consumers meet a real coordinator, and it is the applications that do everything.
+The simulator combines disk and leader faults with members that only poll and ack. These tests
+complement it: real consumers use a real coordinator, and the applications make all kinds of calls.
 """
 
 import asyncio
@@ -28,14 +28,15 @@ from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.groups.office_bench import GROUP, TOPIC, office
 
 SHARES = 5
-"""Of the examples: in one test they would come near its time limit on a busy machine."""
+"""The number of tests that share the examples. One test could time out on a busy machine."""
 STEP_S = 0.1
 STEPS = 50
 PATIENCE_STEPS = 200
-"""Without a committed offset that moves: less than an ack timeout, which mends much by itself."""
+"""Steps allowed without progress. Shorter than the ack timeout, which would hide many stalls."""
 SESSION_MS = 3_000
 MAX_CHORES = 5
-"""Look-ups of topics are paced: more would look like a stand-still."""
+"""Pending calls per application. Topic lookups are rate-limited, so more would look like a stall.
+"""
 
 WHIMS = (
     *("die", "err", "close", "join", "pause", "seek", "rewind", "commit", "subscribe"),
@@ -45,7 +46,7 @@ RECORD_BY_RECORD = ["polls", "iterates", "runs"]
 
 
 class Life:
-    """One group, from its first record until all are through."""
+    """One random run of a group, from the first record until all records are finished."""
 
     def __init__(self, seed: int) -> None:
         rng = self.rng = random.Random(seed)
@@ -71,9 +72,9 @@ class Life:
         self._spoils = self._fails and rng.random() < 0.5
         self.max_unsettled = rng.choice((4, 10_000))
         self.take_ms = 0 if seed % 4 == 3 else TAKE_MS
-        """0: as if each record took its deserializer long."""
+        """The time slice for deserializing. 0 simulates a slow deserializer."""
         self.vanished: set[TopicPartition] = set()
-        """Partitions that nobody can read, and whose ends nobody tells; never the first."""
+        """Partitions whose records and end offsets are unavailable. Never includes partition 0."""
         self.applications: list[Application] = []
         self._all: list[Application] = []
         self._errors: list[BaseException] = []
@@ -113,7 +114,7 @@ class Life:
             self.join()
 
     async def _await_end(self, partitions: range) -> None:
-        """These partitions get through, while others are paused or cannot be read."""
+        """Wait until these partitions are finished, while the others are paused or unavailable."""
         witness = self.witness
         for one in (one for one in self.applications if not one.is_closed):
             one.consumer.resume()
@@ -125,7 +126,7 @@ class Life:
         while left != set():
             await self._step()
             if any(one.is_closed for one in self.applications):
-                self.vanished.clear()  # `close` waits for all verdicts too
+                self.vanished.clear()  # `close()` waits for all acks to be confirmed
             committed = {one.partition: max(0, one.committed) for one in witness.ledgers()}
             owed = {at for one in self.applications for at in one.owed if at[0] in partitions}
             now = owed.union(*(witness.places(at, committed.get(at, 0)) for at in partitions))
@@ -139,7 +140,7 @@ class Life:
         one.client.end(errors.ClientClosed("its process died"))
         one.task.cancel()
 
-    # -- Whims -----------------------------------------------------------------------------------
+    # -- Random actions --------------------------------------------------------------------------
 
     def join(self, *_: object) -> None:
         if len(self.applications) < 3:
@@ -196,7 +197,7 @@ class Life:
                     self.witness.guilt[partition.partition, offset]
                     >= self.witness.settings["max_attempts"]
                 ):
-                    return  # it is being parked: the commit would go back, and undo later verdicts
+                    return  # being dead-lettered; a commit would rewind and undo later acks
                 one.tell(f"p{partition.partition} commits", offset)
                 await one.consumer.commit({partition: offset})
 
@@ -211,7 +212,7 @@ class Life:
             one.client.cut_off(0)
 
     def outage(self, one: Application, _: TopicPartition) -> None:
-        if self.rng.random() < 0.3 and one.consumer.assignment:  # a first call would give up
+        if self.rng.random() < 0.3 and one.consumer.assignment:  # a first call would fail
             one.tell("is cut off")
             one.doubt()
             self.witness.is_fair = False
@@ -224,7 +225,7 @@ class Life:
 
     def vanish(self, _: Application, partition: TopicPartition) -> None:
         if not partition.partition or any("commit" in one for one in (*self.styles, *self.whims)):
-            return  # `commit` waits for all verdicts, and some may not be taken meanwhile
+            return  # `commit()` would wait for acks that the coordinator may not accept yet
         if partition not in self.vanished or self.rng.random() < 0.3:
             self.vanished ^= {partition}
             self.witness.tell(f"p{partition.partition} is away", partition in self.vanished)
@@ -232,7 +233,7 @@ class Life:
     _calm_from_s = 0.0
 
     def _is_calm(self) -> bool:
-        """Connections that are cut again and again would end a session."""
+        """Allow one disconnect every 1.5 s, since more would expire the session."""
         is_calm = self.loop.time() >= self._calm_from_s
         if is_calm:
             self._calm_from_s = self.loop.time() + 1.5
@@ -276,10 +277,10 @@ def live(life: Life) -> None:
 @pytest.mark.parametrize("share", range(SHARES))
 @settings(max_examples=settings().max_examples // SHARES)
 @given(st.integers(0, 2**32))
-def test_every_record_gets_through_in_its_order(share: int, seed: int) -> None:
+def test_every_record_is_finished_in_the_required_order(share: int, seed: int) -> None:
     live(Life(seed * SHARES + share))
 
 
-def test_a_commit_that_goes_on_does_not_bring_twice_what_waited_for_its_key() -> None:
-    """A life that the long profile found: the ledger was empty behind the commit."""
+def test_forward_commit_does_not_duplicate_records_blocked_by_their_key() -> None:
+    """Regression test for a seed in which the ledger was empty after the commit."""
     live(Life(16_409_781))

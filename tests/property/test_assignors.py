@@ -1,4 +1,4 @@
-"""Assignors against brute force: loads as level as can be, and no needless move."""
+"""Assignors compared with brute force: the most even loads, with the fewest moves."""
 
 import itertools
 import random
@@ -30,7 +30,10 @@ MEMBERS = tuple("abcdef")
 
 @st.composite
 def worlds(draw: st.DrawFn, *, members: int = 3, partitions: int = 6, equal: bool = False) -> World:
-    """Members, topics of at most `partitions` together, and owners, some of them gone."""
+    """Generate subscriptions, topics with up to `partitions` in total, and current owners.
+
+    Some owners may have left the group.
+    """
     ids = draw(st.lists(st.sampled_from(MEMBERS), min_size=1, max_size=members, unique=True))
     names = st.lists(st.sampled_from(NAMES), max_size=3, unique=True).map(tuple)
     everyone = draw(names)
@@ -67,7 +70,7 @@ def moves(
     topics: Topics,
     current: Mapping[PartitionKey, str],
 ) -> int:
-    """Partitions taken from an owner that could have kept them."""
+    """Count the partitions moved away from an owner that still subscribes to their topic."""
     names = keys_by_topic(topics)
     return sum(
         current[key] != owner and names[key] in subscriptions.get(current[key], ())
@@ -79,7 +82,7 @@ def moves(
 def best(
     subscriptions: Subscriptions, topics: Topics, current: Mapping[PartitionKey, str]
 ) -> tuple[list[int], int]:
-    """By trying everything: the most level loads, and the fewest moves with them."""
+    """Return the most even loads and the fewest moves that achieve them, by exhaustive search."""
     names = keys_by_topic(topics)
     choices = [
         (key, takers)
@@ -95,7 +98,9 @@ def best(
 
 @pytest.mark.parametrize("assignor", ASSIGNORS)
 @given(world=worlds(members=6, partitions=20))
-def test_all_that_somebody_wants_goes_to_subscribers(assignor: str, world: World) -> None:
+def test_every_subscribed_partition_is_assigned_to_a_subscriber(
+    assignor: str, world: World
+) -> None:
     subscriptions, topics, current = world
     target = ASSIGNORS[assignor](subscriptions, topics, current)
     names = keys_by_topic(topics)
@@ -106,7 +111,7 @@ def test_all_that_somebody_wants_goes_to_subscribers(assignor: str, world: World
 
 @pytest.mark.parametrize("assignor", ASSIGNORS)
 @given(world=worlds(members=6, partitions=20), shuffle=st.randoms(use_true_random=False))
-def test_the_order_of_mappings_changes_nothing(
+def test_assignment_does_not_depend_on_dict_order(
     assignor: str, world: World, shuffle: random.Random
 ) -> None:
     def mixed(mapping: Mapping[K, V]) -> dict[K, V]:
@@ -121,7 +126,7 @@ def test_the_order_of_mappings_changes_nothing(
 
 
 @given(world=worlds(members=6, partitions=40, equal=True))
-def test_equal_subscriptions_differ_by_one_and_a_level_group_stays(world: World) -> None:
+def test_equal_subscriptions_give_balanced_and_stable_assignments(world: World) -> None:
     subscriptions, topics, current = world
     target = sticky(subscriptions, topics, current)
     spread = loads(target, subscriptions)
@@ -130,7 +135,7 @@ def test_equal_subscriptions_differ_by_one_and_a_level_group_stays(world: World)
 
 
 @given(world=worlds(members=6, partitions=40, equal=True))
-def test_with_equal_subscriptions_who_has_no_more_than_its_share_keeps_all(world: World) -> None:
+def test_member_within_its_share_keeps_its_partitions(world: World) -> None:
     subscriptions, topics, current = world
     target = sticky(subscriptions, topics, current)
     least = len(target) // len(subscriptions)
@@ -141,14 +146,14 @@ def test_with_equal_subscriptions_who_has_no_more_than_its_share_keeps_all(world
 
 
 @given(world=worlds(equal=True))
-def test_equal_subscriptions_move_as_little_as_can_be(world: World) -> None:
+def test_equal_subscriptions_give_the_fewest_moves(world: World) -> None:
     subscriptions, topics, current = world
     target = sticky(subscriptions, topics, current)
     assert (loads(target, subscriptions), moves(target, *world)) == best(*world)
 
 
 @given(world=worlds())
-def test_few_members_of_unequal_subscriptions_are_as_level_and_move_as_little_as_can_be(
+def test_small_group_with_unequal_subscriptions_gets_an_optimal_assignment(
     world: World,
 ) -> None:
     target = sticky(*world)
@@ -156,7 +161,7 @@ def test_few_members_of_unequal_subscriptions_are_as_level_and_move_as_little_as
 
 
 @given(world=worlds(members=4, partitions=5))
-def test_members_taken_in_classes_are_as_level_as_can_be(world: World) -> None:
+def test_approximation_for_large_groups_still_gives_the_most_even_loads(world: World) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(assignors, "MAX_EXACT_WORK", 0)
         target = sticky(*world)
@@ -165,7 +170,7 @@ def test_members_taken_in_classes_are_as_level_as_can_be(world: World) -> None:
 
 
 @given(world=worlds(members=6, partitions=40))
-def test_round_robin_gives_members_of_equal_subscriptions_equal_shares(world: World) -> None:
+def test_round_robin_gives_equal_shares_for_equal_subscriptions(world: World) -> None:
     subscriptions, topics, current = world
     wants = dict.fromkeys(subscriptions, NAMES)
     spread = loads(roundrobin(wants, topics, current), wants)

@@ -1,7 +1,8 @@
-"""Programs that wait for more records before they settle, behind a crash.
+"""Crash recovery for applications that collect a fixed number of records before they ack.
 
-Isolation gives nothing more before a lot is settled: one of the two has to give way. Whole
-consumers meet a real coordinator, as in `test_applications`.
+Poison record isolation delivers nothing more until the isolation batch is acked, while such an
+application acks nothing until it gets more records. This must not deadlock. As in
+`test_applications`, real consumers use a real coordinator.
 """
 
 import asyncio
@@ -26,11 +27,11 @@ MODES = ("ordered", "shared")
 
 
 class Died(Exception):
-    """The process ends without a word."""
+    """Simulates a process that dies without leaving its group."""
 
 
 class Group:
-    """Programs that are started again when they die, and what became of the records."""
+    """A group of applications that are restarted whenever they die."""
 
     def __init__(self, seed: int, records: int, **settings: object) -> None:
         bench, _, _ = office(PARTITIONS)
@@ -55,14 +56,14 @@ class Group:
         return sum(max(0, one.committed) for one in self.witness.ledgers())
 
     async def await_the_dead(self) -> None:
-        """Until the sessions of the dead have ended; the time of this loop is virtual."""
+        """Wait, in virtual time, until the sessions of dead members have expired."""
         while (found := self.witness.group()) is None or len(found.membership) > 1:
             await asyncio.sleep(0.1)
 
     def run(
         self, work: Callable[[AsyncConsumer], Awaitable[None]], members: int, until: int
     ) -> None:
-        """Until committed offsets add up to so much."""
+        """Run `work` in each member until the committed offsets add up to `until`."""
         with pytest.MonkeyPatch.context() as patch:
             self.loop.install(patch)
             try:
@@ -103,7 +104,7 @@ class Group:
 
 
 async def collect(consumer: AsyncConsumer, count: int, *, iterates: bool) -> list[Record]:
-    """However long that takes."""
+    """Return the next `count` records, waiting as long as necessary."""
     found: list[Record] = []
     while len(found) < count:
         if iterates:
@@ -122,12 +123,13 @@ async def collect(consumer: AsyncConsumer, count: int, *, iterates: bool) -> lis
     iterates=st.booleans(),
     fatal=st.sets(st.integers(0, 6), min_size=1, max_size=3),
 )
-# One member ends isolation just before the time of the other is up, which was kept short too.
+# One member ends isolation just before the timeout of the other, whose deliveries were also
+# limited.
 @example(seed=1065, mode="shared", members=2, max_attempts=1, iterates=True, fatal={0, 2, 3})
-def test_who_settles_at_a_count_gets_on_behind_crashes_and_nothing_is_parked(
+def test_batching_consumer_progresses_after_crashes_without_dead_letters(
     *, seed: int, mode: str, members: int, max_attempts: int, iterates: bool, fatal: set[int]
 ) -> None:
-    """It dies at those of its writes that are `fatal`, whatever is in them."""
+    """The application dies at the writes numbered in `fatal`, whichever records they contain."""
     group = Group(seed, 400, group_mode=mode, max_attempts=max_attempts)
     writes = iter(range(10_000))
     written: set[Place] = set()
@@ -148,8 +150,8 @@ def test_who_settles_at_a_count_gets_on_behind_crashes_and_nothing_is_parked(
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_killer_behind_a_record_that_never_gets_a_verdict_is_found(mode: str) -> None:
-    """Such a program looks like one that collects, for as long as that record comes again."""
+def test_poison_record_after_a_record_that_is_never_acked_is_found(mode: str) -> None:
+    """While the unacked record is retried, the application looks like a batching consumer."""
     group = Group(1, 12, group_mode=mode)
     acked: set[Place] = set()
 
@@ -166,12 +168,14 @@ def test_a_killer_behind_a_record_that_never_gets_a_verdict_is_found(mode: str) 
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_killer_among_what_is_settled_at_a_count_only_is_parked_in_the_end(mode: str) -> None:
-    """With those before it: nobody can tell which it was."""
+def test_poison_record_of_a_strictly_batching_consumer_is_eventually_dead_lettered(
+    mode: str,
+) -> None:
+    """Earlier records of its batch may be dead-lettered too, since they cannot be told apart."""
     group = Group(1, 100, group_mode=mode)
 
     async def work(consumer: AsyncConsumer) -> None:
-        await group.await_the_dead()  # else it has read all the rest by then
+        await group.await_the_dead()  # otherwise it reads all other records first
         while (0, 1) not in map(place_of, await collect(consumer, 10, iterates=False)):
             await consumer.commit()
         raise Died
@@ -181,8 +185,8 @@ def test_a_killer_among_what_is_settled_at_a_count_only_is_parked_in_the_end(mod
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_who_settles_when_nothing_comes_has_its_killer_parked_alone(mode: str) -> None:
-    """The way that docs/groups.md shows; the record kills when it is written."""
+def test_consumer_that_acks_on_an_empty_poll_dead_letters_only_the_poison_record(mode: str) -> None:
+    """This is the pattern in docs/groups.md. The record crashes the process when it is written."""
     group = Group(1, 40, group_mode=mode)
 
     async def work(consumer: AsyncConsumer) -> None:

@@ -1,8 +1,8 @@
-"""Killers and their neighbours: simulated members that die of records, and a judge of the end.
+"""Poison record isolation dead-letters exactly the records that crash their consumer.
 
-Every partition has records that always kill their process, records that fail a few times, and
-good ones. Members keep the rules of the protocol; the ledgers move to another coordinator
-(a replay of their commands) at random. At the end exactly the killers are parked.
+A partition can have poison records, records that fail a few times, and good records. Simulated
+members follow the protocol. At random times the ledgers are rebuilt from a snapshot, as after a
+coordinator change.
 """
 
 import random
@@ -28,15 +28,16 @@ RECORDS = 24
 
 
 class Plan(NamedTuple):
-    """What the records do, by (partition, offset)."""
+    """The records that misbehave, by (partition, offset)."""
 
     killers: frozenset[tuple[int, int]]
     clumsy: dict[tuple[int, int], int]
-    """Failures before it works, or kills."""
+    """How often each record is nacked before it succeeds or, if it is poison, crashes the member.
+    """
 
 
 class World:
-    """Ledgers of one group and what happens to them. `now_ms` only moves on."""
+    """The ledgers of one group, a clock, and counts of deliveries and crashes."""
 
     def __init__(self, plan: Plan, settings: Settings, rng: random.Random, partitions: int) -> None:
         self.plan = plan
@@ -78,7 +79,7 @@ class World:
         return all(ledger.committed == RECORDS for ledger in self.ledgers)
 
     def process(self, where: tuple[int, int], member_id: str) -> bool:
-        """The application gets a record. False: it died of it."""
+        """Deliver a record to the application. Return False if the record crashes it."""
         number, offset = where
         ledger = self.ledgers[number]
         attempt = ledger.attempt_of(offset)
@@ -106,7 +107,7 @@ class World:
         self.write(lose(held, member_id, self.judge))
 
     def ready(self, ledger: Ledger) -> list[int]:
-        """Records that an owner may hand out now."""
+        """Return the offsets that the partition's owner may deliver now."""
         waiting = {
             at
             for start, end, each in ledger.retries
@@ -118,7 +119,7 @@ class World:
 
 
 def live_ordered(world: World, member_id: str) -> None:
-    """One process that owns every partition, until it dies or has nothing to do."""
+    """Run one member that owns every partition, until it crashes or has nothing to do."""
     ends = [ledger.committed for ledger in world.ledgers]
     harmless: set[tuple[int, int]] = set()
     while not world.is_over:
@@ -130,7 +131,7 @@ def live_ordered(world: World, member_id: str) -> None:
             continue
         if not ready:
             world.now_ms += 200
-            if world.rng.random() < 0.2:  # killed with nothing in its hands
+            if world.rng.random() < 0.2:  # killed while idle
                 world.now_ms += SESSION_MS
                 world.lose(member_id, ends)
             return
@@ -143,7 +144,7 @@ def live_ordered(world: World, member_id: str) -> None:
             world.rng.shuffle(out)
             harmless.update(out)
         else:
-            world.rng.shuffle(ready)  # several threads work on what was handed out
+            world.rng.shuffle(ready)  # several threads process the records in any order
             out = ready[: world.rng.randint(1, 8)]
         for number, offset in out:
             ends[number] = max(ends[number], offset + 1)
@@ -155,7 +156,7 @@ def live_ordered(world: World, member_id: str) -> None:
 
 
 def live_shared(world: World, members: list[str]) -> None:
-    """A step of one of several processes."""
+    """Let a random member of a shared group lease records and process one."""
     member_id = world.rng.choice(members)
     for ledger in world.ledgers:
         if any(held_alone(each, member_id) for each in world.ledgers):
@@ -199,7 +200,7 @@ def plans(draw: st.DrawFn, partitions: int, max_attempts: int) -> Plan:
 
 
 @given(st.data(), st.booleans(), st.integers(1, 3), st.integers(1, 9), st.integers(0, 2**32))
-def test_exactly_the_killers_are_parked(
+def test_exactly_the_poison_records_are_dead_lettered(
     data: st.DataObject,
     is_shared: bool,
     partitions: int,
@@ -222,9 +223,10 @@ def test_exactly_the_killers_are_parked(
             live_ordered(world, f"member {lives}")
     assert sum(ledger.parked for ledger in world.ledgers) == len(plan.killers)
     for killer in plan.killers:
-        # One blame may be another's fault, and one death may be blamed on another. Which lot and
-        # which record of it takes two deaths more, and they count.
-        # One that has failed first may pass for harmless, which costs one death more.
+        # The count can be off by one either way, because a crash can be attributed to the wrong
+        # record. Finding the batch and then the record takes two more crashes, which count as
+        # attempts. A record that was nacked first may be considered harmless, which costs one more
+        # crash.
         failures = plan.clumsy.get(killer, 0)
         least, most = max(1, max_attempts - 1 - failures), max(max_attempts + 1 - failures, 3)
         assert least <= world.kills[killer] <= most + bool(failures)

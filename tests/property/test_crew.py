@@ -1,7 +1,12 @@
-"""Handlers of one `run` that end in any order, well or not or too late, against simple rules.
+"""The scheduler of `run()`, with handlers that succeed, fail or time out in any order.
 
-One at a time of an order key, in order; nobody overtakes a failure that has to be waited for;
-nothing runs twice at once; everything ends; nothing is begun after the end.
+The tests check that:
+
+- records with the same ordering key run one at a time and in order;
+- no record overtakes a retry that it must wait for;
+- no record runs twice at the same time;
+- every record is eventually finished;
+- no handler starts after the consumer has stopped.
 """
 
 import contextlib
@@ -18,14 +23,14 @@ from ringlog.storage.types import TopicPartition
 from tests.unit.client.group.group_world import joined
 
 ORDERS = ["continue", "key", "block", "shared"]
-"""Values of `retry_order`, and the mode that has none."""
+"""The values of `retry_order`, plus shared mode, which keeps no order."""
 
 MAX_ATTEMPTS = 3
 MAX_PROCESSING_MS = 1_000
 
 
 class Word(contextlib.AbstractContextManager[bool]):
-    """Stands for the consumer's lock and for the bell: nobody waits here."""
+    """A stub for the consumer's lock and the handlers' semaphore. Waiting on it fails the test."""
 
     is_mine = False
 
@@ -33,20 +38,20 @@ class Word(contextlib.AbstractContextManager[bool]):
         return True
 
     def __exit__(self, *_: object) -> None:
-        """Nothing is held."""
+        """Do nothing."""
 
     def wait(self, timeout: float | None = None) -> bool:
         raise AssertionError(f"a wait of {timeout} s")
 
     def notify_all(self) -> None:
-        """The reader looks anyway."""
+        """Do nothing, because the test runs the reader explicitly."""
 
     def release(self) -> None:
-        """So do the handlers."""
+        """Do nothing, because the test runs the handlers explicitly."""
 
 
 class World:
-    """A member with some handlers; `step` lets one of them, the reader or the time go on."""
+    """A group member with several handlers. `step` advances a handler, the reader or the clock."""
 
     def __init__(self, rng: random.Random, order: str, keys: int, handlers: int) -> None:
         self.rng = rng
@@ -64,11 +69,14 @@ class World:
         self.handlers: list[Turn | None] = [None] * handlers
         self.begun: Counter[tuple[int, int, int]] = Counter()
         self.acked: set[tuple[int, int]] = set()
-        """By handlers; the coordinator may not know yet."""
+        """Records that handlers have acked. The coordinator may not know yet."""
         self.has_hung = False
-        """In mode `shared` it has given records back then, which come again behind others."""
+        """True once a handler has hung.
+
+        In shared mode, the records released then arrive out of order.
+        """
         self.last: dict[object, int] = {}
-        """By partition and key: the newest record whose first delivery was begun."""
+        """The highest offset whose first attempt has started, by partition and ordering key."""
 
     def step(self) -> None:
         what = self.rng.randrange(12)
@@ -84,7 +92,7 @@ class World:
             self.go_on(self.rng.randrange(len(self.handlers)), self.rng.random() < 0.8)
 
     def read(self) -> None:
-        """What the reader of `run` does when it is woken."""
+        """Do what the reader thread of `run()` does when it wakes up."""
         self.crew.look(self.group.now_ms)
         self.has_hung |= self.client.core.member.hanging is not None
         self.client.attend()
@@ -102,7 +110,7 @@ class World:
         self.group.run()
 
     def go_on(self, handler: int, is_well: bool) -> None:
-        """A handler ends what it is busy with, and begins with something else."""
+        """Finish the handler's current record, and give it the next one."""
         before = self.handlers[handler]
         if before is not None:
             self.judge(before.record, is_well)
@@ -120,7 +128,7 @@ class World:
         self.group.run()
 
     def waits_for(self, record: Record) -> object:
-        """What others do not have in common with it while it runs."""
+        """Return the value that records running at the same time must not share."""
         if self.order == "block":
             return record.partition
         return record.offset if record.key is None else record.key
@@ -149,7 +157,7 @@ class World:
             assert all(record.offset <= at for at in retrying), f"{record} overtakes {retrying}"
 
     def finish(self, hung: int = 0) -> None:
-        """Everything goes well from now on, but for the first handlers: all of it comes through."""
+        """Let all handlers but the first `hung` succeed, until every record is committed."""
         self.client.core.paused.clear()
         for _ in range(20_000):
             ledgers = [self.group.coordinator.ledger(partition) for partition in range(2)]
@@ -168,7 +176,7 @@ class World:
     st.integers(1, 5),
     st.integers(0, 2**32),
 )
-def test_records_are_begun_in_turn_once_at_a_time_and_all_end(
+def test_records_start_in_order_run_exclusively_and_all_finish(
     order: str, keys: int, handlers: int, seed: int
 ) -> None:
     world = World(random.Random(seed), order, keys, handlers)
@@ -178,9 +186,7 @@ def test_records_are_begun_in_turn_once_at_a_time_and_all_end(
 
 
 @given(st.sampled_from(ORDERS), st.integers(1, 4), st.integers(0, 2**32))
-def test_a_handler_that_never_ends_holds_up_nothing_for_ever(
-    order: str, others: int, seed: int
-) -> None:
+def test_hanging_handler_blocks_nothing_forever(order: str, others: int, seed: int) -> None:
     world = World(random.Random(seed), order, 3, 1 + others)
     for _ in range(60):
         world.step()
@@ -188,7 +194,7 @@ def test_a_handler_that_never_ends_holds_up_nothing_for_ever(
 
 
 @given(st.sampled_from(ORDERS), st.integers(1, 5), st.integers(0, 2**32))
-def test_nothing_is_begun_after_the_end(order: str, handlers: int, seed: int) -> None:
+def test_no_handler_starts_after_stop(order: str, handlers: int, seed: int) -> None:
     world = World(random.Random(seed), order, 3, handlers)
     for _ in range(60):
         world.step()

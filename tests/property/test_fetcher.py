@@ -1,9 +1,9 @@
-"""The consumer's core against a hostile leader: everything once, in order, or an event that says.
+"""The fetcher delivers each record once and in order, or reports the gap, despite faulty leaders.
 
-The leader delays, loses and fails answers, loses its place, deletes old records and appends new
-ones; leadership of each partition moves for itself, those who lost it name whomever, and what
-metadata says may be old. Between answers the application takes records, pauses, resumes, seeks
-and goes back.
+The modelled leader delays, loses and fails responses, deletes old records and appends new ones.
+Leadership moves independently for each partition, former leaders redirect to arbitrary brokers, and
+metadata may be stale. Between responses, the application takes records, pauses, resumes, seeks and
+rewinds.
 """
 
 import contextlib
@@ -29,21 +29,21 @@ from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import UUID, Leader, metadata_of
 
 LARGEST_BATCH_BYTES = 200
-"""Of eight short records."""
+"""An upper bound on the size of a batch of eight short records."""
 
 ROUNDS_TO_THE_END = 2_000
-"""Far more than the longest log has batches."""
+"""The iteration limit for reading to the end, far more than the batches in any log."""
 
 
 class Reader:
-    """An application that knows what it must see next."""
+    """An application that checks each record against the offset it expects next."""
 
     def __init__(self, leader: Leader, fetcher: Fetcher) -> None:
         self.leader = leader
         self.fetcher = fetcher
         self.hand_out = HandOut(fetcher, contextlib.nullcontext(), None, None)
         self.next: dict[int, int] = {}
-        """Per partition; not there before the first record after a start at the earliest."""
+        """The next expected offset by partition, absent until the first record or seek."""
         self.gaps: set[tuple[int, int, int]] = set()
 
     def take(self, count: int) -> None:
@@ -60,9 +60,9 @@ class Reader:
         number = record.partition
         assert record.value == b"%d:%d" % (number, record.offset)
         assert not self.fetcher.slots[TopicPartition("t", number)].paused
-        # What was passed over was said, gap by gap; a gap may follow on another.
+        # Every skipped range must have been reported. Several gaps can be adjacent.
         if number not in self.next:
-            # The log start when it was looked for, or any later one until the first fetch.
+            # The first record is at the log start, which may have advanced since the offset lookup.
             assert record.offset <= self.leader.start[number]
             self.next[number] = record.offset
         while self.next[number] != record.offset:
@@ -75,9 +75,9 @@ class Reader:
 
 
 def check_memory(fetcher: Fetcher, limits: FetchLimits, due: list[Outgoing]) -> None:
-    """Over the bound goes only what makes the first batch of an answer fit, once a partition."""
+    """Assert that the buffer limit is exceeded by at most one batch per partition."""
     if any(request.max_bytes for request in due):
-        # Nothing is asked for that has no room.
+        # A fetch is sent only if its response fits in the buffer.
         used_bytes = fetcher.buffered_bytes + fetcher.kept.size_bytes
         assert used_bytes + fetcher.asked_bytes <= limits.buffer_bytes
     slots = fetcher.slots.values()
@@ -89,7 +89,7 @@ def check_memory(fetcher: Fetcher, limits: FetchLimits, due: list[Outgoing]) -> 
 
 
 def learn(metadata: MetadataCache, leader: Leader, draw: random.Random | None) -> None:
-    """Answer a question about metadata; with `draw` by somebody who knows little."""
+    """Apply a metadata response. With `draw`, it may name a stale leader or none."""
     rows = []
     for number, led in enumerate(leader.led):
         broker_id, epoch = led[-1] if draw is None or draw.random() < 0.7 else draw.choice(led)
@@ -103,7 +103,7 @@ def learn(metadata: MetadataCache, leader: Leader, draw: random.Random | None) -
 def read_to_the_end(
     reader: Reader, metadata: MetadataCache, under_way: list[Outgoing], now_ms: int
 ) -> None:
-    """A kind world from here on."""
+    """Stop all faults, and read every partition to its end."""
     leader, fetcher = reader.leader, reader.fetcher
     for slot in fetcher.slots.values():
         slot.paused = False
@@ -126,7 +126,9 @@ def read_to_the_end(
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.sampled_from([60, 400, 4000]))
-def test_every_record_once_and_in_order(seed: int, partitions: int, partition_bytes: int) -> None:
+def test_every_record_is_delivered_once_and_in_order(
+    seed: int, partitions: int, partition_bytes: int
+) -> None:
     draw = random.Random(seed)
     leader = Leader(partitions)
     limits = FetchLimits(1, 500, 10_000, partition_bytes, 3 * partition_bytes)

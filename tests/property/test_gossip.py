@@ -1,4 +1,4 @@
-"""Meshes on a hostile network: what is shown was true, and in the end it is what is true now."""
+"""Gossip on a faulty network never exposes partial state, and converges to the true state."""
 
 from collections.abc import Iterator
 from unittest.mock import patch
@@ -15,7 +15,7 @@ from tests.unit.broker.mesh_world import INTERVAL_MS, Faults, Node, World, topic
 
 SIZE = 3
 SENTINELS = 5
-"""Rows that each broker holds from its first moment to its last: partitions 100 and up."""
+"""The number of replica states that every broker always has, for partitions 100 and up."""
 
 HEALED_WITHIN_MS = 6 * INTERVAL_MS
 
@@ -48,7 +48,7 @@ steps = st.one_of(
 
 @pytest.fixture(scope="module", autouse=True)
 def small_messages() -> Iterator[None]:
-    """Rounds of several messages without hundreds of rows."""
+    """Limit messages to three entries, so that a small update spans several messages."""
     with patch.object(sequencing, "MAX_ROWS", 3):
         yield
 
@@ -63,7 +63,7 @@ def sentinels_of(node: Node, broker_id: int) -> int:
 
 
 def check_shown(node: Node) -> None:
-    """No part of a round is ever shown, and every look-up agrees with the rows."""
+    """Assert that no partial update is visible and that each peer's digest matches its state."""
     for broker_id in range(SIZE):
         if broker_id != node.broker_id:
             assert sentinels_of(node, broker_id) in {0, SENTINELS}
@@ -113,7 +113,7 @@ def check_agreement(world: World) -> None:
 
 
 def check_lookups(world: World, node: Node) -> None:
-    """`rows_of` and `leader_of` against a search of everything that is true."""
+    """Compare the lookups by topic and by leader with a scan of the true state."""
     truth = [
         (key, other.broker_id, row) for other in world.nodes for key, row in other.truth.items()
     ]
@@ -135,7 +135,7 @@ def check_lookups(world: World, node: Node) -> None:
 
 
 def heal(world: World, *, relist: bool, reconnect: bool) -> None:
-    """A reliable network, everybody listed: with the list as it is, or one that is up to date."""
+    """Stop the faults, and list and connect all brokers. `relist` also refreshes stale entries."""
     world.faults = Faults()
     for node in world.nodes:
         known = {peer.info.broker_id: peer.info for peer in node.mesh._peers.values()}
@@ -151,7 +151,7 @@ def heal(world: World, *, relist: bool, reconnect: bool) -> None:
 
 
 def check_quiet(world: World) -> None:
-    """Nothing but digests, one for each pair and interval."""
+    """Assert that brokers send only digests, one per peer and interval."""
     for node in world.nodes:
         node.sent.clear()
     world.advance(3 * INTERVAL_MS)
@@ -169,7 +169,7 @@ def check_quiet(world: World) -> None:
     relist=st.booleans(),
     reconnect=st.booleans(),
 )
-def test_in_the_end_everybody_shows_what_is_true(
+def test_all_brokers_converge_to_the_true_state(
     steps: list[tuple[object, ...]], seed: int, relist: bool, reconnect: bool
 ) -> None:
     world = World(SIZE, seed)

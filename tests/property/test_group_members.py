@@ -1,4 +1,4 @@
-"""Groups under joins, crashes, slow members, repeated requests, lost answers, fail-overs."""
+"""Group membership under joins, crashes, slow members, retries, lost responses and failovers."""
 
 import random
 
@@ -32,19 +32,19 @@ STEPS = {
     "request, answer lost": 6,
     "answer": 16,
 }
-"""What may happen, and how often."""
+"""The possible steps and their relative weights."""
 
 
 class World:
-    """A group, its members, and what is under way between them."""
+    """A group, its members, and the messages in transit between them."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.equal = rng.random() < 0.5
-        """Whether all subscribe to the same."""
+        """True if all members subscribe to the same topics."""
         self.group = Group()
         self.members: dict[str, Member] = {}
-        """That believe they are in; dead ones are not here."""
+        """Live members that believe they are in the group."""
         self.requests: list[Request] = []
         self.answers: list[tuple[Request, Answer | None]] = []
         self.made = 0
@@ -54,7 +54,7 @@ class World:
             self.topic(name, 4)
 
     def step(self) -> None:
-        """Something happens; then everything that must be so is checked."""
+        """Take one random step and check the invariants."""
         (kind,) = self.rng.choices(list(STEPS), list(STEPS.values()))
         if kind == "join" and len(self.members) < 6:
             self.join()
@@ -107,7 +107,7 @@ class World:
             if kind == "die":
                 del self.members[member_id]
 
-    # -- The network -----------------------------------------------------------------------
+    # -- Network -----------------------------------------------------------------------------
 
     def deliver(self, kind: str, place: int) -> None:
         again = kind == "request again"
@@ -125,7 +125,7 @@ class World:
         else:
             member.on_answer(request, answer)
 
-    # -- The coordinator -------------------------------------------------------------------
+    # -- Coordinator -------------------------------------------------------------------------
 
     def coordinate(self, kind: str) -> None:
         if kind == "retarget":
@@ -143,7 +143,7 @@ class World:
             self.put_out_overdue()
 
     def topic(self, name: str, partitions: int) -> None:
-        """Made, grown, or, with no partitions, deleted."""
+        """Create or grow a topic, or delete it if `partitions` is 0."""
         shape = self.group.topics.get(name)
         if not partitions:
             self.group.topics.pop(name, None)
@@ -164,7 +164,10 @@ class World:
         assert late == sorted(name for name, owed in owing.items() if owed & self.existing())
 
     def retarget(self) -> None:
-        """Who was to have no more than its share keeps it: equal subscriptions, sticky."""
+        """Recompute the target assignment, and check that it revokes no more than necessary.
+
+        With equal subscriptions and the sticky assignor, a member within its share loses nothing.
+        """
         self.group.now_ms += RETARGET_MS
         promised = dict(self.group.membership.owners) | (self.group.reconciler._target or {})
         self.group.tick()
@@ -180,10 +183,10 @@ class World:
             self.revocations += len(taken)
             assert len(had) > least or not taken & target.keys()
 
-    # -- What must be so -------------------------------------------------------------------
+    # -- Invariants --------------------------------------------------------------------------
 
     def check_holders(self) -> None:
-        """No two members of the group hold a partition, and who holds it owns it."""
+        """Assert that a member consumes only partitions that the coordinator says it owns."""
         existing = self.existing()
         for member_id, member in self.members.items():
             if member_id in self.group.membership:
@@ -191,12 +194,12 @@ class World:
                     assert self.group.membership.owners.get(key) == member_id
 
     def existing(self) -> set[PartitionKey]:
-        """Of topics that the coordinator knows; those of deleted ones are nobody's."""
+        """Return the partitions of the topics that the coordinator currently knows."""
         shapes = self.group.reconciler._topics.values()
         return {(shape.topic_uuid, n) for shape in shapes for n in range(shape.partitions)}
 
     def check_books(self) -> None:
-        """Owners and owned are the same pairs; epochs grow; nothing is told that is not owned."""
+        """Assert that ownership is consistent, epochs only grow, and assignments are owned."""
         membership = self.group.membership
         pairs = [
             (key, member_id)
@@ -212,7 +215,7 @@ class World:
             self.epochs[member_id] = member.epoch
 
     def check_after_quiet(self) -> None:
-        """Every survivor talks and gives back; then all is assigned, held and confirmed."""
+        """Stop all faults, and assert that every partition ends up assigned and confirmed."""
         for member_id in list(self.group.membership.members):
             if member_id not in self.members:
                 self.group.put_out(member_id)
@@ -240,7 +243,7 @@ class World:
 
 
 @given(seed=st.integers(0, 2**64))
-def test_one_owner_at_a_time_no_needless_revocation_and_all_assigned_after_quiet(seed: int) -> None:
+def test_ownership_is_exclusive_and_sticky_and_the_group_converges(seed: int) -> None:
     rng = random.Random(seed)
     world = World(rng)
     for _step in range(rng.randint(10, 250)):

@@ -1,4 +1,4 @@
-"""The verdict on random histories: each planted lie is found, and no clean history accused."""
+"""The history checker finds every injected anomaly, and reports none in correct histories."""
 
 import random
 from pathlib import Path
@@ -16,7 +16,7 @@ def judged(history: RandomHistory, path: Path) -> Verdict:
     return judge_file(path)
 
 
-def test_a_hundred_clean_histories_are_not_accused(tmp_path: Path) -> None:
+def test_correct_histories_have_no_anomalies(tmp_path: Path) -> None:
     judged_records = 0
     for seed in range(HISTORIES):
         history = RandomHistory(random.Random(seed))
@@ -28,7 +28,7 @@ def test_a_hundred_clean_histories_are_not_accused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", LIES)
-def test_each_of_a_hundred_lies_is_found(tmp_path: Path, kind: str) -> None:
+def test_every_injected_anomaly_is_found(tmp_path: Path, kind: str) -> None:
     for seed in range(HISTORIES):
         history = RandomHistory(random.Random(seed))
         LIES[kind](history)

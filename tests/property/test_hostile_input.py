@@ -1,6 +1,6 @@
-"""Bytes that strangers, brokers, files and the registry may hold: answered or refused, no more.
+"""Hostile data from clients, brokers, files or the registry is accepted or cleanly rejected.
 
-Each target runs in a child whose memory is limited; `tools/test --long` feeds it more.
+Each fuzz target runs in a child process with limited memory. `tools/test --long` runs more inputs.
 """
 
 import pytest
@@ -12,12 +12,12 @@ ROOM_MIB = 256
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_whatever_comes_is_answered_or_refused(target: str) -> None:
+def test_hostile_input_is_accepted_or_cleanly_rejected(target: str) -> None:
     run_in_child(target, count=1_500, seed=1, room_mib=ROOM_MIB)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 6))
 @pytest.mark.parametrize("target", TARGETS)
-def test_for_long_whatever_comes_is_answered_or_refused(target: str, seed: int) -> None:
+def test_hostile_input_is_accepted_or_cleanly_rejected_in_long_runs(target: str, seed: int) -> None:
     run_in_child(target, count=50_000, seed=seed, room_mib=ROOM_MIB, timeout_seconds=3600)

@@ -1,4 +1,4 @@
-"""The ledger against a dictionary of records; after every step its commands are replayed too."""
+"""The ledger compared with a reference model, and with a replica that replays its commands."""
 
 import random
 from itertools import pairwise
@@ -51,7 +51,7 @@ class LedgerMachine(RuleBasedStateMachine):
         self.is_shared = False
         self.settings = Settings()
         self.through: set[int] = set()
-        """Records that `committed` may pass, by what was asked for alone."""
+        """Offsets that `committed` may pass, derived only from the calls made."""
 
     @initialize(
         is_shared=st.booleans(),
@@ -219,7 +219,7 @@ class LedgerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.is_shared)
     @rule(member_id=MEMBERS, sizes=st.lists(st.integers(1, 4), min_size=3, max_size=6))
     def keeps_failing(self, member_id: str, sizes: list[int]) -> None:
-        """Single steps hardly ever come to a third delivery."""
+        """Lease and nack repeatedly, since single random steps rarely reach a third attempt."""
         for most in sizes:
             self.acquires(member_id, most, most)
             held = [at for at, lease in self.twin.lent.items() if lease.member_id == member_id]
@@ -274,7 +274,7 @@ class LedgerMachine(RuleBasedStateMachine):
 
     @rule()
     def coordinator_moves(self) -> None:
-        """From a snapshot."""
+        """Rebuild the ledger from a snapshot, as a new coordinator does."""
         moved = Ledger(UUID, 3)
         replay(moved, encode_commands(self.ledger.image()))
         assert moved.image() == self.ledger.image()

@@ -1,4 +1,4 @@
-"""What brokers keep of answers about topics is what they would find anew, whatever happens."""
+"""A broker's cached topic metadata always equals freshly computed metadata."""
 
 from unittest import mock
 
@@ -11,25 +11,23 @@ from tests.property.test_topic_lifecycle import ACTIONS, NAMES, World
 from tests.unit.broker.core_bench import Bench
 
 STEPS = 8
-"""Single events after each action, between which the answers are compared."""
+"""The number of events to run after each action. The metadata is compared before each."""
 
 
 def told(bench: Bench) -> m.MetadataResponse:
     body = m.MetadataRequest(list(NAMES))
-    return bench.send(m.ApiKey.METADATA, body).result(m.MetadataResponse)  # nothing runs meanwhile
+    return bench.send(m.ApiKey.METADATA, body).result(m.MetadataResponse)  # replies synchronously
 
 
 def found_anew(bench: Bench) -> m.MetadataResponse:
-    """The same, nothing being kept; what is kept stays as it is."""
+    """Return the metadata response, bypassing the cache and leaving it unchanged."""
     with mock.patch.object(Kept, "get", lambda _kept, _name, _grounds, make: make()):
         return told(bench)
 
 
 @settings(deadline=None)
 @given(actions=ACTIONS, seed=st.integers(0, 2**32))
-def test_what_is_kept_is_what_would_be_found_anew(
-    actions: list[tuple[str, int]], seed: int
-) -> None:
+def test_cached_metadata_equals_fresh_metadata(actions: list[tuple[str, int]], seed: int) -> None:
     world = World(seed)
     for action, number in actions:
         world.act(action, number)

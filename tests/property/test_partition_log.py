@@ -1,4 +1,4 @@
-"""A partition log against a list: whatever is done to it, in any order, with crashes between."""
+"""A partition log compared with a list model, under random operations and crashes."""
 
 import random
 
@@ -17,7 +17,7 @@ fractions = st.floats(0, 1, allow_nan=False)
 
 
 class LogMachine(RuleBasedStateMachine):
-    """Rules are the calls of the log; the model and the checks are those of the crash tests."""
+    """Runs log operations as rules, using the model and checks of the crash tests."""
 
     @initialize(
         segment_size=st.sampled_from([200, 700, 5000]), interval=st.sampled_from([1, 150, 10_000])
@@ -116,7 +116,7 @@ class LogMachine(RuleBasedStateMachine):
             if entry.end.offset > end or (expected and size > max_bytes):
                 break
             if expected and not result.data[len(expected) :]:
-                break  # ended early, at the end of a segment or of a read: allowed
+                break  # a read may end early, for example at the end of a segment
             expected, next_offset = expected + entry.data, entry.end.offset
         assert (result.data, result.next_offset) == (expected, next_offset)
 

@@ -1,4 +1,4 @@
-"""Placement over random clusters: racks, bounds, leaders, order; and against trying everything."""
+"""Replica placement on random clusters: rack spread, load limits, leaders and determinism."""
 
 import itertools
 import random
@@ -25,7 +25,7 @@ weights = st.one_of(st.just(1), st.integers(1, 5), st.integers(1, 20))
 
 @st.composite
 def clusters(draw: st.DrawFn, most: int = 9, racks: int = 5) -> list[BrokerInfo]:
-    """Brokers of any ids; some racks unknown; one weight for all, or any."""
+    """Generate brokers with arbitrary ids, optional racks, and equal or random weights."""
     ids = draw(st.lists(st.integers(0, 10_000), min_size=1, max_size=most, unique=True))
     names = st.sampled_from(["", *"abcdefgh"[:racks]])
     heavy = draw(st.booleans())
@@ -42,7 +42,7 @@ def rack_total(brokers: Sequence[BrokerInfo]) -> int:
     partitions=st.integers(1, 60),
     rng=st.randoms(use_true_random=False),
 )
-def test_a_new_topic(
+def test_new_topic_respects_racks_and_load_limits(
     brokers: list[BrokerInfo], factor: int, partitions: int, rng: random.Random
 ) -> None:
     assume(factor <= len(brokers))
@@ -67,7 +67,7 @@ def test_a_new_topic(
 
 
 @given(brokers=clusters(most=20, racks=8), factor=st.integers(1, 6))
-def test_shares_by_weight(brokers: list[BrokerInfo], factor: int) -> None:
+def test_shares_follow_broker_weights(brokers: list[BrokerInfo], factor: int) -> None:
     members = members_of(brokers)
     shares = replica_shares(members, factor)
     assert sum(shares.values()) == min(factor, len(brokers))
@@ -87,7 +87,10 @@ def test_shares_by_weight(brokers: list[BrokerInfo], factor: int) -> None:
 
 @st.composite
 def grown_topics(draw: st.DrawFn) -> tuple[list[BrokerInfo], int, list[Assignment], int]:
-    """A small cluster, a topic spread anyhow over brokers there or gone, partitions to add."""
+    """Generate brokers, a replication factor, existing partitions and a number to add.
+
+    The existing partitions are placed arbitrarily, some on brokers that have left.
+    """
     brokers = draw(clusters(most=4, racks=3))
     factor = draw(st.integers(1, min(3, len(brokers))))
     ids = [*(one.broker_id for one in brokers), 20_000, 20_001]
@@ -98,7 +101,7 @@ def grown_topics(draw: st.DrawFn) -> tuple[list[BrokerInfo], int, list[Assignmen
 def keeps_bounds(
     brokers: Sequence[BrokerInfo], old: list[tuple[int, ...]], new: list[tuple[int, ...]]
 ) -> tuple[bool, bool]:
-    """Whether replicas, and leaders, are within bounds wherever new partitions count."""
+    """Return whether the brokers of the new partitions keep their (replica, leader) limits."""
     rows = [*old, *new]
     factor, partitions = len(new[0]), len(rows)
     most = load_bounds(members_of(brokers), ((factor, partitions),)).replicas
@@ -112,7 +115,7 @@ def keeps_bounds(
 
 
 @given(grown_topics())
-def test_added_partitions_keep_the_bounds_if_that_is_possible(
+def test_added_partitions_respect_the_load_limits_if_possible(
     topic: tuple[list[BrokerInfo], int, list[Assignment], int],
 ) -> None:
     brokers, factor, existing, added = topic

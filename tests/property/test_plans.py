@@ -1,4 +1,4 @@
-"""Plans over random clusters: what moves, how much, and what becomes of racks and bounds."""
+"""Reassignment plans on random clusters: what moves, and the effect on racks and load limits."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -34,7 +34,7 @@ Rows = list[tuple[int, ...]]
 
 @st.composite
 def placed_topics(draw: st.DrawFn, brokers: list[BrokerInfo], most: int = 4) -> RegistryState:
-    """Topics as `place` makes them on the brokers there were when each was made."""
+    """Generate topics placed by `place`, each on the brokers that existed at its creation."""
     topics = []
     for number in range(draw(st.integers(1, most))):
         there = draw(st.integers(1, len(brokers)))
@@ -47,7 +47,7 @@ def placed_topics(draw: st.DrawFn, brokers: list[BrokerInfo], most: int = 4) -> 
 
 @st.composite
 def any_topics(draw: st.DrawFn, ids: Sequence[int]) -> RegistryState:
-    """Topics that lie anyhow: racks and bounds are broken already."""
+    """Generate topics with arbitrary placements that may violate rack and load limits."""
     topics = []
     for number in range(draw(st.integers(1, 3))):
         factor = draw(st.integers(1, min(3, len(ids))))
@@ -58,7 +58,7 @@ def any_topics(draw: st.DrawFn, ids: Sequence[int]) -> RegistryState:
 
 @st.composite
 def worlds(draw: st.DrawFn) -> tuple[list[BrokerInfo], RegistryState]:
-    """Brokers, the last of them perhaps new, and topics, perhaps on a broker that is gone."""
+    """Generate brokers and topics. The last broker may be new, and a replica's broker gone."""
     brokers = draw(clusters(most=7, racks=4))
     assume(len(brokers) >= 2)
     if draw(st.booleans()):
@@ -75,7 +75,7 @@ def plan_of(
     by: int = -1,
     weight: int = 0,
 ) -> Plan | None:
-    """The plan, or None when it is refused."""
+    """Make and validate a plan. Return None if the planner refuses."""
     try:
         plan = make_plan(kind, broker_id, by, weight, state, brokers, "ab", 5)
     except PlanRefused as error:
@@ -85,12 +85,12 @@ def plan_of(
     event(f"{kind}")
     assert plan.moves
     check_fits(plan, state)
-    moved(plan)  # at most one replica of a partition moves
+    moved(plan)  # asserts that at most one replica per partition moves
     return plan
 
 
 def check_told(error: PlanRefused) -> None:
-    """Whoever is refused learns why, and what to do."""
+    """Assert that a refusal has a cause and a hint."""
     assert str(error)
     assert error.hint
 
@@ -112,7 +112,7 @@ def sizes_of(topic: TopicInfo) -> tuple[tuple[int, int], ...]:
 def topics_before_and_after(
     state: RegistryState, plan: Plan, members: tuple[Member, ...]
 ) -> Iterator[tuple[str, Rows, Rows, Bounds]]:
-    """(Name, rows before, rows after, bounds among `members`) of each topic."""
+    """Yield each topic's name, replica lists before and after the plan, and load limits."""
     before, after = rows_of(state), rows_of(applied(plan, state))
     for name, rows in before.items():
         for row in after[name]:
@@ -126,7 +126,7 @@ def check_racks(brokers: list[BrokerInfo], before: Rows, after: Rows) -> None:
 
 
 def check_nobody_else_gains(broker_id: int, before: Rows, after: Rows, bounds: Bounds) -> None:
-    """All but the one hold and lead no more; it keeps the bounds if it gained."""
+    """Assert that only this broker gains replicas or leaders, and only up to its limits."""
     for count, limits in ((load_of, bounds.replicas), (leaders_of, bounds.leaders)):
         old, new = count(before), count(after)
         for one in {*old, *new} - {broker_id}:
@@ -135,7 +135,9 @@ def check_nobody_else_gains(broker_id: int, before: Rows, after: Rows, bounds: B
 
 
 @given(worlds(), st.data())
-def test_join(world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject) -> None:
+def test_join_moves_a_bounded_share_to_the_joining_broker(
+    world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject
+) -> None:
     brokers, state = world
     joiner = data.draw(st.sampled_from(brokers))
     plan = plan_of(PlanKind.JOIN, joiner.broker_id, state, brokers)
@@ -154,7 +156,7 @@ def test_join(world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject
 
 
 @given(clusters(most=7).filter(lambda brokers: len(brokers) >= 2), st.data())
-def test_a_new_broker_gets_its_share_where_racks_allow(
+def test_new_broker_gets_its_full_share_without_rack_constraints(
     brokers: list[BrokerInfo], data: st.DataObject
 ) -> None:
     brokers = [broker(one.broker_id, "", one.weight) for one in brokers]
@@ -170,7 +172,9 @@ def test_a_new_broker_gets_its_share_where_racks_allow(
 
 
 @given(worlds(), st.data())
-def test_decommission(world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject) -> None:
+def test_decommission_moves_exactly_the_leaving_brokers_replicas(
+    world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject
+) -> None:
     brokers, state = world
     holders = sorted(load_of(itertools.chain.from_iterable(rows_of(state).values())))
     leaver = data.draw(st.sampled_from(holders))
@@ -200,7 +204,7 @@ def check_best_rack(
     before: tuple[int, ...],
     after: tuple[int, ...],
 ) -> None:
-    """The newcomer's rack has as few others of the row as any that had a free broker."""
+    """Assert that the new replica's rack has the fewest other replicas of the partition."""
     (new,) = set(after) - set(before)
     racks = [rack_of(brokers, one) for one in before if one != leaver]
     free = [racks.count(rack_of(brokers, t.broker_id)) for t in takers if t.broker_id not in before]
@@ -210,7 +214,7 @@ def check_best_rack(
 def check_bounds_if_possible(
     takers: list[BrokerInfo], leaver: int, before: Rows, after: Rows, bounds: Bounds
 ) -> None:
-    """No broker that gained is over its bound, unless every choice of newcomers passes one."""
+    """Assert that no receiving broker exceeds its limits, unless every alternative would too."""
     changed = [n for n, row in enumerate(before) if leaver in row and leaver not in after[n]]
     gained = {one for number in changed for one in set(after[number]) - set(before[number])}
     load = load_of(after)
@@ -236,7 +240,7 @@ def check_bounds_if_possible(
 
 
 def free_for(takers: list[BrokerInfo], row: tuple[int, ...]) -> list[int]:
-    """Who may come in for the leaver: those in the racks that hold fewest of the row."""
+    """Return the eligible brokers in the racks with the fewest of this partition's replicas."""
     free = [taker for taker in takers if taker.broker_id not in row]
     known = {one.broker_id: rack_of(takers, one.broker_id) for one in takers}
     racks = [known.get(one, "gone") for one in row]
@@ -245,7 +249,9 @@ def free_for(takers: list[BrokerInfo], row: tuple[int, ...]) -> list[int]:
 
 
 @given(worlds(), st.data())
-def test_replace(world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject) -> None:
+def test_replace_moves_every_replica_to_the_replacement(
+    world: tuple[list[BrokerInfo], RegistryState], data: st.DataObject
+) -> None:
     brokers, state = world
     everywhere = [row for rows in rows_of(state).values() for row in rows]
     old = data.draw(st.sampled_from(sorted(load_of(everywhere))))
@@ -272,7 +278,7 @@ def test_replace(world: tuple[list[BrokerInfo], RegistryState], data: st.DataObj
 
 
 @given(worlds(), st.integers(1, 100), st.data())
-def test_weight(
+def test_weight_change_moves_at_most_the_change_in_share(
     world: tuple[list[BrokerInfo], RegistryState], weight: int, data: st.DataObject
 ) -> None:
     brokers, state = world
@@ -298,10 +304,9 @@ def test_weight(
 
 
 @given(st.integers(1, 3), st.integers(1, 24), st.lists(st.booleans(), max_size=12), st.data())
-def test_joins_and_leaves_one_after_another(
+def test_sequence_of_joins_and_leaves_keeps_replicas_in_distinct_racks(
     factor: int, partitions: int, steps: list[bool], data: st.DataObject
 ) -> None:
-    """A cluster of equal brokers in racks keeps racks and bounds through its life."""
     racks = st.sampled_from("abcd")
     brokers = [broker(number, "abc"[number]) for number in range(3)]
     rows = [row.replicas for row in place("t", partitions, factor, brokers)]

@@ -1,14 +1,19 @@
-"""The producer core against a broker and a network that do whatever they may.
+"""The producer core against faulty brokers and a faulty network.
 
-The broker keeps real logs and the real table of producers. The network delays, loses requests
-and answers, processes a request after its connection was given up, and the leaders move, each
-partition's for itself, between three brokers. A broker that does not lead says who does, or who
-did once, or names one at random, or nobody; what metadata says may be old. An answer may wait, as
-for another partition of its request, while younger requests are answered, and a partition
-remembers no more batches than may be under way: none that is retried may be forgotten. Checked
-at the end, when everything late has arrived too: every batch ended once; what was acknowledged is
-where it was said to be; nothing is stored twice; what was said to have failed is nowhere; and the
-records of a partition are in the order they were given.
+The modelled brokers use the real producer table. The faults are:
+
+- Requests and responses are delayed or lost, and a request can be processed after the producer has
+  given up on it.
+- Each partition's leader moves independently between three brokers. A non-leader redirects to the
+  current leader, a former leader, a random broker or none. Metadata may be stale.
+- A response can be held back while later requests are answered.
+
+A partition remembers only as many batches as may be in flight, and must never forget one that is
+retried. After all delayed requests have arrived, the tests check that:
+
+- every batch completed exactly once;
+- acknowledged records are at their reported offsets, and failed records are not stored;
+- each partition has its records in send order, without duplicates.
 """
 
 import random
@@ -66,13 +71,13 @@ PARTITIONS = 2
 BROKERS = {1: "a:1", 2: "b:2", 3: "c:3"}
 CAPACITY = 3
 IN_FLIGHT = 4
-"""Batches of a partition under way, and what a partition remembers of a producer."""
+"""The in-flight batch limit per partition, and the batches a partition remembers per producer."""
 DELIVERY_TIMEOUT_MS = 3_000
 REQUEST_TIMEOUT_MS = 400
 
 
 class Partition:
-    """A log in memory, with the rule of sequences of the real broker."""
+    """An in-memory log that checks sequence numbers like a real broker."""
 
     def __init__(self) -> None:
         self.table = ProducerTable(remembered=IN_FLIGHT)
@@ -102,19 +107,19 @@ def _refused(info: ErrorInfo) -> ProduceResult:
 
 @dataclass(eq=False)
 class Flight:
-    """One produce request on its way."""
+    """A produce request in flight."""
 
     produce: Produce
     frames: list[bytes]
     carrier: Request
     late_ms: int
     answer: Answer | None = None
-    """What its broker has to say, and keeps back."""
+    """The response, while the broker holds it back."""
 
 
 @dataclass
 class World:
-    """Core, broker, network and a clock."""
+    """The producer core with modelled brokers, a network and a clock."""
 
     idempotent: bool = True
     now_ms: int = 1_000
@@ -122,7 +127,7 @@ class World:
     most_records: int = CAPACITY
     flights: list[Flight] = field(default_factory=list)
     held: list[Flight] = field(default_factory=list)
-    """Processed; their answers wait for something."""
+    """Requests that were processed and whose responses are held back."""
     limbo: list[Flight] = field(default_factory=list)
     ended: dict[Batch, Ended] = field(default_factory=dict)
     given: dict[Batch, list[bytes]] = field(default_factory=dict)
@@ -132,7 +137,7 @@ class World:
         self.metadata = MetadataCache()
         self.partitions = [Partition() for _ in range(PARTITIONS)]
         self.led = [[(1, 1)] for _ in range(PARTITIONS)]
-        """Per partition every (broker, epoch) that led, the present one last."""
+        """Each partition's history of (leader, epoch), with the current leader last."""
         self.open: dict[int, Batch] = {}
         self.count = 0
         self.ids = 0
@@ -152,7 +157,7 @@ class World:
             request_timeout_ms=REQUEST_TIMEOUT_MS,
         )
 
-    # -- the application ----------------------------------------------------------------------
+    # -- Application -----------------------------------------------------------------------------
 
     def send(self, partition: int) -> None:
         self.count += 1
@@ -168,7 +173,7 @@ class World:
             self.given[batch].append(value)
             batch.values[next(batch.slots)] = value
 
-    # -- the driver ---------------------------------------------------------------------------
+    # -- Driver ----------------------------------------------------------------------------------
 
     def settle(self) -> None:
         due_ms = self.core.next_deadline_ms()
@@ -216,7 +221,7 @@ class World:
             self.core.on_metadata(self.now_ms)
 
     def _row(self, partition: int) -> PartitionMetadata:
-        """What the metadata says, which may be old."""
+        """Return the partition's metadata, which may be stale or have no leader."""
         leader, epoch = self.led[partition][-1]
         if not self.is_kind and self.rng.random() < 0.3:
             leader, epoch = self.rng.choice(self.led[partition])
@@ -225,7 +230,7 @@ class World:
             return PartitionMetadata(partition, -1, epoch, [1, 2, 3], gone)
         return PartitionMetadata(partition, leader, epoch, [1, 2, 3])
 
-    # -- the network and the broker -----------------------------------------------------------
+    # -- Network and brokers ---------------------------------------------------------------------
 
     def move(self, partition: int, leader: int) -> None:
         self.led[partition].append((leader, self.led[partition][-1][1] + 1))
@@ -234,7 +239,7 @@ class World:
         return Answer(ProduceResponse(self._append(flight, len(flight.frames))))
 
     def heard(self, flight: Flight, answer: Answer) -> None:
-        """The core is answered; nothing it still waits for may have been forgotten."""
+        """Deliver a response, asserting that the broker has not forgotten a pending batch."""
         results = answer.body.results if isinstance(answer.body, ProduceResponse) else []
         for batch, result in zip(flight.produce.batches, results, strict=False):
             if result.error is not None and result.error.code == OutOfOrderSequence.error_code:
@@ -269,19 +274,19 @@ class World:
         return error.info()
 
     def arrive(self, how: int) -> None:
-        """The oldest request in flight meets its fate."""
+        """Deliver the oldest request in flight, with the fault selected by `how`."""
         if not self.flights:
             return
         flight = self.flights.pop(0)
         answer = self._fate(flight, how)
-        if how == 8:  # processed, and answered later
+        if how == 8:  # processed now, answered later
             flight.answer = answer
             self.held.append(flight)
         else:
             self.heard(flight, answer)
 
     def release(self, number: int) -> None:
-        """An answer that was kept back arrives, not the oldest one first."""
+        """Deliver one of the held responses, not necessarily the oldest."""
         if self.held:
             flight = self.held.pop(number % len(self.held))
             assert flight.answer is not None
@@ -290,29 +295,29 @@ class World:
     def _fate(self, flight: Flight, how: int) -> Answer:
         lost = NoBrokerReachable("the connection was closed")
         match how:
-            case 0:  # lost on the way
+            case 0:  # the request is lost
                 return Answer(error=lost, lost=True)
-            case 1:  # processed, the answer lost
+            case 1:  # the response is lost
                 self.process(flight)
                 return Answer(error=lost, lost=True)
-            case 2:  # given up now, processed later
+            case 2:  # reported as lost now, processed later
                 self.limbo.append(flight)
                 return Answer(error=lost, lost=True)
-            case 3:  # never left
+            case 3:  # never sent
                 return Answer(error=lost, sent=False)
             case 4:
                 return Answer(error=Busy("too much in flight"))
-            case 5:  # stored or not, the broker does not know
+            case 5:  # the outcome is unknown
                 if self.rng.random() < 0.5:
                     self.process(flight)
                 info = self.rng.choice([RequestTimedOut("slow"), StorageFailed("broken")]).info()
                 return Answer(ProduceResponse([_refused(info) for _ in flight.frames]))
-            case 6:  # the second half of it is refused
+            case 6:  # the second half of the batches is rejected
                 results = self._append(flight, len(flight.frames) // 2)
                 full = _refused(Busy("full").info())
                 results += [full] * (len(flight.frames) - len(results))
                 return Answer(ProduceResponse(results))
-            case 7:  # the first one of it is refused
+            case 7:  # the first batch is rejected
                 results = [_refused(Busy("full").info())]
                 results += self._append(flight, len(flight.frames), first=1)
                 return Answer(ProduceResponse(results))
@@ -320,7 +325,7 @@ class World:
                 return self.process(flight)
 
     def haunt(self) -> None:
-        """A request that was given up is processed after all."""
+        """Process a request that the producer has already given up on."""
         if self.limbo:
             self.process(self.limbo.pop(self.rng.randrange(len(self.limbo))))
 
@@ -357,7 +362,7 @@ class World:
         self.settle()
 
     def finish(self) -> None:
-        """A kind world from here on; then everything late arrives."""
+        """Stop all faults, let the producer finish, and then deliver the delayed requests."""
         self.most_records = CAPACITY
         self.is_kind = True
         for _ in range(400):
@@ -406,15 +411,15 @@ OPS = st.tuples(
 
 
 @given(st.lists(OPS, max_size=120))
-# The first batches of a producer, and the very first is refused: the log knows nobody.
+# The producer's very first batch is rejected, so the log does not know the producer yet.
 @example([("send", 0)] * 9 + [("wishes", 0), ("arrive", 7)])
-# An answer that waits and is lost, while more than a broker remembers is acknowledged behind it.
+# A response is held and then lost, while more batches follow than the broker remembers.
 @example(
     [("send", 0), ("wishes", 0), ("wishes", 0), ("arrive", 9), ("send", 0), ("arrive", 8)]
     + [("send", 0), ("send", 0), ("send", 0), ("send", 0), ("arrive", 9)] * 6
     + [("wait", 3)]
 )
-def test_no_loss_no_duplicate_no_disorder(steps: list[tuple[str, int]]) -> None:
+def test_no_record_is_lost_duplicated_or_reordered(steps: list[tuple[str, int]]) -> None:
     world = World()
     world.answer_wishes()
     for op, number in steps:
@@ -424,7 +429,7 @@ def test_no_loss_no_duplicate_no_disorder(steps: list[tuple[str, int]]) -> None:
 
 
 @given(st.lists(OPS, max_size=80))
-def test_without_idempotence_reports_are_still_true(steps: list[tuple[str, int]]) -> None:
+def test_reported_outcomes_are_correct_without_idempotence(steps: list[tuple[str, int]]) -> None:
     world = World(idempotent=False)
     world.answer_wishes()
     for op, number in steps:
@@ -434,7 +439,7 @@ def test_without_idempotence_reports_are_still_true(steps: list[tuple[str, int]]
 
 
 @given(st.integers(0, 2**32))
-def test_long_runs(seed: int) -> None:
+def test_guarantees_hold_in_long_runs(seed: int) -> None:
     rng = random.Random(seed)
     world = World()
     world.answer_wishes()
@@ -443,7 +448,7 @@ def test_long_runs(seed: int) -> None:
     names = ["send"] * 8 + ["arrive"] * 5 + ["wait", "haunt", "move", "narrow", "release"]
     names += ["wishes"] * 3
     for _ in range(rng.randrange(400)):
-        # Mostly kind: several batches get through between two mishaps.
+        # Most steps have no fault, so that several batches succeed between two faults.
         kind = rng.random() < 0.6
         world.step(rng.choice(names), 9 if kind else rng.randrange(12))
     world.finish()

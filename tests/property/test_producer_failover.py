@@ -1,9 +1,12 @@
-"""The producer core over replicas: leaders die, hang, step down and are replaced without knowing.
+"""The producer core with leaders that die, hang, step down or are replaced without noticing.
 
-Checked at the end, when everything late has arrived too: what was acknowledged with acks=all is
-where it was said to be; nothing is stored twice; what was said to have definitely failed is
-nowhere; the records of the partition are in the order given. All along: nothing that was stored is
-refused as forgotten when it is sent again, whatever answers wait or get lost.
+After all delayed requests have arrived, the tests check that:
+
+- records acknowledged with acks=all are at their reported offsets;
+- records reported as definitely failed are not stored;
+- the partition has its records in send order, without duplicates.
+
+Throughout, the retry of a stored batch must never be rejected because the broker forgot the batch.
 """
 
 import random
@@ -31,13 +34,13 @@ OPS = st.tuples(
     st.integers(0, 11),
 )
 PROVEN = [("send", 0), ("learn", 0), ("arrive", 9), ("commit", 0)]
-"""One batch is acknowledged: from here on sixteen may be under way."""
+"""Steps that get a first batch acknowledged, after which 16 batches may be in flight."""
 
 HELD_LONG = [
     *[("send", 0), ("hold", 1), ("arrive", 9), ("commit", 9)],
     *[("send", 1), ("arrive", 9), ("commit", 9)] * 40,
 ]
-"""A batch is stored, its answer waits for another partition, and forty are sent behind it."""
+"""Steps that store a batch, hold back its response, and send 40 more batches."""
 
 
 @given(st.lists(OPS, max_size=120))
@@ -47,12 +50,13 @@ HELD_LONG = [
 @example(
     [*PROVEN, ("send", 3), ("send", 3), ("arrive", 9), ("elect", 2), ("wait", 3), ("learn", 0)]
 )
-def test_acks_all_over_changes_of_leader(steps: list[tuple[str, int]]) -> None:
+def test_acks_all_loses_nothing_across_leader_changes(steps: list[tuple[str, int]]) -> None:
     run(World(), [*PROVEN, *steps])
 
 
 @given(st.lists(OPS, max_size=120))
-# A broker leads twice, and what it had acknowledged alone was cut in between: it knows nobody then.
+# A broker leads twice. In between, its uncommitted batches are truncated, so it forgets the
+# producer.
 @example(
     [("learn", 10), ("learn", 10), ("elect", 0), ("learn", 5), ("elect", 0), ("send", 1)]
     + [("send", 10), ("arrive", 1)]
@@ -62,7 +66,7 @@ def test_acks_1_keeps_order_and_never_duplicates(steps: list[tuple[str, int]]) -
 
 
 @given(st.integers(0, 2**32))
-def test_long_runs_of_sixteen_in_flight(seed: int) -> None:
+def test_guarantees_hold_in_long_runs_with_16_batches_in_flight(seed: int) -> None:
     rng = random.Random(seed)
     world = World()
     names = ["send"] * 6 + ["arrive"] * 7 + ["commit"] * 4 + ["learn"] * 2
@@ -75,7 +79,7 @@ def test_long_runs_of_sixteen_in_flight(seed: int) -> None:
 
 
 @given(st.integers(0, 2**32))
-def test_answers_that_wait_and_get_lost_while_others_come(seed: int) -> None:
+def test_guarantees_hold_when_held_responses_are_lost(seed: int) -> None:
     rng = random.Random(seed)
     acks: Acks = rng.choice(["all", 1])
     steps = []
@@ -88,7 +92,7 @@ def test_answers_that_wait_and_get_lost_while_others_come(seed: int) -> None:
     run(World(acks), [*PROVEN, *steps])
 
 
-def test_a_leader_that_hangs_costs_patience_and_not_the_whole_timeout() -> None:
+def test_producer_abandons_a_hanging_leader_before_the_request_timeout() -> None:
     world = World()
     world.is_kind = True
     for op, number in PROVEN:
@@ -112,7 +116,7 @@ def test_a_leader_that_hangs_costs_patience_and_not_the_whole_timeout() -> None:
     check(world)
 
 
-def test_with_acks_1_the_next_leader_may_know_nobody_and_take_any_first_batch() -> None:
+def test_acks_1_keeps_order_when_the_new_leader_does_not_know_the_producer() -> None:
     world = World(acks=1)
     world.is_kind = True
     for op, number in PROVEN[:-1]:
@@ -127,7 +131,7 @@ def test_with_acks_1_the_next_leader_may_know_nobody_and_take_any_first_batch() 
     assert len(world.log.values) == 4
 
 
-def test_a_definite_failure_needs_a_refusal_of_each_attempt() -> None:
+def test_failure_is_definite_when_every_attempt_was_rejected() -> None:
     world = World()
     for op, number in PROVEN:
         world.step(op, number)

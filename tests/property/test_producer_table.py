@@ -1,7 +1,7 @@
-"""ProducerTable against a dumb model that keeps every batch ever appended.
+"""`ProducerTable` compared with a reference model that keeps every batch ever appended.
 
-The model answers from the whole history: it searches it from the end for each question and
-knows neither rows nor eviction order. Both must agree on every batch offered, whatever it is.
+The model searches its whole history for each decision, and has no per-producer state or eviction
+order. Both must make the same decision for every batch.
 """
 
 from typing import NamedTuple
@@ -28,13 +28,13 @@ class Appended(NamedTuple):
 
 
 class HistoryModel:
-    """All batches in order of their offsets."""
+    """The reference model: all appended batches in offset order."""
 
     def __init__(self) -> None:
         self.history: list[Appended] = []
 
     def known(self) -> list[int]:
-        """The producers not forgotten: the last few distinct ones, oldest last batch first."""
+        """Return the `MAX_PRODUCERS` most recently active producers, least recent first."""
         known: list[int] = []
         for batch in reversed(self.history):
             if batch.producer_id not in known and len(known) < MAX_PRODUCERS:
@@ -42,7 +42,7 @@ class HistoryModel:
         return known[::-1]
 
     def batches_of(self, producer_id: int) -> list[Appended]:
-        """What may be remembered of it: since it was last forgotten, of its newest epoch."""
+        """Return the producer's recent batches from its latest epoch, since its last eviction."""
         mine: list[Appended] = []
         others: set[int] = set()
         for batch in reversed(self.history):
@@ -93,15 +93,15 @@ def verdict(table: ProducerTable, header: BatchHeader) -> object:
 
 
 class Step(NamedTuple):
-    """What a producer does next, relative to what it did last."""
+    """A producer's next batch, described relative to its previous batches."""
 
     producer_id: int
     back: int
-    """0 = go on behind the last batch; k = send the k-th last one again."""
+    """0 sends a new batch, and k resends the k-th most recent batch."""
     records: int
     epoch_step: int
     shift: int
-    """Added to the sequence: 0 is the honest producer."""
+    """An error added to the sequence number, 0 for a correct producer."""
 
 
 STEPS = st.lists(
@@ -119,7 +119,7 @@ FIRST_SEQUENCES = st.sampled_from([0, 5, MAX_SEQUENCE - 20, MAX_SEQUENCE - 1, MA
 
 
 def next_header(step: Step, sent: list[BatchHeader], first_sequence: int) -> BatchHeader:
-    """Turn a step into a batch, from what this producer had appended so far."""
+    """Return the batch header for a step, given the batches appended so far."""
     if step.producer_id == -1:
         return header_of(-1, -1, -1, step.records)
     mine = [header for header in sent if header.producer_id == step.producer_id]
@@ -144,7 +144,7 @@ def next_header(step: Step, sent: list[BatchHeader], first_sequence: int) -> Bat
 
 
 @given(STEPS, FIRST_SEQUENCES)
-def test_every_verdict_is_that_of_the_whole_history(steps: list[Step], first: int) -> None:
+def test_every_decision_matches_the_model(steps: list[Step], first: int) -> None:
     table = ProducerTable(max_producers=MAX_PRODUCERS, remembered=REMEMBERED)
     model = HistoryModel()
     sent: list[BatchHeader] = []
@@ -170,10 +170,10 @@ def test_every_verdict_is_that_of_the_whole_history(steps: list[Step], first: in
 
 
 @given(STEPS, FIRST_SEQUENCES, st.integers(0, 80))
-def test_a_restored_snapshot_goes_on_like_the_original(
+def test_restored_snapshot_behaves_like_the_original_table(
     steps: list[Step], first: int, cut: int
 ) -> None:
-    """PT4: snapshot at any place, restored elsewhere, and the batches behind it noted there."""
+    """Restore a snapshot taken at any step into a second table, and give both the later batches."""
     table = ProducerTable(max_producers=MAX_PRODUCERS, remembered=REMEMBERED)
     twin = ProducerTable(max_producers=MAX_PRODUCERS, remembered=REMEMBERED)
     sent: list[BatchHeader] = []

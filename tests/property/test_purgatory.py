@@ -1,4 +1,4 @@
-"""The purgatory against a twin that keeps lists and looks at everything each time."""
+"""The purgatory compared with a reference model that scans plain lists."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,7 +18,7 @@ commit_steps = st.lists(
 
 
 @given(commit_steps)
-def test_commit_waits_are_released_as_a_list_would(steps: list[tuple[str, Position]]) -> None:
+def test_commit_waits_match_the_model(steps: list[tuple[str, Position]]) -> None:
     waits: CommitWaits[int] = CommitWaits()
     twin: list[tuple[Position, int]] = []
     for number, (step, position) in enumerate(steps):
@@ -46,7 +46,7 @@ byte_steps = st.lists(
 
 
 class Twin:
-    """One wait of the dumb model."""
+    """One byte wait in the reference model."""
 
     def __init__(self, number: int, names: list[str], missing: int) -> None:
         self.number = number
@@ -55,7 +55,7 @@ class Twin:
 
 
 @given(byte_steps)
-def test_byte_waits_end_as_a_scan_over_all_would_say(
+def test_byte_waits_match_the_model(
     steps: list[tuple[str, list[str] | str, int]],
 ) -> None:
     waits: ByteWaits[str, int] = ByteWaits()

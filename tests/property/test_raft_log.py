@@ -1,7 +1,7 @@
-"""RaftLog against a linear twin, and the scan of `raft-log` under every cut and flip.
+"""`RaftLog` compared with a reference model, and scans of truncated or corrupt `raft-log` files.
 
-The twin is one flat list of entries, own entries and records, walked from the start for each
-question; it knows no positions but by counting.
+The model is one flat list of control entries and records. It computes positions by counting from
+the start.
 """
 
 from hypothesis import given
@@ -13,13 +13,13 @@ from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 
 class FlatTwin:
-    """A whole log as a list: ("record", term) or ("own", term) from the very first entry on."""
+    """A whole log as a list of ("record", term) and, for control entries, ("own", term)."""
 
     def __init__(self) -> None:
         self.flat: list[tuple[str, int]] = []
 
     def positions(self) -> list[Position]:
-        """Position before each entry, and the log end."""
+        """Return the position before each entry, followed by the log end."""
         found = [LOG_BEGIN]
         for what, _term in self.flat:
             offset, own = found[-1]
@@ -71,7 +71,7 @@ def apply(twin: FlatTwin, log: RaftLog, operation: str, number: int, counter: in
 
 
 @given(OPERATIONS)
-def test_every_question_has_the_answer_of_the_flat_list(
+def test_every_query_matches_the_model(
     operations: list[tuple[str, int]],
 ) -> None:
     twin, log = FlatTwin(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
@@ -80,7 +80,7 @@ def test_every_question_has_the_answer_of_the_flat_list(
         positions = twin.positions()
         end = positions[-1]
         assert log.end_own == end.own
-        # the base is the lowest position of its offset (RL3)
+        # The base is the lowest position with its offset.
         assert log.base == min(p for p in positions if p.offset == log.base.offset)
         kept = [p for p in positions if p >= log.base]
         for position in kept:
@@ -98,7 +98,7 @@ def test_every_question_has_the_answer_of_the_flat_list(
 
 
 @given(OPERATIONS)
-def test_a_term_begins_where_its_first_entry_does(operations: list[tuple[str, int]]) -> None:
+def test_term_begins_at_its_first_entry(operations: list[tuple[str, int]]) -> None:
     twin, log = FlatTwin(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
     for counter, (operation, number) in enumerate(operations):
         apply(twin, log, operation, number, counter)
@@ -114,8 +114,8 @@ def test_a_term_begins_where_its_first_entry_does(operations: list[tuple[str, in
 
 
 @given(OPERATIONS)
-def test_a_file_trimmed_or_not_yet_gives_the_same_log(operations: list[tuple[str, int]]) -> None:
-    """A crash between start-state and the new `raft-log` leaves the old file: same history."""
+def test_trimmed_and_untrimmed_files_load_the_same_log(operations: list[tuple[str, int]]) -> None:
+    """A crash after writing `start-state` and before replacing `raft-log` leaves the old file."""
     twin, log = FlatTwin(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
     for counter, (operation, number) in enumerate(operations):
         if operation != "trim":
@@ -152,7 +152,7 @@ def ascending(parts: list[tuple[int, int, EntryKind, bytes]]) -> list[OwnEntry]:
 
 
 @given(ENTRIES)
-def test_every_cut_of_a_file_gives_a_prefix(
+def test_every_truncation_of_a_file_gives_a_prefix(
     parts: list[tuple[int, int, EntryKind, bytes]],
 ) -> None:
     entries = ascending(parts)
@@ -165,7 +165,7 @@ def test_every_cut_of_a_file_gives_a_prefix(
 
 
 @given(ENTRIES, st.integers(1, 255))
-def test_every_flipped_byte_ends_the_scan_at_its_record(
+def test_scan_stops_at_the_entry_with_a_flipped_byte(
     parts: list[tuple[int, int, EntryKind, bytes]], flip: int
 ) -> None:
     entries = ascending(parts)
@@ -180,7 +180,7 @@ def test_every_flipped_byte_ends_the_scan_at_its_record(
 
 
 @given(ENTRIES, st.binary(max_size=120))
-def test_whatever_lies_behind_the_end_is_no_entry(
+def test_trailing_garbage_is_ignored(
     parts: list[tuple[int, int, EntryKind, bytes]], garbage: bytes
 ) -> None:
     entries = ascending(parts)

@@ -1,7 +1,7 @@
-"""Three brokers' replicas over links that are cut, lag, clog and lose whole messages.
+"""The Raft transport between three brokers, over connections that break, lag, fill up or drop.
 
-Whatever happens: nothing reaches another partition or comes under another name, what one says on
-one link arrives in order and at most once, and what waits is bounded.
+No message may reach the wrong partition or name the wrong sender. Messages on one connection arrive
+in order and at most once, and the send queues stay bounded.
 """
 
 import random
@@ -24,11 +24,11 @@ BOUND_BYTES = 3000
 ORIGIN = Position(Offset(0), 0)
 
 Sent = tuple[int, int, int, bool]
-"""From, to, partition, whether on the bulk link."""
+"""A message stream: sender, receiver, partition, and whether it uses the bulk connection."""
 
 
 class World:
-    """Brokers whose replicas number what they say, per receiver, partition and link."""
+    """Brokers whose replicas number their messages per receiver, partition and connection."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -58,7 +58,7 @@ class World:
         partition, bulk = self.rng.randrange(PARTITIONS), self.rng.random() < 0.5
         key = (one, other, partition, bulk)
         count = self.said[key] = self.said.get(key, 0) + 1
-        # Everything about it is in it, so that the receiver can tell whether it is meant.
+        # The message identifies its stream, so that the receiver can detect misrouting.
         place = Position(Offset(count), 0)
         message: Message = Heartbeat(one, place)
         payload: Payload = ()
@@ -70,7 +70,7 @@ class World:
         self.sides[one].links.send(directory(other), TOPIC, partition, message, payload)
 
     def carry(self) -> None:
-        """Messages that were taken arrive; or a link loses its oldest ones."""
+        """Deliver a few queued messages of a random broker, and lose one in ten."""
         one = self.rng.choice(BROKERS)
         wire = self.sides[one].wire
         for other, waiting in [*wire.control.items(), *wire.bulk.items()]:
@@ -103,7 +103,7 @@ class World:
         self.sides[number].links.leave(TOPIC, partition)
         before = self.replicas[number, partition].heard
         self.join(number, partition)
-        # What the one before it heard comes before what this one hears.
+        # Carry the received messages over, so that order is checked across the rejoin.
         self.replicas[number, partition].heard = before
 
     def step(self) -> None:
@@ -120,7 +120,7 @@ class World:
                 assert len(peer.rows) <= sum(self.said.values())
 
     def check_heard(self) -> None:
-        """LR1, LR2."""
+        """Assert that messages reached the right replica, in order and at most once."""
         for (number, partition), replica in self.replicas.items():
             last: dict[tuple[str, bool], int] = {}
             for sender, message, payload in replica.heard:
@@ -137,7 +137,7 @@ class World:
                     assert b"".join(payload).startswith(said)
 
     def peers_heard_of(self, number: int) -> list[set[str]]:
-        """Per replica of a broker: who is up, as it was told."""
+        """Return, for each replica of a broker, the peers that it was told are up."""
         found = []
         for partition in range(PARTITIONS):
             told = dict(self.replicas[number, partition].peers)
@@ -154,7 +154,9 @@ def _small_bounds() -> Iterator[None]:
 
 
 @given(seed=st.integers(0, 2**32))
-def test_nothing_strays_turns_round_comes_twice_or_piles_up(seed: int) -> None:
+def test_messages_are_never_misrouted_reordered_duplicated_or_queued_without_limit(
+    seed: int,
+) -> None:
     world = World(random.Random(seed))
     for _ in range(400):
         world.step()
@@ -172,7 +174,7 @@ def test_nothing_strays_turns_round_comes_twice_or_piles_up(seed: int) -> None:
 
 
 @given(seed=st.integers(0, 2**32))
-def test_nothing_is_lost_where_nothing_is_cut_or_full(seed: int) -> None:
+def test_nothing_is_lost_without_disconnects_or_full_queues(seed: int) -> None:
     world = World(random.Random(seed))
     for _ in range(200):
         world.say()

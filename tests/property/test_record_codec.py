@@ -1,4 +1,4 @@
-"""The record codec against a dumb model, on any records and on any damage."""
+"""The record codec compared with a reference decoder, on valid and corrupt batches."""
 
 import msgspec
 import pytest
@@ -35,7 +35,7 @@ compressions = st.sampled_from([None, "lz4"])
 
 
 def outcome(section: bytes, header: BatchHeader) -> list[Record] | None:
-    """What the real decoder makes of an uncompressed section; None: refused."""
+    """Decode an uncompressed section with the real decoder. Return None if it is rejected."""
     header = msgspec.structs.replace(header, attributes=0, size_bytes=HEADER_SIZE + len(section))
     try:
         return decode_records(bytes(HEADER_SIZE) + section, header=header)
@@ -51,7 +51,7 @@ def model_outcome(section: bytes, header: BatchHeader) -> list[Record] | None:
 
 
 @given(records=record_lists(gaps=True), compression=compressions)
-def test_records_come_back_as_they_were(records: list[Record], compression: str | None) -> None:
+def test_records_round_trip(records: list[Record], compression: str | None) -> None:
     batch = encode_records(records, compression=compression)
     header = check_batch(batch, max_bytes=LIMIT_BYTES)
     assert decode_records(batch) == records
@@ -61,7 +61,7 @@ def test_records_come_back_as_they_were(records: list[Record], compression: str 
 
 
 @given(records=record_lists(), compression=compressions)
-def test_columns_come_back_and_may_be_appended(
+def test_batch_encoded_from_columns_round_trips_and_can_be_appended(
     records: list[Record], compression: str | None
 ) -> None:
     batch = encode_batch(
@@ -79,7 +79,7 @@ def test_columns_come_back_and_may_be_appended(
 
 
 @given(records=record_lists(gaps=True))
-def test_the_size_bound_holds(records: list[Record]) -> None:
+def test_record_size_bound_holds(records: list[Record]) -> None:
     first = Record(Offset(0), records[0].timestamp, None, None)
     for number, record in enumerate(records, 1):
         second = msgspec.structs.replace(record, offset=Offset(number**5))
@@ -89,7 +89,7 @@ def test_the_size_bound_holds(records: list[Record]) -> None:
 
 
 @given(records=record_lists(gaps=True))
-def test_decoder_and_model_agree_on_good_sections(records: list[Record]) -> None:
+def test_decoder_and_model_agree_on_valid_sections(records: list[Record]) -> None:
     batch = encode_records(records)
     header = read_header(batch)
     assert model_outcome(batch[HEADER_SIZE:], header) == records
@@ -161,7 +161,7 @@ def test_codec_and_model_agree_on_records_that_are_mostly_alike(
 
 
 @given(counted=near_miss_sections(), more=st.integers(0, 2))
-def test_decoder_and_model_agree_on_sections_that_are_nearly_right(
+def test_decoder_and_model_agree_on_nearly_valid_sections(
     counted: tuple[int, bytes], more: int
 ) -> None:
     count, section = counted
@@ -172,7 +172,7 @@ def test_decoder_and_model_agree_on_sections_that_are_nearly_right(
 
 
 @given(data=st.binary(max_size=300), position=st.integers(0, 20))
-def test_arbitrary_bytes_are_refused_and_never_crash(data: bytes, position: int) -> None:
+def test_arbitrary_bytes_are_rejected_without_a_crash(data: bytes, position: int) -> None:
     for function in (read_header, decode_records):
         with pytest.raises(CorruptBatch):
             function(data, position)
@@ -182,7 +182,7 @@ def test_arbitrary_bytes_are_refused_and_never_crash(data: bytes, position: int)
 
 
 @given(head=st.binary(min_size=HEADER_SIZE, max_size=HEADER_SIZE), tail=st.binary(max_size=99))
-def test_any_header_with_a_good_magic_is_refused_or_listed(head: bytes, tail: bytes) -> None:
+def test_any_header_with_valid_magic_is_rejected_or_listed(head: bytes, tail: bytes) -> None:
     data = head[:8] + (49 + len(tail)).to_bytes(4, "big") + head[12:16] + b"\x02" + head[17:] + tail
     try:
         found = list(iter_batches(data))
@@ -208,7 +208,8 @@ BATCHES = {
 }
 
 
-# Two-byte varints in length, time and value size; a null, an empty and a header of each kind.
+# A batch with two-byte varints for the length, timestamp and value size, and with null and empty
+# keys, values and headers.
 SMALL = encode_batch(
     [b"v" * 70, None, b""],
     keys=[None, b"k", b""],
@@ -229,7 +230,7 @@ def test_decoder_and_model_agree_on_each_changed_added_and_removed_byte() -> Non
         found = outcome(damaged, header)
         assert found == model_outcome(damaged, header), f"byte {place} became {added!r}"
         accepted += found is not None
-    assert accepted > 256 * 70  # each change of the first value is another good record
+    assert accepted > 256 * 70  # any change within the first value is still valid
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4])
@@ -244,7 +245,7 @@ def test_decoder_and_model_agree_on_any_count(count: int, last_offset_delta: int
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_each_truncation_is_refused(name: str) -> None:
+def test_every_truncation_is_rejected(name: str) -> None:
     batch = BATCHES[name]
     for length in range(len(batch)):
         with pytest.raises(CorruptBatch):
@@ -252,7 +253,7 @@ def test_each_truncation_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_each_value_of_each_byte_is_refused_or_outside_the_crc(name: str) -> None:
+def test_every_byte_change_is_rejected_unless_outside_the_crc(name: str) -> None:
     batch = BATCHES[name]
     records = decode_records(batch)
     for place in range(len(batch)):
@@ -265,13 +266,13 @@ def test_each_value_of_each_byte_is_refused_or_outside_the_crc(name: str) -> Non
                 decoded = decode_records(damaged)
             except REFUSALS:
                 continue
-            # Base offset and leader epoch: the log compares them with what it expects.
+            # The CRC omits the base offset and leader epoch, which the log checks separately.
             assert place < 8 or 12 <= place < 16
             assert [r.value for r in decoded] == [r.value for r in records]
 
 
 @pytest.mark.parametrize("name", BATCHES)
-def test_each_flipped_byte_under_a_matching_crc_never_crashes(name: str) -> None:
+def test_changed_byte_with_a_matching_crc_never_crashes(name: str) -> None:
     batch = BATCHES[name]
     for place in range(HEADER_SIZE, len(batch)):
         for byte in (0, 1, 2, 127, 128, 255, batch[place] ^ 1, batch[place] ^ 0x80):
@@ -302,12 +303,12 @@ def test_long_fuzzing_under_an_address_space_limit() -> None:
         )
 
 
-def test_the_most_headers_of_a_batch_stay_under_an_address_space_limit() -> None:
+def test_batch_with_the_most_headers_decodes_within_a_memory_limit() -> None:
     report = run_in_child("tests.property.dense_record_batches", count=3, seed=0, room_mib=256)
     assert (report.accepted, report.refused) == (1, 2)
 
 
 @pytest.mark.long
-def test_the_most_records_of_a_batch_stay_under_an_address_space_limit() -> None:
+def test_batch_with_the_most_records_decodes_within_a_memory_limit() -> None:
     report = run_in_child("tests.property.dense_record_batches", count=6, seed=0, room_mib=320)
     assert (report.accepted, report.refused) == (4, 2)

@@ -1,4 +1,4 @@
-"""What the registry holds comes back from znodes and from disk, and any state follows any other."""
+"""Registry state round-trips through znodes and the disk cache, and can change to any state."""
 
 import pytest
 from hypothesis import given
@@ -14,23 +14,25 @@ from tests.property.registry_strategies import brokers, deleted_topics, states, 
 
 
 @given(topics)
-def test_a_topic_comes_back(topic: TopicInfo) -> None:
+def test_topic_round_trips(topic: TopicInfo) -> None:
     assert znodes.decode_topic(topic.name, znodes.encode_topic(topic)) == topic
 
 
 @given(deleted_topics)
-def test_a_deleted_topic_comes_back(row: DeletedTopic) -> None:
+def test_deleted_topic_round_trips(row: DeletedTopic) -> None:
     data = znodes.encode_deleted(row)
     assert znodes.decode_deleted(row.topic.topic_uuid.hex(), data) == row
 
 
 @given(brokers)
-def test_a_broker_comes_back(broker: BrokerInfo) -> None:
+def test_broker_round_trips(broker: BrokerInfo) -> None:
     assert znodes.decode_broker(broker.broker_id, znodes.encode_broker(broker)) == broker
 
 
 @given(states(), states())
-def test_changes_make_one_state_of_the_other(old: RegistryState, new: RegistryState) -> None:
+def test_znode_changes_transform_one_state_into_another(
+    old: RegistryState, new: RegistryState
+) -> None:
     nodes = {f"{znodes.ROOT}/{p}": znodes.encode_item(i) for p, i in state_items(old).items()}
     paths, operations = znodes.changes(old, new)
     assert [f"{znodes.ROOT}/{path}" for path in paths] == [op.path for op in operations]
@@ -52,13 +54,13 @@ def test_changes_make_one_state_of_the_other(old: RegistryState, new: RegistrySt
 
 
 @given(states(), states())
-def test_reading_everything_gives_what_is_there(old: RegistryState, new: RegistryState) -> None:
+def test_full_read_gives_the_new_state(old: RegistryState, new: RegistryState) -> None:
     found = merged(old, new.version, state_items(new), everything=True)
     assert found == new
 
 
 @given(states(), states())
-def test_reading_what_changed_gives_what_is_there(old: RegistryState, new: RegistryState) -> None:
+def test_incremental_read_gives_the_new_state(old: RegistryState, new: RegistryState) -> None:
     before, after = state_items(old), state_items(new)
     changed = {
         path: after.get(path)
@@ -69,7 +71,7 @@ def test_reading_what_changed_gives_what_is_there(old: RegistryState, new: Regis
 
 
 @given(states(), st.lists(brokers, max_size=3))
-def test_what_was_kept_comes_back(state: RegistryState, others: list[BrokerInfo]) -> None:
+def test_disk_cache_round_trips(state: RegistryState, others: list[BrokerInfo]) -> None:
     directory = MemoryDirectory()
     directory.create()
     journal = Journal().extended("0" * 16, ["topics/a"])

@@ -1,4 +1,4 @@
-"""The ring against a scan of all points, and what joins and leaves change of it."""
+"""The hash ring compared with a linear scan, and the effect of removing a broker."""
 
 import random
 
@@ -12,14 +12,14 @@ weights = st.dictionaries(st.integers(0, 200), st.integers(1, 3), min_size=2, ma
 
 
 def scanned(points: dict[str, int], key: str) -> list[int]:
-    """Owners from `key` on, by looking at every point."""
+    """Return the distinct owners clockwise from `key`, by sorting all points."""
     own = point_of(key)
     order = sorted(points, key=lambda label: (point_of(label) < own, point_of(label), label))
     return list(dict.fromkeys(points[label] for label in order))
 
 
 @given(labels, st.text(max_size=8), st.randoms(use_true_random=False))
-def test_against_a_scan(points: dict[str, int], key: str, rng: random.Random) -> None:
+def test_ring_matches_a_linear_scan(points: dict[str, int], key: str, rng: random.Random) -> None:
     given_order = list(points.items())
     rng.shuffle(given_order)
     ring = Ring(given_order)
@@ -30,7 +30,7 @@ def test_against_a_scan(points: dict[str, int], key: str, rng: random.Random) ->
 
 
 @given(weights, st.lists(st.text(max_size=8), max_size=30), st.data())
-def test_leaving_moves_only_what_the_leaver_owned(
+def test_removing_a_broker_moves_only_its_own_keys(
     cluster: dict[int, int], keys: list[str], data: st.DataObject
 ) -> None:
     leaver = data.draw(st.sampled_from(sorted(cluster)))

@@ -1,4 +1,4 @@
-"""The simulated disk against a dumb model, after any calls and any cut."""
+"""The simulated disk compared with a reference model, after random calls and crashes."""
 
 import random
 
@@ -12,7 +12,7 @@ NAMES = ("a", "b", "c")
 
 
 class Model:
-    """Plain copies: what is seen, and what is durable, as bytes by name and by file number."""
+    """The reference model: separate copies of the visible and the durable names and contents."""
 
     def __init__(self) -> None:
         self.seen: dict[str, int] = {}
@@ -82,7 +82,7 @@ def files_of(disk: SimulatedDisk) -> dict[str, bytes]:
 
 
 @given(calls)
-def test_what_is_seen_and_what_must_survive_are_those_of_the_model(
+def test_visible_and_durable_contents_match_the_model(
     history: list[tuple[str, str, str, int, int]],
 ) -> None:
     disk, model = SimulatedDisk(), Model()
@@ -101,7 +101,7 @@ def test_what_is_seen_and_what_must_survive_are_those_of_the_model(
 
 
 @given(calls, st.integers(0, 1 << 32))
-def test_flushed_names_and_bytes_survive_every_cut(
+def test_flushed_names_and_bytes_survive_every_power_cut(
     history: list[tuple[str, str, str, int, int]], seed: int
 ) -> None:
     disk, model = SimulatedDisk(), Model()
@@ -119,7 +119,7 @@ def test_flushed_names_and_bytes_survive_every_cut(
     st.lists(st.integers(1, 1500), min_size=1, max_size=6),
     st.integers(0, 1 << 32),
 )
-def test_appends_behind_a_flush_never_reach_before_it(
+def test_unflushed_appends_never_damage_flushed_data(
     flushed: int, appends: list[int], seed: int
 ) -> None:
     disk = SimulatedDisk()

@@ -1,9 +1,11 @@
-"""Topics over brokers that die, lag and come back, in any order of events, against a dumb twin.
+"""Creating, growing and deleting topics while brokers die, lag and restart in any order.
 
-The twin knows which topics were acknowledged as created and which as deleted. Topics have one to
-three replicas. When everything is back and quiet: each topic is online with the replicas that were
-asked for and the directories of their brokers, its partitions take records, and no directory is
-left over.
+Topics have one to three replicas. After the cluster has recovered:
+
+- acknowledged creations and deletions hold;
+- each topic is online with the requested replicas and their brokers' directory ids;
+- every partition accepts records;
+- no partition directory is left over.
 """
 
 import random
@@ -33,7 +35,7 @@ ACTIONS = st.lists(
 
 
 class World:
-    """A cluster under random actions, and what was promised."""
+    """A cluster under random actions, and the responses to its admin requests."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -42,16 +44,16 @@ class World:
         self.dead: set[int] = set()
         self.request_ids = 0
         self.factors: dict[bytes, int] = {}
-        """Replicas asked for, by request id."""
+        """The requested replication factors, by request id."""
 
     def act(self, action: str, number: int) -> None:
-        """Do one thing, as far as it is possible now."""
+        """Perform an action if it is currently possible, and run a few events."""
         getattr(self, f"_{action}")(number)
         for _ in range(number % 7):
             self.cluster.step()
 
     def heal(self) -> None:
-        """Bring everything back, and let it come to rest."""
+        """Restore all brokers and connections, and wait for the cluster to settle."""
         for pair in list(self.cluster.cut):
             one, other = sorted(pair)
             self.cluster.cut.discard(pair)
@@ -135,7 +137,7 @@ class World:
 
 @settings(deadline=None)
 @given(actions=ACTIONS, seed=st.integers(0, 2**32))
-def test_whatever_happens_topics_come_to_rest_whole_or_gone(
+def test_topics_end_up_fully_created_or_fully_deleted(
     actions: list[tuple[str, int]], seed: int
 ) -> None:
     world = World(seed)
@@ -154,7 +156,7 @@ def test_whatever_happens_topics_come_to_rest_whole_or_gone(
         for number, leader in enumerate(_leaders(cluster, topic.name)):
             bench = cluster.brokers[leader]
             reply = bench.send_produce(batch(), topic=topic.name, partition=number)
-            cluster.advance(2000)  # the first append after a broker was away may be asked for again
+            cluster.advance(2000)  # the first append after an outage may be resent
             assert reply.result(m.ProduceResponse).results[0].error is None
     _check_directories(cluster)
     _check_promises(world)
@@ -169,7 +171,7 @@ def _leaders(cluster: ClusterBench, name: str) -> list[int]:
 
 
 def _check_directories(cluster: ClusterBench) -> None:
-    """Each broker has the directories of its partitions, `TOPIC-NUMBER`, and no others."""
+    """Assert that each broker has exactly the directories of its own partitions."""
     for broker_id, bench in cluster.brokers.items():
         expected = {
             f"{topic.name}-{number}"
@@ -182,7 +184,7 @@ def _check_directories(cluster: ClusterBench) -> None:
 
 
 def _check_promises(world: World) -> None:
-    """The last acknowledged create or delete of a name holds, unless something came after it."""
+    """Assert that the last create or delete of each name took effect if it was acknowledged."""
     topics = world.cluster.shared.state.topics
     for name in NAMES:
         asked = [row for row in world.replies if row[1] == name and row[0] != "grow"]
@@ -197,7 +199,7 @@ def _check_promises(world: World) -> None:
             assert topics[name].topic_uuid == reply.body.topic_uuid
 
 
-def test_the_twin_would_notice_a_lost_topic() -> None:
+def test_harness_creates_a_topic_without_faults() -> None:
     world = World(1)
     world.act("create", 8)
     world.heal()

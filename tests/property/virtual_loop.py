@@ -1,7 +1,8 @@
-"""An event loop whose time is a broker core's, and connections between the two.
+"""An asyncio event loop on a broker core's virtual clock, with in-memory connections to it.
 
-All of an asyncio client is real but its sockets: it takes a round only when something wakes it, so
-a wake-up that is missing shows as a stand-still, and one too many as time that does not pass.
+The asyncio client is real except for its sockets, and runs only when something wakes it. A missing
+wake-up therefore shows as a stall, and needless wake-ups show as a busy loop in which no time
+passes.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ MAX_ROUNDS_AT_ONCE = 5_000
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """See the module."""
+    """An event loop that runs the broker and advances its clock instead of sleeping."""
 
     def __init__(self, bench: Bench, rng: random.Random) -> None:
         super().__init__()
@@ -43,7 +44,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._rounds = 0
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
-        """Consumers that are made from now on have this clock, these lines and this chance."""
+        """Make consumers created from now on use this loop's clock, connections and random seed."""
 
         def seeded() -> random.Random:
             rng = random.Random(self.rng.random())
@@ -62,7 +63,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self.bench.clock_ms / 1000
 
     def select(self, timeout: float) -> None:
-        """In the place of a wait for sockets: the broker works, and time passes."""
+        """Replace the selector's wait: run the broker's pending work, or advance the clock."""
         bench = self.bench
         self._rounds = 0 if timeout else self._rounds + 1
         assert self._rounds < MAX_ROUNDS_AT_ONCE, "somebody spins"
@@ -74,7 +75,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             bench.advance(min(until_ms, due_ms or until_ms) - bench.clock_ms)
 
     def crash_broker(self) -> None:
-        """It loses what was not flushed, and is back at once."""
+        """Crash the broker, losing unflushed data, and restart it immediately."""
         for line in list(self.lines):
             line.cut()
         old, courier = self.bench, LoopCourier()
@@ -84,14 +85,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.bench.start()
 
     def _process_events(self, _events: None) -> None:
-        """There are no sockets."""
+        """Do nothing, because there are no sockets."""
 
     def _write_to_self(self) -> None:
-        """There are no threads."""
+        """Do nothing, because no other thread needs to wake the loop."""
 
 
 class Line:
-    """One connection, as `zmq_transport.Wire`: messages take their time, and keep their order."""
+    """An in-memory replacement for a ZeroMQ connection. Messages are delayed but stay in order."""
 
     def __init__(self, loop: VirtualLoop, wake: Callable[[], None]) -> None:
         self._loop, self._wake = loop, wake
@@ -126,7 +127,7 @@ class Line:
         self._loop.lines.remove(self)
 
     def cut(self) -> None:
-        """What is on its way is lost."""
+        """Break the connection and lose the messages in transit."""
         self._is_cut = True
         self._wake()
 
@@ -162,7 +163,7 @@ class Line:
 
 
 class LineClient(AsyncClient):
-    """A client whose connections are lines."""
+    """An asyncio client that uses in-memory connections."""
 
     def __init__(self, loop: VirtualLoop, config: ClientConfig) -> None:
         super().__init__(config, random.Random(loop.rng.random()))
@@ -170,7 +171,7 @@ class LineClient(AsyncClient):
         self._back_ms = 0
 
     def cut_off(self, time_ms: int) -> None:
-        """Its connections end, and there is no new one for so long."""
+        """Break all connections, and fail new ones for `time_ms`."""
         self._back_ms = self._world.bench.clock_ms + time_ms
         for line in self._wires.values():
             cast("Line", line).cut()
@@ -188,4 +189,4 @@ class LineClient(AsyncClient):
         self.post(dialled)
 
     def _unwatch(self, wire: Wire) -> None:
-        """Lines wake it themselves."""
+        """Do nothing, because in-memory connections wake the client directly."""
