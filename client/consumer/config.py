@@ -1,10 +1,4 @@
-"""Settings of `Consumer`, checked once.
-
-Owns defaults and limits. Must not know what is done with them.
-
-Invariants:
-    CC1 A `ConsumerConfig` that exists is within its limits.
-"""
+"""The settings of `Consumer`, with their defaults and validation."""
 
 import os
 import random
@@ -28,7 +22,7 @@ from ringlog.client.runtime.config import (
 
 MIB = 1024 * 1024
 RANGES_BYTES = 16 * MIB
-"""What may be fetched ahead of records that come again, or are leased."""
+"""The maximum buffer size of the fetcher that reads retries and leases."""
 OffsetReset = Literal["earliest", "latest", "none"]
 DeserializationErrors = Literal["fail", "skip", "dead-letter"]
 DESERIALIZATION_ERRORS = ("fail", "skip", "dead-letter")
@@ -36,70 +30,96 @@ Deserializer = Callable[[bytes | None], object]
 
 
 class _Default(str):
-    """Equal to the same word of a caller's, and told from it by `is`."""
+    """A string whose identity distinguishes a default from an equal value passed by the caller."""
 
     __slots__ = ()
 
 
 AS_THE_GROUP_HAS = _Default("auto")
-"""`dead_letter_topic` of a member that names none: None is taken, it means off."""
+"""The default for `dead_letter_topic`: use the group's setting. None would disable dead letters."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerConfig:
-    """How a `Consumer` fetches and decodes: its arguments of the same names. Sizes in bytes."""
+    """The `Consumer` arguments that control fetching and decoding. Sizes are in bytes."""
 
     group: GroupConfig | None = None
-    """None: the consumer reads all partitions it is given and commits nothing."""
+    """The consumer group.
+
+    With None, the consumer reads all of its assigned partitions and commits nothing.
+    """
     auto_offset_reset: OffsetReset = "latest"
-    """Where a new assignment starts, and where reading goes on when an offset is gone: earliest,
-    latest, or none (start at the earliest; a gone offset is an error). After an offset behind the
-    end it goes on at the end, with a warning, whichever of the two: nothing is read twice. A group
-    always goes on at the oldest record that is left, and refuses none: use `on_lost`."""
+    """Where a new assignment starts, and where reading resumes when an offset has been deleted:
+    `earliest`, `latest` or `none` (start at the earliest offset and raise an error for a deleted
+    one). If an offset is beyond the end of the log, both `earliest` and `latest` resume at the
+    end with a warning, so nothing is read twice. A group always resumes at the oldest remaining
+    record and does not accept `none`; use `on_lost` instead.
+    """
     fetch_min_bytes: int = 1
-    """An answer may wait until so much can be read. Not for what is known to be there: retries,
-    leases of mode `shared`, a replay."""
+    """The broker may delay a fetch response until this much data is available.
+
+    Does not apply to records that are known to exist: retries, leases in `shared` mode and replays.
+    """
     fetch_max_wait_ms: int = 500
-    """Longest wait of a broker for `fetch_min_bytes`, 10 at least. An idle consumer asks so often;
-    a record that is enough ends the wait at once."""
+    """The longest time that the broker waits for `fetch_min_bytes` (at least 10).
+
+    An idle consumer fetches at this interval. The wait ends as soon as enough data arrives.
+    """
     fetch_max_bytes: int = 50 * MIB
-    """Most bytes of one answer, fewer on a slow link; one batch always fits."""
+    """The maximum size of a fetch response, reduced automatically on a slow link.
+
+    A response can always hold at least one batch.
+    """
     max_partition_fetch_bytes: int = MIB
-    """Target for one partition in one answer; one batch always fits."""
+    """The target size per partition in a fetch response. A larger batch is still returned."""
     buffer_memory: int = 64 * MIB
-    """Bytes fetched ahead and asked for; beyond it goes only what a first batch needs to fit.
-    Compressed batches count as they are stored: the few that are being handed out take more.
-    Once a partition has gone back, up to 16 MiB of what it has passed stay in the free room."""
+    """The limit on buffered and requested data, exceeded only if a single batch needs more.
+
+    Compressed batches count at their stored size, so the few that are being decoded use additional
+    memory. After a partition has been rewound, up to 16 MiB of its consumed data is cached in the
+    free space.
+    """
     key_deserializer: Deserializer | None = None
-    """Makes a key of its bytes (or None); runs on the thread that polls. None: bytes stay."""
+    """Converts a key (bytes or None) to an object, on the polling thread.
+
+    By default keys stay bytes.
+    """
     value_deserializer: Deserializer | None = None
-    """The same for values."""
+    """Converts a value (bytes or None) to an object, on the polling thread.
+
+    By default values stay bytes.
+    """
     deserialization_errors: DeserializationErrors = "fail"
-    """What becomes of a record whose deserializer raises: fail (the call raises, until a seek; in a
-    group once, and `error.record` wants a verdict), skip (passed over with a warning, in a group
-    acked), dead-letter (in a group: rejected)."""
+    """What to do when a deserializer raises.
+
+    `fail`: raise `DeserializationFailed` until you seek past the record; in a group it is raised
+    once, and you must acknowledge `error.record`. `skip`: skip the record with a warning, and ack
+    it in a group. `dead-letter`: reject the record (requires a group).
+    """
 
     def __post_init__(self) -> None:
-        """Check every value. Raises InvalidArgument."""
+        """Raise InvalidArgument if a value is invalid."""
         if self.auto_offset_reset not in RESETS:
             raise InvalidArgument(
-                f"auto_offset_reset is {self.auto_offset_reset!r}",
-                hint=f"give one of {', '.join(RESETS)}",
+                f"unknown auto_offset_reset {self.auto_offset_reset!r}",
+                hint=f"valid values: {', '.join(RESETS)}",
             )
         if self.auto_offset_reset == "none" and self.group is not None:
             raise InvalidArgument(
-                "auto_offset_reset is 'none', but a group does not stop for records that are gone",
-                hint="leave it out and give on_lost: it hears of gaps, and may raise out of poll",
+                "auto_offset_reset='none' cannot be used with a group, which always "
+                "continues after deleted records",
+                hint="omit it and pass on_lost, which is called for each gap and may raise "
+                "an exception from poll()",
             )
         if self.deserialization_errors not in DESERIALIZATION_ERRORS:
             raise InvalidArgument(
-                f"deserialization_errors is {self.deserialization_errors!r}",
-                hint=f"give one of {', '.join(DESERIALIZATION_ERRORS)}",
+                f"unknown deserialization_errors value {self.deserialization_errors!r}",
+                hint=f"valid values: {', '.join(DESERIALIZATION_ERRORS)}",
             )
         if self.deserialization_errors == "dead-letter" and self.group is None:
             raise InvalidArgument(
-                "deserialization_errors is 'dead-letter', and there is no group",
-                hint="name the group with group_id",
+                "deserialization_errors='dead-letter' requires a consumer group",
+                hint="set group_id",
             )
         check_functions(
             key_deserializer=self.key_deserializer, value_deserializer=self.value_deserializer
@@ -112,7 +132,7 @@ class ConsumerConfig:
 
     @property
     def limits(self) -> FetchLimits:
-        """What the fetcher needs of it."""
+        """The size and wait limits for the fetcher."""
         return FetchLimits(
             self.fetch_min_bytes,
             self.fetch_max_wait_ms,
@@ -122,19 +142,20 @@ class ConsumerConfig:
         )
 
     def fetcher(self, io_config: ClientConfig, rng: random.Random) -> Fetcher:
-        """A fetcher with these settings."""
+        """Create the main fetcher with these settings."""
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
         reset = self.auto_offset_reset
         if self.group is not None and RESETS[reset] == LATEST:
-            # That is where a new group begins. One that meets a gap reads on behind it.
+            # "latest" only sets where a new group starts. After a gap, a group resumes at the
+            # oldest remaining record.
             reset = "earliest"
         return Fetcher(self.limits, reset=reset, backoff=backoff, rng=rng)
 
     def ranges_fetcher(self, io_config: ClientConfig, rng: random.Random) -> Fetcher:
-        """A fetcher for short ranges beside the main one: records that come again, leases."""
+        """Create the second fetcher, which reads the short ranges of retries and leases."""
         limits = self.limits._replace(
             buffer_bytes=min(self.buffer_memory, RANGES_BYTES),
-            # What it is asked for is there: no wait for more would bring that sooner.
+            # The requested records already exist, so waiting for more would only add delay.
             min_bytes=1,
         )
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
@@ -152,10 +173,10 @@ _OF_GROUP = tuple(one for one in GroupSettings.__struct_fields__ if one != "dead
 
 
 def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfig]:
-    """The arguments of a consumer, by name, as its settings and those of its client.
+    """Split a consumer's keyword arguments into the consumer and client configurations.
 
     Raises:
-        InvalidArgument: one that no consumer can use.
+        InvalidArgument: An argument is invalid.
     """
     own = {field.name for field in fields(ConsumerConfig)} & arguments.keys()
     group = _group_of(arguments)

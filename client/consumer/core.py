@@ -1,17 +1,14 @@
-"""What both consumers are: assignment, taking out, state, coming and going.
+"""The implementation shared by `Consumer` and `AsyncConsumer`.
 
-Owns what a consumer keeps, and its calls as generators (`client.network.operations`); `Consumer`
-blocks for
-them, `aio.consumer` awaits them. The core is `client.fetch.fetcher`; decoding is
-`client.consumer.record_decoder`; a
-group's side is in `client.consumer.group_operations`.
+Operations that may wait are written as generators (see `client.network.operations`). `Consumer`
+runs them by blocking and `AsyncConsumer` by awaiting. Fetching is in `client.fetch.fetcher`,
+decoding in `record_decoder`, and everything specific to groups in `group_operations`.
 
-Invariants:
-    RDR1 Without a group it reads all partitions it is given and commits nothing.
-    RDR2 Functions of the application are told without the fetcher's lock, and may call the
-        consumer. What one raises comes out of the call, and loses nothing.
-    CP1 What an iteration is ahead with goes back or is dropped in the same step that moves a
-        position, under the lock: nothing of the old place is handed out behind it.
+- Without a group, the consumer reads all of its assigned partitions and commits nothing.
+- Application callbacks run without the consumer's lock and may call the consumer. Their exceptions
+  propagate to the caller without losing any record or event.
+- A position changes under the lock, in the same step that drops or takes back the partition's
+  prefetched records. No record from the old position is delivered afterwards.
 """
 
 import logging
@@ -80,23 +77,23 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 MAX_WAIT_S = 86_400
-"""Longest `poll`."""
+"""The maximum time that one `poll` waits."""
 
 MAX_TIMESTAMP_MS = 2**48 - 1
 
 CLOSE_TIMEOUT_S = 5.0
-"""Longest time that `close` waits, unless told otherwise."""
+"""The default timeout of `close`."""
 
 
 class Reader(Uncopied):
-    """See the module."""
+    """The base class of the blocking and asyncio consumers."""
 
     _client: Driver
     _has_doubted_time = False
     _is_dropped = False
-    """Whether it is closed because nobody refers to it any more."""
+    """Whether the consumer is being closed because it was garbage-collected."""
     _awaits = False
-    """Whether what functions of the application give is awaited."""
+    """Whether the results of application callbacks are awaited."""
 
     def _set_up(
         self,
@@ -106,10 +103,10 @@ class Reader(Uncopied):
         *,
         changed: Changed | None = None,
     ) -> None:
-        """Assemble it; `changed`: the lock and the word that something changed."""
+        """Create the fetcher, poller and group state. `changed` is the lock and its condition."""
         check_functions(awaited=self._awaits, on_lost=on_lost)
         self._config, io_config = config, client.config
-        # Jitter and member ids: nothing secret depends on it.
+        # Used only for jitter and member ids, so it need not be cryptographically secure.
         rng = self._rng = new_rng()
         self._fetcher = config.fetcher(io_config, rng)
         self._agent = FetchAgent(
@@ -126,14 +123,14 @@ class Reader(Uncopied):
         self._ahead = self._poller.ahead
         self._on_revoke: Callback | None = None
         self._known_topics: dict[str, int] = {}
-        """Partition counts, as a broker told them last."""
+        """The partition count of each topic, from the latest metadata response."""
         self._topic_uuids: dict[str, bytes] = {}
-        """Likewise: a topic that is made again has another."""
+        """The UUID of each topic, which changes when the topic is recreated."""
         self._replaying: set[Self] = set()
-        """The readers of its replays: they are closed with it."""
+        """The internal consumers of running replays, which are closed with this one."""
         self._closed = False
         self._leaves = False
-        """Whether somebody closes it: one alone says goodbye."""
+        """Whether a call has started to close the consumer. Only that call leaves the group."""
         self._has_left = False
         self._group: Group | None = None
         self._marks = Held()
@@ -142,7 +139,7 @@ class Reader(Uncopied):
         client.attach(self._agent)
 
     def _enter_group(self, config: GroupConfig, rng: random.Random) -> None:
-        """Make the core of a member; before the client runs."""
+        """Create the group state. Call this before the client's I/O loop starts."""
         client, io_config = self._client, self._client.config
         member = Member(
             config.group_id,
@@ -175,7 +172,7 @@ class Reader(Uncopied):
             acks_after=config.ack_policy == "after",
         )
         self._poller.join(group.driver, member.group_id, ranges, group.presence)
-        # Before the group's side, whose turn lets records fail one by one.
+        # The liveness check must run before the group driver, which times records out one by one.
         client.attach(group.presence)
         client.attach(group.driver)
         if self._poller.deserializes:
@@ -199,7 +196,7 @@ class Reader(Uncopied):
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
         found = yield from self._learn(names)
         if self._group is not None:
-            self._rng.seed()  # a server in C may fork without Python's hooks: ids must differ
+            self._rng.seed()  # a C server may fork without Python's hooks, and ids must be unique
             group = self._in_group("subscribe")
             counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in names}
             yield from group.join(names, counts, Callbacks(on_assign, on_revoke))
@@ -212,8 +209,8 @@ class Reader(Uncopied):
         wanted = several_partitions(partitions)
         if self._group is not None:
             raise InvalidArgument(
-                "the partitions of a member are assigned by its group",
-                hint="subscribe to topics, or leave group_id out",
+                "assign() cannot be used with a group, because the group assigns the partitions",
+                hint="call subscribe() instead, or omit group_id",
             )
         yield from self._learn_new(wanted)
         yield from self._assign(wanted, (), None, None)
@@ -248,11 +245,11 @@ class Reader(Uncopied):
         except BaseException as error:
             if is_cut(error) and on_assign is not None:
                 with self._changed:
-                    untold += new  # they are assigned: the next poll tells of it (PO7)
+                    untold += new  # they stay assigned, so the next poll calls on_assign again
             raise
 
     def _learn(self, topics: Sequence[str]) -> Waits[list[TopicPartition]]:
-        """All partitions of `topics`, as a broker tells them."""
+        """Fetch the metadata of `topics` and return all of their partitions."""
         self._check_open()
         body = MetadataRequest(list(topics), for_use=True)
         timeout_ms = self._client.config.request_timeout_ms
@@ -267,10 +264,10 @@ class Reader(Uncopied):
         return found
 
     def _learn_new(self, partitions: Collection[TopicPartition]) -> Waits[None]:
-        """Ask for what was not met before, so that a wrong name or address is told at once.
+        """Fetch metadata for unknown partitions, so that a wrong name or address fails early.
 
         Raises:
-            UnknownPartition: the topic has fewer.
+            UnknownPartition: A partition does not exist in its topic.
         """
         new = unknown_topics(partitions, self._known_topics)
         if new:
@@ -279,7 +276,7 @@ class Reader(Uncopied):
 
     @property
     def assignment(self) -> set[TopicPartition]:
-        """The partitions that are read."""
+        """The partitions currently assigned to this consumer."""
         with self._changed:
             if self._group is not None:
                 return self._group.core.assignment
@@ -300,7 +297,11 @@ class Reader(Uncopied):
         return (yield from group.poll(self._poller, max_records, wait_ms))
 
     def _begin_loop(self, group: Group, loop: Loop[Any]) -> None:
-        """An iteration takes its first step, or `run` begins (LT3)."""
+        """Acknowledge what earlier loops and polls left, when an iteration or `run` starts.
+
+        This applies only with `ack_policy="after"`. The record at which an earlier loop was exited
+        is nacked first, or records that must wait for its retry would overtake it.
+        """
         if group.acks_after:
             group.give()
             with self._changed:
@@ -310,7 +311,10 @@ class Reader(Uncopied):
             self._ack_last_list(group)
 
     def _ack_last_list(self, group: Group) -> None:
-        """`ack_policy` after: before more is taken out, which may be the same records again."""
+        """Ack the records of the previous poll, for `ack_policy="after"`.
+
+        This must happen before more records are taken, because they may be the same records again.
+        """
         for record in group.unsettled:
             self.ack(record)
         group.unsettled = ()
@@ -320,7 +324,7 @@ class Reader(Uncopied):
         return self._poller.deserializing.passed_over
 
     def _do_fill(self) -> Waits[bool]:
-        """Wait for records that an iteration can go on with; False: it is closed."""
+        """Wait until records are prefetched for an iteration. Return False once closed."""
         try:
             self._client.refuse_io_thread("an iteration")
             if self._group is not None:
@@ -329,15 +333,16 @@ class Reader(Uncopied):
             yield from self._poller.fill(monotonic_ms() + MAX_WAIT_S * 1000)
         except ClientClosed:
             if not self._closed:
-                raise  # nobody asked for this end
+                raise  # the client stopped although close() was not called
             return False
         return True
 
     def _make_crew(self, bell: Bell, size: int) -> Crew:
         if serving.get() is self._ahead:
             raise InvalidArgument(
-                "run() was called by a handler of the same consumer, and would wait for it",
-                hint="return from the handler: run() goes on with the next record",
+                "run() was called by a handler of the same consumer, which would deadlock",
+                hint="return from the handler instead; the outer run() continues with the "
+                "next record",
             )
         core = self._in_group("run").core
         config = self._config
@@ -348,7 +353,7 @@ class Reader(Uncopied):
             return Crew(core, self._ahead, self._changed, bell, size)
 
     def _do_feed(self, crew: Crew) -> Waits[None]:
-        """Have records ready for the handlers of `run`, until it is over or this is closed."""
+        """Prefetch records for the handlers of `run` until it ends or the consumer is closed."""
         group = self._in_group("run")
         core = group.core
         self._client.refuse_io_thread("run()")
@@ -367,9 +372,10 @@ class Reader(Uncopied):
                     yield from self._poller.fill(until_ms, lambda: crew.is_over)
         except ClientClosed:
             if not self._closed:
-                raise  # as above
+                raise  # the client stopped although close() was not called
         if self._closed:
-            # Perhaps by a handler, which nobody waits for: the program may end behind `run`.
+            # Wait for the close to finish. A handler may have started it in the background, and the
+            # program may exit as soon as `run` returns.
             yield from self._await_end(monotonic_ms() + int(CLOSE_TIMEOUT_S * 1000))
 
     @contextmanager
@@ -382,16 +388,19 @@ class Reader(Uncopied):
             self._replaying.discard(reader)
 
     def _reader_config(self) -> ConsumerConfig:
-        """Settings of a consumer that replays beside this one."""
+        """Return the settings for the internal consumer of a replay."""
         config = self._config
         if config.deserialization_errors == "dead-letter":
-            config = replace(config, deserialization_errors="skip")  # to park is the group's matter
+            config = replace(config, deserialization_errors="skip")  # dead letters need a group
         return replace(config, auto_offset_reset="none", group=None, fetch_min_bytes=1)
 
     # -- State -------------------------------------------------------------------------------
 
     def health(self) -> Health:
-        """Whether this consumer gets on, since when, why not, and what to do. Never waits long."""
+        """Return whether the consumer is making progress and, if not, why and what to do.
+
+        The call does not wait for the brokers.
+        """
         with self._changed:
             now_ms = monotonic_ms()
             late_ms = now_ms - self._config.fetch_max_wait_ms - PATIENCE_MS
@@ -410,22 +419,23 @@ class Reader(Uncopied):
                 health = self._poller.deserializing.judge(health, now_ms, patience_ms)
             return dated(health, now_ms, wall_ms())
 
-    # -- Verdicts ----------------------------------------------------------------------------
+    # -- Acknowledgements --------------------------------------------------------------------
 
     def ack(self, record: Record) -> bool:
-        """The record was processed: it never comes again to this group.
+        """Mark a record as processed, so that the group does not receive it again.
 
-        It is known by its place and attempt, not by who handed it out: give it to its own consumer.
+        A record is identified by its topic, partition, offset and attempt, not by the consumer that
+        delivered it, so always pass it to that same consumer.
 
         Returns:
-            False: it had a verdict already, or this member does not hold it any more.
+            False if the record was already acknowledged or no longer belongs to this consumer.
         """
         held = self._marks
         block = held.last
         try:
             place = record.offset - block.base
         except (AttributeError, TypeError):
-            # Looked at only now: this runs once per record.
+            # Validate the argument only on failure, because this path runs once per record.
             check_record("ack", record)
             raise
         if (
@@ -433,12 +443,12 @@ class Reader(Uncopied):
             and record.partition == block.number
             and record.topic == block.topic
             and not block.marks[place]
-            and record.attempt == 1  # behind a reset, a retry of before may still be at work
+            and record.attempt == 1  # after an offset reset, an old retry may still be running
         ):
             block.marks[place] = ACKED
             if held.last is block:
                 return True
-            # Another thread gave a verdict elsewhere, or ends what is held.
+            # Another thread acknowledged a different block, or dropped this partition.
             with self._agent.changed:
                 return held.confirm(block, place)
         check_record("ack", record)
@@ -453,15 +463,15 @@ class Reader(Uncopied):
         return done
 
     def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
-        """The record was not processed: it comes again, `max_attempts` deliveries in all.
+        """Mark a record as failed. It is retried, up to `max_attempts` deliveries in total.
 
         Args:
-            record: as it was handed out.
-            delay_ms: wait so long before that; None: as the group's backoff says.
-            reason: a text or an exception; the dead letter tells its first 256 characters.
+            record: The record as it was delivered.
+            delay_ms: The delay before the retry. None uses the group's backoff.
+            reason: A string or an exception. A dead letter keeps the first 256 characters.
 
         Returns:
-            False: as for `ack`.
+            False if the record was already acknowledged or no longer belongs to this consumer.
         """
         check_record("nack", record)
         if delay_ms is not None:
@@ -470,23 +480,25 @@ class Reader(Uncopied):
         return self._fail("nack", record, NACK, -1 if delay_ms is None else delay_ms, reason)
 
     def reject(self, record: Record, reason: Reason = "") -> bool:
-        """The record can never be processed: it goes to the dead-letter topic at once.
+        """Send a record to the dead-letter topic at once, without further attempts.
 
-        In a group without one it is dropped; `describe_group` counts those as `rejected`.
+        If the group has dead letters disabled, the record is dropped and `describe_group` counts it
+        as `rejected`.
 
         Returns:
-            False: as for `ack`.
+            False if the record was already acknowledged or no longer belongs to this consumer.
         """
         check_record("reject", record)
         return self._fail("reject", record, REJECT, -1, reason)
 
     def extend(self, record: Record, time_ms: int) -> bool:
-        """Give a record `time_ms` until its verdict, instead of `ack_timeout_ms`.
+        """Allow `time_ms` to acknowledge a record, instead of `ack_timeout_ms`.
 
-        From now. If records before it in its list still wait for theirs, from the last of those.
+        The time starts now or, if earlier records from the same `poll` are still unacknowledged,
+        when the last of those is acknowledged.
 
         Returns:
-            False: as for `ack`.
+            False if the record was already acknowledged or no longer belongs to this consumer.
         """
         check_record("extend", record)
         check_number("time_ms", time_ms, 0, MAX_DELAY_MS)
@@ -508,7 +520,7 @@ class Reader(Uncopied):
         group.wake()
         return done
 
-    # -- Offsets of the group ----------------------------------------------------------------
+    # -- Committed offsets -------------------------------------------------------------------
 
     def _do_commit(
         self, offsets: Mapping[TopicPartition, int] | None, metadata: str
@@ -527,15 +539,18 @@ class Reader(Uncopied):
     def seek(
         self, topic: str | TopicPartition, partition: int | None = None, offset: int | None = None
     ) -> None:
-        """Go on at `offset`. One outside the log is reported by the next poll.
+        """Continue reading at `offset`. If it is outside the log, the next poll reports that.
 
         Call it as `seek("orders", 0, 42)` or as `seek(TopicPartition("orders", 0), 42)`.
 
-        In a group, going back to before its committed offset moves that, too: what comes from there
-        on is the group's work again, with attempts and dead letters. So do the other seeks.
-        Going forward settles nothing: `commit` that offset, or the next owner gets what was passed.
-        Of seeks with no record between them the last one counts.
-        In mode `shared` all of them raise InvalidArgument.
+        In a group, these rules apply to all seek methods:
+
+        - Seeking to before the committed offset moves the committed offset back. The records from
+          there on are processed again, with retries and dead letters as usual.
+        - Seeking forward acknowledges nothing. Also `commit` the offset, or the next owner of the
+          partition receives the skipped records.
+        - Of several seeks with no record delivered between them, only the last counts.
+        - In `shared` mode, seeking raises InvalidArgument.
         """
         if offset is None and not isinstance(topic, str):
             partition, offset = None, partition
@@ -566,7 +581,7 @@ class Reader(Uncopied):
             return {one: self._position(slot) for one, slot in slots if slot.position != NO_OFFSET}
 
     def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
-        """Those that have come to their end, or whose position is in doubt. Waits for nothing."""
+        """Return the partitions that may have reached their offset in `ends`, without waiting."""
         with self._changed:
             slots, ready = self._fetcher.slots, SlotState.READY
             return [
@@ -591,7 +606,7 @@ class Reader(Uncopied):
         return {partition: None if offset < 0 else offset for partition, offset in found.items()}
 
     def _do_lag(self) -> Waits[dict[TopicPartition, int]]:
-        # Positions first: they only move towards the ends that are asked for then.
+        # Read the positions before the end offsets, so that a position cannot overtake its end.
         if self._group is not None:
             group = self._in_group("lag")
             yield from group.await_share()
@@ -611,10 +626,11 @@ class Reader(Uncopied):
         return {one: max(0, ends[one] - offset) for one, offset in positions.items()}
 
     def pause(self, *partitions: TopicPartition) -> None:
-        """Hand out nothing of `partitions` (none given: all) until `resume`.
+        """Stop delivering records from `partitions` (default: all) until `resume` is called.
 
-        "All" are those too that it gets later, up to the next `resume` of any. In a group a pause
-        outlasts a rebalance; in mode `shared` their records go to other members.
+        Pausing all also covers partitions that are assigned later, until any `resume` call. In a
+        group, a pause stays in effect across rebalances. In `shared` mode, the records of paused
+        partitions go to other members.
         """
         with self._changed:
             if self._group is not None:
@@ -628,7 +644,7 @@ class Reader(Uncopied):
             self._fetcher.pauses_all |= not partitions
             for slot in slots:
                 slot.paused = True
-            # What an iteration holds of them comes again.
+            # Rewind over the prefetched records, so that they are delivered after `resume`.
             back: dict[TopicPartition, list[int]] = {}
             for record in self._ahead.drop({slot.partition for slot in slots}):
                 where = TopicPartition(record.topic, record.partition)
@@ -638,10 +654,10 @@ class Reader(Uncopied):
                 self._fetcher.rewind(self._fetcher.slots[partition], offsets[0])
 
     def resume(self, *partitions: TopicPartition) -> None:
-        """Undo `pause`."""
+        """Resume delivery from `partitions` (default: all) after `pause`."""
         with self._changed:
             if self._group is not None:
-                # Those too that another member has at the moment: they may come back.
+                # Accept paused partitions that another member now owns, since they may return.
                 paused, named = self.paused, set(map(one_partition, partitions))
                 self._held(list(named - paused))
                 self._group.core.paused = paused - named if named else set()
@@ -650,22 +666,22 @@ class Reader(Uncopied):
                 for slot in self._slots(partitions):
                     slot.paused = False
                 self._fetcher.pauses_all = False
-                self._changed.notify_all()  # what is buffered comes with no answer that says so
+                self._changed.notify_all()  # no response would wake a poll for buffered records
         self._agent.wake()
 
     @property
     def paused(self) -> set[TopicPartition]:
-        """Partitions that `pause` holds back."""
+        """The partitions that are currently paused."""
         with self._changed:
             if self._group is not None:
                 core = self._group.core
                 return core.paused.union(core.holdings if core.pauses_all else ())
             return {one for one, slot in self._fetcher.slots.items() if slot.paused}
 
-    # -- The end -----------------------------------------------------------------------------
+    # -- Closing -----------------------------------------------------------------------------
 
     def _is_waited_for(self) -> bool:
-        """Whether this runs in a function that closing waits for; nothing more is begun then."""
+        """Return True, and stop delivery, if called from a handler that `close` waits for."""
         if self._group is None or serving.get() is not self._ahead:
             return False
         with self._agent.changed:
@@ -673,13 +689,13 @@ class Reader(Uncopied):
         return True
 
     def _is_first_to_leave(self) -> bool:
-        """Whether nobody closes it yet; who asks does, from now on."""
+        """Claim the job of closing the consumer. Return False if another call already has it."""
         with self._agent.changed:
             is_first, self._leaves = not self._leaves, True
         return is_first
 
     def _await_end(self, until_ms: int) -> Waits[None]:
-        """Another thread or task closes it: wait for that."""
+        """Wait until another thread or task has finished closing the consumer."""
         with self._agent.changed:
             while not self._has_left and monotonic_ms() < until_ms:
                 yield Until(until_ms)
@@ -692,7 +708,7 @@ class Reader(Uncopied):
     def _leave_group(
         self, until_ms: int, cancels: Iterable[Callable[[], None]] = ()
     ) -> Waits[None]:
-        mark_closed = partial(setattr, self, "_closed", True)  # noqa: FBT003 the value
+        mark_closed = partial(setattr, self, "_closed", True)  # noqa: FBT003 the value to set
         group = self._in_group("close")
         return group.leave(until_ms, cancels, mark_closed, is_dropped=self._is_dropped)
 
@@ -703,17 +719,17 @@ class Reader(Uncopied):
             self._changed.notify_all()
 
     def on_forked(self) -> None:
-        """In the child of a fork: refuse, unless nothing was started yet."""
+        """Disable the consumer in a forked child, unless it had not started before the fork."""
         if self._client.forked:
             self._marks.end()
             self._agent.on_forked()
             self._poller.on_forked()
 
-    # -- Within ------------------------------------------------------------------------------
+    # -- Helpers -----------------------------------------------------------------------------
 
     def _check_open(self) -> None:
         if self._closed:
-            raise ClientClosed("the consumer is closed", hint="make a new one")
+            raise ClientClosed("the consumer is closed", hint="create a new consumer")
         if self._client.forked:
             raise forked_error()
         if self._agent.failure is not None:
@@ -722,8 +738,8 @@ class Reader(Uncopied):
     def _in_group(self, call: str) -> Group:
         if self._group is None:
             raise InvalidArgument(
-                f"{call}() needs a group, and this consumer has none",
-                hint="name the group with group_id",
+                f"{call}() requires a consumer group",
+                hint="set group_id",
             )
         if self._client.forked:
             raise forked_error()
@@ -734,8 +750,8 @@ class Reader(Uncopied):
         return self._agent.changed
 
     def _held(self, partitions: Sequence[TopicPartition]) -> list[TopicPartition]:
-        """Of a group's: those named, or all."""
-        assert self._group is not None, "asked in a group only"
+        """Check that the group assigned `partitions` and return them, or all if none are given."""
+        assert self._group is not None, "only called for a group member"
         held = self._group.core.holdings
         for partition in partitions:
             if one_partition(partition) not in held:
@@ -761,13 +777,17 @@ class Reader(Uncopied):
         return self._do_look_for(partitions, timestamp_ms)
 
     def _doubt(self, times_ms: Iterable[int]) -> None:
-        """Warn of what is hardly a time. Once, and no refusal: records may be dated so."""
+        """Warn once about a timestamp that looks like seconds or an offset.
+
+        It is not rejected, because records may really have such timestamps.
+        """
         early_ms = next(filter(is_too_early, times_ms), None)
         if early_ms is not None and not self._has_doubted_time:
             self._has_doubted_time = True
             log.warning(
-                "%d is taken as milliseconds since 1970, a time before 1974: multiply seconds by "
-                "1000; give an offset to seek(), or to replay() as {partition: offset}",
+                "%d is interpreted as milliseconds since 1970, which is a time before "
+                "1974; if it is in seconds, multiply it by 1000; if it is an offset, "
+                "pass it to seek(), or to replay() as {partition: offset}",
                 early_ms,
             )
 
@@ -806,18 +826,22 @@ class Reader(Uncopied):
     def _refuse_shared(self) -> None:
         if self._group is not None and self._group.core.is_shared:
             raise InvalidArgument(
-                "members of mode `shared` have no positions",
-                hint="`ringlog group reset` moves the group; replay() reads beside it",
+                "consumers in `shared` mode have no position and cannot seek",
+                hint="use `ringlog group reset` to move the group, or replay() to read "
+                "without moving it",
             )
 
     def _not_assigned(self, topic: str, partition: int) -> UnknownPartition:
-        hint = "assign or subscribe to it first"
+        hint = "call assign() or subscribe() first"
         if self._group is not None:
-            hint = "a group assigns it a moment after subscribe(), if at all: do this in on_assign"
+            hint = (
+                "a group assigns partitions shortly after subscribe() returns, possibly to "
+                "other members; make this call in on_assign"
+            )
         return UnknownPartition(f"{topic}-{partition} is not assigned to this consumer", hint=hint)
 
     def _position(self, slot: Slot) -> int:
-        """Never behind a first delivery that is still to come: it may be committed."""
+        """Return the position, which is safe to commit: it never passes an undelivered record."""
         position, ahead = slot.position, self._ahead.first_of(slot.partition)
         if self._group is not None and position != NO_OFFSET:
             position = self._group.core.holdings[slot.partition].first_unseen(position)
@@ -841,5 +865,5 @@ def _refuse_reason(delay_ms: object) -> None:
     if isinstance(delay_ms, str | BaseException):
         raise InvalidArgument(
             f"delay_ms is {delay_ms!r}, not an integer",
-            hint="give a reason by its name: nack(record, reason=error)",
+            hint="pass the reason by keyword: nack(record, reason=error)",
         )

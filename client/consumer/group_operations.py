@@ -1,41 +1,28 @@
-"""The calls of consumers that mean something in a group: verdicts, commits, coming and going.
+"""The consumer operations that involve a group: subscribe, poll, commit and leave.
 
-Both consumers make these calls through their `Group` object. What may wait is a
-generator (`client.network.operations`). The core is `client.group.member`. Must not know how
-records are fetched.
+Both consumers call them through their `Group` object, which drives the state machine in
+`client.group.member`. Operations that may wait are generators (see `client.network.operations`).
 
-Invariants:
-    CA1 A verdict returns at once and is sent within `core.TICK_MS`; `commit` and `close` wait
-        until all of them are stored.
-    CA2 A verdict on a record that is not held any more (it took too long, its partition is
-        another's by now, or the consumer is closed) is answered with False, never raised: it
-        comes again elsewhere. Amid another call of its thread (a signal handler, a `__del__`) it
-        is given a moment later, and answered with True.
-    CA3 A `commit` does not acknowledge what the application may have failed at: nothing while it
-        closes because of an error; with `ack_policy` after nothing amid an exception, and no record
-        of a loop but the last that was handed out.
+Acknowledgements:
 
-The waits of a member that closes, which a cancellation shortens and does not skip.
+- An acknowledgement returns at once and is sent within `member.TICK_MS`. `commit` and `close` wait
+  until all acknowledgements are stored.
+- Acknowledging a record that has timed out, whose partition was lost or whose consumer is closed
+  returns False and never raises. The record is redelivered.
+- An acknowledgement from a signal handler or `__del__` that interrupts another consumer call
+  returns True and is applied shortly afterwards.
+- `commit` does not ack records that the application may have failed on. It acks nothing while the
+  consumer closes because of an error. With `ack_policy="after"` it also acks nothing while an
+  exception is being handled, and of the records that loops stopped at, only the latest.
 
-Owns the cancellation meanwhile, and the last waits. Must not know the application.
+Polling:
 
-A scope of anyio cancels every await in it anew. Without its last word a member would drop its
-verdicts, and be taken for crashed a session later.
+- The ack timeout of a poll batch does not run while the batch is being built.
+- Records whose partition is lost, revoked or paused during deserialization are left out.
 
-Invariants:
-    LAW1 Behind a cancellation each wait lasts its `grace_ms` at most, however many more come.
-    LAW2 The cancellation is raised where the block is left.
-
-What `poll` does in a group: a list is taken out, and its time begins.
-
-Owns that, and what `ack_policy` after says of the loop before. Must not know when a list has
-taken too long (`client.group.poll_timeout`).
-
-Invariants:
-    LT1 No time runs for a list while it is made.
-    LT2 What the member has lost or has to give up while deserializers made the list is not in it.
-    LT3 With `ack_policy` after, the record that a loop was left at has failed before the next loop
-        or `run` takes another: else those that have to wait for it would overtake it.
+Closing: cancellation shortens the final waits but does not skip them. An anyio scope cancels every
+await inside it, so the member would otherwise drop its acknowledgements and be treated as crashed
+when its session expires.
 """
 
 import contextlib
@@ -90,23 +77,28 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 LAST_WORD_MS = 250
-"""So long a member that leaves has for its verdicts, however short its time, and as long again to
-say goodbye, however they fare: else the group waits for it until its session ends."""
+"""The minimum time that a closing member gets to flush acknowledgements, and again to send its
+leave request. Without that request, the group would wait for the session to expire.
+"""
 
 BEGINNINGS_MS = 1_000
-"""So long it waits at most until its group has stored where it begins: a leader may be away."""
+"""The maximum time that `close` waits for initial offsets to be stored, as a leader may be down."""
 
 MAX_DELAY_MS = 7 * 86_400_000
-"""The longest time that `nack` and `extend` accept."""
+"""The longest delay that `nack` accepts, and the longest time that `extend` accepts."""
 
 FAR_MS = 2**62
-"""When the time of a list begins that is not whole yet."""
+"""The timeout start of a poll batch that is still being built."""
 
 WaitUntil = Callable[[Callable[[], bool], int], Waits[bool]]
 
 
 class LastWaits:
-    """See the module; a context manager."""
+    """A context manager that defers cancellation while a member is closing.
+
+    After a cancellation, each wait lasts at most its `grace_ms`, however many more cancellations
+    arrive. The cancellation is raised when the `with` block exits.
+    """
 
     def __init__(self, wait_until: WaitUntil) -> None:
         self._wait_until = wait_until
@@ -125,7 +117,7 @@ class LastWaits:
             raise self._cancelled
 
     def until(self, done: Callable[[], bool], until_ms: int, *, grace_ms: int) -> Waits[bool]:
-        """Wait until something is so; False: time was up."""
+        """Wait until `done()` is true. Return False on timeout."""
         while True:
             if self._cancelled is not None:
                 until_ms = min(until_ms, monotonic_ms() + grace_ms)
@@ -138,13 +130,13 @@ class LastWaits:
 
 
 def last_word(core: GroupCore, waits: LastWaits, until_ms: int) -> Waits[None]:
-    """Have the verdicts stored, and leave the group; the lock of the consumer is held."""
+    """Flush the acknowledgements and leave the group. The caller holds the consumer's lock."""
     until_ms = max(until_ms - LAST_WORD_MS, monotonic_ms() + LAST_WORD_MS)
     open_ones = partial(unflushed, core.holdings, core.flush(monotonic_ms()))
     yield from waits.until(lambda: not open_ones(), until_ms, grace_ms=LAST_WORD_MS)
     if left := [one for one in open_ones() if one.has_own_verdicts]:
-        log.warning("records may come again: %s", unstored(left, core.line.trouble))
-    # Else a new group has no offsets: it would show no lag, and count no loss.
+        log.warning("records may be redelivered: %s", unstored(left, core.line.trouble))
+    # Wait for the initial offsets. Without them, a new group reports no lag or lost records.
     soon_ms = min(until_ms, monotonic_ms() + BEGINNINGS_MS)
     yield from waits.until(lambda: _has_begun(core), soon_ms, grace_ms=0)
     core.member.leave()
@@ -173,7 +165,7 @@ class Group:
         *,
         acks_after: bool = False,
     ) -> None:
-        """The caller attaches `presence` and `driver` to the client."""
+        """Create the group state. The caller attaches `liveness` and `driver` to the client."""
         self.core = core
         self.driver = GroupAgent(client, agent, core)
         self.wake = self.driver.wake
@@ -190,34 +182,37 @@ class Group:
         self._given_amid: deque[Callable[[], bool]] = deque()
         self._leaves_failing = False
         self._begun_amid = at_exit.error_in_flight()
-        """What was being handled when the consumer was made: that is another's. Kept until it
-        closes, for a later error could get the same `id`."""
+        """The exception being handled when the consumer was created, which no record can have
+        caused. The object is kept until close, because a later exception could reuse its `id`.
+        """
 
-    # -- Verdicts ----------------------------------------------------------------------------
+    # -- Acknowledgements --------------------------------------------------------------------
 
     def give_later(self, verdict: Callable[[], bool]) -> bool:
-        """This thread is amid a call already, with things half done: the next call gives it."""
+        """Defer an acknowledgement that interrupted another consumer call on this thread."""
         self._given_amid.append(verdict)
-        # Or the IO thread, if that is sooner.
+        # The next consumer call or the I/O thread applies it, whichever comes first.
         self._client.post(self.give)
         return True
 
     def give(self, _now_ms: int = 0) -> None:
-        """Give the verdicts that came amid a call, before another call settles these records."""
+        """Apply the deferred acknowledgements before another call can ack the same records."""
         for _ in range(len(self._given_amid)):
-            with contextlib.suppress(IndexError):  # another thread was faster
+            with contextlib.suppress(IndexError):  # another thread took it first
                 self._given_amid.popleft()()
 
     # -- Offsets -----------------------------------------------------------------------------
 
     def commit(self, offsets: Mapping[TopicPartition, int] | None, metadata: str) -> Waits[None]:
-        """See `Consumer.commit`."""
+        """Implement `Consumer.commit`."""
         self._check_open()
         self._client.refuse_io_thread("commit()")
         if offsets and self.core.is_shared:
             raise InvalidArgument(
-                "members of mode `shared` commit no offsets: others hold records below them",
-                hint="ack each record, or commit() without offsets; reset_group moves the group",
+                "explicit offsets cannot be committed in `shared` mode, because other "
+                "members may hold earlier records",
+                hint="ack each record or call commit() without offsets; use reset_group() "
+                "to move the group",
             )
         self.give()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
@@ -228,20 +223,24 @@ class Group:
                 yield from self.driver.wait_until(lambda: self.core.is_flushed(wanted), until_ms)
             if left := unflushed(self.core.holdings, wanted):
                 if (failure := self._agent.failure) is not None:
-                    hint = "unless they had arrived, the group gets those records again"
-                    raise reworded(failure, about="not all verdicts are confirmed", hint=hint)
+                    hint = (
+                        "if the coordinator did not receive them, their records will be redelivered"
+                    )
+                    raise reworded(
+                        failure, about="some acknowledgements are not confirmed", hint=hint
+                    )
                 raise DeadlineExceeded(
                     unstored(left, self.core.line.trouble),
-                    hint="they go on being sent; call commit() again to wait for them",
+                    hint="the consumer keeps retrying; call commit() again to wait for them",
                 )
         if offsets:
             try:
                 yield from self._commit_at(offsets, metadata)
             finally:
-                self.wake()  # what it has passed may have held others up
+                self.wake()  # the committed records may have been blocking others
 
     def _ack_for_commit(self) -> None:
-        """What `commit` says of records without a verdict (CA3)."""
+        """Ack the delivered records for `commit()`, except those that may have failed."""
         is_amid = sys.exception() is not None and sys.exception() is not self._begun_amid
         if self._leaves_failing or (self.acks_after and is_amid):
             return
@@ -251,14 +250,14 @@ class Group:
             held.ack_seen([*self._ahead.out_of_turn, *filter(held.is_open_alone, older)])
 
     def committed_here(self) -> Waits[dict[TopicPartition, int]]:
-        """First offset that is not settled, of each partition that is held and has one."""
+        """Fetch the committed offset of each assigned partition that has one."""
         with self._agent.changed:
             held = self.core.assignment
         found = yield from self.committed_in({one.topic for one in held})
         return {one: offset for one, offset in found.items() if one in held}
 
     def committed_in(self, topics: Iterable[str]) -> Waits[dict[TopicPartition, int]]:
-        """The same of all partitions of some topics."""
+        """Fetch the committed offset of each partition of `topics` that has one."""
         body = FetchCommittedRequest(self.core.member.group_id, sorted(topics))
         rows = (yield from self._ask_coordinator(body)).expect(FetchCommittedResponse).partitions
         return {
@@ -297,14 +296,15 @@ class Group:
         core, member = self.core, self.core.member
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
-            # One at a time: else one would hear the answer to the other.
+            # Run one subscribe at a time, so that each call gets its own result.
             if core.subscribers and not (
                 yield from self.driver.wait_until(lambda: not core.subscribers, until_ms)
             ):
                 self._check_open()
                 raise DeadlineExceeded(
-                    "another subscribe() of this consumer has not ended; nothing was changed",
-                    hint="make one call after the other",
+                    "another subscribe() call on this consumer is still running; the "
+                    "subscription was not changed",
+                    hint="wait for one subscribe() to return before calling it again",
                 )
             self.driver.callbacks.offer(topics, callbacks)
             core.join(topics, counts)
@@ -324,27 +324,35 @@ class Group:
                 raise refusal
             if not is_answered:
                 self._check_open()
-                why = "no answer came" if member.trouble is None else member.trouble.cause
+                why = (
+                    "the coordinator did not respond"
+                    if member.trouble is None
+                    else member.trouble.cause
+                )
                 raise DeadlineExceeded(
-                    f"group {member.group_id!r} did not let this member in: {why}",
-                    hint="try again, or raise request_timeout_ms",
+                    f"timed out joining group {member.group_id!r}: {why}",
+                    hint="retry, or raise request_timeout_ms",
                 )
             if member.failure is not None:
                 raise member.failure
-            # The coordinator revokes the topics that were left only later.
+            # Stop delivering from unsubscribed topics now, as the coordinator revokes them later.
             core.shut(self._ahead)
         self.wake()
 
     def await_beginnings(self, partitions: list[TopicPartition]) -> Waits[None]:
-        """Until the group has stored where it begins: what is sent from then on is not passed.
+        """Wait for the group's initial offsets, so that records produced later are not skipped.
 
-        The IO thread of whoever owns a partition sees to that; it needs no poll.
+        The I/O thread of each partition's owner stores them, without the need for a poll.
         """
         until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
         topics = {one.topic for one in partitions}
         while missing := set(partitions).difference((yield from self.committed_in(topics))):
             if monotonic_ms() >= until_ms:
-                log.warning("%s: its group has not begun yet, and may pass records", min(missing))
+                log.warning(
+                    "%s: the group has no initial offset yet, so records produced now may "
+                    "be skipped",
+                    min(missing),
+                )
                 return
             with self._agent.changed:
                 self._check_open()
@@ -352,9 +360,9 @@ class Group:
             pause_ms = min(2 * pause_ms, PATIENCE_MS)
 
     def await_share(self) -> Waits[None]:
-        """Until this member has partitions and knows where they begin, or is to have none.
+        """Wait until the member's partitions have committed offsets, or it is assigned none.
 
-        Where it is not known of one, that is raised: a lag without it would be too small.
+        Raise if an offset cannot be determined, because the reported lag would be too small.
         """
         core = self.core
         beginning: list[Holding] = []
@@ -371,12 +379,13 @@ class Group:
         if not (yield from self._await_grant("lag", is_known)):
             if beginning:
                 raise _not_begun(beginning[0], core.line.trouble)
-            raise _not_handed_out(core.member.group_id, "ask again")
+            raise _not_handed_out(core.member.group_id, "retry")
 
     def await_some(self) -> Waits[None]:
-        """Until this member has partitions of its topics; raises where it gets none.
+        """Wait until the member has partitions to seek in, and raise if it gets none.
 
-        Also until the group has begun in them: else a seek might decide where, or not, by chance.
+        Also wait for their initial offsets. Otherwise timing would decide whether the seek becomes
+        the group's initial offset.
         """
         core, member = self.core, self.core.member
 
@@ -395,19 +404,21 @@ class Group:
         with self._agent.changed:
             if held() or member.is_gone:
                 return
-        advice = "nothing was moved: seek in on_assign, or reset the group"
+        advice = "no position was changed: seek in on_assign, or reset the group"
         if not is_in_time:
             raise _not_handed_out(member.group_id, advice)
         raise UnknownPartition(
-            f"group {member.group_id!r} has no partition for this member: others hold all, and one "
-            "that has died keeps them for session_timeout_ms",
+            f"group {member.group_id!r} has no partition for this member: other members "
+            "own them all, and a crashed member keeps its partitions for "
+            "session_timeout_ms",
             hint=advice,
         )
 
     def _await_grant(self, call: str, is_enough: Callable[[], bool]) -> Waits[bool]:
-        """Until `is_enough`, or this member is to have no partition; False: neither in time.
+        """Wait until `is_enough()` or the assignment is final and empty. False means timeout.
 
-        To be told of none says nothing yet: another member may still have to give them back.
+        An empty assignment is final only once the group is stable, because another member may still
+        be releasing partitions.
         """
         self._client.refuse_io_thread(f"{call}()")
         core, member = self.core, self.core.member
@@ -444,9 +455,10 @@ class Group:
         *,
         is_dropped: bool,
     ) -> Waits[None]:
-        """Send the verdicts, tell the application, and go. `cancels` end the handlers of `run`.
+        """Stop the handlers, call `on_revoke`, flush the acknowledgements and leave the group.
 
-        `mark_closed` is called after `on_revoke`, which may still use the consumer.
+        `cancels` are called to cancel the handlers of `run`. `mark_closed` is called after
+        `on_revoke`, which may still use the consumer.
         """
         self.give()
         core = self.core
@@ -456,11 +468,11 @@ class Group:
             with self._agent.changed:
                 core.stop()
                 if self._ahead.running and not self._client.is_io_thread:
-                    # Handlers of `run` have half of the time to end, so that their verdicts count.
+                    # Give the handlers of `run` half of the timeout to finish and acknowledge.
                     half_ms = (monotonic_ms() + until_ms) // 2
                     yield from waits.until(lambda: not self._ahead.running, half_ms, grace_ms=0)
                 for cancel in cancels:
-                    cancel()  # before `on_revoke`, which may need what they hold
+                    cancel()  # before `on_revoke`, which may need resources that they hold
                 assigned, on_revoke = (
                     sorted(core.assignment),
                     self.driver.callbacks.in_force().on_revoke,
@@ -478,7 +490,7 @@ class Group:
                     with self._agent.changed:
                         self._agent.changed.notify_all()
                         self.presence.leave(reason)
-                        # Before the last verdicts are collected: none can come behind them.
+                        # Refuse new acknowledgements before the final flush, so that none is lost.
                         self.core.held.end()
                         yield from last_word(core, waits, until_ms)
 
@@ -503,7 +515,7 @@ class Group:
     ) -> Waits[list[Record]]:
         held = self.core.held
 
-        def note(begins: bool) -> None:  # noqa: FBT001 as the poller calls it
+        def note(begins: bool) -> None:  # noqa: FBT001 the poller passes it positionally
             held.listing = listing if begins else None
             listing.since_ms = FAR_MS if begins else monotonic_ms()
 
@@ -521,36 +533,36 @@ class Group:
             listing.is_single = len(records) == 1
             held.current = records[-1]
             if self.acks_after:
-                self.unsettled = tuple(records)  # the list is the application's
+                self.unsettled = tuple(records)  # copy, as the application may modify the list
             if held.acks_lists:
-                # One verdict for all of them, when each has had its time.
+                # The batch is acked as a whole, so it gets the combined timeout of its records.
                 listing.since_ms += (len(records) - 1) * self.core.ack_timeout_ms
         listing.is_returned = True
         return records
 
 
 def _still_held(core: GroupCore, records: list[Record]) -> list[Record]:
-    """LT2; the others go back."""
+    """Return the records that may still be delivered, and take back the others."""
     wanted = set() if core.is_still(monotonic_ms()) else core.assignment - core.unwanted
     core.give_back([one for one in records if (one.topic, one.partition) not in wanted])
     return list(filter(core.held.is_open, records))
 
 
 def _is_beginning(holding: Holding) -> bool:
-    """Whether the group has yet to store where it begins there."""
+    """Return True if the group has yet to store an initial offset for this partition."""
     return not (holding.begun or holding.is_revoked)
 
 
 def _not_handed_out(group_id: str, advice: str) -> DeadlineExceeded:
     return DeadlineExceeded(
-        f"group {group_id!r} has not handed out its partitions yet",
-        hint=f"{advice}; ringlog group describe {group_id} shows who has them",
+        f"group {group_id!r} has not assigned its partitions yet",
+        hint=f"{advice}; ringlog group describe {group_id} shows the current owners",
     )
 
 
 def _not_begun(holding: Holding, trouble: RinglogError | None) -> DeadlineExceeded:
     why = (holding.slot and holding.slot.trouble) or trouble
     return DeadlineExceeded(
-        f"the lag of {holding.partition} is not known: {why.cause if why else 'no answer came'}",
-        hint="ask again; ringlog group describe tells of the other partitions",
+        f"the lag of {holding.partition} is not known: {why.cause if why else 'no response'}",
+        hint="retry; ringlog group describe shows the lag of the other partitions",
     )

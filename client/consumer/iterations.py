@@ -1,12 +1,8 @@
-"""Iterations over a member whose `ack_policy` is after, and the records that they were left at.
+"""Detect abandoned `for` loops over a consumer that has `ack_policy="after"`.
 
-Owns which loops count as left. Must not know what becomes of their records. Guarded by the lock of
-the consumer.
-
-Invariants:
-    LP1 A thread or task has one loop at a time: that is left when it begins another, or has ended.
-        The iterator is not asked: it hears the same of `break` and of an exception, and only when
-        nothing refers to it any more.
+A thread or task has one loop at a time. The loop counts as abandoned when its thread or task starts
+another loop or ends. The iterator itself cannot be relied on: it sees `break` and an exception
+alike, and only when it is garbage-collected. Guarded by the consumer's lock.
 """
 
 import weakref
@@ -15,29 +11,29 @@ from typing import Generic, TypeVar
 
 from ringlog.client.record import Record
 
-LEFT = "the loop was left at this record"
+LEFT = "the loop exited without acknowledging this record"
 
 Runner = TypeVar("Runner")
 
 
 class Loop(Generic[Runner]):
-    """One iteration."""
+    """One `for` loop over a consumer."""
 
     def __init__(self, runner: Runner, lives: Callable[[Runner], bool]) -> None:
-        """`runner`: the thread or task that begins it, of which `lives` says whether it does."""
-        self.runner = weakref.ref(runner)  # it may hold the consumer
+        """`runner` is the loop's thread or task. `lives(runner)` says whether it is running."""
+        self.runner = weakref.ref(runner)  # weak, because the runner may reference the consumer
         self._lives = lives
         self.at: Record | None = None
-        """What it gave last."""
+        """The last record that the loop yielded."""
 
     def is_left_for(self, new: "Loop[Runner]") -> bool:
-        """LP1."""
+        """Return True if this loop's thread or task has ended or has started the loop `new`."""
         runner = self.runner()
         return runner is None or runner is new.runner() or not self._lives(runner)
 
 
 def follow(loops: list[Loop[Runner]], new: Loop[Runner]) -> list[Record]:
-    """Put `new` among `loops` in the place of those that are left; returns where they were."""
+    """Replace the abandoned `loops` with `new`, and return the records at which they stopped."""
     left = [one for one in loops if one.is_left_for(new)]
     loops[:] = [*(one for one in loops if one not in left), new]
     return [one.at for one in left if one.at is not None]

@@ -1,22 +1,19 @@
-"""Whether anybody is left who polls a consumer whose process lives.
+"""Leave the group when the polling thread has ended but the process is still running.
 
-Owns who polls, how long silence is waited for once that thread has ended, and what the application
-leaves behind when it fails. Must not know requests.
+    last polling thread   since then                          the member
+    is alive              -                                   stays, with no time limit
+    has ended             another thread polls                stays
+    has ended             acks arrive, or time remains        stays
+    has ended             nothing for `ack_timeout_ms`        leaves, reporting a failure
 
-    who polled last   since then                          the member
-    lives             -                                   stays: it may work for as long as it likes
-    has ended         another thread polls                stays
-    has ended         verdicts come, or time is left      stays: others work on what it got
-    has ended         nothing, for `ack_timeout_ms`       leaves, as one whose application failed
+- A record is charged an attempt only if it would have timed out anyway. If several records are
+  unacknowledged, the coordinator finds the cause by poison-record isolation.
+- The next poll rejoins the group.
+- If a thread takes over from one that ended with nothing in flight, the application evidently uses
+  short-lived threads, and the check is disabled from then on.
+- Once the client has stopped for any reason, nothing is delivered and no acknowledgement succeeds.
 
-Invariants:
-    PS1 Nobody is blamed who would not have failed by its time (`client.group.poll_timeout`); of
-    several
-        records without a verdict nobody knows which it was, and the coordinator finds out.
-    PS2 The next poll joins again.
-    PS3 Where a thread took over from one that had ended and left nothing open, they take turns:
-        silence between two of them says nothing from then on.
-    PS4 Once the client has ended, however, nothing is handed out and no verdict seems to count.
+The module also decides whether a consumer is closing because the application failed.
 """
 
 import logging
@@ -39,35 +36,38 @@ from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
 
-_HINT = "see why it ended; the next poll joins again, and `with` closes a consumer in time"
+_HINT = (
+    "find out why the thread ended; the next poll() rejoins, and a `with` block closes the "
+    "consumer promptly"
+)
 
 
 class Presence:
-    """See the module. An `Agent` of `network.io_thread`, and a context in which a thread polls."""
+    """Tracks the polling thread. A thread enters this context for the duration of a poll."""
 
     def __init__(self, core: GroupCore, ahead: Ahead, agent: FetchAgent) -> None:
-        """Nobody has polled yet.
+        """Start with no polling thread.
 
         Args:
-            core: what the member holds.
-            ahead: what was taken out of it and nobody has begun with.
-            agent: has the lock.
+            core: The member's group state.
+            ahead: The prefetch queue.
+            agent: The fetch driver, which owns the consumer's lock.
         """
         self._core = core
         self._ahead = ahead
         self._agent = agent
         self._here: list[threading.Thread] = []
-        """Those that are amid a poll."""
+        """The threads that are currently inside a poll."""
         self._last: weakref.ref[threading.Thread] | None = None
-        """Who polled last; weak, because a thread may hold the consumer."""
+        """The last thread to poll. The reference is weak because it may hold the consumer."""
         self._name = ""
         self._left_ms = 0
-        """When that poll ended."""
+        """The time at which the last poll returned."""
         self._take_turns = False
         self._was_busy = False
-        """Whether the member left while something was open."""
+        """Whether records were in flight when the member left the group."""
 
-    # -- Whoever polls -------------------------------------------------------------------------
+    # -- Called by polling threads -----------------------------------------------------------
 
     def __enter__(self) -> None:
         thread = threading.current_thread()
@@ -87,12 +87,12 @@ class Presence:
         self._here.remove(thread)
 
     def is_last(self, thread: threading.Thread) -> bool:
-        """Whether no other has polled since this one did."""
+        """Return True if `thread` was the last to poll."""
         return self._last is not None and self._last() is thread
 
     @property
     def is_of_main(self) -> bool:
-        """Whether the main thread polled last."""
+        """Whether the main thread was the last to poll."""
         return self.is_last(threading.main_thread())
 
     @property
@@ -103,10 +103,12 @@ class Presence:
 
     @property
     def end(self) -> str | None:
-        """Why nobody polls any more; None: the thread that did lives."""
+        """A message saying that the last polling thread has ended, or None if it has not."""
         if not self._has_ended:
             return None
-        return f"thread {self._name!r} polled last and has ended, and nobody has gone on since"
+        return (
+            f"thread {self._name!r} polled last and has ended, and no other thread has taken over"
+        )
 
     def _take_over(self) -> None:
         member = self._core.member
@@ -121,40 +123,41 @@ class Presence:
     def _is_busy(self) -> bool:
         return any(one.has_open for one in self._core.held.partitions.values())
 
-    # -- Whoever closes ------------------------------------------------------------------------
+    # -- Called when closing -----------------------------------------------------------------
 
     def why_left(self, begun_amid: BaseException | None, *, is_dropped: bool) -> str | None:
-        """The failure of the application because of which it closes; None: there is none.
+        """Return the application failure that is closing the consumer, or None.
 
         Args:
-            begun_amid: an error that was being handled when the consumer was made.
-            is_dropped: whether it is closed because nobody refers to it any more.
+            begun_amid: The exception being handled when the consumer was created. It is ignored.
+            is_dropped: Whether the consumer is being closed because it was garbage-collected.
         """
         if is_dropped:
             return self.end
         error = shutdown.error_in_flight(of_main=self.is_of_main)
         if isinstance(error, GeneratorExit):
-            return LEFT  # whoever took records from that generator may have failed
+            return LEFT  # the code that consumed the generator may have failed
         if isinstance(error, SystemExit):
-            # `sys.exit` in an `except`: the program ends because of what it caught.
+            # With `sys.exit` in an `except` block, the caught exception is the real cause.
             error = error.__context__
         is_older = error is begun_amid
         return reason_of(error) if isinstance(error, Exception) and not is_older else None
 
     def leave(self, reason: str | None) -> None:
-        """What the application was busy with has failed, if there is a `reason`.
+        """Take back unfinished records. With a `reason`, fail the one being processed.
 
-        But for records that handlers of `run` still have: an error of theirs is a verdict.
+        Records that handlers of `run` still hold never fail here, since a handler's error is a
+        nack.
         """
         core, in_hand = self._core, [turn.record for turn in self._ahead.in_hand]
         _tell_of_unfinished([one for one in in_hand if core.held.late_ms(one) is not None])
         core.give_back(in_hand)
         give_up(core, self._ahead, reason)
 
-    # -- The IO thread -------------------------------------------------------------------------
+    # -- Called on the I/O thread ------------------------------------------------------------
 
     def turn(self, now_ms: int) -> int | None:
-        """Leave the group if nobody is there any more (`Agent.turn`)."""
+        """Leave the group if polling has stopped. Return the time of the next check, or None."""
         if self._take_turns or not self._has_ended:
             return None
         with self._agent.changed:
@@ -170,35 +173,38 @@ class Presence:
             return None
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """See PS4 (`Agent.on_client_ended`)."""
+        """Stop deliveries and acknowledgements, and warn if the member did not leave cleanly."""
         core = self._core
         with self._agent.changed:
             is_abrupt = not core.held.is_over and bool(core.holdings)
             core.held.end()
             self._ahead.drop(core.holdings.keys())
         if is_abrupt:
-            text = "group %s: this member ends as in a crash, and its last verdicts may be lost: %s"
+            text = (
+                "group %s: this member stopped as if it had crashed, and its last "
+                "acknowledgements may be lost: %s"
+            )
             log.warning(text, core.member.group_id, error)
 
     def _desert(self) -> None:
         core, why = self._core, self.end
-        assert why is not None, "it has ended"
+        assert why is not None, "the polling thread has ended"
         self._was_busy = self._was_busy or self._is_busy
         is_known = give_up(core, self._ahead, why)
         if is_known and not all(one.is_settled for one in core.holdings.values()):
-            return  # what failed is being stored
+            return  # wait until the failure is stored
         core.member.desert(why, _HINT)
-        log.warning("group %s: this member leaves: %s; %s", core.member.group_id, why, _HINT)
+        log.warning("group %s: this member is leaving: %s; %s", core.member.group_id, why, _HINT)
 
 
 def give_up(core: GroupCore, ahead: Ahead, reason: str | None) -> bool:
-    """The application says nothing more of what it has, because of an error if there is a `reason`.
+    """Take back the prefetched records of an application that has stopped.
 
-    If it is known with which record it was busy, that counts an attempt. Else the coordinator finds
-    out, as when a process dies.
+    If it stopped because of an error (`reason`), the record being processed is charged an attempt.
+    If that record is unknown, the coordinator isolates the suspects as after a crash.
 
     Returns:
-        Whether it is known.
+        False if the failed record is unknown.
     """
     core.give_back(ahead.drop(core.holdings.keys()))
     is_known = core.held.give_up(reason, core.member.in_force.max_attempts or MAX_ATTEMPTS)
@@ -208,14 +214,15 @@ def give_up(core: GroupCore, ahead: Ahead, reason: str | None) -> bool:
 
 
 def _tell_of_unfinished(records: Sequence[Record]) -> None:
-    """Their handlers go on, and would seem to have succeeded."""
+    """Warn about handlers that outlive `close`, which would otherwise appear to succeed."""
     if records:
         first = records[0]
         log.warning(
-            "%s-%d: close() did not wait for the handler at offset %d%s: its verdict will not "
-            "count, and the record comes again; close(timeout) gives handlers half of that time",
+            "%s-%d: close() did not wait for the handler at offset %d%s, so its result "
+            "is ignored and the record will be redelivered; close(timeout) gives "
+            "handlers half of the timeout",
             first.topic,
             first.partition,
             first.offset,
-            f" (nor for {len(records) - 1} more)" if len(records) > 1 else "",
+            f" (and {len(records) - 1} more)" if len(records) > 1 else "",
         )

@@ -1,22 +1,19 @@
-"""Taking records out, waiting for them, and reporting events: what `poll` and iteration share.
+"""The loop shared by `poll` and iteration: report events, take records and wait for more.
 
-Owns the order of it, which thread's turn it is, and the records an iteration is ahead with. Must
-not know assignments, or what a seek means.
-
-Invariants:
-    PO1 One thread at a time takes records out; the others wait no longer than their own time.
-    PO2 Events are reported before a record is taken out, one by one and without a lock: what a
-        callback raises comes out of the call, and loses no record and no other event.
-    PO3 An error is raised only when nothing can be handed out before it.
-    PO4 Who takes records out wakes the IO thread if that made room, if none are left, or if the
-        group would not hear of it soon. Not else: a turn costs as much as 300 records.
-    PO5 What comes again is taken first, unless it has filled the take before: else records that
-        keep failing would starve all others.
-    PO6 Records that are passed over are work like any: between two takes of them the time of the
-        call is looked at, and an event loop runs.
-    PO7 An event whose callback is cancelled, or struck by Ctrl-C, is reported again: the caller
-        cannot tell that from a wait that was, and a seek in `on_assign` would be left out. After
-        `MAX_CUTS` in a row it is given up, and the next call raises: it may never fit.
+- Only one thread takes records at a time. The others wait no longer than their own timeout.
+- Events are reported before records are taken, one at a time and without a lock. An exception from
+  a callback propagates to the caller and loses no record or other event.
+- An error is raised only when no record can be delivered before it.
+- The I/O thread is woken only if buffer space was freed, the buffer is empty, or the group would
+  not notice the delivery soon. One I/O loop iteration costs as much as 300 records.
+- Retries are taken first, unless they filled the previous call. Otherwise records that keep failing
+  would starve all others.
+- Skipping records counts as work. Between two batches of skipped records, the timeout is checked
+  and an asyncio event loop gets to run.
+- An event whose callback is interrupted by cancellation or Ctrl-C is reported again. The caller
+  cannot tell that from an interrupted wait, and a seek in `on_assign` would be missed. After
+  `MAX_INTERRUPTIONS` in a row the event is dropped and the next call raises, because the callback
+  may never finish in the time it is given.
 """
 
 import logging
@@ -42,46 +39,46 @@ from ringlog.client.record import Record
 log = logging.getLogger("ringlog.client")
 
 ITERATION_RECORDS = 500
-"""How many records an iteration takes out at once."""
+"""The number of records that an iteration prefetches at once."""
 MAX_CUTS = 3
 BREATH_MS = 5
-"""PO6: enough for the rounds of a loop that a new connection takes."""
+"""The pause between batches of skipped records, long enough to set up a new connection."""
 
 
 def never() -> bool:
-    """Stands for an iteration that ends with its consumer."""
+    """Return False. This is the default stop condition."""
     return False
 
 
 class GroupSide(Protocol):
-    """What a group has to say to whoever polls."""
+    """The part of a group member that the poller uses."""
 
     @property
     def attention(self) -> bool:
-        """Whether there is something to attend to."""
+        """Whether the group has an event for the polling thread to handle."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing can come of it."""
+        """Whether the member has no subscription and no event left to report."""
 
     def turns_soon(self, now_ms: int) -> bool:
-        """Whether it takes note in good time, unasked, of what was taken out; the lock is held."""
+        """Return True if the I/O thread will notice new deliveries soon. Requires the lock."""
 
     def attend(self, ahead: Ahead, *, again: bool) -> Waits[None]:
-        """Take one thing up, with the lock held; what is returned is gone through without it.
+        """Take one event under the lock, and return an operation to run without the lock.
 
-        `again`: whether it is put back if it is cut short (PO7).
+        If `again` is True, the event is requeued when its callback is interrupted.
         """
 
     def nudge(self) -> None:
-        """Nothing was taken out, and somebody waits: have it looked again where that may help."""
+        """Note that the application is waiting for records, and wake the I/O thread if useful."""
 
     def waited(self, time_ms: int) -> None:
-        """Somebody has waited so long in vain, and goes."""
+        """Note that a call waited `time_ms` and received no records."""
 
 
 class Poller:
-    """See the module. One per consumer."""
+    """Delivers the records and events of one consumer to the application."""
 
     def __init__(
         self,
@@ -93,28 +90,28 @@ class Poller:
         check_open: Callable[[], None],
         fails: bool = True,
     ) -> None:
-        """Take from the agent's fetcher.
+        """Create a poller that reads from the fetcher of `agent`.
 
         Args:
-            agent: drives the fetcher.
-            key: makes keys of bytes.
-            value: makes values of bytes.
-            on_lost: is told of gaps.
-            check_open: raises when there is nothing to wait for any more.
-            fails: whether an error of a deserializer is raised.
+            agent: The driver of the main fetcher.
+            key: The key deserializer.
+            value: The value deserializer.
+            on_lost: Called with each range of records that were deleted before being read.
+            check_open: Raises if the consumer is closed or has failed.
+            fails: Whether deserializer errors are raised instead of skipped.
         """
         self.ahead = Ahead()
         self.on_assign: Callback | None = None
-        """Told of partitions that a subscribed topic gained."""
+        """Called with the partitions that were added to a subscribed topic."""
         self.last_record_ms = monotonic_ms()
         self._agent = agent
         self._fetcher = agent.fetcher
         self.deserializing = Deserializing()
         self.was_slow = False
-        """Whether deserializers used up the time of the last take: much may have changed since."""
+        """Whether deserialization ran out of time in the last call, so state may have changed."""
         self._cuts = 0
         self._was_crowded = False
-        """Whether what comes again has filled the last take (PO5)."""
+        """Whether retries filled the last call, so first deliveries go first in the next."""
         self.deserializes = key is not None or value is not None
         self._make = partial(
             HandOut,
@@ -131,14 +128,14 @@ class Poller:
         self._on_lost = on_lost or _warn_lost
         self._check_open = check_open
         self._taking = threading.RLock()
-        """Comes before `agent.changed`."""
+        """Held while taking records. Always acquire it before the consumer's lock."""
 
     def poll(
         self, max_records: int, until_ms: int, note: Callable[[bool], object] | None = None
     ) -> Waits[list[Record]]:
-        """Up to `max_records` records; none when time was up.
+        """Return up to `max_records` records, or an empty list on timeout.
 
-        `note`: called with True before records of it are taken out, with False behind that.
+        `note` is called with True before records are taken from the fetchers, and with False after.
         """
         records: list[Record] = []
 
@@ -147,16 +144,16 @@ class Poller:
                 records.extend(self.ahead.take(max_records))
             if records or note is None:
                 return len(records) or self._take(max_records, records.extend)
-            note(True)  # noqa: FBT003 begins
+            note(True)  # noqa: FBT003 start of taking
             try:
                 return self._take(max_records, records.extend)
             finally:
-                note(False)  # noqa: FBT003 ends
+                note(False)  # noqa: FBT003 end of taking
 
         try:
             yield from self._wait_for(take, until_ms)
         except BaseException:
-            self.ahead.put_back(records)  # Ctrl-C comes at any moment
+            self.ahead.put_back(records)  # Ctrl-C can arrive at any point
             raise
         return records
 
@@ -167,16 +164,16 @@ class Poller:
         ranges: Fetcher,
         presence: AbstractContextManager[None],
     ) -> None:
-        """Report what a group has to say, and take what it reads in `ranges` before the rest.
+        """Add a group's events, and its `ranges` fetcher as the preferred source of records.
 
-        Whoever waits for records does so in `presence`.
+        Threads enter the context manager `presence` while they wait for records.
         """
         self.group, self._group_id = group, group_id
         self._presence = presence
         self._sources.insert(0, (ranges, self._make(ranges)))
 
     def fill(self, until_ms: int, is_over: Callable[[], bool] = never) -> Waits[None]:
-        """Take records for `ahead`, unless it has some, time is up or nobody wants any more."""
+        """Wait until the prefetch queue has records, the deadline passes or `is_over()`."""
 
         def take() -> int:
             with self._agent.changed:
@@ -187,8 +184,8 @@ class Poller:
         return self._wait_for(take, until_ms, is_over)
 
     def on_forked(self) -> None:
-        """In the child of a fork: the lock may be held by nobody that lives."""
-        self.ahead.take(sys.maxsize)  # the parent's
+        """Reset state in a forked child, where the thread that held the lock may not exist."""
+        self.ahead.take(sys.maxsize)  # these records belong to the parent
         self.deserializing.now = None
         self._taking = threading.RLock()
 
@@ -211,7 +208,7 @@ class Poller:
     def _wait_for(
         self, take: Callable[[], int], until_ms: int, is_over: Callable[[], bool] = never
     ) -> Waits[None]:
-        """Call `take` until it took something, time is up or it is over."""
+        """Call `take` until it returns records, the deadline passes or `is_over()`."""
         self._check_open()
         with self._presence:
             self._refuse_idle()
@@ -247,7 +244,7 @@ class Poller:
                 yield Until(now_ms + BREATH_MS if has_more else until_ms)
 
     def _got_on(self, *, has_made_room: bool) -> None:
-        """Records were taken out, or passed over (PO4)."""
+        """Note that records were taken or skipped, and wake the I/O thread if needed."""
         self.last_record_ms = monotonic_ms()
         if has_made_room or self._needs_turn():
             self._agent.wake()
@@ -259,29 +256,32 @@ class Poller:
                 raise error if hint == error.hint else reworded(error, hint=hint)
 
     def _in_turn(self, take: Callable[[], int], until_ms: int) -> int | None:
-        """PO1. None: another thread was slow to decode, and time is up."""
+        """Call `take` exclusively. Return None if another thread decodes past the deadline."""
         left_ms = max(0, until_ms - monotonic_ms())
         try:
             return take() if self._taking.acquire(timeout=left_ms / 1000) else None
         finally:
-            try:  # noqa: SIM105 Ctrl-C could come in front of it then
+            try:  # noqa: SIM105 with suppress(), Ctrl-C could skip the release
                 self._taking.release()
             except RuntimeError:
-                pass  # it was not taken
+                pass  # the lock was not acquired
 
     def _needs_turn(self) -> bool:
-        """PO4, but for room."""
+        """Return True if the buffer is empty or the group must learn of the delivery soon."""
         with self._agent.changed:
             is_awaited = self.group is not None and not self.group.turns_soon(self.last_record_ms)
             return is_awaited or not self._fetcher.has_records
 
     def _refuse_idle(self) -> None:
-        """Not while waiting: another thread may be between two assignments."""
+        """Raise InvalidArgument if nothing is assigned or subscribed to.
+
+        This is checked only before waiting, because another thread may be changing the assignment.
+        """
         with self._agent.changed:
             is_idle = not self._fetcher.slots and not self._agent.subscribed
             if is_idle and (self.group is None or self.group.is_idle):
                 raise InvalidArgument(
-                    "nothing is assigned to this consumer, so nothing can come",
+                    "nothing is assigned to this consumer, so it cannot receive records",
                     hint="call subscribe(topics) or assign(partitions) first",
                 )
 
@@ -293,18 +293,18 @@ class Poller:
 
     @property
     def _lost(self) -> list[Lost | BehindEnd] | None:
-        """Those of the first fetcher that has met gaps."""
+        """The pending gap events of the first fetcher that has any."""
         for fetcher, _ in self._sources:
             if fetcher.lost:
                 return fetcher.lost
         return None
 
     def report(self) -> Waits[None]:
-        """Tell of every event there is."""
+        """Run the callbacks of all pending events."""
         while True:
             self._refuse_cuts()
             again = self._cuts + 1 < MAX_CUTS
-            put_back: Callable[[], object] = never  # a group sees to its own
+            put_back: Callable[[], object] = never  # a group requeues its own events
             with self._agent.changed:
                 if self.group is not None and self.group.attention:
                     telling = self.group.attend(self.ahead, again=again)
@@ -337,14 +337,15 @@ class Poller:
         if self._cuts >= MAX_CUTS:
             self._cuts = 0
             raise InvalidArgument(
-                f"on_assign, on_revoke or on_lost was cancelled {MAX_CUTS} times in a row with the "
-                "call that ran it, and is given up for that event",
-                hint="leave the call more time, or use poll(timeout), which cuts none short",
+                f"on_assign, on_revoke or on_lost was cancelled {MAX_CUTS} times in a "
+                "row and will not be called again for that event",
+                hint="allow the call more time, or use poll(timeout), which never "
+                "interrupts a callback",
             )
 
 
 def _nobody(_partitions: object) -> None:
-    """Stands for a callback that was not given."""
+    """Do nothing. Used when the application gave no callback."""
 
 
 def _warn_lost(event: Lost) -> None:
@@ -352,4 +353,4 @@ def _warn_lost(event: Lost) -> None:
 
 
 def _warn_behind_end(event: BehindEnd) -> None:
-    log.warning("%s: offset %d lies behind the end, reading goes on at %d", *event)
+    log.warning("%s: offset %d is beyond the end of the log; continuing at %d", *event)

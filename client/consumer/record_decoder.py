@@ -1,29 +1,28 @@
-"""Buffered batches to records, on the thread of whoever polls.
+"""Decode buffered batches into records and run the deserializers, on the polling thread.
 
-Owns decoding, deserializers and the move of a position past what is handed out. Must not know
-requests or waiting. The owner's lock is held only where state is shared, never while a batch
-is decoded or a deserializer runs: one thread takes at a time.
+Only one thread decodes at a time. The consumer's lock is held only to access shared state, never
+while a batch is decoded or a deserializer runs.
 
-Invariants:
-    HO1 A position moves past a record exactly when the record is handed out; both happen in one
-        step under the lock, so that a seek or pause comes before or after it. Ctrl-C amid that
-        step undoes it.
-    HO2 A batch that fails a check halts its partition before any record of it is handed out.
-    HO3 A record whose deserializer raises is not passed: the error comes again until a seek,
-        and the other partitions have their turn in between. Unless errors are not to be raised:
-        then it is told to the gate, if there is one, and never handed out. Where there is a gate
-        and the error is raised, the record is handed out with it, once, for a verdict.
-    HO4 A turn is one batch, or as much of it as is asked for. At most `MAX_LEFT` batches are left
-        decoded when a turn begins, beside those of partitions that hold back: one more is handed
-        out to its end first.
-    HO5 Of a partition with a gate only what the gate chose is deserialized and handed out.
-    HO6 Other threads see which deserializer is at work, and with what. One that hangs can be gone
-        round: what it makes after that is dropped.
-    HO7 When the time of a take is up, no deserializer is begun but for its first record.
-    HO8 A take that has records ends once it has unpacked `UNPACKED_BYTES` from compressed batches
-        of few records: `buffer_memory` counts them as they are stored.
-    HO9 Of compressed batches whose partitions hold back, or that are handed out, only the last
-        `MAX_LEFT` stay decoded.
+- Delivering a record and advancing the position are one step under the lock, so a seek or pause
+  comes entirely before or after it. Ctrl-C during that step undoes it.
+- A batch that fails validation halts its partition before any of its records is delivered.
+- In a group, only the records selected by the partition's delivery filter are deserialized and
+  delivered.
+- Without a group, a deserializer error repeats until the application seeks, and the other
+  partitions are served in between. In a group it is raised once, and the record is in flight until
+  acknowledged. If errors are not raised, the record is skipped and the group is notified.
+- Other threads can see which deserializer is running on which record. If they give up on a hung
+  call, its result is discarded.
+- Once the time of a `take` is up, no further record is deserialized, but at least one always is.
+
+`buffer_memory` counts batches at their stored size, so decoded data has its own limits:
+
+- Partitions alternate batch by batch. When more than `MAX_DECODED_BATCHES` batches of deliverable
+  partitions are partly consumed, the newest is finished first.
+- A `take` that has records stops after decompressing `UNPACKED_BYTES` from batches with few
+  records.
+- Of the compressed batches that are consumed or whose partition is suspended, only the last
+  `MAX_DECODED_BATCHES` stay decoded.
 """
 
 import logging
@@ -53,18 +52,18 @@ from ringlog.storage.records.codec import decode_as
 log = logging.getLogger("ringlog.client")
 
 MAX_LEFT = 4
-"""Decoded batches are not counted in `buffer_memory`, and may be many times their stored size."""
+"""Decoded batches can be many times their stored size and do not count towards `buffer_memory`."""
 
 UNPACKED_BYTES = 16 << 20
 FEW_RECORDS = 128
-"""Of batches with more, a take of the usual size opens a handful: to weigh them would only cost."""
+"""Batches with more records are not measured, because a typical `take` decodes only a few."""
 
 Sink = Callable[[list[Record]], object]
-"""Gets records, in order per partition, with the lock held; built in, so that it is one step."""
+"""Receives records in partition order, under the lock. It must be a built-in, so it is atomic."""
 
 
 class _Choice(NamedTuple):
-    """Records of a chunk that are dealt with together, and those of them to hand out."""
+    """The raw records to consume from a chunk, and the subset of them to deliver."""
 
     raw: list[Record]
     records: list[Record]
@@ -72,7 +71,7 @@ class _Choice(NamedTuple):
 
 
 class _Made(NamedTuple):
-    """What the deserializers made of the first `passed` records of a choice."""
+    """The result of deserializing the first `processed` records of a selection."""
 
     records: list[Record]
     passed: int
@@ -81,7 +80,7 @@ class _Made(NamedTuple):
 
 
 class HandOut:
-    """Takes records out of a fetcher. One per consumer."""
+    """Turns the buffered batches of one fetcher into records."""
 
     def __init__(
         self,
@@ -93,7 +92,7 @@ class HandOut:
         fails: bool = True,
         deserializing: Deserializing | None = None,
     ) -> None:
-        """Take from `fetcher`; `fails`: whether an error of a deserializer is raised."""
+        """Read from `fetcher`. If `fails` is False, deserializer errors skip the record."""
         self._fetcher = fetcher
         self._lock = lock
         self._key = key
@@ -101,27 +100,29 @@ class HandOut:
         self._fails = fails
         self._deserializing = deserializing or Deserializing()
         self._open: list[Chunk] = []
-        """Where a batch may be handed out in part, in the order in which they were begun."""
+        """The chunks whose current batch may be partly consumed, oldest first."""
         self._unpacked: list[Chunk] = []
-        """Where a compressed batch is decoded, the latest last."""
+        """The chunks that hold a decompressed batch, oldest first."""
         self._is_busy = False
         self._unpacked_bytes = 0
 
     def take(
         self, max_records: int, sink: Sink, *, raises: bool = True, until_ms: int = sys.maxsize
     ) -> int:
-        """Give `sink` up to `max_records` records that are buffered now; returns how many.
+        """Pass up to `max_records` buffered records to `sink`, and return how many.
 
-        `raises`: whether an error of a deserializer may come out now. `until_ms`: HO7.
+        `raises` says whether a deserializer error may be raised now. Deserialization stops at
+        `until_ms`.
 
         Raises:
-            DeserializationFailed: the next record's deserializer raised, and nothing came before.
-            InvalidArgument: called by a deserializer, or one gave a coroutine.
+            DeserializationFailed: A deserializer raised before any record was delivered.
+            InvalidArgument: The call came from a deserializer, or a deserializer returned a
+                coroutine.
         """
         if self._is_busy:
             raise InvalidArgument(
-                "a deserializer asked for records while its own is being handed out",
-                hint="read other topics with a consumer of their own",
+                "a deserializer asked for records from the consumer that is running it",
+                hint="use a separate consumer to read from inside a deserializer",
             )
         self._is_busy = True
         try:
@@ -141,7 +142,7 @@ class HandOut:
             if choice is None:
                 continue
             made = self._deserialized(chunk, choice.records, until_ms)
-            # The others first: they have nothing to do with it.
+            # Return the good records first. The error is raised by a later call.
             tells = made.error is not None and raises and not (count or made.records)
             if not self._commit(chunk, choice, made, sink, tells=tells):
                 continue
@@ -175,7 +176,7 @@ class HandOut:
             return chunk
 
     def _choose(self, chunk: Chunk, most: int) -> _Choice | None:
-        """The next records to hand out; None: none of these, or not now."""
+        """Select the next records of a chunk to deliver, or return None if there are none now."""
         raw = chunk.batch[chunk.index : chunk.index + most]
         gate = chunk.slot.gate
         if gate is None:
@@ -192,9 +193,10 @@ class HandOut:
     def _commit(
         self, chunk: Chunk, choice: _Choice, made: _Made, sink: Sink, *, tells: bool
     ) -> bool:
-        """Hand records out; False: a seek, a pause or a gate came first.
+        """Deliver the records atomically. Return False if the selection has become stale.
 
-        `tells`: the application is about to hear of the error.
+        A seek, a pause or a group event makes it stale. `tells` is True if the caller is about to
+        raise the deserialization error.
         """
         with self._lock:
             slot, gate = chunk.slot, chunk.slot.gate
@@ -206,7 +208,7 @@ class HandOut:
             undo = None if gate is None else gate.checkpoint()
             try:
                 self._hand(chunk, choice, made, tells=tells)
-                sunk.extend(map(sink, (made.records,)))  # one step: done, and known to be
+                sunk.extend(map(sink, (made.records,)))  # calls and records the call atomically
             except BaseException:
                 if not sunk:
                     if chunk not in slot.chunks:
@@ -239,7 +241,7 @@ class HandOut:
             chunk.index, chunk.slot.position = index, records[-1].offset + 1
 
     def _decode_next(self, chunk: Chunk) -> bool:
-        """Decode the chunk's next batch. False: nothing in it to hand out."""
+        """Decode the chunk's next batch. Return False if it is corrupt or has no records left."""
         slot = chunk.slot
         problem: CorruptRecord | None = None
         try:
@@ -278,7 +280,7 @@ class HandOut:
         return False
 
     def _note_unpacked(self, chunk: Chunk) -> None:
-        """HO9."""
+        """Track a newly decompressed batch, and free the oldest idle ones."""
         with self._lock:
             others = [
                 one for one in self._unpacked if one.batch and one.is_live and one is not chunk
@@ -289,15 +291,16 @@ class HandOut:
                 one.put_away()
 
     def _hand_up_to(self, chunk: Chunk, record: Record) -> list[Record]:
-        """HO6, with the lock held: the gate holds `record` and those before it, which nobody gets.
+        """Mark `record` and the records before it as in flight, without delivering them.
 
-        Returns them; none where it is not among the next any more.
+        The watchdog calls this under the lock when a deserializer hangs. Return the records, or an
+        empty list if `record` is no longer among the next to deliver.
         """
         gate = chunk.slot.gate
         raw = [one for one in chunk.batch[chunk.index :] if one.offset <= record.offset]
         if gate is None or not raw or not chunk.is_live or chunk.slot.holds_back:
             return []
-        _, chosen = gate.choose(raw)  # anew: it is long ago
+        _, chosen = gate.choose(raw)  # the earlier selection may be stale
         if not chosen or chosen[-1].offset != record.offset:
             return []
         self._pass(chunk, raw)
@@ -306,7 +309,7 @@ class HandOut:
         return chosen
 
     def _deserialized(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Made:
-        """Records until time is up, or up to the first whose deserializer raises."""
+        """Deserialize records until the time is up or a deserializer error must be raised."""
         if self._key is None and self._value is None:
             return _Made(records, len(records), [], None)
         try:
@@ -330,14 +333,17 @@ class HandOut:
                 if self._value is not None:
                     shown.now = "value_deserializer", record, now_ms, hand_up_to
                     value = self._value(value)
-            except Exception as cause:  # noqa: BLE001  (whatever a user's function raises)
+            except Exception as cause:  # noqa: BLE001 a deserializer can raise anything
                 error = _failed(record, cause, hint)
                 if self._fails:
                     return _Made(done, count, spoiled, error)
-                log.warning("%s; not handed out, as deserialization_errors says", error.cause)
+                log.warning(
+                    "%s; the record was not delivered, according to deserialization_errors",
+                    error.cause,
+                )
                 spoiled.append((record, error.cause))
             else:
-                # No fault of the record, which must not be passed over or parked for it.
+                # A coroutine is a programming error, so do not skip or dead-letter the record.
                 if isinstance(key, CoroutineType):
                     refuse_unrun("key_deserializer", key)
                 if isinstance(value, CoroutineType):
@@ -348,15 +354,15 @@ class HandOut:
 
 _SEEK_HINT = "seek to offset {following} to skip it, or set deserialization_errors"
 _GROUP_HINT = (
-    "reject(error.record) sends it to the dead letters, ack(error.record) passes it over; or set "
-    "deserialization_errors"
+    "call reject(error.record) to dead-letter it or ack(error.record) to skip it, or "
+    "set deserialization_errors"
 )
 
 
 def _failed(record: Record, cause: Exception, hint: str) -> DeserializationFailed:
     error = DeserializationFailed(
-        f"for {record.topic}-{record.partition} at offset {record.offset} a deserializer raised "
-        f"{reason_of(cause)}",
+        f"cannot deserialize {record.topic}-{record.partition} at offset "
+        f"{record.offset}: {reason_of(cause)}",
         record=record,
         hint=hint.format(following=record.offset + 1),
     )

@@ -1,15 +1,11 @@
-"""A bounded read of one topic, beside whatever else reads it.
+"""Read a bounded range of one topic through a separate, internal consumer.
 
-Owns the bounds. Must not know how records are fetched: it drives a consumer of its own, whose
-calls are generators (`client.network.operations`), as its own are.
-
-Invariants:
-    RP1 Every record with start <= place < end is given once, and no other.
-    RP2 It ends by itself: at the end, or with an error when nothing comes for a whole request
-        timeout, since all that it waits for was there when it began.
+Each record with start <= offset < end is returned exactly once, and no others. A replay always
+terminates. All of its records existed when it started, so it fails if none arrives for a whole
+request timeout. Its operations are generators (see `client.network.operations`).
 """
 
-# ruff: noqa: SLF001 (it goes through the calls behind a façade)
+# ruff: noqa: SLF001 (a replay uses the consumer's internal operations)
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -37,19 +33,19 @@ RECORDS = 500
 
 
 class Replay:
-    """See `Consumer.replay`."""
+    """The state of one `Consumer.replay` call."""
 
     def __init__(self, topic: str, start: Bound, end: Bound, *, patience_ms: int) -> None:
-        """Keep the bounds; nothing is read before the first record is asked for.
+        """Validate and store the bounds. Nothing is read until the first record is requested.
 
         Args:
-            topic: its name.
-            start: see `Consumer.replay`.
-            end: see `Consumer.replay`.
-            patience_ms: how long nothing may come before it fails.
+            topic: The topic name.
+            start: The inclusive lower bound, as in `Consumer.replay`.
+            end: The exclusive upper bound, as in `Consumer.replay`.
+            patience_ms: How long to wait without progress before failing.
 
         Raises:
-            InvalidArgument: a bound that is neither a mapping, a timestamp nor None.
+            InvalidArgument: A bound is not a mapping, a timestamp or None.
         """
         _check_bound("start", start)
         _check_bound("end", end)
@@ -60,11 +56,11 @@ class Replay:
         self._empty_polls = 0
         self._ends: dict[TopicPartition, int] = {}
         self._open: dict[TopicPartition, int] = {}
-        """Those of the ends that are not reached."""
+        """The end offsets of the partitions that are not finished yet."""
 
     def begin(self, reader: Reader) -> Waits[None]:
-        """Find the places of the bounds; `reader` has nothing assigned yet."""
-        # No subscription: a partition that the topic gains has nothing within the bounds.
+        """Resolve the bounds to offsets and position `reader`, which has no assignment yet."""
+        # Assign instead of subscribing, since a partition added later has no records in range.
         partitions = sorted((yield from reader._learn([self._topic])))
         yield from reader._do_assign(partitions)
         self._check_named(len(partitions))
@@ -80,7 +76,7 @@ class Replay:
         yield from self._pause_ended(reader)
 
     def go_on(self, reader: Reader) -> Waits[list[Record] | None]:
-        """The next records, maybe none; None: it has ended."""
+        """Return the next records, possibly an empty list, or None when the replay is finished."""
         if not self._open:
             return None
         passed_over = reader._passed_over
@@ -89,16 +85,18 @@ class Replay:
         got_on = bool(records) or reader._passed_over != passed_over
         self._empty_polls = 0 if got_on else self._empty_polls + 1
         if self._empty_polls > self._patience_polls:
-            why = reader.health().why or "no record came"
-            raise DeadlineExceeded(f"the replay does not get on: {why}", hint="try it again")
+            why = reader.health().why or "no records arrived"
+            raise DeadlineExceeded(
+                f"the replay is making no progress: {why}", hint="retry the replay"
+            )
         if (yield from self._pause_ended(reader)):
             return [one for one in records if one.offset < self._ends[_place(one)]]
         return records
 
     def _pause_ended(self, reader: Reader) -> Waits[bool]:
-        """Pause partitions that have come to their end; returns whether one is beyond it."""
+        """Pause the partitions that have reached their end. Return True if any has passed it."""
         is_beyond = False
-        # To ask for one position costs as much as some fifty records.
+        # Check only likely candidates, because one position lookup costs as much as 50 records.
         for partition in reader._not_short_of(self._open):
             with self._pointing_at_start(reader):
                 position = yield from reader._do_position(*partition)
@@ -110,29 +108,36 @@ class Replay:
 
     @contextmanager
     def _pointing_at_start(self, reader: Reader) -> Iterator[None]:
-        """Neither a seek nor `auto_offset_reset` reaches the reader of a replay."""
+        """Rewrite error hints in terms of `start`, since a replay cannot seek or reset offsets."""
         try:
             yield
         except OffsetOutOfRange as error:
-            hint = "retention or delete_records has overtaken the replay: begin it again"
+            hint = (
+                "retention or delete_records removed records before the replay reached "
+                "them; restart the replay"
+            )
             if isinstance(self._start, Mapping):
-                hint = f"give `start` an offset in that range; if it had one, {hint}"
+                hint = f"pass an offset within that range as `start`; if you did, {hint}"
             raise reworded(error, hint=hint) from None
         except DeserializationFailed as error:
             start = self._reached(reader) | {error.record.partition: error.record.offset + 1}
-            hint = f"a replay with start={start} goes on behind it; or set deserialization_errors"
+            hint = f"replay with start={start} to skip the record, or set deserialization_errors"
             raise reworded(error, hint=hint) from error.__cause__
         except RinglogError as error:
+            # Hints that recommend seeking, including a broker's, must contain the word "seek".
             if "seek" not in error.hint:
                 raise
             hint = (
-                f"{error.hint}; for a replay that means: begin another, with that in its place "
-                f"in start={self._reached(reader)}"
+                f"{error.hint}; a replay cannot seek, so start a new one with that "
+                f"offset substituted in start={self._reached(reader)}"
             )
             raise reworded(error, hint=hint) from error.__cause__
 
     def _reached(self, reader: Reader) -> dict[int, int]:
-        """The `start` of a replay that goes on here: what it left out would begin anew."""
+        """Return the `start` mapping that would resume this replay.
+
+        Finished partitions are included, because an omitted one would be read from its beginning.
+        """
         places = reader._known_positions().items()
         return {one.partition: min(at, self._ends[one]) for one, at in sorted(places)}
 
@@ -141,8 +146,9 @@ class Replay:
             strange = set(bound).difference(range(count)) if isinstance(bound, Mapping) else ()
             if strange:
                 raise InvalidArgument(
-                    f"topic {self._topic!r} has {count} partitions, not {sorted(strange)}",
-                    hint="give offsets by partition number",
+                    f"topic {self._topic!r} has {count} partitions, so "
+                    f"{sorted(strange)} is out of range",
+                    hint="use existing partition numbers as the keys of start and end",
                 )
 
     def _places(
@@ -153,10 +159,10 @@ class Replay:
         missing: Mapping[TopicPartition, int],
         unnamed: Mapping[TopicPartition, int] | None = None,
     ) -> Waits[dict[TopicPartition, int]]:
-        """`bound` as an offset per partition.
+        """Resolve `bound` to an offset for each partition.
 
-        `missing` is for partitions without a record that young, `unnamed` for those that a
-        mapping leaves out.
+        `missing` supplies the offset where no record is as recent as the timestamp. `unnamed`
+        supplies it for partitions that a mapping omits.
         """
         if bound is None:
             return dict(missing)
@@ -170,12 +176,13 @@ class Replay:
 def _check_bound(name: str, bound: object) -> None:
     if isinstance(bound, Mapping):
         for partition, offset in bound.items():
-            check_number(f"a partition of {name}", partition, 0, MAX_PARTITION)
+            check_number(f"a partition in {name}", partition, 0, MAX_PARTITION)
             check_number(f"{name}[{partition}]", offset, 0, 2**63 - 1)
     elif isinstance(bound, bool) or not isinstance(bound, int | None):
         raise InvalidArgument(
-            f"{name} is {bound!r}",
-            hint="give offsets by partition, None, or a time as an integer: int(seconds * 1000)",
+            f"{name} is {bound!r}, which is not a valid replay bound",
+            hint="pass a mapping from partition to offset, None, or an integer timestamp in "
+            "ms: int(seconds * 1000)",
         )
     elif bound is not None:
         check_number(name, bound, 0, MAX_TIMESTAMP_MS)

@@ -1,18 +1,15 @@
-"""Who of several handlers begins with what: the side of `run` that knows neither threads nor loops.
+"""Assign records to the handlers of `run`, whether they are threads or asyncio tasks.
 
-Owns when a handler may begin, who is idle, and what ended all of it. Whose turn a record has is
-`client.fetch.prefetch`'s. Called with the lock of the consumer held. Must not know what a handler
-does.
+Ordering by key is implemented in `client.fetch.prefetch`. Unless noted otherwise, methods must be
+called with the consumer's lock held.
 
-Invariants:
-    CW1 Nothing is begun once the run is over, the consumer closes, or its session may have ended;
-        nor while there is something to attend to, as a revocation or a failure that others of the
-        partition wait for: what was not begun goes back first.
-    CW2 Whoever is idle is woken when there may be something for them, one at a time: who begins
-        with a record wakes the next while there are more.
-    CW3 A handler that does not end is gone round, as `client.group.processing_limits` says.
-    CW4 A record that no deserializer took does not fail while `run` waits to raise that. If it
-        raises something else, the record comes again, and no attempt counts.
+- No record is started once `run` has ended, the consumer is closing or its session may have
+  expired. Nor is one started while an event is pending, such as a revocation or a failure that
+  blocks the partition, because unstarted records have to be taken back first.
+- Idle workers are woken one at a time. Each wakes the next when it starts a record and more remain.
+- Hung handlers are treated as described in `client.group.processing_limits`.
+- A record that failed to deserialize does not time out while `run` waits to raise the error. If
+  `run` raises something else, the record is redelivered without counting an attempt.
 """
 
 import logging
@@ -36,28 +33,29 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 serving: ContextVar[Ahead | None] = ContextVar("serving", default=None)
-"""What the handler takes from in which this runs, or that began the task in which this runs; and so
-for whatever else of the application's closing waits for."""
+"""The prefetch queue of the consumer whose handler, or closing `on_revoke`, is running in this
+context. Tasks started there inherit it. Used to detect calls that would wait for themselves.
+"""
 
 
 class Bell(Protocol):
-    """A semaphore, of threads or of a loop."""
+    """A threading or asyncio semaphore on which idle workers wait."""
 
     def release(self) -> None:
-        """Let one who waits go on."""
+        """Wake one waiting worker."""
 
 
 class Crew:
-    """See the module. One per `run`."""
+    """The scheduling state of one `run` call."""
 
     def __init__(
         self, core: GroupCore, ahead: Ahead, changed: Changed, bell: Bell, size: int
     ) -> None:
-        """`size` handlers that take from `ahead`; who is idle waits for `bell`."""
+        """Schedule `size` workers that take records from `ahead` and wait on `bell` when idle."""
         self.changed = changed
         self.is_over = False
         self.error: BaseException | None = None
-        """What ended it, if that has to be raised."""
+        """The exception that ended the run, which `run` must raise."""
         self._core = core
         self._ahead = ahead
         self._bell = bell
@@ -67,17 +65,20 @@ class Crew:
         self._told = Pace(at_once=5)
         self._idle = 0
         self._look_ms = 0
-        """Nobody is late before that."""
+        """The earliest time at which a handler can become late."""
         self._left_behind = ahead.in_hand
-        """What handlers of an earlier `run` have not ended."""
+        """The jobs that handlers of an earlier `run` are still working on."""
         core.stock.handlers, core.stock.list_size = size + len(self._left_behind), 0
 
     def enter(self) -> None:
-        """A thread or task begins, in which handlers of this crew will run."""
+        """Mark the current thread or task as a worker of this consumer."""
         serving.set(self._ahead)
 
     def next(self, before: Turn | None, now_ms: int) -> Turn | None:
-        """What a handler begins with after `before`; None: it is over, or idle from now on."""
+        """Finish the job `before` and return the worker's next one.
+
+        Return None if the run has ended or the worker must wait to be woken.
+        """
         core, ahead = self._core, self._ahead
         if self.is_over or not core.may_begin(now_ms):
             turn = None
@@ -95,30 +96,34 @@ class Crew:
         elif ahead:
             self.wake_one()
         if not ahead or core.member.hanging is not None:
-            # The reader has to look for more, or to say that a handler has ended.
+            # Wake the polling thread to prefetch more, or to report that a hung handler returned.
             self.changed.notify_all()
         return turn
 
     def leave(self, before: Turn | None) -> None:
-        """A handler has ended, perhaps before its time, and asks for nothing more."""
+        """Finish the job `before`, possibly early, without taking another."""
         if before is not None:
             self._ahead.done(before)
             self.changed.notify_all()
 
     def let_go(self, before: Turn | None) -> None:
-        """The same, amid its record: that comes again, as if nobody had begun with it."""
+        """Abandon the job `before`. Its record is redelivered without counting an attempt."""
         self.leave(before)
         if before is not None:
             self.give_back(before.record)
 
     def give_back(self, record: Record) -> None:
-        """A record comes again, and before later ones of its partition that nobody has begun."""
+        """Take back a record and its partition's unstarted records, to redeliver them in order."""
         behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
         self._core.give_back([record, *behind])
 
     @contextmanager
     def putting_off(self, error: BaseException | None) -> Iterator[None]:
-        """`run` raises `error` behind this block, unless that raises (CW4). Without the lock."""
+        """Suspend the timeout of a deserialization error's record while the block runs.
+
+        `run` raises `error` after the block, unless the block itself raises. Call this without the
+        lock.
+        """
         if not isinstance(error, DeserializationFailed):
             yield
             return
@@ -130,13 +135,14 @@ class Crew:
                 self._core.held.set_unheard(error.record, is_unheard=False)
         except BaseException:
             with self.changed:
-                self.give_back(error.record)  # nobody hears of it: the next call does
+                self.give_back(error.record)  # this error is lost, so let the next call raise it
             raise
 
     def tell(self, record: Record, error: BaseException, now_ms: int, *, counts: bool) -> None:
-        """A handler has raised: only the log gets the traceback. Called without the lock.
+        """Log a handler's exception with its traceback, rate-limited. Call without the lock.
 
-        `counts`: the nack was taken; the record had no other verdict, and was still this member's.
+        `counts` is True if the nack took effect, meaning that the record was unacknowledged and
+        still belonged to this member.
         """
         with self.changed:
             settings = self._core.member.in_force
@@ -144,15 +150,15 @@ class Crew:
             is_last = counts and record.attempt >= most and settings.dead_letter_topic != ""
             times = self._told.count((record.topic, type(error), is_last), now_ms)
         if times:
-            others = f" (and for {times - 1} more records before)" if times > 1 else ""
-            # No more than that: whether it is parked, the coordinator has yet to decide.
-            fate = f", the last by max_attempts={most}" if is_last else ""
-            text = "%s-%d: the handler raised at offset %d, attempt %d%s%s"
+            others = f" (and for {times - 1} earlier records)" if times > 1 else ""
+            # Do not claim that the record is dead-lettered. The coordinator decides that later.
+            fate = f", the last allowed by max_attempts={most}" if is_last else ""
+            text = "%s-%d: the handler raised an exception at offset %d, attempt %d%s%s"
             place = record.topic, record.partition, record.offset
             log.warning(text, *place, record.attempt, fate, others, exc_info=error)
 
     def look(self, now_ms: int) -> int:
-        """Go round handlers that do not end; returns when to look again."""
+        """Detect and report hung handlers. Return the time of the next check."""
         member = self._core.member
         if now_ms < self._look_ms and member.hanging is None:
             return self._look_ms
@@ -175,7 +181,7 @@ class Crew:
         return self._look_ms
 
     def _hanging(self, late: list[Turn], limits: Limits) -> Hanging:
-        """What is said of it; in mode `shared` the others get what nobody has begun at once."""
+        """Build the hung-handler report. In `shared` mode, also return the unstarted leases."""
         core = self._core
         give_leases_away(core, self._ahead, also_delivered=False)
         in_flight = (record for _, record, _ in late if core.held.late_ms(record) is not None)
@@ -183,23 +189,23 @@ class Crew:
         return hanging(first.record, partitions_to_keep(core, in_flight), limits.late_ms)
 
     def patience_ms(self, now_ms: int) -> int:
-        """How long a handler that is not late yet may take; 0: nobody is to be waited for."""
+        """Return the time until all running handlers are late, or 0 if they already are."""
         limits = self._in_force()
         times = (self._late_ms(turn, limits) - now_ms for turn in self._ahead.in_hand)
         return max(0, max(times, default=0))
 
     @property
     def is_closed(self) -> bool:
-        """Whether the consumer has ended: no verdict counts any more."""
+        """Whether the consumer is closed, so that acknowledgements are ignored."""
         return self._core.held.is_over
 
     @property
     def busy(self) -> int:
-        """How many handlers have not ended."""
+        """The number of handlers that are still running."""
         return self._ahead.running
 
     def _in_force(self) -> Limits:
-        """Made once for each word of the coordinator, and not for each record."""
+        """Return the current limits, recomputed only when the group's settings change."""
         settings = self._core.member.in_force
         if settings is not self._settings:
             self._settings, self._limits = settings, limits_of(settings)
@@ -210,13 +216,13 @@ class Crew:
         return turn.since_ms + limits.late_ms if late_ms is None else late_ms
 
     def wake_one(self) -> None:
-        """Have one who is idle look again."""
+        """Wake one idle worker, if there is any."""
         if self._idle:
             self._idle -= 1
             self._bell.release()
 
     def end(self, error: BaseException | None = None) -> None:
-        """Nothing more is begun; the first `error` is kept."""
+        """Stop starting records and wake all idle workers. Only the first `error` is kept."""
         self.is_over = True
         self.error = self.error or error
         self._core.member.hangs(None)

@@ -1,15 +1,11 @@
-"""`Consumer`: records of topics, in offset order per partition.
+"""The blocking `Consumer`. It shares `client.consumer.core` with `AsyncConsumer`.
 
-Owns the façade that blocks. What it does is `client.consumer.core`'s, shared with `AsyncConsumer`.
-
-Invariants:
-    CN1 Every call has a deadline; waits end at once on Ctrl-C, close or an error.
-    CN2 Callbacks and deserializers run on the thread that polls, without the fetcher's lock, and
-        may call the consumer. What a callback raises comes out of the call, and loses nothing.
-    CN3 `position` is the offset of the next record this consumer hands out (or yields).
-    CN4 Each record is handed out once, whichever threads poll and iterate.
-    CN5 A signal handler, or a `__del__`, that comes amid a call of its thread changes nothing
-        that is half done: verdicts are given later, by the IO thread; what has to wait is refused.
+- Every call has a deadline, and waits end at once on Ctrl-C, `close` or an error.
+- Callbacks and deserializers run on the polling thread without the consumer's lock, and may call
+  the consumer. A callback's exception propagates to the caller and loses no records.
+- Each record is delivered once, however many threads poll and iterate.
+- A signal handler or `__del__` can interrupt a consumer call on the same thread while state is half
+  updated. Its acknowledgements are then deferred, and calls that would wait are rejected.
 """
 
 import os
@@ -53,14 +49,14 @@ def _after_fork_in_child() -> None:
             consumer.on_forked()
 
 
-# Behind that of `client.network.io_thread`, which marks the client as forked.
+# This runs after the fork hook of `client.network.io_thread`, which marks the client as forked.
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class Consumer(Reader):
-    """Reads records. Thread-safe; usable as a context manager and as an iterator.
+    """Reads records from topics, in offset order within each partition.
 
-    An example::
+    A consumer is thread-safe, and can be used as a context manager and as an iterator::
 
         with Consumer("orders", auto_offset_reset="earliest") as consumer:
             for record in consumer:
@@ -69,9 +65,9 @@ class Consumer(Reader):
 
     _client: Client
     _closes_soon = False
-    """Whether it is to be closed in the background."""
+    """Whether a background close has been scheduled."""
 
-    def __init__(  # noqa: PLR0913 the settings, by keyword
+    def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
         topics: str | Sequence[str] = (),
         *,
@@ -106,16 +102,18 @@ class Consumer(Reader):
         reconnect_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 60_000,
     ) -> None:
-        """Subscribe to `topics` (one name or several) when there are any, positions included.
+        """Create a consumer and subscribe to `topics` (one name or several), if any are given.
 
-        With `group_id` it joins that group. `on_lost` is called with each `Lost` range of records
-        that were deleted before they were read; without it a warning is logged. `ConsumerConfig`
-        explains the other settings; those of a group are in docs/client.md.
+        The starting positions are resolved before the call returns. With `group_id`, the consumer
+        joins that group. `on_lost` is called with each `Lost` range of records that were deleted
+        before they were read; without it, a warning is logged. The other settings are described in
+        `ConsumerConfig` and, for groups, in docs/client.md.
 
         Raises:
-            InvalidArgument: an address or a setting that no consumer can use.
-            UnknownTopic, NoBrokerReachable, DeadlineExceeded: with `topics` only.
-            GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: likewise.
+            InvalidArgument: An address or setting is invalid.
+            UnknownTopic, NoBrokerReachable, DeadlineExceeded: Subscribing to `topics` failed.
+            GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: The group refused
+                the subscription to `topics`.
         """
         config, io_config = configure(locals())
         self._begin(config, Client(io_config), on_lost)
@@ -139,17 +137,17 @@ class Consumer(Reader):
 
     def _run(self, call: operations.Waits[T]) -> T:
         if self._changed.is_mine:
-            # Whoever waits gives the lock away, and with it what stands half done.
+            # Waiting would release the lock and expose the interrupted call's half-updated state.
             raise InvalidArgument(
-                "this call interrupts one of the same consumer, and would have to wait for it",
-                hint="set a flag in a signal handler, or hand the work to another thread",
+                "this call interrupted another call on the same consumer and would deadlock",
+                hint="in a signal handler, only set a flag or pass the work to another thread",
             )
         return operations.run(self._client, self._changed, call)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
-            return  # modules may be emptied by now
-        if hasattr(self, "_closed") and self._client.is_running:  # also if `close` was cut short
+            return  # module globals may already be cleared
+        if hasattr(self, "_closed") and self._client.is_running:  # or `close` was interrupted
             self._is_dropped = True
             shutdown.abandoned(self, self._client.post)
 
@@ -172,28 +170,29 @@ class Consumer(Reader):
         on_assign: Callback | None = None,
         on_revoke: Callback | None = None,
     ) -> None:
-        """Read all partitions of `topics`, those they gain later too, instead of what was read.
+        """Replace the subscription with all partitions of `topics`, including future ones.
 
-        In a group: this member's part of them. It returns when the member is let in; what it gets
-        comes later. Nothing more is handed out of a topic that is left; verdicts on its records
-        count as after any revocation. `on_assign` and `on_revoke` (each a `Callback`) are called
-        by the thread that polls, with one argument: the list of the `TopicPartition`s that came, or
-        that go.
+        In a group, the consumer reads its share of the partitions. The call returns once the member
+        has joined, and its partitions are assigned later. Delivery from an unsubscribed topic stops
+        at once, and its records can still be acknowledged as during any revocation.
+
+        `on_assign` and `on_revoke` are called on the polling thread with one argument: the list of
+        `TopicPartition`s that were assigned or revoked.
 
         Raises:
-            UnknownTopic: one of them does not exist; nothing is changed then.
-            GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: the group does
-                not let it in. A member that is in goes on with what it had subscribed to.
+            UnknownTopic: A topic does not exist. The subscription is unchanged.
+            GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: The group refused
+                the subscription. An existing member keeps its previous one.
             NoBrokerReachable, DeadlineExceeded, ClientClosed, ClientForked.
         """
         self._run(self._do_subscribe(topics, on_assign, on_revoke))
 
     def assign(self, partitions: Iterable[TopicPartition]) -> None:
-        """Read exactly `partitions`; those read before go on where they are.
+        """Read exactly `partitions`. Those that were already assigned keep their position.
 
         Raises:
-            InvalidArgument: in a group, which assigns them itself.
-            UnknownTopic: of one of them; nothing is changed then.
+            InvalidArgument: The consumer has a group, which assigns the partitions itself.
+            UnknownTopic: A topic does not exist. The assignment is unchanged.
             UnknownPartition, NoBrokerReachable, DeadlineExceeded, ClientClosed, ClientForked.
         """
         self._run(self._do_assign(partitions))
@@ -201,30 +200,30 @@ class Consumer(Reader):
     # -- Reading -----------------------------------------------------------------------------
 
     def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record]:
-        """Records as soon as there is one; empty when none came within `timeout` seconds.
+        """Return records as soon as any are available, or an empty list after `timeout` seconds.
 
         Raises:
-            OffsetOutOfRange: with `auto_offset_reset="none"`.
-            StaleTopic, UnknownTopic: the topic was deleted, and perhaps made again. Raised once
-                for each partition, which then stands still: a seek reads the new topic from
-                that place, a new `subscribe` from where `auto_offset_reset` says. In a group it
-                is not raised: members go on when the topic is there again; see `health`.
-            CorruptRecord, PartitionDamaged and the like: one partition cannot go on; the next
-                poll goes on with the others. Seek to try it again; a group goes on by itself when
-                its brokers have mended it. A member may be told of the same damage again, once it
-                has read elsewhere in that partition.
-            DeserializationFailed: `record` has the raw record; seek past it to go on. In a group
-                the next poll goes on behind it, and it wants a verdict like any other: `reject`
-                it, or `ack` it to pass it over.
-            InvalidArgument: a negative timeout, or nothing is assigned.
+            OffsetOutOfRange: A position is outside the log and `auto_offset_reset="none"`.
+            StaleTopic, UnknownTopic: The topic was deleted, and possibly recreated. This is raised
+                once per partition, which then stops. To read the new topic, seek to an offset, or
+                `subscribe` again to start at `auto_offset_reset`. Group members do not get this
+                error: they resume when the topic exists again (see `health`).
+            CorruptRecord, PartitionDamaged and similar errors: One partition cannot continue. The
+                next poll continues with the others. Seek to retry the partition; a group resumes
+                automatically once the brokers have repaired it. A member may get the same error
+                again after it has read from another part of that partition.
+            DeserializationFailed: The error's `record` is the raw record. Seek past it to continue.
+                In a group, the next poll continues after it and you must acknowledge it: `reject`
+                it, or `ack` it to skip it.
+            InvalidArgument: The timeout is negative, or nothing is assigned.
             ClientClosed, ClientForked.
         """
         return self._run(self._do_poll(timeout, max_records))
 
     def __iter__(self) -> Iterator[Record]:
-        """Records, for ever; ends when the consumer is closed.
+        """Yield records until the consumer is closed.
 
-        What `poll` raises, this raises too, and ends; a new iteration goes on behind it.
+        Any error that `poll` would raise ends the iteration. Start a new one to continue.
         """
         return self._iterate() if self._group is None else self._iterate_in_group()
 
@@ -234,7 +233,7 @@ class Consumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                pass  # no wait in here: this would be the context of whatever ends it
+                pass  # do not wait here, or later exceptions would chain to this IndexError
             else:
                 yield record
                 continue
@@ -243,7 +242,7 @@ class Consumer(Reader):
 
     def _iterate_in_group(self) -> Iterator[Record]:
         group = self._group
-        assert group is not None, "in a group"
+        assert group is not None, "only called for a group member"
         pop, held, core = self._ahead.pop, self._marks, group.core
         acks, loop = group.acks_after, _loop_here()
         self._begin_loop(group, loop)
@@ -253,7 +252,7 @@ class Consumer(Reader):
             try:
                 record = pop()
             except IndexError:
-                pass  # no wait in here: this would be the context of whatever ends it
+                pass  # do not wait here, or later exceptions would chain to this IndexError
             else:
                 held.current = loop.at = record
                 yield record
@@ -271,25 +270,28 @@ class Consumer(Reader):
         start: Mapping[int, int] | int | None = None,
         end: Mapping[int, int] | int | None = None,
     ) -> Iterator[Record]:
-        """Read a bounded range of `topic`, beside and without touching this consumer's positions.
+        """Read a bounded range of `topic` without changing this consumer's positions.
 
-        It parks nothing: `deserialization_errors="dead-letter"` is `"skip"` here. Give its records
-        no verdict: that would count for the group's delivery of the same offset, if one is open.
+        A replay never dead-letters, so `deserialization_errors="dead-letter"` acts as `"skip"`. Do
+        not acknowledge replayed records: that would apply to the group's delivery of the same
+        offset, if one is in flight.
 
         Args:
-            topic: its name.
-            start: first offset by partition (inclusive), one timestamp in ms (first record at or
-                after it), or None: the earliest. A bare number is never an offset: the log warns
-                of one before 1974. Partitions left out of a mapping are read from their earliest.
-            end: the same, exclusive; None, and for partitions left out: what is there when the
-                replay begins. Partitions that the topic gains meanwhile are not read. A time names
-                a place and is no filter: the first record that is as late ends its partition.
+            topic: The topic name.
+            start: A mapping from partition to first offset, a timestamp in ms (start at the first
+                record at or after it), or None for the earliest offset. A bare number is never an
+                offset, and a timestamp before 1974 logs a warning. Partitions omitted from a
+                mapping start at their earliest offset.
+            end: The exclusive end, in the same forms. None, or omitting a partition, means the end
+                of the log when the replay starts. Partitions added later are not read. A timestamp
+                is a position, not a filter: a partition ends at its first record at or after that
+                time.
 
         Raises:
-            OffsetOutOfRange: `start` names an offset before the log start, or records were removed
-                before it came to them; `on_lost` is not called. A `start` at or behind the end is
-                no error: that range is empty.
-            ClientClosed: this consumer was closed; up to 500 records may still come before that.
+            OffsetOutOfRange: An offset in `start` is before the log start, or records were deleted
+                before the replay reached them. `on_lost` is not called. A `start` at or beyond the
+                end is not an error, and gives an empty range.
+            ClientClosed: This consumer was closed. Up to 500 more records may be yielded first.
         """
         self._check_open()
         patience_ms = self._client.config.request_timeout_ms
@@ -297,33 +299,36 @@ class Consumer(Reader):
 
     def _replay(self, replay: Replay) -> Iterator[Record]:
         with self._reader() as reader, self._closing_with_it(reader):
-            run = reader._run  # noqa: SLF001 another of this class
+            run = reader._run  # noqa: SLF001 an instance of this class
             run(replay.begin(reader))
             while (records := run(replay.go_on(reader))) is not None:
                 yield from records
 
     def _reader(self) -> "Consumer":
-        """A consumer like this one, with nothing assigned."""
+        """Create the internal consumer for a replay, with nothing assigned."""
         reader = Consumer.__new__(Consumer)
         client = Client(self._client.config)
         client.session.metadata.begin_with(self._client.session.metadata)
-        reader._begin(self._reader_config(), client)  # noqa: SLF001 another of this class
+        reader._begin(self._reader_config(), client)  # noqa: SLF001 same class
         return reader
 
     def run(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
-        """Call `handler(record)` for each record, on `concurrency` threads, until closed.
+        """Call `handler(record)` for each record on `concurrency` threads, until closed.
 
-        A record is acked when the handler returns, and nacked with what it raises, unless the
-        handler gave a verdict itself. Records of one key are handled one after the other, in
-        order, with `retry_order="block"` all of a partition; the others do not wait for them. The
-        record of a handler that has not ended after `max_attempts` times `max_processing_ms` goes
-        to the dead letters. While all handlers take longer than `max_processing_ms`, `health()`
-        says so, and other members get what none of them has.
+        A record is acked when the handler returns and nacked when it raises, unless the handler has
+        acknowledged the record itself. Records with the same key are handled one at a time and in
+        order, without delaying other keys. With `retry_order="block"`, that applies to each whole
+        partition.
+
+        If a handler runs for `max_attempts` times `max_processing_ms`, its record is dead-lettered.
+        While every handler has run for longer than `max_processing_ms`, `health()` reports it and
+        other members take over the work that those handlers have not started.
+
+        Any error that `poll` would raise ends the run, and so does a handler exception that is not
+        an `Exception`, such as SystemExit. Running handlers finish before the error is raised.
 
         Raises:
-            What `poll` raises, and what a handler raises that is no `Exception`, such as
-                SystemExit: then nothing more is begun. What was begun is finished.
-            RinglogError: the process may not start so many threads; the consumer stays open.
+            RinglogError: The process cannot start that many threads. The consumer stays open.
         """
         group = self._in_group("run")
         check_function("handler", handler)
@@ -336,116 +341,126 @@ class Consumer(Reader):
     # -- Positions ---------------------------------------------------------------------------
 
     def seek_to_beginning(self, *partitions: TopicPartition) -> None:
-        """Go on at the log start of `partitions` (none given: all); `poll` raises what hinders.
+        """Seek to the log start of `partitions` (default: all).
 
-        In a group "all" are those that this member holds, here and in the other seeks. One that
-        has just joined waits for its first ones. What it gets later is not moved: seek in
-        `on_assign`, or move the whole group by a reset.
+        If a partition cannot be positioned, the next `poll` raises the error. In a group, "all"
+        means the partitions that this member owns, in every seek method. A member that has just
+        joined waits for its first assignment. Partitions assigned later are not affected, so seek
+        in `on_assign` or reset the whole group.
 
         Raises:
-            UnknownPartition: one is not assigned, or the group has none for this member.
-            DeadlineExceeded: the group has not handed them out within `request_timeout_ms`.
+            UnknownPartition: A partition is not assigned, or the group has none for this member.
+            DeadlineExceeded: The group assigned no partitions within `request_timeout_ms`.
         """
         self._run(self._do_look_for(partitions, EARLIEST))
 
     def seek_to_end(self, *partitions: TopicPartition) -> None:
-        """Go on behind the last record of `partitions` (none given: as `seek_to_beginning`)."""
+        """Seek to the end of `partitions` (default: all, as in `seek_to_beginning`)."""
         self._run(self._do_look_for(partitions, LATEST))
 
     def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
-        """Go on at the first record with at least this timestamp; without one, at the end.
+        """Seek to the first record at or after `timestamp_ms`, or to the end if there is none.
 
-        Of a time before 1974, which is rather seconds or an offset, the log warns once.
+        A timestamp before 1974 is probably in seconds or an offset, and logs a warning once.
         """
         self._run(self._do_seek_time(timestamp_ms, partitions))
 
     def position(self, topic: str | TopicPartition, partition: int | None = None) -> int:
-        """Offset of the next record that is handed out. Waits until it is known."""
+        """Return the offset of the next record to be delivered, waiting until it is known."""
         return self._run(self._do_position(topic, partition))
 
     def beginning_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
-        """Log start offset of each partition."""
+        """Return the log start offset of each partition."""
         return self._run(self._do_find_each(partitions, EARLIEST))
 
     def end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
-        """High watermark of each partition (exclusive)."""
+        """Return each partition's high watermark, which is the offset after its last record."""
         return self._run(self._do_find_each(partitions, LATEST))
 
     def offsets_for_times(
         self, times: Mapping[TopicPartition, int]
     ) -> dict[TopicPartition, int | None]:
-        """First offset with at least that timestamp (ms); None: there is none."""
+        """Return each partition's first offset at or after its timestamp (ms), or None."""
         return self._run(self._do_find_times(times))
 
     def lag(self) -> dict[TopicPartition, int]:
-        """Records between each position and the end of its partition, asked now.
+        """Return the number of records between each position and the end of its partition.
 
-        In a group: between what is settled without a gap and the end, of this member's partitions.
-        An `ack` counts once it is stored: a moment later, or behind `commit()`. One that has just
-        joined waits for its partitions: empty means that the group has none for it. No partition
-        is left out, so that the sum is never too small: what keeps one from being known is raised.
+        The end offsets are fetched from the brokers. In a group, lag is measured from the committed
+        offset of each partition that this member owns. An `ack` counts once it is stored, which is
+        shortly afterwards or when `commit()` returns. A member that has just joined waits for its
+        assignment, so an empty result means that the group has no partition for it. If the lag of
+        any partition is unknown, the call raises instead of reporting too small a total.
 
         Raises:
-            DeadlineExceeded: the group has not handed them out within `request_timeout_ms`, or a
-                leader has not told its end. No partition is told of then, however many have a
-                leader; `Admin.describe_group` tells of those without that wait.
+            DeadlineExceeded: The group assigned no partitions within `request_timeout_ms`, or a
+                leader did not report its end offset. `Admin.describe_group` reports the available
+                partitions without waiting.
         """
         return self._run(self._do_lag())
 
-    # -- Offsets of the group ----------------------------------------------------------------
+    # -- Committed offsets -------------------------------------------------------------------
 
     def commit(
         self, offsets: Mapping[TopicPartition, int] | None = None, metadata: str = ""
     ) -> None:
-        """Without `offsets`: ack all that was handed out and has no verdict, and wait.
+        """Ack all delivered records, or commit explicit `offsets`, and wait until stored.
 
-        It returns when every verdict given so far is stored; but for those on a partition that this
-        member has lost meanwhile, of which the log warns. With `offsets`: everything below
-        them is settled, and verdicts on later records stand. An offset before the committed one
-        undoes all verdicts from there on, for the next owner: what is read goes on where it is.
-        `metadata`: up to 4,096 bytes, kept with the offsets. If one partition is refused, the
-        offsets of the others are stored all the same.
+        Without `offsets`, every delivered record that is not yet acknowledged is acked. That step
+        is skipped in the `on_revoke` of a consumer that is closing because of an error, and with
+        `ack_policy="after"` while an exception is being raised or handled. The call returns when
+        all acknowledgements so far are stored. Those for a partition that was lost in the meantime
+        are dropped with a warning.
 
-        It acks nothing itself in the `on_revoke` of a member that closes because of an error, nor
-        with `ack_policy="after"` while an exception is raised or handled.
+        With `offsets`, all records below each offset are finished, and acknowledgements of later
+        records stay valid. An offset before the committed one undoes all acknowledgements from
+        there on for the next owner, but does not change this consumer's position. If one partition
+        is refused, the offsets of the others are still stored. `metadata` (up to 4,096 bytes) is
+        stored with the offsets.
 
         Raises:
-            InvalidArgument: no group, or an offset that cannot be; any offset in mode `shared`,
-                where it would settle what other members hold.
-            OffsetOutOfRange: one lies behind the end: records to come would be passed over.
-            FencedMember: a partition is another's by now; or its log has lost records that the
-                offset may stem from, and those that take their offsets were not polled yet.
-            DeadlineExceeded: that took longer than `request_timeout_ms`. Where it names partitions
-                whose verdicts wait, those of the others are stored, and no `offsets` are.
+            InvalidArgument: The consumer has no group, an offset is invalid, or offsets were given
+                in `shared` mode, where they would cover records that other members hold.
+            OffsetOutOfRange: An offset is beyond the end of the log and would skip future records.
+            FencedMember: A partition now belongs to another member. Or the offset may refer to
+                records that the log has lost, and the records that replaced them have not been
+                polled yet.
+            DeadlineExceeded: The commit took longer than `request_timeout_ms`. If the error names
+                partitions with unstored acknowledgements, those of all other partitions are stored,
+                but `offsets` are not.
         """
         self._run(self._do_commit(offsets, metadata))
 
     def committed(self, topic: str | TopicPartition, partition: int | None = None) -> int | None:
-        """First offset that is not settled, as the group's coordinator has it.
+        """Return the group's committed offset, which is the first unfinished record.
 
-        None: it has none yet, as of any partition that does not exist.
+        Return None if the group has no offset for the partition, or the partition does not exist.
         """
         return self._run(self._do_committed(topic, partition))
 
-    # -- The end -----------------------------------------------------------------------------
+    # -- Closing -----------------------------------------------------------------------------
 
     def close(self, timeout: float | None = None) -> None:
-        """Stop, within `timeout` seconds (None: 5); what waits in another thread ends at once.
+        """Close the consumer within `timeout` seconds (default: 5).
 
-        Idempotent; nothing can be lost by it, whatever the timeout. A member of a group begins
-        nothing more, gives handlers of `run` half of that time to end, sends its verdicts and
-        leaves, for each of which it takes up to a quarter of a second if need be; what it holds
-        without one goes back without an attempt. So does the record of a handler that takes longer,
-        or whose verdict is not stored in time, and the log warns of it. What `on_revoke` raises
-        comes out when all that is done.
+        Calls that are waiting in other threads end at once. Closing is idempotent, and loses no
+        records whatever the timeout.
 
-        Called by a handler of `run` it returns at once: `run` ends when that is done, and the
-        handler's verdict counts if it comes within that half. So it does in a signal handler that
-        interrupts a call of this consumer, and closes as soon as that call lets it; the end of the
-        program waits for it.
+        A group member starts no new records and gives the handlers of `run` half of the timeout to
+        finish. It then sends its acknowledgements and leaves the group, taking up to 0.25 s for
+        each step even if the timeout is shorter. Unacknowledged records return to the group without
+        counting an attempt. So do records whose handler takes too long or whose acknowledgement is
+        not stored in time, with a warning. An exception from `on_revoke` is raised at the end.
+
+        In two cases the call returns at once and the consumer closes in the background:
+
+        - From a handler of `run`. `run` returns when the consumer is closed, and the handler's
+          acknowledgement counts if it comes within half of the timeout.
+        - From a signal handler that interrupts another call on this consumer. Closing starts as
+          soon as that call allows, and the program waits for it at exit.
         """
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
-        # The child of a handler looks like that handler, but nobody waits for it there.
+        # A process forked by a handler inherits the handler's context, but no `run` waits there.
         if not self._client.forked and (self._changed.is_mine or self._is_waited_for()):
             if not self._leaves:
                 self._closes_soon = True
@@ -461,7 +476,7 @@ class Consumer(Reader):
         if not self._is_first_to_leave():
             self._run(self._await_end(until_ms))
             if self._closed:
-                self._client.close(0)  # Ctrl-C may have kept the first from it
+                self._client.close(0)  # Ctrl-C may have stopped the first call before this step
             return
         try:
             self._run(self._leave_group(until_ms))

@@ -1,18 +1,16 @@
-"""Threads that handle records, each with its verdict.
+"""The threads that run the handlers of `Consumer.run` and acknowledge their records.
 
-Owns the threads of `Consumer.run`, and the verdict on what they handle. What each of them gets is
-`client.consumer.scheduler`'s. Must not know where records come from.
+`client.consumer.scheduler` decides which record each thread gets.
 
-Invariants:
-    WO1 What was begun is handled to its end before `with` is left, whatever happens to the reader;
-        nothing is begun from then on. A handler that hangs is left behind.
-    WO2 What a handler raises that is no `Exception`, such as SystemExit, ends all of it: nothing
-        more is begun, and `with` raises it. Its record failed. So it is with a handler that gives
-        a coroutine, as a lambda around `async def` does: nobody would await it.
-    WO3 There are all threads or none: fewer would have taken the last that the process may have,
-        and the client needs some to connect and to close.
-    WO4 Once the consumer is to be closed in the background, a thread that has nothing to do ends:
-        closing needs one, and the process may have no other.
+- Leaving the `with` block starts no more records and waits for the running handlers, whatever
+  happened to the polling thread. Hung handlers are abandoned.
+- A handler exception that is not an `Exception`, such as SystemExit, fails its record, ends the run
+  and is raised by the `with` block. A handler that returns a coroutine, such as a lambda around an
+  `async def`, ends the run too, because nothing would await it.
+- Either all threads start or none stay running. A partial pool would use up the process's thread
+  limit, and the client needs threads to connect and to close.
+- Once a background close is scheduled, idle threads exit. Closing needs a thread, and the process
+  may be at its limit.
 """
 
 import logging
@@ -31,31 +29,31 @@ from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
 
-_GENERATOR = "a generator", "nobody runs it", "use a handler without `yield`"
+_GENERATOR = "a generator", "it is never iterated", "use a handler without `yield`"
 _UNRUN: dict[type, tuple[str, str, str]] = {
     types.CoroutineType: (
         "a coroutine",
-        "nobody awaits it",
-        "await it; a handler with `async` needs AsyncConsumer",
+        "it is never awaited",
+        "use AsyncConsumer for an async handler, and await the coroutine",
     ),
     types.GeneratorType: _GENERATOR,
     types.AsyncGeneratorType: _GENERATOR,
 }
-"""What a function gives whose body has not run: what it is, why that is wrong, and the hint."""
+"""Return types showing that a handler's body never ran, as (description, problem, hint)."""
 
 
 class Judge(Protocol):
-    """What a worker needs of a consumer."""
+    """The consumer methods that a worker uses to acknowledge records."""
 
     def ack(self, record: Record) -> bool:
-        """The record was processed."""
+        """Mark the record as processed."""
 
     def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
-        """The record was not processed."""
+        """Mark the record as failed."""
 
 
 class Workers:
-    """See the module; a context manager that gives their crew."""
+    """A context manager that runs the worker threads and returns their scheduler."""
 
     def __init__(
         self,
@@ -65,15 +63,14 @@ class Workers:
         make_crew: Callable[[threading.Semaphore, int], Crew],
         is_closing: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Threads that are not started yet.
+        """Prepare the pool without starting any thread.
 
         Args:
-            judge: takes the verdicts.
-            handler: of the application.
-            concurrency: how many threads.
-            make_crew: gives what tells so many what to do; who is idle waits for the first
-                argument.
-            is_closing: whether the consumer is to be closed in the background.
+            judge: The consumer that receives the acks and nacks.
+            handler: The application's handler.
+            concurrency: The number of threads.
+            make_crew: Creates the scheduler from the idle semaphore and the thread count.
+            is_closing: Returns True once a background close has been scheduled.
         """
         self._judge = judge
         self._handler = handler
@@ -82,7 +79,7 @@ class Workers:
         self._crew = make_crew(self._bell, concurrency)
         self._concurrency = concurrency
         self._threads: list[threading.Thread] = []
-        """Those that were started."""
+        """The threads that have been started."""
 
     def __enter__(self) -> Crew:
         try:
@@ -99,9 +96,10 @@ class Workers:
             thread.start()
         except RuntimeError as error:
             raise RinglogError(
-                f"{NO_THREAD}: run() got {len(self._threads)} of the {self._concurrency} it needs",
-                hint="lower concurrency, or raise the limit of this process (ulimit -u, pids.max); "
-                "the consumer can still be used",
+                f"{NO_THREAD}: run() started only {len(self._threads)} of the "
+                f"{self._concurrency} threads it needs",
+                hint="lower concurrency, or raise the process's thread limit (ulimit -u, "
+                "pids.max); the consumer can still be used",
             ) from error
         self._threads.append(thread)
 
@@ -122,7 +120,9 @@ class Workers:
                 crew.changed.wait(left_ms / 1000)
             left_behind = crew.busy
         if left_behind:
-            log.warning("run() ends, and %d of its handlers do not: they hang", left_behind)
+            log.warning(
+                "run() is returning although %d of its handlers are still hung", left_behind
+            )
         for thread in () if left_behind else self._threads:
             thread.join()
         if self._crew.error is not None:
@@ -134,13 +134,13 @@ class Workers:
         try:
             while (turn := self._next(turn)) is not None:
                 self._handle(turn.record)
-        except BaseException as error:  # noqa: BLE001 raised where `with` is left
+        except BaseException as error:  # noqa: BLE001 re-raised when the `with` block exits
             with self._crew.changed:
                 self._crew.end(error)
                 self._crew.leave(turn)
 
     def _next(self, before: Turn | None) -> Turn | None:
-        """What to begin with after `before`; None: it is over."""
+        """Finish the job `before` and wait for the next. Return None when the run has ended."""
         while True:
             with self._crew.changed:
                 turn = self._crew.next(before, monotonic_ms())
@@ -162,10 +162,10 @@ class Workers:
 
 
 def ack_if_run(judge: Judge, record: Record, done: object) -> None:
-    """A handler has returned `done`: its record is processed, unless that is its unrun body.
+    """Ack a record whose handler returned `done`, unless the handler's body never ran.
 
     Raises:
-        InvalidArgument: it is; the record has failed then.
+        InvalidArgument: `done` is a coroutine or a generator. The record is nacked.
     """
     if (mistake := _UNRUN.get(type(done))) is None:
         judge.ack(record)
@@ -173,5 +173,5 @@ def ack_if_run(judge: Judge, record: Record, done: object) -> None:
     if isinstance(done, types.CoroutineType):
         done.close()
     what, why, hint = mistake
-    judge.nack(record, reason=f"the handler gave {what}")
-    raise InvalidArgument(f"the handler gave {what}, and {why}", hint=hint)
+    judge.nack(record, reason=f"the handler returned {what}")
+    raise InvalidArgument(f"the handler returned {what}, but {why}", hint=hint)

@@ -1,13 +1,11 @@
-"""Verdicts of one partition on their way to the coordinator, in parts that fit a request.
+"""Split one partition's pending acknowledgements into parts that fit in a request.
 
-Owns what goes first. Must not know requests, or what became of a part.
-
-Invariants:
-    VP1 The oldest records go first, whatever their verdicts: a ledger at its limit takes little
-        but what moves its committed offset.
-    VP2 One part is under way at a time, and a verdict stays until its part is stored.
-    VP3 A record fails once in a round: behind a reset a member may have two deliveries of it, and
-        the later verdict stands.
+- The lowest offsets are sent first, whether they are acks or failures. A coordinator that has
+  reached its limit for the partition accepts little except what advances the committed offset.
+- Only one part is outstanding at a time, and its contents are kept until the coordinator has stored
+  it.
+- After an offset reset, a member can have two deliveries of the same record. If both fail, only the
+  later failure is sent.
 """
 
 from itertools import pairwise
@@ -21,30 +19,33 @@ from ringlog.client.protocol.groups import Failure, SettlePartition
 from ringlog.client.protocol.leader_epochs import EpochOffsets
 
 _ROW_BYTES = 128
-"""More than a part without verdicts has."""
+"""Upper bound on the encoded size of a `SettlePartition` with no acknowledgements."""
 _RANGE_BYTES = 18
-"""Two offsets of the largest kind."""
+"""Maximum encoded size of one acked range (two 64-bit offsets)."""
 
 
 class Round:
-    """See the module."""
+    """One round of acknowledgements for a partition, sent in one or more requests."""
 
     __slots__ = ("acked", "failed", "part")
 
     def __init__(self, acked: list[int], failed: list[Failure]) -> None:
-        """Flat sorted ranges, and failures as they were given."""
+        """Take the acks as sorted flat ranges, and the failures in the order they happened."""
         self.acked = acked
         self.failed = sorted(failed, key=attrgetter("start"))
         if any(low.end > high.start for low, high in pairwise(self.failed)):
             last = {at: one for one in failed for at in range(one.start, one.end)}
             self.failed = [replace(last[at], start=at, end=at + 1) for at in sorted(last)]
         self.part: SettlePartition | None = None
-        """What is under way."""
+        """The part that has been sent and is awaiting a response."""
 
     def send(
         self, key: Key, handed_end: int, alone: int, *, most: int, read: EpochOffsets = ()
     ) -> SettlePartition:
-        """The next part, of `most` verdicts; the others are as in `SettlePartition`."""
+        """Build the next part, with at most `most` acked or failed ranges.
+
+        The other arguments are copied to the fields of `SettlePartition`.
+        """
         edges, count = self._fitting(most)
         acked, failed = self.acked[:edges], self.failed[:count]
         self.part = SettlePartition(*key, acked, failed, handed_end, alone, read)
@@ -52,14 +53,14 @@ class Round:
 
     @property
     def has_more(self) -> bool:
-        """Whether the part under way is not the last."""
+        """Whether more acknowledgements remain after the outstanding part."""
         part = self.part
         return part is not None and (
             len(part.acked) < len(self.acked) or len(part.failed) < len(self.failed)
         )
 
     def _fitting(self, most: int) -> tuple[int, int]:
-        """How much of `acked` and of `failed` the next part has."""
+        """Return how many items of `acked` and of `failed` fit in the next part."""
         acked, failed = self.acked, self.failed
         edges = count = 0
         left_bytes = PORTION_BYTES - _ROW_BYTES
@@ -77,7 +78,7 @@ class Round:
         return edges, count
 
     def pass_part(self) -> bool:
-        """The part under way is stored; whether it was the last."""
+        """Drop the part that the coordinator has stored. Return True if it was the last."""
         if self.part is not None:
             del self.acked[: len(self.part.acked)], self.failed[: len(self.part.failed)]
             self.part = None

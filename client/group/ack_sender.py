@@ -1,14 +1,13 @@
-"""Sending verdicts, and taking in what became of them.
+"""Send acknowledgements to the coordinator and handle its responses.
 
-Owns the requests. Which verdicts there are, `holding` knows. Must not know records.
-
-Invariants:
-    SE1 A verdict whose outcome is not known is sent again; the coordinator counts it once.
-    SE2 A verdict that came too late is dropped, with a warning: the record is delivered again.
-    SE3 Whatever verdicts there are, each request is one that brokers take. What is refused for the
-        moment is sent in smaller parts: the oldest verdict alone, then twice as many each time. A
-        ledger at its limit takes some of them, and does not say which. It travels apart from
-        the rest: the coordinator may hold it back, waiting for a leader that is away.
+- An acknowledgement whose outcome is unknown is sent again. The coordinator counts it only once.
+- An acknowledgement that is refused permanently is dropped with a warning, and its record is
+  delivered again.
+- Requests are split so that none exceeds the size that brokers accept.
+- After a retriable refusal, the oldest range is sent alone and the count then doubles with each
+  success. A coordinator at its limit accepts only some ranges and does not say which.
+- Partitions that were refused are sent in separate requests, because the coordinator may delay its
+  response while it waits for an unavailable partition leader.
 """
 
 import logging
@@ -34,14 +33,14 @@ log = logging.getLogger("ringlog.client")
 
 
 class OnCare(Protocol):
-    """Gets the answer to `NO_CARE`."""
+    """Callback for the coordinator's response to a request to end poison-record isolation."""
 
     def __call__(self, *, is_kept: bool) -> None:
-        """`is_kept`: it is no."""
+        """Handle the response. `is_kept` is True if the coordinator refused to end isolation."""
 
 
 class Settling:
-    """See the module."""
+    """Sends the acknowledgements of all assigned partitions."""
 
     def __init__(
         self,
@@ -50,9 +49,10 @@ class Settling:
         on_late: Callable[[Holding], None],
         on_care: OnCare,
     ) -> None:
-        """Ask by `line`; `on_stored(holding, lot)` or `on_late(holding)` is called for each.
+        """Set the callbacks, each of which is called once per partition in a response.
 
-        `lot`: offsets that may be handed out alone from now on.
+        `on_stored` receives the partition and the offsets of the isolation batch that may now be
+        delivered. `on_late` receives a partition whose acknowledgements were refused for good.
         """
         self._line = line
         self._on_stored = on_stored
@@ -68,14 +68,14 @@ class Settling:
         *,
         tells: bool,
     ) -> None:
-        """Send what is to be sent, in as many requests as it takes.
+        """Create the settle requests that are due.
 
         Args:
-            asks: takes the requests.
-            holdings: all partitions.
-            alone: the record of a partition that is to be handed out alone.
-            now_ms: the time.
-            tells: whether verdicts are to be sent, or only what may not wait.
+            asks: The list to append the requests to.
+            holdings: All assigned partitions.
+            alone: The isolation update to report for a partition (`SettlePartition.alone`).
+            now_ms: The current time.
+            tells: True to send all pending acknowledgements, False to send only urgent ones.
         """
         if now_ms < self._line.not_before_ms:
             return
@@ -127,10 +127,12 @@ class Settling:
             holding.most = 1
             self._line.failed(error, now_ms)
             return
-        # A request may tell no more than how far records are handed out.
+        # Do not warn if the application acknowledged nothing: a request may only report how far
+        # records have been delivered.
         if holding.has_own_verdicts:
             log.warning(
-                "%s: verdicts came too late; their records come again, if they are still there: %s",
+                "%s: acknowledgements came too late, so their records will be "
+                "redelivered if they still exist: %s",
                 holding.partition,
                 error,
             )
@@ -139,7 +141,12 @@ class Settling:
 
 
 def await_rounds(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
-    """Hurry those that have verdicts; gives the `Holding.rounds` by which these are stored."""
+    """Mark the pending acknowledgements of these partitions for immediate sending.
+
+    Returns:
+        For each partition with pending work, the value that its `ack_rounds` will have reached once
+            that work is stored.
+    """
     wanted = {}
     for one in holdings:
         if one.sent is not None or one.handed.has_verdicts or one.is_moving:
@@ -151,7 +158,7 @@ def await_rounds(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
 def unflushed(
     holdings: Mapping[TopicPartition, Holding], wanted: Mapping[TopicPartition, int]
 ) -> list[Holding]:
-    """Those that are still held, and have not got through these rounds."""
+    """Return the partitions, if still assigned, whose flush has not completed yet."""
     held = ((holdings[one], rounds) for one, rounds in wanted.items() if one in holdings)
     return [
         one
@@ -161,7 +168,13 @@ def unflushed(
 
 
 def unstored(left: Sequence[Holding], trouble: RinglogError | None) -> str:
-    """Says whose verdicts wait, and why; `trouble`: that of the line, which others may end."""
+    """Describe which partitions have unstored acknowledgements, and why.
+
+    A partition's own error is preferred to `trouble`, the last coordinator error, which a
+    successful response for another partition can clear.
+    """
     why = next((one.refusal for one in left if one.refusal), trouble)
-    cause = "the coordinator has not answered" if why is None else why.cause
-    return f"verdicts on {some_of([one.partition for one in left])} are not stored: {cause}"
+    cause = "the coordinator has not responded" if why is None else why.cause
+    return (
+        f"acknowledgements for {some_of([one.partition for one in left])} are not stored: {cause}"
+    )

@@ -1,14 +1,13 @@
-"""What was handed out and has taken too long.
+"""Fail in-flight records that are not acknowledged within the ack timeout.
 
-Owns when a record fails by its time, and when it does not because the application is *starved*: it
-waits for more before it settles, and crash isolation keeps that back until it has. Must not know
-requests, or how isolation ends.
+An application is *starved* when it waits for more records before it acknowledges, while
+poison-record isolation withholds more records until it has acknowledged. This deadlock is handled
+specially:
 
-Invariants:
-    TM1 No record fails by its time while the application is starved, or was within that time:
-        all time begins anew, and `starved` asks for an end of isolation.
-    TM2 Where that is refused, what is late next fails, with all of its list: each record would
-        hold up the group for two more such times.
+- No record times out while the application is starved, or within one ack timeout afterwards.
+  Instead, all timeouts restart and the member asks the coordinator to end isolation.
+- If the coordinator refuses, the next overdue record fails together with the rest of its poll
+  batch. Otherwise each record would stall the group for two more timeouts.
 """
 
 import logging
@@ -22,38 +21,41 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 _NEVER_ACKS = (
-    "%s: record %d got no verdict within %d ms, nor did any other that this consumer handed out: "
-    "call ack(record) for each, or set ack_policy='after'; who collects records over several polls "
-    "has to settle them sooner, or raise ack_timeout_ms"
+    "%s: record %d was not acknowledged within %d ms, and this consumer has "
+    "acknowledged nothing so far: call ack(record) for each record, or set "
+    "ack_policy='after'; if you collect records over several polls, acknowledge them "
+    "sooner or raise ack_timeout_ms"
 )
 _STARVED = (
-    "%s: record %d got no verdict within %d ms, and behind a crash nothing more comes before it "
-    "has one. %s; a program that collects records should settle them also when poll() returns none"
+    "%s: record %d was not acknowledged within %d ms, and after a consumer crash no "
+    "more records are delivered until it is. %s; a program that collects records "
+    "should also acknowledge them when poll() returns nothing"
 )
-_GOES_ON = "The group is asked to stop looking for a record that kills its process"
-_FAILS = "It fails: there were too many crashes without progress"
+_GOES_ON = "Asking the group to stop searching for a poison record"
+_FAILS = "The record fails because the group has had too many crashes without progress"
 
 
 class Timing:
-    """See the module. One per consumer, guarded by its lock."""
+    """The ack timeout state of one consumer. Guarded by the consumer's lock."""
 
     def __init__(self) -> None:
         self.heard_ms = 0
-        """When the application was last found to have given a verdict."""
+        """The time at which an acknowledgement from the application was last noticed."""
         self.goes_on = False
-        """Whether a verdict came too late: the application is through with what took so long."""
+        """Whether an acknowledgement arrived too late, which shows that the slow work has finished.
+        """
         self.is_isolating = False
-        """Whether records are kept back until those that are out have their verdicts."""
+        """Whether isolation is withholding records until those in flight are acknowledged."""
         self.starved: TopicPartition | None = None
-        """That of the record which was spared, until the coordinator has answered."""
+        """The partition for which the end of isolation is requested, until the response arrives."""
         self.is_refused = False
-        """Whether its answer was no."""
+        """Whether the coordinator refused to end isolation."""
         self._spares_until_ms = 0
-        """What is late before then was out while the application was starved."""
+        """A record that times out before this time was in flight while the application starved."""
         self._is_heard = self._has_verdict = False
 
     def hear(self) -> None:
-        """The application has given a verdict."""
+        """Note that the application has acknowledged a record."""
         self._is_heard = self._has_verdict = True
 
     def look(
@@ -65,20 +67,22 @@ class Timing:
         *,
         is_asked: bool,
     ) -> None:
-        """Let fail what took too long.
+        """Fail the records whose time has run out.
 
         Args:
-            busy: the partitions of which something is out.
-            now_ms: the time.
-            timeout_ms: what a record has from its hand-out, in a list from when it is in turn.
-            longest_ms: what the application has with a list, once a record of it took too long.
-            is_asked: whether the application waits for more.
+            busy: The partitions that have records in flight.
+            now_ms: The current time.
+            timeout_ms: The ack timeout. It starts when the application receives the record or, in a
+                poll batch, when the previous record is acknowledged.
+            longest_ms: The time allowed for the rest of a poll batch after one record times out.
+            is_asked: Whether the application is waiting for more records.
         """
         blocks = [(handed, block) for handed in busy for block in handed.blocks]
         is_starved = self.is_isolating and is_asked
         if is_starved and self.starved is None:
             self._spares_until_ms = now_ms + timeout_ms
-        # Also once isolation has ended, as by another member: the wait has used up the time.
+        # This also applies after isolation has ended, for example at another member's request,
+        # because the wait has already used up the timeout.
         if is_starved or now_ms < self._spares_until_ms:
             self._spare(blocks, now_ms, timeout_ms)
         lists: dict[Listing, list[tuple[Handed, Block]]] = {}
@@ -97,18 +101,18 @@ class Timing:
         self.goes_on = False
 
     def _spare(self, blocks: list[tuple[Handed, Block]], now_ms: int, timeout_ms: int) -> None:
-        """TM1, TM2."""
+        """Restart the timeouts of a starved application, unless the coordinator has refused."""
         overdue = [one for one in blocks if one[1].is_late(now_ms, timeout_ms)]
         if not overdue:
             return
         _, late = overdue[0]
         offset, then = late.base + late.marks.find(OPEN), _FAILS if self.is_refused else _GOES_ON
         log.warning(_STARVED, late.partition, offset, timeout_ms, then)
-        self._has_verdict = True  # that says more than the word to who never acks
+        self._has_verdict = True  # suppress the less specific "never acks" warning
         if self.is_refused:
             self.is_refused = False
             for handed, block in overdue:
-                if block.listing is not None:  # the others run out by themselves
+                if block.listing is not None:  # records outside a poll batch expire anyway
                     for start, end in block.passed_over(block.serial, block.size):
                         self._expire(handed, block, start, end, timeout_ms)
             return
@@ -127,7 +131,8 @@ class Timing:
         handed, block = min(blocks, key=lambda one: one[1].serial)
         place = block.marks.find(OPEN)
         if ACKED in block.marks:
-            # It came since they were collected: the time of the one before is not this one's.
+            # An ack arrived after the acks were collected. Do not charge the next record with the
+            # time that the previous one took.
             listing.goes_on = True
         own = block.extended.get(place)
         time_ms, until_ms = (timeout_ms, 0) if own is None else (own.time_ms, own.late_ms)
@@ -135,13 +140,14 @@ class Timing:
         if overdue is Overdue.LIST:
             for handed, block in blocks:
                 handed.give_back(block)
-        elif overdue is Overdue.RECORD and place >= 0:  # else it was acked just now
+        elif overdue is Overdue.RECORD and place >= 0:  # negative if just acked
             if listing.has_gaps:
-                handed.fail(block, place, place + 1, GIVEN_BACK, NOT_SEEN)  # LI4
+                # The application may be busy with a taken-back record, so count no attempt.
+                handed.fail(block, place, place + 1, GIVEN_BACK, NOT_SEEN)
             else:
                 self._expire(handed, block, place, place + 1, time_ms)
             listing.is_stuck = (block.serial, place) > listing.reached
-            # Others have their whole time, though this one asked for less.
+            # Skipped records get the full timeout even if `extend` gave this one less.
             for handed, block in blocks if time_ms >= timeout_ms else ():
                 for start, end in block.passed_over(*listing.reached):
                     self._expire(handed, block, start, end, timeout_ms)
@@ -154,7 +160,7 @@ class Timing:
 
 
 def put_off(partitions: Iterable[Handed], time_ms: int) -> None:
-    """So much time does not count, but for records that have a time of their own."""
+    """Postpone all ack timeouts by `time_ms`, except deadlines set for individual records."""
     blocks = [block for handed in partitions for block in handed.blocks]
     for block in blocks:
         block.seen = [(count, at_ms + time_ms) for count, at_ms in block.seen]
@@ -163,7 +169,7 @@ def put_off(partitions: Iterable[Handed], time_ms: int) -> None:
 
 
 def promised_ms(partitions: Iterable[Handed], timeout_ms: int) -> int:
-    """Until then at least one record has time: asked for, or of a list with one verdict."""
+    """Return the latest deadline set by `extend` or by a poll batch, or 0 if there is none."""
     until_ms = 0
     for handed in partitions:
         for block in handed.blocks:
@@ -175,4 +181,4 @@ def promised_ms(partitions: Iterable[Handed], timeout_ms: int) -> int:
 
 
 def _late(time_ms: int) -> str:
-    return f"no verdict within {time_ms} ms"
+    return f"not acknowledged within {time_ms} ms"

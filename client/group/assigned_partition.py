@@ -1,61 +1,44 @@
-"""One partition that a member holds: what its ledger lets through, and what waits to be settled.
+"""The state of one assigned partition: what may be delivered, and pending acknowledgements.
 
-Owns which records of a partition are handed out, and the verdicts on their way. It is the gate of
-the partition's slot in modes `ordered` and `exclusive`; in mode `shared` records come by leases
-alone. Must not know requests, other partitions or threads.
+In the `ordered` and `exclusive` modes, `AssignedPartition` is the fetcher's delivery filter for the
+partition. In `shared` mode records arrive only through leases. These rules always hold:
 
-Invariants:
-    HD1 Nothing is handed out that is settled, waits for another attempt, or is on its way to the
-        dead letters.
-    HD2 Nothing is handed out before the coordinator was sent how far that may go (`told_end`).
-    HD3 Below `careful_until` only `lot` is handed out, after the coordinator knows it, and while
-        there is one nothing else is.
-    HD4 A verdict stays until the coordinator said that it is stored, or that it came too late.
+- A record is not delivered if it is finished, waiting for a retry, or being dead-lettered.
+- A record is delivered only after an end offset that covers it has been sent to the coordinator
+  (`reported_end`), so that the coordinator knows the suspects if this member crashes.
+- Suspect records are delivered only in an isolation batch that the coordinator knows about. Nothing
+  else is delivered while such a batch is active.
+- An acknowledgement is kept until the coordinator has stored it or refused it permanently.
 
-The main path through a partition that is held: first deliveries, in the order of the log.
+First deliveries are read in log order from the main fetch position. Rewinding that position repeats
+only the requested records and skips the others that it had passed. While a seek is pending, nothing
+else moves the position.
 
-Owns what it passes over, and where it goes back to.
+Redeliveries are read separately, and each is in exactly one of these stages:
 
-Invariants:
-    MPA1 Going back brings what was asked for, and nothing else that the path had passed.
-    MPA2 While a seek is under way nothing else moves the path.
+    stage                  waits for                       then moves to
+    `key_queues`           an older record with its key    `retries`
+    `retries`              its backoff and `retry_order`   `range_reader.pending`
+    `range_reader.pending` a fetch and the application     `deliveries`
 
-The side path through a partition that is held: what comes again, and what waits behind that.
+A record returns from the last stage if an older one fails. The head of a key queue also stays in
+that queue until it is finished.
 
-Owns where such a record is, and when it moves on.
+- Redeliveries follow `retry_order` even across owners: with `block` the oldest record goes first,
+  and with `key` the oldest of each key. A new owner therefore first reads the keys of the records
+  that failed under earlier owners.
+- No seek or commit cancels the redelivery of an unfinished record that lies before the position.
+- A new owner starts with the oldest unfinished record if it is due, whatever the order. Otherwise
+  committing the offset after the last received record would skip what a crash left.
+- With `key`, a failure leaves prefetched records alone unless one of them has the same key.
+- When `retry_order` changes from `block` to `key`, `block` applies until nothing is in flight,
+  because no keys were recorded. The keys of failed records are then read as by a new owner.
 
-    a record is in     while it waits for               and goes on
-    `lines`            an older one of its key          to `retries`, when that one is through
-    `retries`          its time, or its turn            to `reading.wanted`, by `take_due`
-    `reading.wanted`   its bytes, and the application   to `handed`; back if an older one fails
-
-There is no other place: `waiting` lists them all. The first of a line keeps its place there, too,
-wherever it is, until it is through.
-
-Invariants:
-    SPA1 Where order is kept, what comes again keeps it too, whoever had it before: with `block` the
-        oldest comes first, with `key` the oldest of each key. Keys that an earlier owner's
-        failures have are looked up first.
-    SPA2 No seek and no commit ends the wait of an unsettled record that the main path has passed.
-    SPA3 A new owner begins with the oldest unsettled record if that is due, whatever the order: who
-        commits behind the last record that it got passes none that a crash has left.
-    SPA4 With `key` a failure leaves what was taken out ahead alone, unless some of it has its key.
-    SPA5 Altered from `block` to `key`, a partition keeps to `block` until nothing of it is out: no
-        keys were noted. Then those of its failures are looked up, as by a new owner.
-
-When the paths of a partition hand out, and when the main path is not even fetched.
-
-Owns the reasons for both. Must not know how they come about, or end.
-
-    a slot is    while                                          what it has buffered
-    paused       it waits for anything but records of its own   makes room for the others
-    shut         the coordinator has to hear something first    stays
-
-Invariants:
-    GAT1 What waits for another partition, for time or for the application takes no room from what
-        may go on; and what gave its room away is not fetched again before it may go on itself.
-    GAT2 Among lots nothing is read ahead: each takes answers of the coordinator, and on a slow
-        link they would wait behind it.
+`set_gate` stops delivery in two ways. A partition that waits for another partition, a timer or the
+application is *paused*: it gives up its buffer space and is not fetched until it can continue. A
+partition that only waits for the coordinator to be notified keeps its buffer. Nothing is read ahead
+among suspect records, because each isolation batch needs coordinator responses, which would queue
+behind the fetched data on a slow link.
 """
 
 import logging
@@ -95,110 +78,114 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 LOOK_MS = 500
-"""How often a ledger that holds records up is asked: dead letters and retention move it too."""
+"""How often to poll the coordinator while the partition is blocked on the group's progress, which
+dead-lettering and retention can advance without notice.
+"""
 
 MAX_DEFERRED = 10_000
-"""Records that wait for one of the same key, at which nothing more of a partition is read."""
+"""Reading of a partition stops when this many records wait for an older one with the same key."""
 
 
 class Holding:
-    """See the module. Guarded by the lock of the consumer."""
+    """Delivery, retry and acknowledgement state of a partition. Guarded by the consumer's lock."""
 
     is_reported = False
-    """Whether the application knows of the revocation."""
+    """Whether the application has been notified of the revocation."""
     commits_to = 0
-    """What a commit under way names: the application itself passes what lies below."""
+    """The offset of the outstanding explicit commit. Records below it are skipped, not lost."""
     _left = range(0)
-    """What the last seek forward, or commit backward, has left behind the main path."""
+    """The offsets that the last forward seek or backward commit left before the fetch position."""
     begun = False
-    """Whether its ledger is known."""
+    """Whether the group has a committed offset for this partition."""
     begin_asked = False
     is_sought = False
-    """Whether the application went elsewhere, and nobody has looked yet what that means."""
+    """Whether the application has made a seek whose effect on the committed offset is undecided."""
     _ledger_end = 0
-    """Behind all that earlier owners have left in the ledger."""
+    """The offset after the last range that earlier owners left above the committed offset."""
     _lacks_keys = False
-    """`retry_order` key: whether those of an earlier owner's failures are being looked up."""
+    """Whether the keys of earlier owners' failed records are being read (`retry_order="key"`)."""
     _opens_until = 0
-    """End of what it has to begin with (SPA3)."""
+    """The end of the inherited retry that must be delivered before any other record."""
     revoked_ms = 0
     rounds = 0
-    """How many rounds of verdicts were stored, or came too late."""
+    """The number of acknowledgement rounds that have been stored or refused permanently."""
     awaited_rounds = 0
-    """Up to so many somebody waits for them: those are sent without a pause."""
+    """A flush waits for `ack_rounds` to reach this value, so those rounds are sent without delay.
+    """
     most = PORTION_BYTES
-    """Verdicts that may go at once; beyond a request's size it says nothing."""
+    """The maximum number of ranges per request. The default is so large that only size limits."""
     refusal: RinglogError | None = None
-    """Why its verdicts were not taken, if the last answer said that."""
+    """The error that the last settle response reported for this partition, if any."""
     look_ms: int | None = None
-    """When to ask the coordinator, though there is nothing to tell."""
+    """When to send a settle request, even an empty one, to refresh the committed offset."""
     _named = NO_OFFSET, NO_OFFSET
-    """The last commit by name, and the committed offset that it led to."""
+    """The offset of the last explicit commit, and the committed offset that resulted from it."""
     _stood_at = NO_OFFSET
-    """The committed offset before seeks moved it back, while nothing has come of them."""
+    """The committed offset before seeks moved it back. Cleared by the next delivery or commit."""
 
     def __init__(
         self, grant: Grant, handed: Handed, held: Held, settings: Callable[[], GroupSettings]
     ) -> None:
-        """Begin with what was granted; `start` says where.
+        """Create the state for a new grant. Call `apply_ledger` next to set the group's progress.
 
         Args:
-            grant: what came from the coordinator.
-            handed: the partition's part of `held`.
-            held: what is handed out of all partitions.
-            settings: gives those of the group that are in force.
+            grant: The assignment received from the coordinator.
+            handed: The in-flight records of this partition.
+            held: The in-flight records of all partitions.
+            settings: Returns the group's current settings.
         """
         self.key = Key(grant.topic_uuid, grant.partition)
         self._granted = grant.ledger
 
-        # The main path.
+        # First deliveries.
         self.handed = handed
         self.partition = handed.partition
         self.stamp = 0
         self.slot: Slot | None = None
-        """In the main fetcher; None in mode `shared`."""
+        """The partition's state in the main fetcher. None in `shared` mode."""
         self.committed = NO_OFFSET
         self.lost: list[Lost] = []
-        """Fetched, and passed for being deleted; who tells of it empties it."""
+        """Fetched ranges that were skipped because retention deleted them. The caller drains it."""
         self.careful_until = 0
         self.told_end = 0
         self.lot = range(0)
-        """What may be handed out below `careful_until`."""
+        """The suspect offsets that may be delivered now."""
         self.is_full = False
         self.is_revoked = False
         self._skip: list[int] = []
-        """Flat ranges above `committed` that the main path passes over."""
+        """Flat ranges above `committed` that first delivery skips."""
         self._has_sought = False
-        """Whether the application went elsewhere, perhaps below the committed offset."""
+        """Whether the application has made a seek, possibly to below the committed offset."""
 
-        # The side path.
+        # Redeliveries.
         self.lines = KeyLines()
-        """`retry_order` key: who waits for whom."""
+        """The records that wait for an older one with the same key (`retry_order="key"`)."""
         self.retries: list[Due] = []
-        """What comes again, not yet asked for; ascending offsets."""
+        """Redeliveries not yet passed to the range reader, in ascending offset order."""
         self.reading: Reading | None = None
-        """What is read of it beside the main path."""
+        """Reads redeliveries and leases, independently of the main fetch position."""
         self.sent: Round | None = None
-        """Verdicts on their way."""
+        """The acknowledgements that are being sent to the coordinator."""
         self._held = held
         self._settings = settings
         self._was_block = False
-        """SPA5."""
+        """Whether `retry_order` was `block`, which stays in effect until a switch to `key` is safe.
+        """
         self._inherited: list[Due] = []
-        """What had failed when this owner began; ascending offsets."""
+        """The retries that were pending when the partition was granted, in offset order."""
         self._harmless: set[int] = set()
-        """Careful records that have failed in a lot, and not killed this process."""
+        """Suspect offsets that failed in an isolation batch without crashing this process."""
 
-    # -- The main path -----------------------------------------------------------------------
+    # -- First deliveries --------------------------------------------------------------------
 
     @property
     def is_careful(self) -> bool:
-        """Whether the next record may be one that kills its process."""
+        """Whether unfinished suspect records remain, so the next one may be a poison record."""
         return self.committed < self.careful_until
 
     @property
     def is_moving(self) -> bool:
-        """Whether a seek may yet move the committed offset."""
+        """Whether a pending seek may still move the committed offset."""
         is_placed = self.slot is not None and self.slot.state is SlotState.READY
         return self.is_sought and is_placed and not self.is_revoked
 
@@ -206,7 +193,7 @@ class Holding:
         return self.slot is not None and self.next_offset(self.slot.position) < offset
 
     def next_offset(self, offset: int) -> int:
-        """The first offset from there on that the main path does not pass over."""
+        """Return the first offset at or after `offset` that first delivery does not skip."""
         if offset < self.committed and not self._has_sought:
             offset = self.committed
         if not self._skip:
@@ -215,29 +202,37 @@ class Holding:
         return self._skip[place] if place % 2 else offset
 
     def brings(self, offset: int) -> bool:
-        """Whether the path has yet to come to an offset, and will not pass over it."""
+        """Return True if the fetch position has yet to reach `offset` and will not skip it."""
         is_ahead = self.slot is not None and NO_OFFSET != self.slot.position <= offset
         return is_ahead and self.next_offset(offset) == offset
 
     def is_at_limit(self, offset: int) -> bool:
-        """Whether a full ledger stops the path there: not in a hole, which it waits for."""
+        """Return True if the coordinator's limit on unfinished records blocks `offset`.
+
+        Gaps below the furthest delivery are not blocked, because the coordinator is waiting for
+        them.
+        """
         return self.is_full and offset >= max(self.careful_until, self._ledger_end, self.handed.end)
 
     def checkpoint(self) -> Callable[[], None]:
-        """See `fetch_slot.Gate`."""
+        """Return a function that undoes the deliveries made after this call."""
         return self.handed.checkpoint()
 
     def shut(self) -> None:
-        """Hand out nothing until a turn finds that there is something again."""
+        """Stop first deliveries until the next I/O loop iteration re-evaluates the partition."""
         if self.slot is not None:
             self.slot.is_shut = True
 
     def _bring_back(self, fresh: list[int]) -> int | None:
-        """Offsets are to come this way once more; returns where to go back to, if it has to."""
+        """Schedule these offsets for first delivery again.
+
+        Returns:
+            The offset to rewind the fetcher to, or None if no rewind is needed.
+        """
         if not fresh or self.slot is None:
             return None
         fresh.sort()
-        # What was taken back before was passed over since, or the path has not come there yet.
+        # An earlier rewind may have put these offsets on the skip list.
         self._skip = without(self._skip, fresh)
         behind = [offset for offset in fresh if offset < self.slot.position]
         if not behind:
@@ -247,9 +242,10 @@ class Holding:
         return behind[0]
 
     def rewound(self, back: list[int], end: int) -> None:
-        """The main path goes back from `end` to the first of `back`, ascending offsets.
+        """Prepare for a rewind from `end` to the first of the ascending offsets in `back`.
 
-        They come again there; the others in between were begun, or wait for one of their key.
+        Only those offsets are delivered again. The others in between are skipped, because they have
+        already been delivered or are waiting in a key queue.
         """
         edges = [back[0], *(edge for at in back for edge in (at, at + 1)), end]
         begun = [edge for pair in pairs(edges) if pair[0] < pair[1] for edge in pair]
@@ -257,7 +253,7 @@ class Holding:
         self.stamp += 1
 
     def _reach(self) -> int:
-        """How far records may be handed out before the next verdicts are sent."""
+        """Return the offset up to which records may be delivered before the next request."""
         if self.slot is None:
             return 0
         if self.careful_until and self._is_before(self.careful_until):
@@ -265,42 +261,46 @@ class Holding:
         return self.slot.fetch_from
 
     def _note_lost(self, committed: int) -> None:
-        """The group has gone on to there: past what nobody got only if that was deleted."""
+        """Record as lost the fetched but undelivered offsets below the new committed offset.
+
+        The group advances past an undelivered record only if retention has deleted it.
+        """
         if self.slot is None or self._has_sought:
             return
-        # Of what was not fetched the fetcher tells.
+        # The fetcher itself reports the loss of records that it never fetched.
         at, end = max(self.slot.position, self.commits_to), min(committed, self.slot.fetch_from)
         while (start := self.next_offset(at)) < end:
             place = bisect_right(self._skip, start)
             at = min([end, *self._skip[place : place + 1]])
             self.lost.append(Lost(self.partition, start, at))
 
-    # -- The side path -----------------------------------------------------------------------
+    # -- Redeliveries ------------------------------------------------------------------------
 
     @property
     def is_shared(self) -> bool:
-        """Whether all records come by leases, those that have failed too."""
+        """Whether the group is in `shared` mode, where even retries arrive through leases."""
         return self._settings().group_mode == "shared"
 
     @property
     def retry_order(self) -> str:
-        """`continue`, `key` or `block`: it may be altered while the partition is held."""
+        """The effective order: `continue`, `key` or `block`. It can change at any time."""
         order = self._settings().retry_order or "continue"
         return "block" if self._was_block and order == "key" else order
 
-    # -- Where records are ---------------------------------------------------------------------
+    # -- Redeliveries: locating records ------------------------------------------------------
 
     def waiting(self) -> Iterator[Due | Wanted]:
-        """All that is to come this way."""
+        """Yield every range that is waiting to be redelivered."""
         yield from self.retries
         if self.reading is not None:
             yield from (one for one in self.reading.wanted if one.attempt != LOOK)
         yield from self.lines.followers()
 
     def first_unseen(self, position: int) -> int:
-        """The lowest offset that is still to come, with the main path at `position`.
+        """Return the lowest offset still to be delivered if the fetch position is `position`.
 
-        A commit is not meant to pass that. What failed here, behind the main path, does not count.
+        A commit should not pass this offset. Records before `position` that failed on this member
+        do not count, because the application has already seen them.
         """
         unseen = (
             one.start
@@ -310,37 +310,37 @@ class Holding:
         return min([self.next_offset(position), *unseen])
 
     def _is_inherited(self, one: Due | Wanted) -> bool:
-        """Whether its last delivery was another owner's."""
+        """Return True if this range was last delivered by an earlier owner of the partition."""
         place = bisect_right(self._inherited, one.start, key=attrgetter("end"))
         found = self._inherited[place : place + 1]
         return any(old.start <= one.start and old.attempt == one.attempt for old in found)
 
     @property
     def in_hand(self) -> list[int]:
-        """Flat ranges of what was leased and has no verdict that is stored."""
+        """Flat ranges that this member holds and for which no acknowledgement is stored yet."""
         flat = [*self.handed.unsettled(), *(self.sent.acked if self.sent is not None else ())]
         wanted = self.reading.wanted if self.reading is not None else ()
         for one in (*self.failing, *wanted):
             flat += (one.start, one.end)
         if self.reading is not None and self.reading.gone_below:
-            flat += (0, self.reading.gone_below)  # else it is leased, and told as lost, again
+            flat += (0, self.reading.gone_below)  # or it is leased and reported lost again
         return merged(flat)
 
     @property
     def failing(self) -> list[Failure]:
-        """Failures that are not stored yet."""
+        """The failures that the coordinator has not stored yet."""
         return [*self.handed.failures, *(self.sent.failed if self.sent is not None else ())]
 
     @property
     def _coming(self) -> list[int]:
-        """Flat ranges of what is in hand, or comes again."""
+        """Flat ranges that this member holds or will redeliver."""
         return merged([*self.in_hand, *(at for one in self.retries for at in one[:2])])
 
-    # -- What holds the main path up -----------------------------------------------------------
+    # -- Redeliveries: blocking first deliveries ---------------------------------------------
 
     @property
     def is_blocked(self) -> bool:
-        """Whether what failed before has to come through first."""
+        """Whether first deliveries must wait until a failed record has been retried."""
         if 0 <= self.committed < self._opens_until and any(
             one.start < self._opens_until and self._is_inherited(one) for one in self.waiting()
         ):
@@ -353,19 +353,19 @@ class Holding:
 
     @property
     def _is_before_retries(self) -> bool:
-        """Whether the main path has something older than all that comes again."""
+        """Whether the next first delivery has a lower offset than every pending retry."""
         return not self.retries or self._is_before(self.retries[0].start)
 
     @property
     def _has_failure_out(self) -> bool:
-        """Whether something that failed is on its way to the coordinator, or handed out again."""
+        """Whether a failure is still being reported, or a retry is being read or processed."""
         comes = self.reading is not None and self.reading.wanted
         return bool(comes or self.failing or self.handed.has_open_retry)
 
-    # -- Moving on -----------------------------------------------------------------------------
+    # -- Redeliveries: scheduling ------------------------------------------------------------
 
     def _inherit(self, retries: list[Due], now_ms: int) -> None:
-        """Take over what failed under an earlier owner."""
+        """Schedule the retries that an earlier owner of the partition left pending."""
         is_due = retries and retries[0].start == self.committed and retries[0].due_ms <= now_ms
         self._inherited, self._opens_until = retries, retries[0].end if is_due else 0
         for one in retries:
@@ -379,7 +379,7 @@ class Holding:
                 self.reading.want(Wanted(one.start, one.end, LOOK))
 
     def _follow_order(self) -> None:
-        """SPA5."""
+        """Switch from `block` to `key` order once nothing is in flight."""
         order = self._settings().retry_order
         if not (self._was_block and order == "key"):
             self._was_block = order == "block" and not self.is_shared
@@ -388,17 +388,17 @@ class Holding:
             self._look_up_keys(self.retries)
 
     def come_again(self, due: Due) -> None:
-        """Records failed, and are to be handed out once more, whatever was known of them before."""
+        """Schedule a range for redelivery, replacing any retry that overlaps it."""
         for one in self.lines.sort(due) if self.retry_order == "key" else (due,):
             if one.is_new and self.brings(one.start):
-                self.stamp += 1  # it stood in line by a choice that was not handed out to its end
+                self.stamp += 1  # it was queued but not delivered, and the fetch position covers it
                 continue
             first = bisect_right(self.retries, one.start, key=attrgetter("end"))
             last = bisect_left(self.retries, one.end, key=attrgetter("start"))
             self.retries[first:last] = [one]
 
     def due(self, now_ms: int) -> list[Due]:
-        """What comes again, is due and has its turn."""
+        """Return the redeliveries whose backoff has passed and that `retry_order` allows."""
         self._follow_order()
         self._learn()
         self._dissolve_lines()
@@ -409,29 +409,29 @@ class Holding:
             return [] if not due or self._has_failure_out or self._is_before_retries else due
         due = [one for one in self.retries if one.due_ms <= now_ms]
         if self.retry_order == "key":
-            # What the main path has not come to may have the same key.
+            # An older record that has not been read yet may have the same key.
             due = [one for one in due if not self._is_before(one.start)]
         return [one for one in due if self.lines.is_first(one.start)] if self.lines else due
 
     def is_lot(self, offset: int) -> bool:
-        """Whether a record that comes again does so alone (`group.poison_isolation`, AL6)."""
+        """Return True if the redelivery of `offset` must be an isolation batch of its own."""
         return offset < self.careful_until and offset not in self._harmless
 
     def _note_harmless(self, failed: Iterable[Failure]) -> None:
-        """These verdicts are stored."""
+        """Clear the suspicion on records of the isolation batch that failed without a crash."""
         for one in failed if self.lot else ():
             if one.kind in {NACK, ACK_TIMEOUT}:
                 self._harmless.update(at for at in range(one.start, one.end) if at in self.lot)
 
     def take_due(self, now_ms: int) -> list[Due]:
-        """The same, to be read: each is told once. What is to be a lot stays."""
+        """Remove and return the due redeliveries, except those that must be isolated."""
         due = [one for one in self.due(now_ms) if not self.is_lot(one.start)]
         if taken := set(due):
             self.retries = [one for one in self.retries if one not in taken]
         return due
 
     def read_alone(self, offset: int, now_ms: int) -> None:
-        """Have one record of it read, if that is still due."""
+        """Pass the single record at `offset` to the range reader, if its retry is still due."""
         for one in self.due(now_ms):
             if one.start == offset and self.reading is not None:
                 place = self.retries.index(one)
@@ -439,24 +439,27 @@ class Holding:
                 self.reading.want(Wanted(offset, offset + 1, one.attempt))
 
     def unread(self, waits: Callable[[int], bool]) -> None:
-        """Ranges that were about to be read, and whose first offset `waits`, do so again."""
+        """Move ranges back from the range reader if `waits` is true of their first offset."""
         for one in () if self.reading is None else self.reading.withdraw(waits):
             self.come_again(Due(*one, 0))
             self._held.wants_turn = True
 
     def next_due_ms(self, now_ms: int) -> int | None:
-        """When the next of them becomes due; one that is already may wait for its turn."""
+        """Return the earliest future time at which a retry becomes due, or None."""
         return min((one.due_ms for one in self.retries if one.due_ms > now_ms), default=None)
 
     def _hasten(self, end: int, now_ms: int) -> None:
-        """The ledger has no retries below `end` any more: nothing waits for their time."""
+        """Cancel the backoff of retries below `end`, which the coordinator no longer tracks."""
         count = bisect_left(self.retries, end, key=attrgetter("start"))
         self.retries[:count] = [
             one._replace(due_ms=min(one.due_ms, now_ms)) for one in self.retries[:count]
         ]
 
     def _keep_before(self, end: int) -> None:
-        """Keep what waits and is not committed (SPA2); from `end` on the main path brings it."""
+        """Drop redeliveries below the committed offset, and those at or after `end`.
+
+        From `end` onwards, the main fetch position delivers the records instead.
+        """
         kept = range(self.committed, end)
         self.retries = within(self.retries, kept)
         if self.reading is not None and not self.is_shared:
@@ -467,28 +470,28 @@ class Holding:
                 self.come_again(first)
 
     def pass_gone(self) -> None:
-        """What comes again and retention took waits no more, and nobody waits for it."""
+        """Release the key queues of redeliveries that retention has deleted."""
         if self.reading is not None and self.reading.gone:
             gone, self.reading.gone = self.reading.gone, []
             self._release(gone)
 
-    # -- Order by key --------------------------------------------------------------------------
+    # -- Redeliveries: order by key ----------------------------------------------------------
 
     def note_failures(self) -> None:
-        """Later records of the keys that failed wait for them."""
+        """Make later records wait for the failed records that have the same key."""
         for failure in self.handed.failures if self.retry_order == "key" else ():
             if failure.kind != REJECT:
                 self.stamp += self.lines.fail(failure.start, failure.end)
         self._line_up()
 
     def _line_up(self, *, is_all: bool = False) -> None:
-        """What was about to come again may have lost its turn to an older record (SPA1)."""
+        """Withdraw redeliveries from the range reader if they must now wait for an older one."""
         if self.retry_order != "continue" and not self.is_shared:
             is_all |= self.retry_order == "block"
             self.unread(lambda at: is_all or self.lines.is_behind(at))
 
     def holds_up(self, records: Iterable[Record]) -> bool:
-        """Whether a failure is in the way of any of these, which were taken out ahead."""
+        """Return True if any of these prefetched records must wait for a failed record."""
         if self.retry_order != "key" or self.is_blocked:
             return True
         topic, number = self.partition
@@ -496,7 +499,7 @@ class Holding:
         return not all(map(self.lines.is_first, own))
 
     def take_overtaking(self) -> list[tuple[Block, int]]:
-        """Take back what the application has in a list behind an older record that comes again."""
+        """Take back the records of a poll batch that must wait for an older failed record."""
         again = (one.start for one in self.handed.failures if one.kind != REJECT)
         oldest = min(again, default=self.handed.end)
         is_key = self.retry_order == "key"
@@ -508,15 +511,18 @@ class Holding:
         ]
 
     def end_lines(self) -> int | None:
-        """Long lines in which nothing has failed any more go back to the main path: that is faster.
+        """Dissolve long key queues that have no failed record left.
 
-        Returns where that is to go back to, if it has to.
+        Their records return to first delivery, which is faster than releasing them one at a time.
+
+        Returns:
+            The offset to rewind the fetcher to, or None if no rewind is needed.
         """
         if not self.lines or self.slot is None or self.is_sought:
             return None
         lines = [self.lines.new_from(one.start) for one in self.retries if one.is_new]
         at, careful = self.slot.position, range(self.careful_until)
-        # Behind a crash the shortest too: here each record would be a lot of its own.
+        # Among suspects, dissolve short queues too, or each record would be isolated on its own.
         lines = [
             one for one in lines if one and (one[0] in careful or is_worth_going_back(one, at))
         ]
@@ -529,7 +535,7 @@ class Holding:
         return self._bring_back(list(fresh))
 
     def _learn(self) -> None:
-        """Once all keys of an earlier owner's failures are known, these come again in order."""
+        """Sort the inherited retries into key queues once all of their keys have been read."""
         if self._lacks_keys and self.reading is not None and not self.reading.is_looking:
             seen, self.reading.seen = self.reading.seen, []
             self.lines.note(seen)
@@ -538,7 +544,7 @@ class Holding:
                 self.come_again(due)
 
     def _dissolve_lines(self) -> None:
-        """`retry_order` was altered: nobody waits for a key any more."""
+        """Release every queued record if `retry_order` is no longer `key`."""
         if self.lines and self.retry_order != "key":
             coming, waiting, self.lines = self._coming, list(self.lines.followers()), KeyLines()
             self.stamp += 1
@@ -547,26 +553,33 @@ class Holding:
                     self.come_again(due)
 
     def _release(self, through: list[int]) -> None:
-        """Flat ranges are through: who waited has its turn, unless it is out or being settled."""
+        """Remove finished flat ranges from the key queues and schedule the new queue heads.
+
+        A head that is in flight, or whose acknowledgement is being sent, is not scheduled.
+        """
         firsts = self.lines.through(through)
         out, gone = (self.in_hand if firsts else []), self.reading.gone_below if self.reading else 0
         for due in firsts:
             if due.start < gone or not holds(out, due.start):
                 self.come_again(due)
 
-    # -- Commits and the ledger --------------------------------------------------------------
+    # -- Commits, seeks and the group's progress ---------------------------------------------
 
     def check_commit(self, offset: int) -> None:
-        """Raise FencedMember where a commit may be of the deleted topic of this name (PST2)."""
+        """Raise FencedMember if `offset` may refer to a deleted topic with the same name."""
         if 0 < offset <= self.handed.past.deleted_end and offset > max(self._got, self.committed):
             raise FencedMember(
-                f"{self.partition} was deleted and made again, and this member has not got its "
-                f"new records below offset {offset}",
-                hint="drop what was polled before, and poll; to pass the new ones, seek there",
+                f"{self.partition} was deleted and recreated, and this member has not "
+                f"received the new records below offset {offset}",
+                hint="discard the records polled earlier and poll again; to skip the new "
+                "records, seek past them",
             )
 
     def commit_row(self, offset: int, metadata: str = "") -> CommitPartition:
-        """The application commits by name. Whether that goes back is decided here, and once."""
+        """Build the request entry for an explicit commit of `offset`.
+
+        Whether the commit may move backwards is decided here, so resending the request is safe.
+        """
         goes_on = offset >= self.committed or (offset, self.committed) == self._named
         self.commits_to, self._stood_at = offset, NO_OFFSET
         return CommitPartition(
@@ -581,7 +594,7 @@ class Holding:
 
     @property
     def _got(self) -> int:
-        """How far the application has evidently got under this grant, or has gone by a seek."""
+        """The offset that the application has reached under this grant, by reading or seeking."""
         if self.slot is None:
             return 0
         unseen = self.handed.unseen(self._held.reached())
@@ -589,30 +602,34 @@ class Holding:
         return min([end, self.first_unseen(self.slot.position), *unseen])
 
     def on_committed(self, row: CommitPartition, ledger: LedgerView, now_ms: int) -> None:
-        """That is stored; what is read goes on where it is."""
-        # The answer to later verdicts may have been taken in first.
+        """Apply the response to an explicit commit. The fetch position does not change."""
+        # A response to later acknowledgements may have been processed before this one.
         if row.only_forward:
             ledger.committed = max(ledger.committed, self.committed)
         else:
             self._hasten(sys.maxsize, now_ms)
         has_sought = self._has_sought and self.slot is not None and row.offset <= self.slot.position
         if self._has_sought and not has_sought:
-            # The seek made it forget these: the group would pass them, and they would seem lost.
+            # The seek cleared these from the skip list. Restore them, or they would be reported as
+            # lost when the committed offset passes them.
             self._skip = merged([*self._skip, *ledger.settled, *ledger.parking])
         self.take_ledger(ledger, now_ms, went_on=row.only_forward)
         self._has_sought = has_sought
         self._named = row.offset, self.committed
 
     def take_ledger(self, ledger: LedgerView, now_ms: int, *, went_on: bool = False) -> None:
-        """Know what became of the partition so far; `went_on`: by a commit of this member."""
-        # A commit that went back leaves nothing above it; one that went on changed nothing there.
+        """Adopt the coordinator's view of the group's progress in this partition.
+
+        `went_on` is True if the view is the result of a forward commit by this member.
+        """
+        # A backward commit clears the state above it. A forward commit leaves that state as it is.
         has_rest = bool(ledger.settled or ledger.retries or ledger.careful_until)
         is_known = self.begun and (went_on or has_rest)
         sought_first = self.is_sought and not self.begun
         if ledger.committed < self.committed and self.slot is not None:
             self._left = range(ledger.committed, self.slot.position)
         self.committed, self.commits_to = ledger.committed, 0
-        # What a commit by name passed has its verdict.
+        # An explicit commit acknowledges every record below its offset.
         self.handed.forget(0, ledger.committed)
         self.begun = ledger.committed != NO_OFFSET
         self.careful_until = ledger.careful_until
@@ -630,14 +647,14 @@ class Holding:
         self._has_sought = sought_first
 
     def end_care(self) -> None:
-        """The coordinator has nothing of it handed out in lots any more."""
+        """Stop treating records as suspects, because the coordinator has ended isolation."""
         self.careful_until, self.lot = 0, range(0)
         self._held.be_careful(self.partition, self.is_careful)
         self.stamp += 1
 
     @property
     def is_pinned(self) -> bool:
-        """Whether a seek or a commit has left the oldest unsettled record behind the main path."""
+        """Whether a seek or commit skipped the oldest unfinished record, stalling the offset."""
         oldest = self.committed
         if oldest not in self._left or self.slot is None or oldest < self.slot.log_start:
             return False
@@ -645,29 +662,29 @@ class Holding:
 
     @property
     def is_behind(self) -> bool:
-        """Whether there are more verdicts than one request takes: nothing adds to them then."""
+        """Whether the pending acknowledgements exceed one request. Delivery stops if they do."""
         return self.sent is not None and self.sent.has_more
 
     @property
     def has_own_verdicts(self) -> bool:
-        """Whether the application has given verdicts that are not stored."""
+        """Whether any ack, nack or reject made by the application is not stored yet."""
         is_acked = self.handed.acked or (self.sent is not None and self.sent.acked)
         return bool(is_acked) or any(one.kind in {NACK, REJECT} for one in self.failing)
 
     @property
     def is_refused(self) -> bool:
-        """Whether it has verdicts that the coordinator did not take when they were last sent."""
+        """Whether the coordinator refused the pending acknowledgements at the last attempt."""
         return self.most == 1 and not self.is_settled
 
     @property
     def is_settled(self) -> bool:
-        """Whether every verdict is stored, and nothing is open."""
+        """Whether nothing is in flight and every acknowledgement is stored."""
         return self.sent is None and self.handed.is_settled
 
-    # -- The gate ----------------------------------------------------------------------------
+    # -- Delivery filter ---------------------------------------------------------------------
 
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
-        """See `fetch_slot.Gate`."""
+        """Return how many of the fetched `records` are consumed, and which to deliver."""
         first, last = records[0].offset, records[-1].offset
         skip = self._skip
         is_free = (not skip or skip[-1] <= first) and self.next_offset(first) == first
@@ -693,7 +710,7 @@ class Holding:
         return passed, self.lines.in_turn(chosen) if self.lines else chosen
 
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
-        """See `fetch_slot.Gate`."""
+        """Mark `records` as in flight. Those in `spoiled` failed to deserialize."""
         self._held.hand(self.handed, records)
         self._stood_at = NO_OFFSET
         self._follow_order()
@@ -703,19 +720,23 @@ class Holding:
             self._held.spoil(record, why)
 
     def tell(self, record: Record) -> None:
-        """See `fetch_slot.Gate`."""
+        """Mark a record as in flight whose deserialization error is raised to the application."""
         self.hand([record], [])
         self.handed.tell_spoiled()
 
     def bring_again(self, back: list[tuple[Block, int]]) -> int | None:
-        """Records were taken back; returns where the main path is to go back to, if it has to."""
+        """Reschedule records that were taken back before the application processed them.
+
+        Returns:
+            The offset to rewind the fetcher to, or None if no rewind is needed.
+        """
         fresh: list[int] = []
-        # Since it was taken back, a retry may have got its turn anew, or been committed by name.
+        # Since it was taken back, a retry may have been rescheduled or explicitly committed.
         passed = -1, min(self._named[0], self.committed)
         known = [] if self.is_shared else merged([*passed, *self._coming])
         for block, offset in () if self.is_revoked else reversed(back):
             if self.is_sought and not block.of_ranges:
-                # The place of the main path is the seek's until that is through (MPA2).
+                # The fetch position belongs to the pending seek, so use the retry path instead.
                 self.come_again(Due(offset, offset + 1, block.attempt, 0))
             elif not block.of_ranges or self.reading is None:
                 fresh.append(offset)
@@ -725,7 +746,7 @@ class Holding:
         return self._bring_back(fresh)
 
     def landed(self) -> None:
-        """A seek has found its place: deliveries from there on are over, for they come anew."""
+        """End the deliveries at or after a resolved seek position, which will be repeated."""
         if self.is_sought and self.slot is not None and self.slot.position != NO_OFFSET:
             for offset, attempt in self.handed.open_retries():
                 if offset >= self.slot.position:
@@ -734,19 +755,20 @@ class Holding:
 
     @property
     def beginning(self) -> int:
-        """What the committed offset is to be, once the main path has its place.
+        """The offset to commit once the fetch position has been resolved.
 
-        Of seeks in a row the last one counts, however far the others had got by then.
+        Of consecutive seeks only the last counts, even if an earlier one was already committed.
         """
-        assert self.slot is not None, "its place is known"
+        assert self.slot is not None, "the fetch position is known"
         if not self.begun:
             return self.slot.position
         return min(self.slot.position, max(self.committed, self._stood_at))
 
     def begins_anew(self) -> bool:
-        """Whether a seek has to move the committed offset, its place being known.
+        """Resolve a pending seek. Return True if it must move the committed offset back.
 
-        What lies behind it is the group's work again: else a failure would count for nothing.
+        The records after the new position must become unfinished for the group again, or the
+        coordinator would ignore their failures.
         """
         self.landed()
         is_stale = self.sent or self.handed.has_verdicts or self.look_ms == 0
@@ -755,7 +777,8 @@ class Holding:
             if self.is_sought:
                 self._stood_at = max(self._stood_at, self.committed)
             else:
-                # The ledger stands: what has failed keeps its attempts, its time and its line.
+                # The group's progress is unchanged, so failed records keep their attempt count,
+                # backoff and place in the key queue.
                 waiting = (edge for one in self.lines for edge in one[:2])
                 self._skip = merged([*self._skip, *self._coming, *waiting])
                 self._line_up(is_all=True)
@@ -765,32 +788,32 @@ class Holding:
         return False
 
     def sought(self, unseen: Iterable[int] = ()) -> None:
-        """The application goes elsewhere: it gets what lies there, settled or not.
+        """Start a seek. Records at the new position are delivered even if they are finished.
 
-        `unseen`: offsets that the main path had taken out for it.
+        `unseen` holds the offsets of the prefetched first deliveries that the seek discards.
         """
         here = 0 if self.slot is None else self.slot.position
         self._left = range(min([here, *unseen, *self._left[:1]]), sys.maxsize)
         self.is_sought = self._held.hurried = True
         self.stand()
         if holds(self._skip, self.committed):
-            self.look_ms = 0  # a dead letter may have been written since: nobody tells of that
+            self.look_ms = 0  # a dead letter may have advanced the offset without notice
         self._skip.clear()
         self._has_sought = True
 
     def stand(self) -> None:
-        """Neither path hands out anything, not even what it has chosen, until the next turn."""
+        """Stop all deliveries, including records already selected, until the next iteration."""
         self.stamp += 1
         self.shut()
         if self.reading is not None:
             self.reading.shut()
 
-    # -- Verdicts ----------------------------------------------------------------------------
+    # -- Acknowledgements --------------------------------------------------------------------
 
     def request(
         self, *, tells: bool, alone: int = NO_OFFSET, now_ms: int = 0
     ) -> SettlePartition | None:
-        """The verdicts to be sent now; None: none, and nothing to tell."""
+        """Build this partition's entry for a settle request, or return None if none is due."""
         handed = self.handed
         reach = self._reach()
         if self.sent is None:
@@ -808,17 +831,20 @@ class Holding:
         return self.sent.send(self.key, end, alone, most=self.most, read=handed.epochs.ends)
 
     def on_lost(self) -> None:
-        """What became of the verdicts on their way is not known: they are sent again."""
+        """Requeue the outstanding acknowledgements, because their outcome is unknown."""
         if self.sent is not None:
             self.handed.acked = merged([*self.sent.acked, *self.handed.acked])
             self.handed.failures = [*self.sent.failed, *self.handed.failures]
             self.sent = None
-            # It may not know how far this goes.
+            # The coordinator may not have received the delivery end offset either.
             self.told_end = min(self.told_end, self.handed.end)
 
     def on_stored(self, result: SettleResult, now_ms: int) -> None:
-        """The part under way is stored; what failed of shared leases comes again by a lease."""
-        assert self.sent is not None, "it was sent"
+        """Apply the coordinator's response to the outstanding acknowledgements.
+
+        In `shared` mode no retries are scheduled here, because failed records return as leases.
+        """
+        assert self.sent is not None, "acknowledgements are outstanding"
         part = self.sent.part
         self.most = min(2 * self.most, PORTION_BYTES)
         if self.sent.pass_part():
@@ -829,7 +855,7 @@ class Holding:
         self.is_full = result.is_full
         self.look_ms = now_ms + LOOK_MS if result.is_full else None
         if not self.is_careful:
-            # Retention may have taken the careful ones, and left some of them in the buffer.
+            # Retention may have deleted the suspects while some of them are still buffered.
             self.careful_until = 0
         self._held.be_careful(self.partition, self.is_careful)
         if self.slot is None or part is None:
@@ -841,7 +867,7 @@ class Holding:
         if self.retries and self.retry_order != "continue":
             self.look_ms = now_ms + LOOK_MS
         skip = merged([*self._skip, *result.parking])
-        passed = min(self.committed, self.slot.position)  # after a seek these differ
+        passed = min(self.committed, self.slot.position)  # these differ after a seek
         self._skip = skip[2 * (bisect_right(skip, passed) // 2) :]
         self._release([*part.acked, *ended(part.failed, result.retries)])
         if gone := [one for one in self.lines.firsts() if one.start < self.committed]:
@@ -851,13 +877,14 @@ class Holding:
             )
 
     def end(self, ranges: Fetcher, why: str) -> None:
-        """It is held no more; `ranges` has read what came again."""
+        """Release the partition, warn about unfinished work and remove it from `ranges`."""
         if self.has_own_verdicts:
-            log.warning(
-                "%s: records may come again despite their verdicts: %s", self.partition, why
-            )
+            log.warning("%s: acknowledged records may be redelivered: %s", self.partition, why)
         elif self.handed.has_open and not self._held.is_over:
-            text = "%s: records without a verdict come again, also if still at work here: %s"
+            text = (
+                "%s: unacknowledged records will be redelivered, even if they are still "
+                "being processed: %s"
+            )
             log.warning(text, self.partition, why)
         if self.reading is not None:
             self.reading.stop(ranges, self.partition)
@@ -865,37 +892,44 @@ class Holding:
         if handed.end and ledger is not None:
             read = [(epoch, min(end, handed.end)) for epoch, end in handed.epochs.ends]
             if ledger.log_epoch != NO_EPOCH:
-                # Granted before the group went back, it began behind records that nobody has got.
+                # If the grant predates a rewind of the group, its start offset may refer to lost
+                # records.
                 read.append((ledger.log_epoch, ledger.committed))
             handed.past.note_got(tuple(read), range(max(0, ledger.committed), self._got))
 
     def on_refused(self) -> None:
-        """The verdicts on their way came too late; so does all that was handed out before."""
+        """Drop the outstanding acknowledgements, which the coordinator refused permanently."""
         self.sent = self.look_ms = None
         self.rounds += 1
 
 
 def not_held(partition: TopicPartition, why: str | None, group_id: str) -> RinglogError:
-    """What is said of a partition that is not held; `why` no more, None: it never was."""
+    """Return the error for using a partition that is not assigned.
+
+    `why` is the reason that the partition was lost, or None if it was never assigned.
+    """
     if why is not None:
         return FencedMember(
-            f"{partition} is this member's no more: {why}",
-            hint=f"drop its records, they come again; `ringlog group describe {group_id}` shows "
-            "who has it",
+            f"{partition} is no longer assigned to this member: {why}",
+            hint="discard its records, which will be redelivered; `ringlog group describe "
+            f"{group_id}` shows the current owner",
         )
     return InvalidArgument(
         f"{partition} is not assigned to this member",
-        hint="commit what is in `assignment`; `ringlog group reset` moves the others",
+        hint="commit only partitions in `assignment`; use `ringlog group reset` for the others",
     )
 
 
 def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
-    """Let through what may be handed out, and nothing else; returns whether that opened it.
+    """Enable or disable fetching and first deliveries for a partition.
 
     Args:
-        holding: the partition.
-        solo: the one whose lot has its turn, if any.
-        stands: whether nothing of it is wanted.
+        holding: The partition.
+        solo: The partition that has the active isolation batch, if any.
+        stands: Whether the partition is paused or the whole consumer is suspended.
+
+    Returns:
+        True if delivery was disabled and is now enabled.
     """
     slot = holding.slot
     if slot is None:
@@ -906,7 +940,7 @@ def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
         stands
         or holding.is_revoked
         or holding.is_blocked
-        or not holding.begun  # only its place is wanted: a gap that is met would move that
+        or not holding.begun  # fetching into a retention gap would shift the initial offset
         or (holding.is_at_limit(offset) if solo is None else solo is not holding)
     )
     slot.is_shut = (
@@ -920,9 +954,10 @@ def set_gate(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
 
 
 def holds_side_path(holding: Holding, solo: Holding | None, *, stands: bool) -> bool:
-    """Whether nothing is read of what comes again; the arguments are those of `set_gate`."""
+    """Return True if redeliveries must not be read now. See `set_gate` for the arguments."""
     if stands or holding.is_revoked or holding.is_sought:
         return True
-    # Keys are looked up beside another's lot: until they are known it could have none of its own.
+    # Key lookups continue during another partition's isolation batch, because this partition cannot
+    # start its own batch until the keys are known.
     only_looks = holding.reading is not None and holding.reading.only_looks
     return solo is not None and solo is not holding and not only_looks

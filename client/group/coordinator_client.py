@@ -1,13 +1,11 @@
-"""How a member asks its coordinator: route, patience, and what a failed request means.
+"""Build requests to the group coordinator, and track their failures.
 
-Owns the pause after a failure, which holds for all requests but heartbeats, and how long that is a
-trouble. Must not know what is asked for.
-
-Invariants:
-    LN1 Who is told that the coordinator knows it no more joins anew, whatever it asked for.
-    LN2 A coordinator that is late by the time between two heartbeats is looked for anew: also a
-        session of a second lasts until the next one is found.
-    LN3 A trouble lasts until each kind of request that has failed works, or is not sent again.
+- After a failure, all requests except heartbeats pause briefly.
+- If any response says that the member is unknown or fenced, the member rejoins.
+- If a response is late by one heartbeat interval, the coordinator is looked up again. Even a
+  one-second session therefore survives a change of coordinator.
+- The last error is kept until each type of request that failed has succeeded or is no longer being
+  sent.
 """
 
 from collections import Counter
@@ -22,45 +20,45 @@ from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.protocol.struct import Message
 
 PAUSE_MS = 200
-"""After a request that failed."""
+"""The backoff after a failed request."""
 
 SLACK_MS = 2_000
-"""By how much an answer that is held back may be late before it is asked for again."""
+"""The time allowed beyond a long poll's wait before the request is retried."""
 
 OnAnswer = Callable[[Answer, int], None]
 
 
 class Ask(NamedTuple):
-    """A request that is due. `on_answer(answer, now_ms)` is called once, with the lock held."""
+    """A request to send. `on_answer(answer, now_ms)` is called once, under the consumer's lock."""
 
     route: Route
     body: Message
     timeout_ms: int
     on_answer: OnAnswer
     look_ms: int = PATIENCE_MS
-    """See `Request`."""
+    """How long to wait for the response before checking whether the leader has changed."""
 
 
 class Line:
-    """See the module. One per member."""
+    """The routing, backoff and error state for one member's coordinator requests."""
 
     def __init__(self, member: Member, timeout_ms: int) -> None:
         self.member = member
         self.not_before_ms = 0
-        """Nothing is asked before that."""
+        """The end of the current backoff."""
         self.trouble: RinglogError | None = None
-        """The last failure, while it counts (LN3)."""
+        """The most recent error, until the failed requests succeed or are no longer sent."""
         self.trouble_ms = 0
-        """When the first of those failed that have in a row."""
+        """The time of the first failure in the current series."""
         self._route = AtLeader(GROUPS_TOPIC, coordinator_partition(member.group_id))
         self._timeout_ms = timeout_ms
         self._under_way: Counter[type[Message]] = Counter()
         self._failing: set[type[Message]] = set()
         self._has_failed = False
-        """Whether the answer that is being taken in is a failure: only its owner can tell."""
+        """Whether the response being handled was a failure, which only its callback can decide."""
 
     def ask(self, body: Message, on_answer: OnAnswer, *, held_ms: int | None = None) -> Ask:
-        """A request to the coordinator; `held_ms`: for how long it may hold the answer back."""
+        """Build a coordinator request. For a long poll, `held_ms` is the maximum wait."""
         timeout_ms = self._timeout_ms
         if held_ms is not None:
             timeout_ms = ATTEMPTS_IN_TIME * (held_ms + SLACK_MS)
@@ -79,7 +77,7 @@ class Line:
             self._end_trouble_of({kind})
 
     def on_turn_ended(self, now_ms: int, *, has_sent_all: bool) -> None:
-        """What has failed, and was not sent again though it could be, is wanted no more."""
+        """Forget the errors of request types that could have been retried but were not."""
         if self._failing and has_sent_all and now_ms >= self.not_before_ms:
             self._end_trouble_of({kind for kind in self._failing if not self._under_way[kind]})
 
@@ -89,15 +87,15 @@ class Line:
             self.trouble = None
 
     def on_error(self, answer: Answer, now_ms: int) -> None:
-        """An answer is not what was asked for."""
-        error = answer.error or InternalError(f"{answer.address} answered something else")
+        """Handle an error or an unexpected response: rejoin if fenced, otherwise back off."""
+        error = answer.error or InternalError(f"{answer.address} sent an unexpected response")
         if isinstance(error, UnknownMember | FencedMember):
             self.member.forget(error.cause)
         else:
             self.failed(error, now_ms)
 
     def failed(self, error: RinglogError, now_ms: int) -> None:
-        """Something was refused, or got no answer."""
+        """Record a failed request and start the backoff."""
         if self.trouble is None:
             self.trouble_ms = now_ms
         self.trouble, self._has_failed = error, True

@@ -1,10 +1,7 @@
-"""Why records were not processed, as texts that can travel.
+"""Convert the reason for a nack or reject to a short string that can be sent.
 
-Owns what is made of an application's errors and words. Must not know verdicts.
-
-Invariants:
-    WHY1 Whatever an application says, and whatever its error does when it is shown, there is a
-        text, and a request can hold it: a verdict is never held up by its reason.
+The conversion must always succeed, even if the string is not valid Unicode or the exception's
+`__str__` raises. A reason must never prevent an acknowledgement from being sent.
 """
 
 from ringlog.client.errors import InvalidArgument
@@ -12,21 +9,21 @@ from ringlog.client.errors import InvalidArgument
 Reason = str | BaseException
 
 MAX_REASON_CHARACTERS = 256
-"""Of a reason so much is kept: a ledger has one for each range. More is not sent."""
+"""Reasons are truncated to this length, because the coordinator keeps one per failed range."""
 
 
 def reason_of(error: BaseException) -> str:
-    """An error as the last line of its traceback tells it, shortened; of a group, its members.
+    """Format an exception like the last line of its traceback, truncated.
 
-    Not its `repr`: that of a `UnicodeDecodeError` holds the whole record, and that of an `OSError`
-    lacks the file.
+    An exception group is formatted as its members. `repr` is avoided because it includes the whole
+    record for a `UnicodeDecodeError` and omits the file name for an `OSError`.
     """
     try:
         if isinstance(error, BaseExceptionGroup):
             text = "; ".join(map(reason_of, error.exceptions))
         else:
             text = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
-    except BaseException:  # noqa: BLE001 whatever a user's class raises
+    except BaseException:  # noqa: BLE001 a user-defined __str__ can raise anything
         text = ""
     kind = type(error)
     module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
@@ -34,15 +31,15 @@ def reason_of(error: BaseException) -> str:
 
 
 def text_of(reason: Reason) -> str:
-    """What an application gave with a verdict; raises InvalidArgument for anything else."""
+    """Return a reason as a string. Raise InvalidArgument unless it is a str or an exception."""
     if isinstance(reason, BaseException):
         return reason_of(reason)
     if not isinstance(reason, str):
-        raise InvalidArgument(f"reason is {reason!r}", hint="give a text, or the exception")
+        raise InvalidArgument(f"invalid reason {reason!r}", hint="pass a string or an exception")
     return reason
 
 
 def sendable(reason: str) -> str:
-    r"""`reason`, shortened; what is no Unicode, as in names of files, as escapes: `\udcff`."""
+    r"""Truncate `reason` and escape lone surrogates, such as `\udcff` in a file name."""
     text = reason[:MAX_REASON_CHARACTERS].encode("utf-8", "backslashreplace").decode()
     return text[:MAX_REASON_CHARACTERS]

@@ -1,10 +1,7 @@
-"""What has to exist before a member can join: the topic of all groups.
+"""Make sure that the internal `__groups` topic exists before a member joins.
 
-Owns whether it is missing, and asking the controller for it. Sans-IO. Must not know what a member
-does afterwards.
-
-Invariants:
-    PP1 The controller is asked only where the metadata lacks it: without a registry groups go on.
+The controller is asked to create the topic only if the metadata lacks it, so that groups keep
+working while the registry is unavailable. This module does no I/O.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,16 +13,16 @@ from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest, Pr
 from ringlog.client.protocol.messages import Message, MetadataRequest, MetadataResponse
 
 AGAIN_MS = 1_000
-"""Shortest time between two preparations."""
+"""The minimum interval between repeated checks."""
 
-_NOT_MADE = f"topic {GROUPS_TOPIC!r}, which keeps the offsets of all groups, cannot be made"
+_NOT_MADE = f"cannot create topic {GROUPS_TOPIC!r}, which stores the offsets of all groups"
 
 Row = tuple[Route, Message, int, Callable[[Answer, int], None]]
-"""The fields of `core.Ask`."""
+"""The first four fields of a `CoordinatorRequest`."""
 
 
 class Preparation:
-    """See the module. One per member."""
+    """Checks for the `__groups` topic, creates it if needed, and then joins the group."""
 
     def __init__(self, member: Member, timeout_ms: int) -> None:
         self._member = member
@@ -36,20 +33,20 @@ class Preparation:
         self.is_under_way = False
 
     def start(self, topics: Sequence[str]) -> None:
-        """Look what there is; then the member joins."""
+        """Start the check. When it succeeds, the member subscribes to `topics`."""
         self._topics = tuple(topics)
         self._member.failure = self._member.refusal = None
         self._look()
 
     def again(self, now_ms: int) -> None:
-        """The topic that was there is there no more."""
+        """Repeat the check because a heartbeat found the `__groups` topic missing."""
         if not self.is_under_way and now_ms - self._asked_ms >= AGAIN_MS:
             self._asked_ms = now_ms
-            self._topics = self._member.topics  # not those that were refused
+            self._topics = self._member.topics  # the current subscription, never a refused one
             self._look()
 
     def turn(self) -> list[Row]:
-        """What is to be asked; the fields of `core.Ask`."""
+        """Remove and return the requests that are ready to be sent."""
         due, self._due = self._due, []
         return due
 
@@ -80,7 +77,10 @@ class Preparation:
 
     def _fail(self, answer: Answer, about: str = "") -> None:
         self.is_under_way = False
-        member, error = self._member, answer.error or InternalError("an answer to something else")
+        member, error = (
+            self._member,
+            answer.error or InternalError("the broker sent an unexpected response"),
+        )
         error = reworded(error, about=about) if about else error
         if member.is_gone or member.topics == self._topics:
             member.failure = error

@@ -1,12 +1,11 @@
-"""What a member of a group says of itself.
+"""Compute `Consumer.health()` for a group member.
 
-Owns the judgement over membership, coordinator and holdings, beside that over what is read. Must
-not know threads or requests.
+The result combines the health of fetching, the membership, the coordinator and the partitions.
 
-Invariants:
-    GH1 What somebody has to act on is told before what passes by itself.
-    GH2 A late heartbeat is told: who fetches nothing has no other sign of a frozen broker.
-    GH3 Trouble of the group, or with its coordinator, grows older also while records go out.
+- Problems that need action are reported before those that resolve themselves.
+- A late heartbeat response is reported, because a member that is not fetching has no other way to
+  notice a frozen broker.
+- A group or coordinator problem keeps its start time even while records are being delivered.
 """
 
 from ringlog.client.errors import RinglogError
@@ -19,28 +18,29 @@ from ringlog.client.group.membership import Member, MemberState
 from ringlog.client.health import Health
 from ringlog.client.network.requests import PATIENCE_MS
 
-_OR_SLOW = f"; on a slow link {SLOW_LINK_HINT}"
+_OR_SLOW = f"; on a slow link, {SLOW_LINK_HINT}"
 
 _LEFT_OUT = Told(
     "ok",
-    "this member has no partition: the group has more members than partitions, or another member "
-    "has yet to give one back",
-    "it takes over when a member leaves; to give it work now: ringlog topic add-partitions, or "
-    'group_mode="shared"',
+    "this member has no partition: the group has more members than partitions, or "
+    "another member has not released one yet",
+    "it takes over when another member leaves; to give it work now, use ringlog topic "
+    'add-partitions, or group_mode="shared"',
 )
 
 
 def side_slots(core: GroupCore) -> list[Slot]:
-    """Those that read retries and leases just now; in mode `shared` no others read."""
+    """Return the fetch states of retries and leases. In `shared` mode there are no others."""
     return [slot for one in core.holdings.values() if one.reading for slot in one.reading.slots]
 
 
 def health_in_group(
     core: GroupCore, reading: Health, now_ms: int, out_of_reach: RinglogError | None = None
 ) -> Health:
-    """Judge all of it; `reading` is what the partitions say that are read.
+    """Combine the fetch health, `reading`, with the state of the group.
 
-    `out_of_reach`: why no broker is connected. Who fetches nothing just now hears it no other way.
+    `out_of_reach` is the error if no broker is connected. A member that is not fetching would not
+    notice that otherwise.
     """
     found = _worst(core, reading, now_ms, out_of_reach)
     member, line, since_ms = core.member, core.line, found.since_ms
@@ -68,12 +68,12 @@ def _worst(
         return reading._replace(state="stuck", why=told.why, hint=told.hint)
     if member.is_lapsed(now_ms) or member.state is not MemberState.IN:
         reading = reading._replace(since_ms=member.confirmed_ms or reading.since_ms)
-        why, hint = "the group's coordinator has not let this member in yet", ""
+        why, hint = "the group coordinator has not admitted this member yet", ""
         if member.trouble is not None:
             why, hint = member.trouble.cause, member.trouble.hint
         elif member.is_lapsed(now_ms):
-            why = "the group's coordinator has not confirmed this member for session_timeout_ms"
-            hint = f"nothing is handed out until it does; see ringlog cluster status{_OR_SLOW}"
+            why = "the group coordinator has not confirmed this member within session_timeout_ms"
+            hint = f"no records are delivered until it does; run ringlog cluster status{_OR_SLOW}"
         return reading._replace(state="waiting", why=why, hint=hint)
     if reading.state != "ok":
         return reading
@@ -83,17 +83,20 @@ def _worst(
 
 
 def _silence_of(member: Member, reading: Health, now_ms: int) -> Health | None:
-    """GH2. Both the heartbeat that was answered last and the next may be held back."""
+    """Return a `waiting` status if a heartbeat response is overdue, otherwise None.
+
+    Two heartbeat intervals are allowed, since both the last heartbeat and the next may long-poll.
+    """
     confirmed_ms = member.confirmed_ms
     if confirmed_ms is None or now_ms <= confirmed_ms + 2 * member.wait_ms + PATIENCE_MS:
         return None
-    why = "the group's coordinator is silent, or the link to it is slow"
-    hint = f"it is asked again until it answers, or another broker leads{_OR_SLOW}"
+    why = "the group coordinator is not responding, or the connection to it is slow"
+    hint = f"the consumer retries until it responds or another broker takes over{_OR_SLOW}"
     return reading._replace(state="waiting", since_ms=confirmed_ms, why=why, hint=hint)
 
 
 def _health_of_held(core: GroupCore, reading: Health, now_ms: int) -> Health:
-    """It is in the group, and nothing is in the way of reading."""
+    """Return the health of a member whose membership and fetching are both working."""
     member, told = core.member, core.member.health
     for one in core.holdings.values():
         if one.is_full or one.is_pinned or _has_silent_list(one):
@@ -112,29 +115,36 @@ def _has_silent_list(holding: Holding) -> bool:
 
 
 def _block_of(holding: Holding, reading: Health, now_ms: int) -> Health:
-    """A record that has failed holds its partition up."""
+    """Describe a partition that is blocked by the retry of a failed record."""
     first = holding.retries[0]
     return reading._replace(
         state="waiting",
         why=f"{holding.partition}: later records wait for offset {first.start}, whose attempt "
         f"{first.attempt} is due in {(first.due_ms - now_ms) / 1000:.1f} s",
-        hint=f"retry_order is {holding.retry_order!r}: it goes on once that is processed or parked",
+        hint=f"retry_order is {holding.retry_order!r}, so the partition resumes once that "
+        "record is processed or dead-lettered",
     )
 
 
 def _pause_of(holding: Holding, reading: Health, told: Told) -> Health:
-    """The oldest records were left behind, get no verdict, or hold up a ledger at its limit."""
+    """Describe a partition whose oldest records are skipped, overdue or blocking the rest."""
     oldest = holding.committed
-    why = f"{holding.partition}: too many settled ranges wait for offset {oldest}"
-    hint = "it goes on by itself once that record is processed"
+    why = f"{holding.partition}: too many acknowledged ranges are waiting for offset {oldest}"
+    hint = "the partition resumes automatically once that record is processed"
     if holding.is_pinned:
-        why = f"{holding.partition}: a seek or a commit has left offset {oldest} behind, unsettled"
-        hint = "the group's offset stays there: commit({partition: offset}) passes it for good"
+        why = (
+            f"{holding.partition}: a seek or commit skipped offset {oldest}, which is not "
+            "acknowledged"
+        )
+        hint = (
+            "the committed offset cannot advance; call commit({partition: offset}) to skip "
+            "the record permanently"
+        )
     elif not holding.is_full:
-        why = f"{holding.partition}: a poll's records have got no verdict within ack_timeout_ms"
-        hint = "ack, nack or reject each; the rest of them comes again after max_processing_ms"
+        why = f"{holding.partition}: polled records were not acknowledged within ack_timeout_ms"
+        hint = "ack, nack or reject each record; the rest are redelivered after max_processing_ms"
     elif holding.handed.is_open(oldest):
-        hint = "settle the oldest records: ack, nack or reject them"
+        hint = "ack, nack or reject the oldest records"
     elif told.state == "waiting":
-        why, hint = told.why, told.hint  # with the time until when
+        why, hint = told.why, told.hint  # the coordinator's text says how long the wait is
     return reading._replace(state="waiting", why=why, hint=hint)

@@ -1,13 +1,11 @@
-"""What was handed out of all partitions and has no stored verdict yet.
+"""Track the in-flight records of all partitions, and match acknowledgements to deliveries.
 
-Owns which delivery a verdict falls on, and how far the application got. Must not know requests,
-threads, or why a partition is held. The marks are `handed`'s, what took too long is `timing`'s.
-Everything but a verdict on the last block is called with the lock of the consumer held.
+The per-record state is in `in_flight_blocks`, and timeouts are in `ack_timeout`. The caller must
+hold the consumer's lock, except to ack a record of the most recently used block.
 
-Invariants:
-    HL1 The first verdict on a delivery stands; a later one changes nothing, nor does one on a
-        delivery whose record has come again since, or whose offset is another record's by now.
-    HL2 The time of a record begins when the application gets it, not when it is taken out.
+- The first acknowledgement of a delivery wins. Later ones are ignored, and so are those for a
+  record that has since been redelivered or whose offset now belongs to a different record.
+- A record's ack timeout starts when the application receives it, not when it is prefetched.
 """
 
 from collections.abc import Iterable
@@ -32,49 +30,49 @@ from ringlog.client.protocol.groups import ACK_TIMEOUT, NACK, REJECT
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
-_SPOILED = "no deserializer took it, and it got no verdict"
+_SPOILED = "the record could not be deserialized and was not acknowledged"
 _NOWHERE = Block(TopicPartition("", -1), 0, 0, attempt=1, serial=0, listing=None, of_ranges=False)
 
 
 class Held:
-    """All partitions that are held. One per consumer."""
+    """The in-flight records of one consumer, across all of its partitions."""
 
     def __init__(self) -> None:
         self.partitions: dict[TopicPartition, Handed] = {}
         self.last = _NOWHERE
-        """Where the last verdict fell, if on first deliveries: the next needs no search."""
+        """The first-delivery block that was last acknowledged, cached for the lock-free `ack`."""
         self.current: Record | None = None
-        """The last record that the application got."""
+        """The last record that the application received."""
         self.listing: Listing | None = None
-        """Set while a `poll` takes records out."""
+        """The poll batch that is being built, while a `poll` is taking records."""
         self.hurried = False
-        """Whether a verdict came that somebody waits for."""
+        """Whether pending acknowledgements should be sent now instead of at the next tick."""
         self.wants_turn = False
-        """Whether taking records out has brought news that the next turn has to take up."""
+        """Whether taking records changed state that the I/O thread has to act on."""
         self.is_isolating = False
-        """Mode `shared`: whether there may be lots, as the coordinator said last."""
+        """Whether the last lease response said that isolation is active (`shared` mode)."""
         self.is_asked = False
-        """Whether the application waits for more than it has got."""
+        """Whether the application is waiting for more records."""
         self.acks_lists = False
-        """Whether the application gives one verdict for all that it has seen."""
+        """Whether the application acks whole batches, by `commit()` or `ack_policy="after"`."""
         self.rejects_spoiled = False
-        """Whether what cannot be deserialized goes to the dead letters; else it is passed over."""
+        """Whether records that fail to deserialize are dead-lettered instead of skipped."""
         self.keeps_keys = False
-        """Whether `stored_key` is asked."""
+        """Whether raw keys are kept for `stored_key`."""
         self.keeps_sizes = False
-        """Whether `stored_size` is: never of a list."""
+        """Whether raw sizes are kept for `stored_size`. They are never kept for a poll batch."""
         self.timing = Timing()
         self.is_over = False
         self._careful: set[TopicPartition] = set()
         self._pasts: dict[TopicPartition, Past] = {}
         self._serial = 0
         self._reached_by: Record | None = None
-        """The last record that the application got, as far as `_reached` knows."""
+        """The value of `current` from which `_reached` was last computed."""
         self._reached = (0, 0)
-        """Serial of a block, and how many of its records: how far the application got."""
+        """The application's progress: a block serial and the count of records received from it."""
 
     def hold(self, partition: TopicPartition, topic_uuid: bytes = b"") -> Handed:
-        """Begin with a partition that was granted."""
+        """Start tracking a newly granted partition."""
         past = self._pasts.setdefault(partition, Past(topic_uuid))
         if past.topic_uuid != topic_uuid:
             past = self._pasts[partition] = past.made_again(topic_uuid)
@@ -82,7 +80,7 @@ class Held:
         return handed
 
     def drop(self, partition: TopicPartition) -> None:
-        """The partition is another's: verdicts on its records count no more."""
+        """Stop tracking a partition. Later acknowledgements of its records are ignored."""
         self.reached()
         if (handed := self.partitions.pop(partition, None)) is not None:
             handed.past.note_handed(handed.epochs.ends, handed.end)
@@ -94,38 +92,38 @@ class Held:
             self.last = _NOWHERE
 
     def end(self) -> None:
-        """The consumer ends: whatever is said from now on counts no more."""
+        """Ignore all further acknowledgements, because the consumer is closing."""
         self.is_over, self.last = True, _NOWHERE
 
     @property
     def has_open_retry(self) -> bool:
-        """Whether a record that came again waits for its verdict."""
+        """Whether a redelivered record is awaiting acknowledgement."""
         return any(one.has_open_retry for one in self.partitions.values() if one.blocks)
 
-    def be_careful(self, partition: TopicPartition, careful: bool) -> None:  # noqa: FBT001 a state
-        """Whether verdicts on a partition are waited for before more of it is handed out."""
+    def be_careful(self, partition: TopicPartition, careful: bool) -> None:  # noqa: FBT001 a value to store
+        """Set whether a partition has suspects, which must be acknowledged before it continues."""
         (self._careful.add if careful else self._careful.discard)(partition)
         if self.last.partition == partition:
             self.last = _NOWHERE
 
     def ask(self) -> bool:
-        """The application waits for more; returns whether somebody has waited for that."""
+        """Note that the application wants more records. Return True if delivery waited for this."""
         before, self.is_asked = self.waits, True
         return before
 
     @property
     def waits(self) -> bool:
-        """Whether nothing is taken for the application until it asks.
+        """Whether delivery is withheld until the application asks for more records.
 
-        Below the offset where a member was lost: else one more that dies, before it asks or behind
-        the last record, would be held against one that it has never seen.
+        This applies while there are suspect records. Otherwise a crash before the application asks,
+        or after it finishes the last record, would be blamed on a record that it never saw.
         """
         return bool(self._careful or self.is_isolating) and not self.is_asked
 
     def hand(
         self, handed: Handed, records: list[Record], *, attempt: int = 1, of_ranges: bool = False
     ) -> None:
-        """`records`, in order and at least one, are being handed out."""
+        """Mark `records` as in flight. The list must be non-empty and in offset order."""
         self.reached()
         self.is_asked = False
         start, stop = 0, len(records)
@@ -159,36 +157,37 @@ class Held:
         handed.end = max(handed.end, records[-1].offset + 1)
 
     def stored_key(self, record: Record) -> bytes | None:
-        """The key of a record before it was deserialized; None too if it is held no more."""
+        """Return a record's key before deserialization, or None if it is no longer in flight."""
         block = self._find(record)
         return None if block is None else block.keys[record.offset - block.base]
 
     def stored_size(self, record: Record) -> int:
-        """Likewise its bytes; 0 if it is held no more."""
+        """Return a record's bytes before deserialization, or 0 if it is no longer in flight."""
         block = self._find(record)
         return 0 if block is None or not block.sizes else block.sizes[record.offset - block.base]
 
-    # -- Verdicts ----------------------------------------------------------------------------
+    # -- Acknowledgements --------------------------------------------------------------------
 
     def _find(self, record: Record) -> Block | None:
         handed = self.partitions.get(TopicPartition(record.topic, record.partition))
         return None if handed is None else handed.find(record)
 
     def block_of(self, record: Record) -> Block | None:
-        """The block of a delivery, remembered for the next; None: it is not held (any more)."""
+        """Return a delivery's block, or None if it is gone. Cache the block for the next ack."""
         if self.is_over:
             return None
         block = self._find(record)
         if block is None or block.attempt > 1 or block.partition in self._careful:
-            # An ack in a careful partition comes this way each time: the last is sent at once.
+            # Do not cache these. An isolation batch's last ack must be noticed and sent at once.
             return block
-        # An ack that finds `last` compares no generations: the application may have older ones.
+        # The lock-free ack does not compare generations, so cache a block only if the application
+        # cannot hold older records with the same offsets.
         if not block.generation or block.base >= self.partitions[block.partition].past.end:
             self.last = block
         return block
 
     def _open(self, record: Record) -> tuple[Block, int] | None:
-        """Block and place of a delivery without a verdict; None: it has one, or is not held."""
+        """Return the block and index of an unacknowledged in-flight record, otherwise None."""
         block = self.block_of(record)
         if block is not None:
             place = block.place_of(record)
@@ -197,30 +196,33 @@ class Held:
         return None
 
     def is_open(self, record: Record) -> bool:
-        """Whether a delivery is held, and has no verdict."""
+        """Return True if this delivery is in flight and unacknowledged."""
         return self._open(record) is not None
 
     def is_open_alone(self, record: Record) -> bool:
-        """The same, unless it is a list's: behind a seek that may have the same offset."""
+        """Return True if this delivery is unacknowledged and not part of a poll batch.
+
+        After a seek, a poll batch can contain the same offset as an earlier iteration.
+        """
         found = self._open(record)
         return found is not None and found[0].listing is None
 
     def ack(self, record: Record) -> bool:
-        """The record was processed. False: it has a verdict, or is not held any more."""
+        """Ack a record. Return False if it is already acknowledged or no longer in flight."""
         found = self._open(record)
         if found is None:
             self.timing.goes_on = True
             return False
         block, place = found
         block.marks[place] = ACKED
-        # The last of a lot: nothing else is handed out until that is stored.
+        # Send an isolation batch's last ack at once, since delivery waits until it is stored.
         self.hurried |= block.partition in self._careful and OPEN not in block.marks
         return True
 
     def confirm(self, block: Block, place: int) -> bool:
-        """Whether an ack counts that was written without the lock while `last` changed."""
+        """Return True if a lock-free ack counts although `last` changed while it was written."""
         if block.marks[place] != ACKED:
-            return True  # it was collected, and is being sent
+            return True  # already collected for sending
         handed = self.partitions.get(block.partition)
         if not self.is_over and handed is not None and block in handed.blocks:
             return True
@@ -228,7 +230,7 @@ class Held:
         return False
 
     def fail(self, record: Record, kind: int, delay_ms: int, reason: str) -> bool:
-        """The record was not processed. False: as for `ack`."""
+        """Mark a record as failed. Return False if it is acknowledged or no longer in flight."""
         found = self._open(record)
         if found is None:
             self.timing.goes_on = True
@@ -243,14 +245,15 @@ class Held:
         return True
 
     def give_up(self, reason: str | None, max_attempts: int = MAX_ATTEMPTS) -> bool:
-        """The application ends, and says nothing more of what it has.
+        """Fail the record that was being processed when the application stopped.
 
         Args:
-            reason: it ends because of this error, and so the record that it was busy with failed.
-            max_attempts: until it has had these, it comes again at once, as after a crash.
+            reason: The error that stopped the application. If None, only records that could not be
+                deserialized fail.
+            max_attempts: A record with fewer attempts is retried without backoff, as after a crash.
 
         Returns:
-            False: it is not known which that was.
+            False if it is unknown which record was being processed.
         """
         blocks = [
             (handed, block)
@@ -270,9 +273,9 @@ class Held:
         return True
 
     def _is_busy_with(self, blocks: list[Block]) -> bool:
-        """Whether the only open record is the last that the application got, and came alone.
+        """Return True if the last record received came alone and is the only one unacknowledged.
 
-        Another may lie there since long, or nobody has begun with it.
+        Any other record may have been abandoned long ago, or may not have been started.
         """
         block, current = blocks[0], self.current
         if current is None or sum(one.marks.count(OPEN) for one in blocks) > 1:
@@ -281,7 +284,7 @@ class Held:
         return is_alone and block.marks.find(OPEN) == block.place_of(current)
 
     def ack_seen(self, overtaken: Iterable[Record] = ()) -> None:
-        """Whatever the application got and has no verdict was processed, but for `overtaken`."""
+        """Ack every unacknowledged record that the application received, except `overtaken`."""
         reached, spared = self.reached(), self.take_back(overtaken)
         for handed in self.partitions.values():
             for block in handed.blocks:
@@ -294,7 +297,7 @@ class Held:
             block.marks[offset - block.base] = OPEN
 
     def put_in(self, listing: Listing, records: list[Record]) -> None:
-        """A `poll` returned `records`: what an iteration was ahead with is a list from now on."""
+        """Move `records` into a poll batch if an iteration had prefetched them."""
         block = next(filter(None, map(self._find, records)), None)
         if block is None or block.listing is listing:
             return
@@ -308,9 +311,9 @@ class Held:
         self.listing = None
 
     def spoil(self, record: Record, why: str) -> None:
-        """A record that was handed out cannot be given to the application.
+        """Skip or reject an in-flight record that could not be deserialized.
 
-        Its verdict is not the application's, and says nothing of how far that is with a list.
+        The application did not acknowledge it, so this does not count as progress in a poll batch.
         """
         found = self._open(record)
         if found is None:
@@ -325,30 +328,33 @@ class Held:
         self.hurried |= self.rejects_spoiled or block.partition in self._careful
 
     def set_unheard(self, record: Record, *, is_unheard: bool) -> None:
-        """Whether the application has yet to hear that no deserializer took a record (HL2)."""
+        """Set whether a record's deserialization error has yet to be raised. Reset its timeout."""
         block = self._find(record)
         if block is not None and block.is_spoiled:
             block.is_unheard, block.seen = is_unheard, []
 
     def extend(self, record: Record, now_ms: int, time_ms: int) -> bool:
-        """Give a record so much time: from now, or once it is in turn. False: as for `ack`."""
+        """Give a record `time_ms` from now, or from when it is next in its poll batch.
+
+        Return False if the record is already acknowledged or no longer in flight.
+        """
         found = self._open(record)
         if found is None:
             return False
         block, place = found
         before = block.extended.get(place)
-        # What a handler of `run` asks for moves all that it has.
+        # For a handler of `run`, the dead-letter deadline moves by the same amount.
         grace_ms = 0 if before is None else before.until_ms - before.late_ms
         kind = ACK_TIMEOUT if before is None else before.kind
         late_ms, all_ms = now_ms + time_ms, time_ms + grace_ms
         block.extended[place] = Allowance(late_ms, now_ms + all_ms, kind, all_ms)
         if block.listing is not None and self.acks_lists:
-            # One verdict for all of them: nobody knows which is in turn.
+            # The batch is acked as a whole, so the record being processed is unknown.
             block.listing.since_ms += time_ms
         return True
 
     def begin(self, record: Record, now_ms: int, limits: Limits) -> bool:
-        """A handler of `run` begins with a record. False: as for `ack`."""
+        """Start a handler's time limits for a record. Return False if it is no longer in flight."""
         found = self._open(record)
         if found is None:
             return False
@@ -358,7 +364,7 @@ class Held:
         return True
 
     def late_ms(self, record: Record) -> int | None:
-        """When a record that was begun is late; None: it has its verdict, or is held no more."""
+        """Return when a started record becomes overdue, or None if it is no longer in flight."""
         block = self._find(record)
         if block is None or block.marks[place := block.place_of(record)] != OPEN:
             return None
@@ -366,9 +372,10 @@ class Held:
         return None if allowance is None else allowance.late_ms
 
     def take_back(self, records: Iterable[Record]) -> list[tuple[Block, int]]:
-        """Records were taken out and nobody saw them: they are held no more.
+        """Stop tracking records that were prefetched but never reached the application.
 
-        Returns the block and the offset of each, but for those that have a verdict by now.
+        Returns:
+            The block and offset of each record, except those that are already acknowledged.
         """
         back: list[tuple[Block, int]] = []
         for record in records:
@@ -379,7 +386,7 @@ class Held:
         return back
 
     def take_back_list(self, listing: Listing) -> list[tuple[Block, int]]:
-        """The same with all that a `poll` has taken out, and never returned."""
+        """Take back all records of a poll batch that was never returned to the application."""
         listed = (one for handed in self.partitions.values() for one in handed.listed_behind(-1))
         return [
             (block, offset)
@@ -388,27 +395,27 @@ class Held:
         ]
 
     def give_away(self, records: Iterable[Record]) -> None:
-        """The same, and another member is to have them."""
+        """Take back prefetched records and return them to the group for another member."""
         for block, offset in self.take_back(records):
             self.partitions[block.partition].pass_on(offset, offset + 1, block.attempt)
 
-    # -- Time --------------------------------------------------------------------------------
+    # -- Timeouts ----------------------------------------------------------------------------
 
     def reached(self) -> tuple[int, int]:
-        """How far the application got: (serial of a block, how many of its records)."""
+        """Return the application's progress as (block serial, records received from that block)."""
         current = self.current
         if current is not None and current is not self._reached_by:
-            # Once: the same record may be handed out again, and nobody has got to that yet.
+            # Look it up only once, or a later redelivery of this record would count as received.
             self._reached_by = current
             block = self._find(current)
-            # A list may be cut out of what an iteration is ahead with: it says nothing of the rest.
+            # A poll batch can be cut from prefetched records, so it says nothing about the rest.
             if block is not None and block.listing is None:
                 place = block.place_of(current)
                 self._reached = max(self._reached, (block.serial, place + 1))
         return self._reached
 
     def collect(self, now_ms: int, timeout_ms: int, longest_ms: int) -> None:
-        """Acks become ranges, what took too long fails; the times are as in `Timing.look`."""
+        """Collect acks into ranges and fail overdue records. See `AckTimeouts.check`."""
         reached = self.reached()
         busy = [handed for handed in self.partitions.values() if handed.blocks]
         for handed in busy:

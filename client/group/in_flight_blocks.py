@@ -1,16 +1,13 @@
-"""What is handed out of one partition, in blocks of records, and the verdicts to be sent.
+"""The in-flight records of one partition, stored as blocks of consecutive offsets.
 
-Owns the marks that verdicts leave, the time each record has, and the ranges to settle. Must not
-know other partitions, requests, or threads.
+A block holds records that were delivered together, with one state byte per record. An ack writes
+that byte in a single interpreter step, so `ack` needs no lock. Everything else requires the
+consumer's lock.
 
-A `Block` is a run of records handed out together, without a gap between their offsets, with one
-byte per record. A verdict writes that byte: one step of the interpreter, so `ack` takes no lock.
-Everything else is called with the lock of the consumer held.
-
-Invariants:
-    HN1 Every mark is reported exactly once: as acked, as failed, or not at all when the record
-        was taken back before anybody saw it, or comes again behind a reset of the group.
-    HN2 A block never changes its place or size: whoever found it may write to it.
+- Each record is reported exactly once, as acked or as failed. It is not reported at all if it is
+  taken back before the application sees it, or is redelivered after an offset reset.
+- A block never changes its base offset or size, so a thread that has found it can safely write to
+  it.
 """
 
 import re
@@ -25,29 +22,29 @@ from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
 OPEN, ACKED, FAILED, TAKEN = range(4)
-"""Marks: without a verdict, acked, failed, and acked or taken back and told of."""
+"""Record states. TAKEN means that the ack has been collected or the record was taken back."""
 
-NOT_SEEN = "its consumer did not get to it"
+NOT_SEEN = "the consumer did not start processing the record"
 
 _ACKED_RUNS = re.compile(b"%c+" % ACKED)
 OPEN_RUNS = re.compile(b"%c+" % OPEN)
 
 
 class Allowance(NamedTuple):
-    """The time that one record was given for itself."""
+    """The deadlines of a single record, set by `extend` or when a handler starts."""
 
     late_ms: int
-    """Until then it is all right."""
+    """The time at which the record becomes overdue."""
     until_ms: int
-    """Then it fails."""
+    """The time at which the record fails."""
     kind: int
-    """As what."""
+    """The kind of failure to report: ACK_TIMEOUT or REJECT."""
     time_ms: int
-    """How much it was in all."""
+    """The total time allowed, which the failure reason quotes."""
 
 
 class Block:
-    """See the module."""
+    """Consecutive records of one partition that were delivered together."""
 
     __slots__ = (
         "attempt",
@@ -83,38 +80,38 @@ class Block:
         self.topic, self.number = partition
         self.partition = partition
         self.base = base
-        """Offset of its first record."""
+        """The offset of the first record."""
         self.size = size
         self.marks = bytearray(size)
         self.attempt = attempt
         self.generation = 0
-        """See `Record`."""
+        """The records' `Record.generation`, which tells apart records that share an offset."""
         self.serial = serial
-        """Place in the order of handing out."""
+        """The block's sequence number in delivery order, across all partitions."""
         self.listing = listing
         self.of_ranges = of_ranges
-        """Whether it was read as a range of its own: a retry, a lease."""
+        """Whether the block came from the range reader, as a retry or a lease."""
         self.seen: list[tuple[int, int]] = []
-        """(how many records were seen by then, ms): when the application got them."""
+        """Pairs of (number of records the application had received, time in ms)."""
         self.extended: dict[int, Allowance] = {}
-        """By place in the block."""
+        """Individual deadlines, keyed by index in the block."""
         self.keys: list[bytes | None] = []
-        """As they are stored, where a deserializer makes others of them."""
+        """The raw record keys. Kept only if a key deserializer is set."""
         self.sizes: list[int] = []
-        """Likewise the bytes of each record."""
+        """The raw record sizes in bytes. Kept only if `run` needs them."""
         self.is_spoiled = False
-        """Whether no deserializer took its only record: that failed, unless a verdict comes."""
+        """Whether the block's only record failed to deserialize. It fails unless acknowledged."""
         self.is_unheard = False
-        """Whether `run` has yet to raise that: until then it has no time, and has not failed."""
+        """Whether `run` has yet to raise that error. Until then the record cannot time out."""
 
     def place_of(self, record: Record) -> int:
-        """Place of a record in it; -1: not here."""
+        """Return the record's index in this block, or -1 if it is not in the block."""
         place = record.offset - self.base
         here = 0 <= place < self.size and record.partition == self.number
         return place if here and record.topic == self.topic else -1
 
     def take(self, offset: int) -> bool:
-        """Take a record back; False: it has a verdict."""
+        """Take a record back. Return False if it is already acknowledged."""
         place = offset - self.base
         is_open = self.marks[place] == OPEN
         if is_open:
@@ -124,7 +121,7 @@ class Block:
         return is_open
 
     def note_progress(self, reached: tuple[int, int], now_ms: int) -> None:
-        """How far the application is with it; of a list only verdicts tell that."""
+        """Start the timeout of newly received records. Poll batches are timed separately."""
         if self.listing is not None or self.is_unheard:
             return
         seen = self.count_seen(reached)
@@ -132,7 +129,10 @@ class Block:
             self.seen.append((seen, now_ms))
 
     def count_seen(self, reached: tuple[int, int]) -> int:
-        """How many of its records the application got, that has `reached` (serial, count)."""
+        """Return how many records of this block the application has received.
+
+        `reached` is the application's progress as (block serial, count).
+        """
         serial, count = reached
         if self.listing is not None:
             return self.size if self.listing.is_returned else 0
@@ -141,9 +141,9 @@ class Block:
         return count if self.serial == serial else 0
 
     def overrun(self, now_ms: int) -> Iterator[tuple[int, Allowance]]:
-        """(place, what it was given) of records whose own time is over; each is told once.
+        """Yield (index, deadline) once for each record whose individual deadline has passed.
 
-        But for those of a list: that one's time is `client.group.poll_timeout`'s.
+        Records of a poll batch are left to `client.group.poll_timeout`.
         """
         for place, allowance in list(self.extended.items()):
             if self.marks[place] != OPEN:
@@ -153,7 +153,7 @@ class Block:
                 yield place, allowance
 
     def expired(self, now_ms: int, timeout_ms: int) -> Iterator[tuple[int, int]]:
-        """Places [start, end) of others that were seen too long ago; each is told once."""
+        """Yield each index range [start, end) whose default ack timeout has passed, once."""
         start = 0
         while self.seen and self.seen[0][1] + timeout_ms <= now_ms:
             end = self.seen.pop(0)[0]
@@ -161,7 +161,7 @@ class Block:
             start = end
 
     def is_late(self, now_ms: int, timeout_ms: int) -> bool:
-        """Whether one of them, or of its list, is about to be told as late."""
+        """Return True if a record of this block, or its poll batch, is about to time out."""
         listing, end = self.listing, 0
         if listing is None:
             end = max((count for count, ms in self.seen if ms + timeout_ms <= now_ms), default=0)
@@ -170,18 +170,18 @@ class Block:
         return not self.is_spoiled and any(self._open_runs(0, end))
 
     def begin_anew(self, now_ms: int) -> None:
-        """The time of what is seen counts from now."""
+        """Restart the ack timeout of the records that the application has received."""
         self.seen = [(count, now_ms) for count, _ in self.seen[-1:]]
         if self.listing is not None:
             self.listing.since_ms = max(self.listing.since_ms, now_ms)
 
     def passed_over(self, serial: int, place: int) -> Iterator[tuple[int, int]]:
-        """Places [start, end) of those that were left open before a place of block `serial`."""
+        """Yield the unacknowledged index ranges before index `place` of block `serial`."""
         if self.serial <= serial:
             yield from self._open_runs(0, place if self.serial == serial else self.size)
 
     def _open_runs(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """Places in [start, end) without a verdict, but for those with time of their own."""
+        """Yield the unacknowledged index ranges in [start, end) that have no own deadline."""
         for run in OPEN_RUNS.finditer(bytes(self.marks), start, end):
             first = run.start()
             for place in sorted(self.extended):
@@ -194,7 +194,7 @@ class Block:
 
 
 class Handed:
-    """What is handed out of one partition, and the verdicts to be sent."""
+    """The in-flight blocks of one partition, and the acknowledgements waiting to be sent."""
 
     __slots__ = ("acked", "blocks", "end", "epochs", "failures", "partition", "past")
 
@@ -203,41 +203,41 @@ class Handed:
         self.past = past or Past()
         self.blocks: list[Block] = []
         self.acked: list[int] = []
-        """Flat ranges to be sent, in the order of the verdicts."""
+        """Flat ranges of acks that have not been sent, in the order they were collected."""
         self.failures: list[Failure] = []
         self.end = 0
-        """First offset behind all that was ever handed out."""
+        """One past the highest offset delivered under this grant."""
         self.epochs = EpochsRead()
-        """Which records its offsets stand for."""
+        """The leader epochs fetched, which identify the records that the offsets refer to."""
 
     @property
     def has_open(self) -> bool:
-        """Whether a record waits for its verdict."""
+        """Whether any record is awaiting acknowledgement."""
         return any(OPEN in block.marks for block in self.blocks)
 
     def is_open(self, offset: int) -> bool:
-        """Whether the record there waits for its verdict."""
+        """Return True if the record at `offset` is awaiting acknowledgement."""
         places = ((block, offset - block.base) for block in self.blocks)
         return any(0 <= at < block.size and block.marks[at] == OPEN for block, at in places)
 
     def listed_behind(self, offset: int) -> Iterator[tuple[Block, int]]:
-        """Records behind `offset` that a `poll` returned, with their blocks."""
+        """Yield (block, offset) for each poll-batch record after `offset`."""
         for block in self.blocks:
             if block.listing is not None:
                 for at in range(max(block.base, offset + 1), block.base + block.size):
                     yield block, at
 
     def unseen(self, reached: tuple[int, int]) -> Iterator[int]:
-        """Of each block of the main path the first offset that the application has yet to get."""
+        """Yield the lowest offset not yet received from each first-delivery block."""
         for block in self.blocks:
             place = block.marks.find(OPEN, block.count_seen(reached))
-            while place in block.extended:  # a handler has begun with it
+            while place in block.extended:  # a handler has already started it
                 place = block.marks.find(OPEN, place + 1)
             if place >= 0 and not block.of_ranges:
                 yield block.base + place
 
     def open_retries(self) -> Iterator[tuple[int, int]]:
-        """(offset, attempt) of what was read as a range of its own and waits for its verdict."""
+        """Yield (offset, attempt) for each unacknowledged record from the range reader."""
         for block in self.blocks:
             if block.of_ranges:
                 for run in OPEN_RUNS.finditer(bytes(block.marks)):
@@ -245,21 +245,21 @@ class Handed:
 
     @property
     def has_open_retry(self) -> bool:
-        """Whether there is one."""
+        """Whether a record from the range reader is awaiting acknowledgement."""
         return any(block.of_ranges and OPEN in block.marks for block in self.blocks)
 
     @property
     def has_verdicts(self) -> bool:
-        """Whether something is to be sent."""
+        """Whether any acks or failures are waiting to be sent."""
         return bool(self.acked or self.failures)
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing is open, and nothing is to be sent."""
+        """Whether nothing is in flight and nothing is waiting to be sent."""
         return not (self.blocks or self.acked or self.failures)
 
     def unsettled(self) -> list[int]:
-        """Flat ranges that wait for their verdict, or were acknowledged and not sent."""
+        """Return the flat ranges that are unacknowledged, or acked but not yet sent."""
         flat = list(self.acked)
         for block in self.blocks:
             for runs in (OPEN_RUNS, _ACKED_RUNS):
@@ -268,9 +268,10 @@ class Handed:
         return flat
 
     def collect(self) -> bool:
-        """Turn acks into ranges to be sent, and forget blocks that are through.
+        """Turn acked records into ranges to send, and drop the finished blocks.
 
-        Returns whether there was one.
+        Returns:
+            True if any new acks were found.
         """
         found = False
         through = False
@@ -284,14 +285,14 @@ class Handed:
                     marks[start:end] = bytes((TAKEN,)) * (end - start)
                     if block.listing is not None:
                         block.listing.note_verdict(block.serial, end - 1)
-            # Asked again: a verdict may have come in between.
+            # Check ACKED again, because a lock-free ack may have been written since the scan.
             through |= OPEN not in marks and ACKED not in marks
         if through:
             self.blocks = [one for one in self.blocks if OPEN in one.marks or ACKED in one.marks]
         return found
 
     def forget(self, start: int, end: int) -> None:
-        """Offsets [start, end) were settled otherwise, or come anew: these deliveries are over."""
+        """End the deliveries of offsets [start, end), which were committed or will be repeated."""
         for block in self.blocks:
             if start < block.base + block.size and block.base < end:
                 first, last = max(0, start - block.base), end - block.base
@@ -299,7 +300,7 @@ class Handed:
                 block.marks[first:last] = open_marks.replace(bytes((OPEN,)), bytes((TAKEN,)))
 
     def checkpoint(self) -> Callable[[], None]:
-        """What takes back all that is handed out from now on, while the lock stays held."""
+        """Return a function that undoes later deliveries. Keep the lock until it is called."""
         blocks, acked, failures = len(self.blocks), self.acked.copy(), len(self.failures)
 
         def undo() -> None:
@@ -310,39 +311,39 @@ class Handed:
         return undo
 
     def tell_spoiled(self) -> None:
-        """The application hears of the record just handed out, which no deserializer took.
+        """Mark the last block as a record whose deserialization error is being raised.
 
-        That says nothing of those before it: they may wait for a handler.
+        Earlier records do not count as received, because they may be waiting for a handler.
         """
         self.blocks[-1].is_spoiled = True
 
     def add_acked(self, start: int, end: int) -> None:
-        """Offsets [start, end) are settled."""
+        """Queue an ack for offsets [start, end)."""
         if self.acked and self.acked[-1] == start:
             self.acked[-1] = end
         else:
             self.acked += (start, end)
 
     def find(self, record: Record) -> Block | None:
-        """The block of this delivery of a record; None: it is through, or not from here."""
+        """Return the block of this delivery of `record`, or None if it is finished or unknown."""
         for block in reversed(self.blocks):
             if block.place_of(record) >= 0 and block.generation == record.generation:
-                # An older one has ended, by its time: what is said of it now is no word on this.
+                # An earlier attempt has timed out, and acknowledging it must not affect this one.
                 return block if block.attempt == record.attempt else None
         return None
 
     def fail(
         self, block: Block, start: int, end: int, kind: int, reason: str, delay_ms: int = -1
     ) -> None:
-        """Places [start, end) of a block, all open, failed."""
+        """Mark the unacknowledged indexes [start, end) of `block` as failed."""
         first, last = block.base + start, block.base + end
         failure = Failure(first, last, kind, delay_ms, reason, block.attempt)
-        # No call between these two, and so no Ctrl-C.
+        # Keep these two statements adjacent so that Ctrl-C cannot come between them.
         block.marks[start:end] = bytes((FAILED,)) * (end - start)
         self.failures.append(failure)
 
     def pass_on(self, start: int, end: int, attempt: int) -> None:
-        """Offsets [start, end) were never handed out here: another member may have them."""
+        """Return the undelivered offsets [start, end) to the group for another member."""
         last = self.failures[-1] if self.failures else None
         if last and (last.kind, last.end, last.attempt) == (GIVEN_BACK, start, attempt):
             last.end = end
@@ -350,6 +351,6 @@ class Handed:
             self.failures.append(Failure(start, end, GIVEN_BACK, -1, NOT_SEEN, attempt))
 
     def give_back(self, block: Block) -> None:
-        """Nobody got to what is open in a block: it comes again, and no attempt counts."""
+        """Return a block's unacknowledged records to the group without counting an attempt."""
         for run in list(OPEN_RUNS.finditer(bytes(block.marks))):
             self.fail(block, *run.span(), GIVEN_BACK, NOT_SEEN)

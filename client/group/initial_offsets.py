@@ -1,10 +1,7 @@
-"""Storing where a group begins to read partitions: the first time, and anew where one seeks back.
+"""Commit the offset at which a group starts a partition, initially and after a backward seek.
 
-Owns which beginnings are asked for. Must not know how the place was found, or what is read then.
-
-Invariants:
-    BG1 A first beginning is stored once: of two members that look, the first one's stands, and
-        both read from there.
+An initial offset is stored only once. If two members propose one, the first wins and both read from
+there.
 """
 
 from collections.abc import Callable, Mapping
@@ -27,7 +24,11 @@ from ringlog.storage.types import TopicPartition
 
 
 def look_for_beginning(slot: Slot, grant: Grant, reset_ms: int) -> None:
-    """What came after the group is all its own: it begins at 0, and what is gone of it is a gap."""
+    """Set or look up the starting position of a partition that has no committed offset.
+
+    A partition created after the group began starts at offset 0, so that any records already
+    deleted are reported as lost. Other partitions start where `auto_offset_reset` says.
+    """
     if grant.from_start:
         slot.start_at(0)
     else:
@@ -35,17 +36,17 @@ def look_for_beginning(slot: Slot, grant: Grant, reset_ms: int) -> None:
 
 
 class Beginnings:
-    """See the module."""
+    """Sends the commits that set a partition's starting offset."""
 
     def __init__(self, line: Line, on_ledger: Callable[[Holding, LedgerView, int], None]) -> None:
-        """Ask by `line`; `on_ledger(holding, ledger, now_ms)` gets what is in force."""
+        """`on_ledger(partition, ledger, now_ms)` receives the progress that was stored."""
         self._line = line
         self._on_ledger = on_ledger
 
     def turn(
         self, asks: list[Ask], holdings: Mapping[TopicPartition, Holding], now_ms: int
     ) -> bool:
-        """Ask for what was found since; returns whether there was anything to look at."""
+        """Commit newly resolved positions. Return True if any partition had one."""
         if now_ms < self._line.not_before_ms:
             return False
         placed = [

@@ -1,14 +1,11 @@
-"""The group's core on the client's IO thread, and the thread that polls beside it.
+"""Run the group state machine on the I/O thread, and callbacks on the polling thread.
 
-Owns the bridge between core and session, waiting for what the core does, and how a notice becomes
-a call of the application's functions. Decides nothing.
-
-Invariants:
-    GA1 The core is touched with the consumer's lock held only; no code of the application runs
-        then.
-    GA2 The application is told on the thread that polls, a revocation before the partition is
-        given back. What its function raises comes out of the call, and holds up nothing. One
-        that is cut short is called again (`client.consumer.poller`, PO7).
+- `GroupCore` is accessed only under the consumer's lock, and no application code runs while that
+  lock is held.
+- Rebalance callbacks run on the polling thread, and `on_revoke` runs before the partition is
+  released.
+- An exception from a callback propagates to the caller and does not delay the rebalance. A callback
+  that is interrupted by cancellation or Ctrl-C is called again.
 """
 
 import contextlib
@@ -27,7 +24,7 @@ from ringlog.client.network.requests import Answer, Request
 
 
 class GroupAgent:
-    """See the module; an `Agent` of `network.io_thread`, and a `GroupSide` of `consumer.poller`."""
+    """Connects `GroupCore` to the I/O thread and, as a `GroupHooks`, to the poller."""
 
     def __init__(self, client: Host, agent: FetchAgent, core: GroupCore) -> None:
         self.core = core
@@ -36,12 +33,12 @@ class GroupAgent:
         self._agent = agent
         self._next_turn_ms: int | None = None
 
-    # -- The IO thread -----------------------------------------------------------------------
+    # -- Called on the I/O thread ------------------------------------------------------------
 
     def turn(self, now_ms: int) -> int | None:
-        """Send what is due (`Agent.turn`)."""
+        """Submit the requests that are due, and return the next deadline."""
         if self._client.session.has_answers:
-            return None  # a turn walks all partitions, and the next follows at once
+            return None  # a step visits every partition, and another iteration follows at once
         with self._agent.changed:
             asks = self.core.turn(now_ms)
             deadline_ms = self._next_turn_ms = self.core.next_deadline_ms(now_ms)
@@ -53,7 +50,7 @@ class GroupAgent:
         return deadline_ms
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """Nothing to do: the fetch agent wakes everybody who waits (`Agent.on_client_ended`)."""
+        """Do nothing, because the fetch driver already wakes every waiting thread."""
 
     def _request(self, ask: Ask) -> Request:
         def on_done(answer: Answer, now_ms: int) -> None:
@@ -64,26 +61,26 @@ class GroupAgent:
             ask.route, ask.body, timeout_ms=ask.timeout_ms, on_done=on_done, look_ms=ask.look_ms
         )
 
-    # -- Any other thread --------------------------------------------------------------------
+    # -- Called on any other thread ----------------------------------------------------------
 
     @property
     def attention(self) -> bool:
-        """See `GroupSide`."""
+        """Whether the group has an event for the polling thread to handle."""
         return self.core.attention
 
     @property
     def is_idle(self) -> bool:
-        """See `GroupSide`."""
+        """Whether the member has no subscription and no event left to report."""
         return self.core.is_idle
 
     def turns_soon(self, now_ms: int) -> bool:
-        """See `GroupSide`."""
+        """Return True if the I/O thread will run within one tick and nothing is urgent."""
         held, next_ms = self.core.held, self._next_turn_ms
         is_urgent = held.hurried or held.wants_turn
         return not is_urgent and next_ms is not None and next_ms <= now_ms + TICK_MS
 
     def nudge(self) -> None:
-        """See `GroupSide`."""
+        """Note that the application wants records, and wake the I/O thread if that matters."""
         held = self.core.held
         is_back = self.core.is_shared and self.core.stock.ask()
         if held.ask() or is_back or held.wants_turn:
@@ -91,20 +88,23 @@ class GroupAgent:
             self.wake()
 
     def waited(self, time_ms: int) -> None:
-        """See `GroupSide`."""
+        """Note that a call waited `time_ms` and received no records."""
         self.core.stock.waited(time_ms)
 
     def attend(self, ahead: Ahead, *, again: bool = True) -> Waits[None]:
-        """See `GroupSide`."""
+        """Take the next group event, and return the operation that runs its callbacks."""
         return self._tell(self.core.take_notice(ahead), self.callbacks.in_force(), again=again)
 
     def wake(self) -> None:
-        """Make the IO thread take a turn, unless it has ended: that was its last."""
+        """Wake the I/O thread, unless it has already stopped."""
         with contextlib.suppress(ClientClosed):
             self._agent.wake()
 
     def wait_until(self, done: Callable[[], bool], until_ms: int) -> Waits[bool]:
-        """Wait, with the lock held, until something is so; False: time was up, or nothing runs."""
+        """Wait until `done()` is true. The caller holds the consumer's lock.
+
+        Return False if the deadline passes or the client fails first.
+        """
         self.wake()
         while not done():
             if monotonic_ms() >= until_ms or self._agent.failure is not None:

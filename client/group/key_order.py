@@ -1,15 +1,11 @@
-"""Records wait for older ones of their key that failed: order within a key (`retry_order` key).
+"""Per-key queues that implement `retry_order="key"` for one partition.
 
-Owns who waits for whom in one partition. Must not know when a record is due, or how it is read.
+A key has a queue only after one of its records has failed. The head of the queue is in flight or
+waiting for its retry. The other records wait for it, whether they have also failed or have never
+been delivered.
 
-A key of which no record failed has no line. The first of a line has its turn: it waits for its next
-delivery, or is out. The others wait behind it, whatever they are: handed out and failed, or not yet
-handed out. Guarded by the lock of the consumer.
-
-Invariants:
-    KL1 Of one key nothing is delivered again, and nothing new, while an older record of it has
-        failed and is not through.
-    KL2 Who waits in a line is told once: when its turn comes.
+No record is delivered while an older record with the same key has failed and is unfinished. A
+queued record is released exactly once, when it becomes the head. Guarded by the consumer's lock.
 """
 
 from bisect import bisect_left
@@ -22,13 +18,13 @@ from ringlog.client.record import Record
 
 LONG_LINE = 4
 RECORDS_PER_TICK = 10_000
-"""So many are read and passed over in less time than a verdict waits to be sent."""
+"""The number of records that can be read and skipped within one acknowledgement interval."""
 
 _start = attrgetter("start")
 
 
 class Due(NamedTuple):
-    """Records [start, end) that come again."""
+    """A range of offsets [start, end) to be redelivered."""
 
     start: int
     end: int
@@ -37,54 +33,54 @@ class Due(NamedTuple):
 
     @classmethod
     def of(cls, retry: Retry, now_ms: int) -> "Due":
-        """What a coordinator has just said."""
+        """Convert a retry from the coordinator, whose wait is relative to `now_ms`."""
         return cls(retry.start, retry.end, retry.attempt, now_ms + retry.wait_ms)
 
     @property
     def is_new(self) -> bool:
-        """Whether it waits for its key alone: no coordinator has given it a time."""
+        """Whether the record waits only for its key, with no retry scheduled by the coordinator."""
         return self.attempt == 1 and self.due_ms == 0
 
 
 def is_worth_going_back(line: list[int], position: int) -> bool:
-    """Whether to read anew from the first offset of a line: one by one, each takes a tick."""
+    """Return True if rewinding to a queue's first offset beats releasing one record per tick."""
     return len(line) >= LONG_LINE and position - line[0] <= len(line) * RECORDS_PER_TICK
 
 
 def within(dues: Iterable[Due], offsets: range) -> list[Due]:
-    """What of them lies within some offsets."""
+    """Return the parts of these redeliveries that lie within `offsets`."""
     cut = ((one, max(one.start, offsets.start), min(one.end, offsets.stop)) for one in dues)
     return [one._replace(start=start, end=end) for one, start, end in cut if start < end]
 
 
 class KeyLines:
-    """See the module. Keys are bytes as they were stored."""
+    """The queues of one partition, indexed by the raw bytes of the record key."""
 
     def __init__(self) -> None:
         self.waiting = 0
-        """How many records wait behind another."""
+        """The number of queued records, not counting the heads."""
         self._key_at: dict[int, object] = {}
-        """Of what is out or stands in a line, by offset."""
+        """The keys of in-flight and queued records, by offset."""
         self._lines: dict[object, list[Due]] = {}
 
     def __bool__(self) -> bool:
-        """Whether any record may have to wait."""
+        """Return True if any key has a queue."""
         return bool(self._lines)
 
     def __iter__(self) -> Iterator[Due]:
-        """Everybody who stands in a line."""
+        """Iterate over all queued records, including the heads."""
         return (one for line in self._lines.values() for one in line)
 
     def followers(self) -> Iterator[Due]:
-        """Everybody who stands behind another."""
+        """Iterate over the queued records that are not at the head of their queue."""
         return (one for line in self._lines.values() for one in line[1:])
 
     def note(self, records: Iterable[Record]) -> None:
-        """Records are handed out: should one fail, its key is known."""
+        """Remember the keys of delivered records, in case they fail."""
         self._key_at.update((one.offset, one.key) for one in records if one.key is not None)
 
     def in_turn(self, records: Iterable[Record]) -> list[Record]:
-        """Of new records those that wait for nobody; the others stand in line from now on."""
+        """Return the new records that can be delivered now, and queue the others."""
         chosen = []
         for record in records:
             key, offset = record.key, record.offset
@@ -97,7 +93,7 @@ class KeyLines:
         return chosen
 
     def fail(self, start: int, end: int) -> bool:
-        """Records [start, end) failed; whether others have to wait for them from now on."""
+        """Queue the failed offsets [start, end). Return True if any was not queued before."""
         is_new = False
         for offset in range(start, end):
             key = self._key_at.get(offset)
@@ -107,7 +103,7 @@ class KeyLines:
         return is_new
 
     def sort(self, due: Due) -> Iterator[Due]:
-        """Of what comes again that which has its turn; the rest keeps its place in line."""
+        """Add a redelivery to its key queues, and yield the parts that need not wait."""
         free = due.start
         for offset in range(due.start, due.end):
             key = self._key_at.get(offset)
@@ -124,17 +120,17 @@ class KeyLines:
             yield due._replace(start=free)
 
     def is_first(self, offset: int) -> bool:
-        """Whether a record that comes again still has its turn: an older one may have failed."""
+        """Return True if the record is at the head of its queue, or its key has no queue."""
         key = self._key_at.get(offset)
         return key is None or key not in self._lines or self._lines[key][0].start == offset
 
     def is_behind(self, offset: int) -> bool:
-        """Whether a record has to wait for an older one of its key that failed."""
+        """Return True if the record must wait for an older failed record with the same key."""
         line = self._lines.get(self._key_at.get(offset))
         return line is not None and line[0].start < offset
 
     def through(self, flat: Iterable[int]) -> list[Due]:
-        """Flat ranges are settled; returns who has the turn now."""
+        """Remove the finished flat ranges, and return the records that became queue heads."""
         if not self._key_at:
             return []
         edges = iter(flat)
@@ -150,7 +146,7 @@ class KeyLines:
         return [self._lines[key][0] for key in moved if key in self._lines]
 
     def keep(self, offsets: range) -> list[Due]:
-        """Nobody stands in line outside of some offsets; returns the first of each line."""
+        """Remove the queued records outside `offsets`, and return the head of each queue."""
         lines = ((key, within(line, offsets)) for key, line in self._lines.items())
         self._lines = {key: line for key, line in lines if line}
         self._key_at = {at: key for at, key in self._key_at.items() if at >= offsets.start}
@@ -158,11 +154,11 @@ class KeyLines:
         return self.firsts()
 
     def firsts(self) -> list[Due]:
-        """Who has the turn in each line."""
+        """Return the head of each queue."""
         return [line[0] for line in self._lines.values()]
 
     def new_from(self, offset: int) -> list[int]:
-        """Offsets of the line that begins there; none if a record of it is known to have failed."""
+        """Return the offsets of the queue headed by `offset`, or [] if it has a failed record."""
         line = self._lines.get(self._key_at.get(offset), [])
         is_new = line and line[0].start == offset and all(one.is_new for one in line)
         return [one.start for one in line] if is_new else []

@@ -1,43 +1,36 @@
-"""Taking records to process in mode `shared`.
+"""Acquire record leases in `shared` mode, and return those that are not being used.
 
-Owns when more are asked for, and that they go back where `client.group.leases` says so. Must not
-know how they are read.
+No other member can process a leased record, so the *backlog* of leased but unstarted records is
+kept small. Its target size is the number of records that the application started in the last two
+periods, or the `max_records` of its `poll`. A period spent only waiting does not count, or a slow
+coordinator would hold the target at one record.
 
-Invariants:
-    LS1 At most one request is under way, and none while `ACQUIRE_RECORDS` are leased and not
-        handed out: what one member sits on, no other can process.
-    LS2 Each request says what is in hand: leases whose answer was lost are told again.
-    LS3 A member whose handlers hang asks for nothing, nor does one that has too many records in
-        hand to name them in one request: it gets more when it has given verdicts.
-    LS4 Nothing is asked for of a paused partition. A request that waits is replaced by another when
-        one is paused or resumed. For an application that is away all are paused.
-    LS5 A stock goes back as a whole, and nothing is asked for until that is stored: so what comes
-        next is the oldest of it.
-    LS6 Behind a crash nothing is asked for ahead: it may be a lot, and a death before the
-        application asks would be held against a record that it has never seen.
-    LS7 A partition that cannot be read is as if paused: its leases would fill the stock.
+Rules for acquire requests:
 
-How many records a member of mode `shared` may have in stock: leased, and not begun.
+- At most one request is active, and none is sent while `ACQUIRE_RECORDS` records are unread.
+- Each request lists the leases held, so the coordinator can repeat those whose response was lost. A
+  member that holds too many to list must acknowledge some first.
+- A member whose handlers hang requests nothing.
+- Paused partitions are excluded, and pausing or resuming one replaces the waiting request. An
+  unreadable partition counts as paused, since its leases would fill the backlog.
+- A backlog is returned as a whole. Its partitions are excluded until the return is stored, so that
+  the next lease starts with the oldest record.
+- During poison-record isolation nothing is leased in advance. A crash before the application asks
+  for more would be blamed on a record that it never saw.
 
-Owns that number, and whether the application is away. Must not know requests or partitions.
-Guarded by the lock of the consumer.
+The application is *inactive* once it has neither asked for nor started a record for a while, unless
+it is still waiting for one. It becomes active again as soon as it does either.
 
-What one member has in stock no other can process. So it is what the application began with in the
-last two periods, or the list that its `poll` names. A period in which it only waited does not
-count: else a slow coordinator would keep the stock at one record.
+- An inactive application's backlog is returned, and all of its partitions count as paused.
+- An application that is blocked in a call never becomes inactive, because it is woken periodically
+  to ask again.
+- An application that polls rarely and without waiting still gets records. If its leases were
+  returned before it came back, the next ones are kept for twice that interval. This allowance ends
+  once it has waited a full period without receiving anything.
+- Nothing is returned while a deserializer is running. A record that hangs or crashes the
+  deserializer would otherwise move from member to member without an attempt being counted.
 
-    state   left when
-    AWAY    the application asks, or begins with a record: THERE
-    THERE   it has done neither for its patience, and is owed nothing: AWAY
-
-Invariants:
-    SK1 Nothing is wanted for an application that is away, and its stock is too much.
-    SK2 One that waits is not away, however long records take: it is woken to ask again.
-    SK3 One that only looks in now and then, and never waits, gets records all the same: where they
-        went back before it came, the next stay for twice that time. One that has waited a period
-        in vain does not need that.
-    SK4 Nothing goes back while a deserializer runs: the record that it hangs on, or dies of, would
-        go from member to member, and no attempt would count.
+All state is guarded by the consumer's lock.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -57,59 +50,61 @@ from ringlog.storage.types import TopicPartition
 PERIOD_MS = 500
 PATIENCE_MS = 2 * PERIOD_MS
 FORGET_MS = 5_000
-"""What comes behind such a lull may be work of another kind."""
+"""The processing rate is forgotten after this much idle time, as the workload may have changed."""
 
 EXCESS = 4
-"""So many times its measure a stock may be: the measure itself swings by two."""
+"""The backlog is returned above this multiple of its target, which itself varies by a factor of 2.
+"""
 
 
 class Stock:
-    """See the module."""
+    """Decides how many unstarted records this member may have on lease."""
 
     def __init__(self) -> None:
         self.ahead = Ahead()
-        """The consumer's: that is stock too."""
+        """The consumer's prefetch queue, which counts towards the backlog."""
         self.list_size = 0
-        """What the last `poll` asked for; 0: records are taken one by one."""
+        """The `max_records` of the last `poll`, or 0 if records are consumed one at a time."""
         self.handlers = 0
-        """Of `run`: while so many are busy, nobody asks. 0: there is no `run`."""
+        """The number of `run` handlers, or 0 without `run`. Nothing is leased while all are busy.
+        """
         self.is_away = True
         self.wakes = False
-        """Whether who waits has to be woken (SK2); whoever does that resets it."""
+        """Whether blocked calls must be woken to ask again. The code that wakes them resets it."""
         self._is_asked = False
         self._is_owed = False
-        """Whether it has asked, and begun with nothing since."""
+        """Whether the application has asked for a record and not started one since."""
         self._count = 0
         self._arrived = 0
         self._begun = self._begun_before = 0
-        """In this period, and in the one before."""
+        """The number of records started in the current period and in the previous one."""
         self._period_ms = self._heard_ms = self._begun_ms = 0
         self._patience_ms = PATIENCE_MS
         self._waited_ms = 0
-        """By all calls since the last lease."""
+        """The total time that calls have waited since the last lease arrived."""
 
     def ask(self) -> bool:
-        """The application found nothing to take; returns whether a turn has to hear of that."""
+        """Note that the application found no record. Return True to wake the I/O thread."""
         if self.ahead or 0 < self.handlers <= self.ahead.running:
             return False
         self._is_asked = True
         return self.is_away
 
     def waited(self, time_ms: int) -> None:
-        """A call has waited so long, and ends without a record."""
+        """Note that a call waited `time_ms` and received no records."""
         self._waited_ms = 0 if self._count + self._arrived else self._waited_ms + time_ms
         if self._waited_ms >= PERIOD_MS:
-            self._patience_ms = PATIENCE_MS  # SK3
+            self._patience_ms = PATIENCE_MS  # it does wait, so needs no longer allowance
 
     def leased(self, count: int) -> None:
-        """So many records have come."""
+        """Note that leases for `count` records have arrived."""
         self._arrived += count
         self._waited_ms = 0
 
     def look(self, unread: int, now_ms: int) -> bool:
-        """Take note of what is left; True: all of it has to go back, and counts as gone.
+        """Update the backlog size. Return True if the caller must return the whole backlog.
 
-        `unread`: what is leased and not taken out.
+        `unread` is the number of leased records that have not been prefetched yet.
         """
         stock = unread + len(self.ahead)
         self._listen(self._count + self._arrived - stock, now_ms)
@@ -119,19 +114,19 @@ class Stock:
             self._end_period(now_ms)
             is_excess = stock > EXCESS * self._measure
         if self.ahead.is_taking:
-            self._heard_ms, self.is_away = now_ms, False  # SK4
+            self._heard_ms, self.is_away = now_ms, False  # a deserializer may be running
         elif self.is_away or is_excess:
             self._count = 0
         return stock > self._count
 
     @property
     def room(self) -> int:
-        """How many more to ask for; none before half is gone, so that requests are few."""
+        """The number of records to request. It is 0 until half are used, to save requests."""
         return 0 if 2 * self._count > self._measure else self._measure - self._count
 
     @property
     def due_ms(self) -> int | None:
-        """When to look again."""
+        """The time at which `update` must next be called, or None."""
         return None if self.is_away or self._is_starved else self._period_ms + PERIOD_MS
 
     @property
@@ -151,7 +146,7 @@ class Stock:
             self._patience_ms = min(self._patience_ms, twice_ms)
         elif is_asked:
             if self.is_away and self._is_owed:
-                self._patience_ms = twice_ms  # SK3
+                self._patience_ms = twice_ms  # the last leases were returned before it polled
             self._is_owed = True
         elif self.is_away or not self._is_starved:
             return
@@ -172,10 +167,10 @@ ACQUIRE_RECORDS = 500
 
 
 class Leases:
-    """See the module."""
+    """Sends acquire requests and passes the leased ranges to the range readers."""
 
     def __init__(self, line: Line, held: Held, on_lost: Callable[[Lost], None]) -> None:
-        """Ask by `line`; `on_lost` gets the gaps that the coordinator tells of."""
+        """`on_lost` receives the deleted ranges that the coordinator reports."""
         self.stock = Stock()
         self._held = held
         self._on_lost = on_lost
@@ -185,7 +180,7 @@ class Leases:
         self._under_way = self._has_asked = False
 
     def forget(self) -> None:
-        """Leases that still come count no more: they are of an old life, or are told again."""
+        """Ignore the leases in the outstanding response, which are obsolete or will be repeated."""
         self._life += 1
         self._under_way = False
 
@@ -196,10 +191,10 @@ class Leases:
         now_ms: int,
         paused: Collection[TopicPartition] = (),
     ) -> bool:
-        """Give back what is too much, ask for more when there is little left.
+        """Return an excess backlog, and request more leases if the backlog is low.
 
         Returns:
-            Whether who waits for records has to be woken.
+            True if the threads waiting for records must be woken.
         """
         stock = self.stock
         readings = [one.reading for one in holdings.values() if one.reading is not None]
@@ -223,7 +218,7 @@ class Leases:
         self, holdings: Mapping[TopicPartition, Holding], paused: Collection[TopicPartition]
     ) -> None:
         without = {holdings[one].key for one in paused if one in holdings}
-        # What was given back is to come before what follows it.
+        # Keep a partition excluded until its returned leases are stored, so that they come first.
         without |= {
             one.key for one in holdings.values() if one.key in self._without and _gives_back(one)
         }
@@ -235,7 +230,7 @@ class Leases:
         is_hanging = self._line.member.hanging is not None
         if self._under_way or is_hanging or not holdings or now_ms < self._line.not_before_ms:
             return False
-        # One that is away still asks, for nothing: that ends the request which waits.
+        # An inactive member sends a request with every partition paused, to cancel the waiting one.
         return self._has_asked or not self.stock.is_away
 
     def _ask(self, asks: list[Ask], holdings: Mapping[TopicPartition, Holding], most: int) -> None:
@@ -281,7 +276,7 @@ class Leases:
 
 
 def _give_up_unreadable(holdings: Mapping[TopicPartition, Holding]) -> Iterator[TopicPartition]:
-    """LS7: these, whose leases go back."""
+    """Return the leases of unreadable partitions to the group, and yield those partitions."""
     for partition, holding in holdings.items():
         if holding.reading is not None and holding.reading.is_unreadable:
             holding.reading.give_away()

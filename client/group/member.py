@@ -1,18 +1,16 @@
-"""What one consumer does in its group: the core behind the façades.
+"""The state machine of one group member, shared by the blocking and asyncio consumers.
 
-Owns the order of things between membership, holdings, verdicts and what is read: who is asked
-what, and when a partition is let through. Sans-IO: `turn` gives the requests that are due, each
-takes its own answer. Must not know threads, sockets, or how records reach the application.
-Guarded by the lock of the consumer, as the fetchers are.
+`GroupCore` coordinates membership, assigned partitions, acknowledgements and fetching. It does no
+I/O: `step` returns the requests that are due, each with a callback for its response. Like the
+fetchers, it is guarded by the consumer's lock.
 
-Invariants:
-    GC1 A partition is read from where its ledger says; where there is none yet, the beginning is
-        stored before a record of it is handed out.
-    GC2 A revoked partition is given back when all that was handed out of it is settled and
-        stored, or after `REVOKE_PATIENCE_MS` at most; its records that nobody saw go back at once.
-    GC3 While a lot is handed out alone, nothing else is, of any partition.
-    GC4 Nothing is handed out while the session may have ended, nor after `stop`.
-    GC5 A topic that is subscribed to no more stands as if it were paused, until it is revoked.
+- A partition is read from the group's committed offset. If there is none, an initial offset is
+  stored before any record is delivered.
+- A revoked partition is released once its in-flight records are acknowledged and stored, or after
+  `REVOKE_TIMEOUT_MS` at most. Its prefetched records are taken back at once.
+- While an isolation batch is active, nothing else is delivered from any partition.
+- Nothing is delivered while the session may have expired, or after `stop`.
+- A topic that is no longer subscribed to is treated as paused until it is revoked.
 """
 
 from collections.abc import Iterable, Sequence
@@ -42,19 +40,19 @@ from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
 TICK_MS = 50
-"""How long an ack may wait for others to be sent with."""
+"""How long an ack may be delayed so that it can be sent together with others."""
 
 ACK_TIMEOUT_MS = 30_000
-"""Until the coordinator says what is in force."""
+"""The default that applies until the coordinator sends the group's settings."""
 
 REVOKE_PATIENCE_MS = 10_000
 
 
 class GroupCore:
-    """See the module."""
+    """The group state of one consumer."""
 
     subscribers = 0
-    """Calls that wait for a subscription: a refusal is theirs to raise, and else a poll's."""
+    """The number of `subscribe` calls waiting. If there is none, `poll` raises a refusal."""
 
     def __init__(
         self,
@@ -65,30 +63,32 @@ class GroupCore:
         reset_ms: int,
         request_timeout_ms: int,
     ) -> None:
-        """Outside the group.
+        """Create a member that has not joined yet.
 
         Args:
-            member: the membership.
-            fetcher: reads partitions from where their ledgers say; its slots are this core's.
-            ranges: reads what comes again and what is leased; likewise.
-            reset_ms: where to begin without a ledger: EARLIEST or LATEST.
-            request_timeout_ms: for all that is not held back.
+            member: The membership state machine.
+            fetcher: Fetches first deliveries. This object adds and removes its partitions.
+            ranges: Fetches retries and leases. This object manages its partitions too.
+            reset_ms: Where to start without a committed offset: EARLIEST or LATEST.
+            request_timeout_ms: The timeout for requests that are not long polls.
         """
         self.member = member
         self.held = Held()
         self.holdings: dict[TopicPartition, Holding] = {}
         self._gone: dict[TopicPartition, str] = {}
-        """Why what was held is not any more."""
+        """The reason why each previously assigned partition was lost."""
         self._topic_of: dict[bytes, str] = {}
         self.attention = False
-        """Whether there is something to attend to."""
+        """Whether there is an event for the polling thread to handle."""
         self.paused: set[TopicPartition] = set()
         self.pauses_all = False
         self.known: dict[bytes, int] = {}
-        """Partition counts when the topics were subscribed to, by UUID: what came later, topics
-        that were made again too, begins at its start."""
+        """Partition counts by topic UUID, as of the subscription.
+
+        Partitions added later, and recreated topics, are read from their beginning.
+        """
         self.woke = False
-        """Whether a record or an event may be there for somebody who waits."""
+        """Whether waiting threads should be woken because a record or event may be available."""
         self._fetcher = fetcher
         self._ranges = ranges
         self._reset_ms = reset_ms
@@ -108,11 +108,11 @@ class GroupCore:
     # -- Commands ----------------------------------------------------------------------------
 
     def join(self, topics: Sequence[str], counts: dict[bytes, int]) -> None:
-        """Subscribe, instead of what was subscribed to before.
+        """Replace the subscription, joining the group if necessary.
 
         Args:
-            topics: their names.
-            counts: how many partitions each has, by UUID.
+            topics: The topic names.
+            counts: The partition count of each topic, by UUID.
         """
         self.known.update(counts)
         self._stopped = False
@@ -120,18 +120,18 @@ class GroupCore:
         self._preparation.start(topics)
 
     def stop(self) -> None:
-        """Hand out nothing more."""
+        """Stop delivering records."""
         self._stopped = True
         self._open_and_shut(0, set())
 
     @property
     def is_shared(self) -> bool:
-        """Whether records come by leases."""
+        """Whether the group is in `shared` mode, where records arrive through leases."""
         return self.member.in_force.group_mode == "shared"
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is subscribed to, and the application has been told why."""
+        """Whether the member has no subscription and no error left to report."""
         is_due = self._preparation.is_under_way or self.attention or self._has_new_failure
         return self.member.state is MemberState.OUT and not is_due
 
@@ -141,46 +141,46 @@ class GroupCore:
 
     @property
     def is_joined(self) -> bool:
-        """Whether the member is in, with the subscription it wants."""
+        """Whether the member has joined and its latest subscription has been accepted."""
         return self.member.is_subscribed and not self._preparation.is_under_way
 
     def may_begin(self, now_ms: int) -> bool:
-        """Whether the application may begin with what was taken out for it.
+        """Return True if the application may start on a prefetched record.
 
-        Not while there is something to attend to: some of that may have to go back.
+        Pending events must be handled first, because they may take prefetched records back.
         """
         return not (self.attention or self.is_still(now_ms))
 
     @property
     def is_in_sequence(self) -> bool:
-        """Whether a record may wait for any other of its partition, should that fail."""
+        """Whether each partition must be processed one record at a time (`retry_order="block"`)."""
         return self.member.in_force.retry_order == "block" and not self.is_shared
 
     @property
     def max_processing_ms(self) -> int:
-        """Time for a handler of `run`, and for a list once a record of it took too long."""
+        """The time limit for a handler, and for a poll batch after one of its records times out."""
         return self.member.in_force.max_processing_ms or MAX_PROCESSING_MS
 
     @property
     def assignment(self) -> set[TopicPartition]:
-        """What is held, and not on its way to another."""
+        """The assigned partitions, excluding those that are being revoked."""
         return {one.partition for one in self.holdings.values() if not one.is_revoked}
 
     @property
     def unwanted(self) -> set[TopicPartition]:
-        """What is held and not to be handed out: paused, or of a topic that was left (GC5)."""
+        """The assigned partitions that are paused or whose topic is no longer subscribed to."""
         topics = set(() if self.pauses_all else self.member.topics)
         return {one for one in self.holdings if one.topic not in topics or one in self.paused}
 
     def shut(self, ahead: Ahead) -> None:
-        """What is `unwanted` is handed out no more, from now on: what nobody saw goes back."""
+        """Stop delivering from the `inactive_partitions` and take back their prefetched records."""
         unwanted = self.unwanted
         self.give_back(ahead.drop(unwanted))
         for partition in unwanted:
             self.holdings[partition].stand()
 
     def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
-        """The application goes elsewhere in a partition; `dropped` was taken out for it."""
+        """Start a seek in a partition, taking back its prefetched records, `dropped`."""
         back = self.held.take_back(dropped)
         self._bring_again([one for one in back if one[0].of_ranges])
         if partition in self.holdings:
@@ -188,30 +188,30 @@ class GroupCore:
 
     @property
     def ack_timeout_ms(self) -> int:
-        """Time from a hand-out to its verdict."""
+        """The time allowed between the delivery of a record and its acknowledgement."""
         return self.member.in_force.ack_timeout_ms or ACK_TIMEOUT_MS
 
     def flush(self, now_ms: int) -> dict[TopicPartition, int]:
-        """Send what is given so far; `is_flushed` says when it is stored."""
+        """Request that all acknowledgements be sent now. Pass the result to `is_flushed`."""
         self._collect(now_ms)
         self.held.hurried = True
         return await_rounds(self.holdings.values())
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
-        """Whether all of that is stored; what was lost meanwhile is not waited for."""
+        """Return True if a flush has completed, ignoring partitions that were lost since."""
         return not unflushed(self.holdings, wanted)
 
     def failed(self, record: Record) -> None:
-        """A record was just told to have failed: what has to wait for it is taken back."""
+        """Take back the records that `retry_order` makes wait for the failed `record`."""
         if holding := self.holdings.get(TopicPartition(record.topic, record.partition)):
             self._note_failures(holding)
 
     def give_back(self, records: Iterable[Record]) -> None:
-        """Records were taken out and nobody saw them: they come again, in order."""
+        """Take back records that the application never received, to deliver them again in order."""
         self._bring_again(self.held.take_back(records))
 
     def give_back_list(self, listing: Listing, ahead: Ahead) -> None:
-        """A `poll` was interrupted: the same with what it had taken out."""
+        """Take back the records that an interrupted `poll` had collected."""
         if back := self.held.take_back_list(listing):
             self._bring_again([*back, *self.held.take_back(ahead.drop(self.holdings))])
             self.held.wants_turn = True
@@ -226,15 +226,15 @@ class GroupCore:
 
     def _go_back(self, holding: Holding, first: int | None) -> None:
         if first is not None and holding.slot is not None:
-            # What the group has passed may be deleted: only a fetch would tell of that loss.
+            # Records below the committed offset may be deleted, which only a new fetch detects.
             go = self._fetcher.seek if first < holding.committed else self._fetcher.rewind
             go(holding.slot, first)
             self.woke = True
 
-    # -- Notices -----------------------------------------------------------------------------
+    # -- Events for the application ----------------------------------------------------------
 
     def take_notice(self, ahead: Ahead) -> Notice | None:
-        """The next thing to tell; what nobody saw of partitions that stand still goes back."""
+        """Take back prefetched records that must not be delivered, and return the next event."""
         if self._give_back:
             self.give_back(ahead.drop(self._give_back))
             self._give_back.clear()
@@ -249,10 +249,10 @@ class GroupCore:
         self.notices.add(notice)
         self.woke = self.attention = True
 
-    # -- The turn ----------------------------------------------------------------------------
+    # -- The I/O loop ------------------------------------------------------------------------
 
     def turn(self, now_ms: int) -> list[Ask]:
-        """Requests that are due; each counts as being under way."""
+        """Advance the state machine and return the requests that the caller must now send."""
         asks = [Ask(*row) for row in self._preparation.turn()]
         self._heartbeat(asks, now_ms)
         self._follow_member(now_ms)
@@ -288,7 +288,7 @@ class GroupCore:
         self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
-        """When there is something due without an answer in between."""
+        """Return when `step` must next run if no response arrives first, or None."""
         waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.stock.due_ms]
         waits += self._solo.slices.break_until_ms, self._solo.slices.rest_until_ms
         for holding in self.holdings.values():
@@ -311,24 +311,26 @@ class GroupCore:
         def on_answer(answer: Answer, now_ms: int) -> None:
             error = answer.error
             if isinstance(error, UnknownTopic):
-                # The topic of all groups is not there (any more): it is made again, and asked then.
+                # The `__groups` topic is missing. Recreate it and then retry the heartbeat.
                 self._preparation.again(now_ms)
                 error = CoordinatorNotReady(error.cause, hint=error.hint)
             said = error or answer.body
-            assert isinstance(said, RinglogError | GroupHeartbeatResponse), "what it is asked for"
+            assert isinstance(said, RinglogError | GroupHeartbeatResponse), (
+                "a heartbeat gets an error or a heartbeat response"
+            )
             self.member.on_answer(number, said, now_ms)
             self.woke = True
 
         asks.append(self.line.ask(body, on_answer, held_ms=body.wait_ms))
 
-    # -- What is held ------------------------------------------------------------------------
+    # -- Assigned partitions -----------------------------------------------------------------
 
     def holding_of(self, partition: TopicPartition) -> Holding:
-        """That of a partition that is held.
+        """Return the state of an assigned partition.
 
         Raises:
-            FencedMember: it was held, and is another's by now.
-            InvalidArgument: it never was.
+            FencedMember: The partition is no longer assigned to this member.
+            InvalidArgument: The partition was never assigned to this member.
         """
         if (holding := self.holdings.get(partition)) is None:
             raise not_held(partition, self._gone.get(partition), self.member.group_id)
@@ -353,15 +355,17 @@ class GroupCore:
         self.woke |= is_in != self._was_in or bool(self.member.failure or self.member.refusal)
         is_lapsed = self.member.is_lapsed(now_ms)
         if is_lapsed and not self._was_lapsed and self.holdings:
-            self._give_back.update(self.holdings)  # GC4: an iteration looks at no clock
+            self._give_back.update(self.holdings)  # iteration does not check the session itself
             self.attention = True
         self._was_in, self._was_lapsed = is_in, is_lapsed
 
     def _on_granted(self, grant: Grant, now_ms: int) -> None:
         partition = TopicPartition(grant.topic, grant.partition)
         if (before := self.holdings.get(partition)) is not None:
-            # Of the topic that was deleted before this one was made, or its offsets were reset.
-            self._drop(before, "it is granted anew")
+            # Either the topic was deleted and recreated, or the group's offsets were reset.
+            self._drop(
+                before, "the partition was assigned again after an offset reset or topic recreation"
+            )
             if before.key.topic_uuid != grant.topic_uuid:
                 self.member.release([before.key])
         self._gone.pop(partition, None)
@@ -373,7 +377,7 @@ class GroupCore:
             lambda: self.member.in_force,
         )
         holding.reading = Reading(holding.handed, self.held, grant.topic_uuid)
-        assert grant.ledger is not None, "granted with its ledger"
+        assert grant.ledger is not None, "a new grant includes the group's progress"
         holding.take_ledger(grant.ledger, now_ms)
         slot = holding.slot = self._fetcher.add(partition, grant.topic_uuid)
         slot.is_shut = True
@@ -387,7 +391,7 @@ class GroupCore:
             look_for_beginning(slot, grant, EARLIEST if is_new else self._reset_ms)
 
     def _on_ledger(self, holding: Holding, ledger: LedgerView, now_ms: int) -> None:
-        """Where a partition begins is stored, by this member or another."""
+        """Apply a starting offset that was stored by this member or by another."""
         if self.holdings.get(holding.partition) is not holding or holding.slot is None:
             return
         is_first = not holding.begun
@@ -399,19 +403,19 @@ class GroupCore:
             self._on_begun(holding)
 
     def _on_settled(self, holding: Holding, lot: range) -> None:
-        """Verdicts of a partition are stored, and what is to be handed out alone."""
+        """Handle stored acknowledgements and any isolation batch that the response confirms."""
         self._solo.on_named(holding, lot)
         self._fetcher.lost += holding.lost
         holding.lost.clear()
         self.woke = True
 
     def _on_care(self, *, is_kept: bool) -> None:
-        """The coordinator has answered an application that is starved."""
+        """Handle the coordinator's response to a request to end isolation."""
         self._solo.on_care(self.holdings.values(), is_kept=is_kept)
         self.held.is_isolating &= is_kept
 
     def _on_late(self, holding: Holding) -> None:
-        """Verdicts were refused: outside mode `shared` the partition is another's by now."""
+        """Handle refused acknowledgements. Outside `shared` mode, the partition has been lost."""
         if not self.is_shared and self.holdings.get(holding.partition) is holding:
             self._on_revoked(holding.key, -REVOKE_PATIENCE_MS)
 
@@ -447,7 +451,11 @@ class GroupCore:
 
     @property
     def _revoke_patience_ms(self) -> int:
-        """Less than the coordinator's: that takes who is overdue for lost, and blames records."""
+        """The time allowed for finishing a revoked partition.
+
+        It is shorter than the coordinator's limit, after which the member is treated as crashed and
+        its records are charged an attempt.
+        """
         session_ms = self.member.in_force.session_timeout_ms or 0
         return min(REVOKE_PATIENCE_MS, self.max_processing_ms + session_ms // 2)
 
@@ -455,16 +463,16 @@ class GroupCore:
         for holding in [one for one in self.holdings.values() if one.is_revoked]:
             is_through = holding.is_reported and holding.is_settled
             if is_through or now_ms - holding.revoked_ms >= self._revoke_patience_ms:
-                self._drop(holding, "the group gave it to another member")
+                self._drop(holding, "the group reassigned the partition to another member")
                 self.member.release([holding.key])
                 self.held.hurried = True
 
-    # -- What is read ------------------------------------------------------------------------
+    # -- Fetching ----------------------------------------------------------------------------
 
     def _read_again(self, holding: Holding, now_ms: int, unwanted: set[TopicPartition]) -> None:
         reading = holding.reading
         if reading is None or not (holding.retries or reading.is_used):
-            return  # one of thousands, perhaps: most of them have nothing that comes again
+            return  # fast exit: there may be thousands of partitions, most without retries
         self._go_back(holding, holding.end_lines())
         if not (self.is_shared or (self._solo.holding is holding and holding.is_careful)):
             reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
@@ -476,11 +484,11 @@ class GroupCore:
         holding.pass_gone()
 
     def is_still(self, now_ms: int) -> bool:
-        """Whether nothing at all is handed out."""
+        """Return True if all delivery is suspended, by `stop` or a possibly expired session."""
         return self._stopped or self.member.is_lapsed(now_ms)
 
     def _open_and_shut(self, now_ms: int, unwanted: set[TopicPartition]) -> None:
-        """Let through what may be handed out, and nothing else."""
+        """Enable or disable delivery for each partition according to the current state."""
         is_still, solo = self.is_still(now_ms), self._solo.holding
         for partition, holding in self.holdings.items():
             self.woke |= set_gate(holding, solo, stands=is_still or partition in unwanted)

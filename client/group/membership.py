@@ -1,32 +1,28 @@
-"""Membership of one consumer in one group: join, stay, reconcile, leave.
+"""The heartbeat protocol of one group member: join, reconcile assignments and leave.
 
-Owns the member's id and epoch, what the coordinator said last, and when the next heartbeat goes.
-Sans-IO: `due` gives a request, `on_answer` takes what became of it, `take_events` says what is to
-be held from now on. Must not know records, offsets or how a partition is read.
+As in KIP-848, a single heartbeat request carries all membership traffic. This module does no I/O:
+`next_heartbeat` returns a request, `on_response` takes its outcome, and `take_events` returns the
+resulting assignment changes.
 
-    state       left when
-    OUT         `join` is called
-    JOINING     the coordinator lets it in, or refuses it for good
-    IN          `leave` is called, a heartbeat is refused for good, or the coordinator knows it
-                no more: JOINING under a new id
-    LEAVING     the goodbye is answered: OUT
+    state     changes when
+    OUT       `join` is called
+    JOINING   the coordinator admits the member or refuses it permanently
+    IN        `leave` is called, a heartbeat fails permanently, or the coordinator no
+              longer knows the member (back to JOINING, with a new id)
+    LEAVING   the leave request gets a response (to OUT)
 
-Invariants:
-    ME1 A partition is named as owned from its grant until `release`, and never after: whoever
-        was told by the heartbeat without it may give it to another member.
-    ME2 At most two heartbeats are under way: one that waits at the coordinator, one with news.
-    ME3 What is told under an epoch older than one seen before changes nothing.
-    ME4 A newer grant of what is held means that its ledger was changed under the member: it is held
-        anew, and what was handed out before counts no more.
-    ME5 A member whose session may have ended by its own count says so (`is_lapsed`), until the
-        coordinator confirms it.
-    ME6 No heartbeat is to wait for more than half of what is left of the session: the next one is
-        answered before it ends.
-    ME7 A setting that was altered while it was in is named with that value when it joins again.
-    ME8 Where a subscription is refused, the one that was accepted before goes on, with all that
-        is held.
-
-Source: KIP-848, for one heartbeat that carries everything.
+- Heartbeats list a partition as owned from its grant until `release`, and never afterwards. The
+  coordinator may reassign the partition as soon as a heartbeat omits it.
+- At most two heartbeats are outstanding: one long poll and one that reports a change.
+- A response with an older member epoch than one already seen is ignored.
+- A newer grant for an owned partition means that the group's progress was changed externally. The
+  partition starts afresh, and earlier deliveries no longer count.
+- `is_lapsed` is true from when the session may have expired by the local clock until the
+  coordinator confirms the member again.
+- A heartbeat long-polls for at most half of the remaining session time, so that the next one can
+  complete before the session expires.
+- If a group setting is altered while the member is in the group, it rejoins with the new value.
+- If a new subscription is refused, the previous one continues with all of its partitions.
 """
 
 import enum
@@ -54,24 +50,25 @@ from ringlog.client.runtime.backoff import Backoff
 log = logging.getLogger("ringlog.client")
 
 FIRST_WAIT_MS = 1_000
-"""How long the first heartbeats wait: the coordinator says how long the later ones may."""
+"""The long-poll time of heartbeats until the coordinator sends the heartbeat interval."""
 
 SESSION_TIMEOUT_MS = 10_000
-"""Until the coordinator says what is in force."""
+"""The default that applies until the coordinator sends the group's settings."""
 
 ASK_AGAIN_MS = 1_000
-"""A grant that came without its ledger is asked for again after this."""
+"""The delay before requesting a grant again that arrived without the group's progress."""
 
 
 _STOOD_STILL = (
-    "group %s: this member stood still for %d ms, longer than its session of %d ms: its records "
-    "come again, those that it had finished too, and count as lost with it. If a coroutine blocks "
-    "its event loop, hand that work to asyncio.to_thread; or raise session_timeout_ms"
+    "group %s: this member was stalled for %d ms, longer than its session timeout of "
+    "%d ms. The group treats this as a crash and redelivers its records, including "
+    "finished ones. If a coroutine blocks the event loop, move that work to "
+    "asyncio.to_thread, or raise session_timeout_ms"
 )
 
 
 class MemberState(enum.Enum):
-    """See the module's table."""
+    """The membership state. The module docstring lists the transitions."""
 
     OUT = enum.auto()
     JOINING = enum.auto()
@@ -80,29 +77,29 @@ class MemberState(enum.Enum):
 
 
 class Key(NamedTuple):
-    """A partition of one life of a topic."""
+    """A partition identified by topic UUID, so that a recreated topic is a different one."""
 
     topic_uuid: bytes
     partition: int
 
 
 class Granted(NamedTuple):
-    """A partition is to be held from now on."""
+    """Event: a partition was assigned to this member."""
 
     grant: Grant
 
 
 class Revoked(NamedTuple):
-    """A partition is to be given back: stop handing out, then `release` it.
+    """Event: stop delivering from a partition and then `release` it.
 
-    Followed by `Granted` of the same one it is over already (ME4).
+    If a `Granted` event for the same partition follows, the old grant has already ended.
     """
 
     key: Key
 
 
 class AllLost(NamedTuple):
-    """The session ended: everything that was held may be another's by now."""
+    """Event: the session ended, and any partition may already have a new owner."""
 
     why: str
 
@@ -111,15 +108,15 @@ Event = Granted | Revoked | AllLost
 
 
 class _Owned(NamedTuple):
-    """A partition that is held, or being given back."""
+    """A partition that is owned, including one that is being revoked."""
 
     topic: str
     epoch: int
-    """Of the grant."""
+    """The member epoch at which the partition was granted."""
 
 
 class Health(NamedTuple):
-    """What the coordinator says of the group."""
+    """The group's health as reported by the coordinator."""
 
     state: str = "ok"
     why: str = ""
@@ -127,22 +124,22 @@ class Health(NamedTuple):
 
 
 class Member:
-    """See the module."""
+    """The membership state of one consumer."""
 
     _awake_ms: int | None = None
-    """When `due` was asked last, if it was to be asked again before the session ends."""
+    """When `next_heartbeat` last ran during a live session. Used to detect a stalled process."""
     _named_in = 0
-    """Number of the last heartbeat that named the subscription."""
+    """The number of the last heartbeat that carried a subscription change."""
     _accepted: tuple[str, ...] | None = None
-    """The last subscription that the coordinator took; None: none since it came."""
+    """The last subscription that the coordinator accepted, or None if there has been none."""
     refusal: RinglogError | None = None
-    """Why it stays with the subscription before (ME8); who tells of that takes it."""
+    """The error for a refused subscription change. The code that raises it clears it."""
     handlers = 1
-    """How many records its application works on at once."""
+    """The number of records that the application processes concurrently."""
     unwell_ms = 0
-    """Since when the coordinator has said that the group is not `ok`, while it does."""
+    """When the coordinator started to report the group as unhealthy, if it currently does."""
     is_deserted = False
-    """Whether it left because nobody polls any more."""
+    """Whether the member left the group because no thread is polling any more."""
 
     def __init__(
         self,
@@ -154,29 +151,29 @@ class Member:
         backoff: Backoff,
         rng: random.Random,
     ) -> None:
-        """Outside the group.
+        """Create a member in the OUT state.
 
         Args:
-            group_id: the group.
-            client_id: shown by `describe_group`.
-            settings: those this member names.
-            new_id: makes member ids, 32 hex digits each.
-            backoff: between failed heartbeats.
-            rng: for jitter.
+            group_id: The group to join.
+            client_id: The name that `describe_group` shows for this member.
+            settings: The group settings that this consumer specified.
+            new_id: Returns a new member id of 32 hex digits.
+            backoff: The delay between failed heartbeats.
+            rng: The source of backoff jitter.
         """
         self.group_id = group_id
         self.state = MemberState.OUT
         self.member_id = ""
         self.epoch = JOINING
         self.in_force = GroupSettings()
-        """Settings of the group, once known."""
+        """The group's current settings. All fields are None until the first response."""
         self.health = Health()
         self.trouble: RinglogError | None = None
-        """Why the last heartbeat failed; None: it did not."""
+        """The error of the last heartbeat, or None if it succeeded."""
         self.failure: RinglogError | None = None
-        """Why it left without being told to."""
+        """The fatal error that forced the member out of the group."""
         self.hanging: Hanging | None = None
-        """Set while no handler of this member ends."""
+        """Set while all handlers, or a deserializer, are hung. Sent with each heartbeat."""
         self.topics: tuple[str, ...] = ()
         self.wait_ms = FIRST_WAIT_MS
         self._client_id = client_id
@@ -189,25 +186,25 @@ class Member:
         self._events: list[Event] = []
         self._has_news = self._names_topics = False
         self._reported: tuple[int, set[Key]] = JOINING, set()
-        """Epoch and partitions as the coordinator was told last."""
+        """The epoch and owned partitions last sent to the coordinator."""
         self._told: tuple[int, set[Key]] = JOINING, set()
-        """The same as the coordinator told them last."""
+        """The epoch and assignment last received from the coordinator."""
         self._sent: dict[int, int] = {}
-        """Heartbeats under way: number -> when they left (ms)."""
+        """The send time in ms of each outstanding heartbeat, by heartbeat number."""
         self._naming: dict[int, tuple[str, ...]] = {}
-        """Those of them that name a subscription."""
+        """The subscription of each outstanding heartbeat that carries one."""
         self._farewell = LEAVING
         self._goodbye = 0
-        """Number of the heartbeat that says goodbye; 0: not sent."""
+        """The number of the heartbeat that carries the leave request, or 0 if not sent yet."""
         self._numbers = self._failed = self._not_before_ms = 0
         self._ask_again_ms: int | None = None
         self.confirmed_ms: int | None = None
-        """When the last heartbeat left that was answered well."""
+        """The send time of the most recent successful heartbeat."""
 
     # -- Commands ----------------------------------------------------------------------------
 
     def join(self, topics: Iterable[str]) -> None:
-        """Be in the group with this subscription, instead of the one before."""
+        """Replace the subscription, joining the group if necessary."""
         self.topics = tuple(topics)
         self._has_news = self._names_topics = True
         self.failure = None
@@ -217,63 +214,64 @@ class Member:
             self._start_anew()
 
     def hangs(self, hanging: Hanging | None) -> None:
-        """Say that nothing new can be begun, or that it can again."""
+        """Report that processing is hung or, with None, that it has recovered."""
         self._has_news |= hanging != self.hanging
         self.hanging = hanging
 
     def fail(self) -> None:
-        """It will leave because of a record that it had, and nobody knows which."""
+        """Make the leave request report a crash caused by an unknown in-flight record."""
         self._farewell = FAILING
 
     def leave(self) -> None:
-        """Go, and give everything back. `release` what is settled first."""
+        """Leave the group. Call `release` first for the partitions that are finished."""
         if self.state is MemberState.IN:
             self.state = MemberState.LEAVING
             self._has_news = True
             self._not_before_ms = 0
         elif self.state is MemberState.JOINING:
-            # It may have been let in by a heartbeat under way.
+            # An outstanding heartbeat may already have been accepted.
             self.state = MemberState.LEAVING if self._sent else MemberState.OUT
             self._has_news = True
 
     def desert(self, why: str, hint: str) -> None:
-        """Nobody works on what it holds: leave, lose all of it, and be out until `join`."""
+        """Drop all partitions and leave until the next `join`, because no thread is polling."""
         self.is_deserted = True
         self.health = Health("stuck", why, hint)
         self._events.append(AllLost(why))
         self.leave()
 
     def release(self, keys: Iterable[Key]) -> None:
-        """Partitions are settled as far as they will be: the coordinator may give them away."""
+        """Give up ownership of these partitions so that the coordinator can reassign them."""
         for key in keys:
             self._revoking.discard(key)
             if self._owned.pop(key, None) is not None:
                 self._has_news = True
 
     def forget(self, why: str) -> None:
-        """The coordinator said, by whatever answer, that it knows this member no more."""
+        """Drop all partitions and rejoin, because the coordinator no longer knows this member."""
         if self.state is MemberState.IN:
             self._events.append(AllLost(why))
             self._start_anew()
 
     def take_events(self) -> list[Event]:
-        """What happened since the last call, oldest first."""
+        """Remove and return the events since the last call, oldest first."""
         events, self._events = self._events, []
         return events
 
     def is_lapsed(self, now_ms: int) -> bool:
-        """Whether its session may have ended without its knowing."""
+        """Return True if the session may have expired, judging by the local clock."""
         return self._left_ms(now_ms) <= 0
 
     @property
     def is_subscribed(self) -> bool:
-        """Whether it is in, and the coordinator has taken the subscription that it wants."""
+        """Whether the member is in the group and its latest subscription has been accepted."""
         return self.state is MemberState.IN and self.topics == self._accepted
 
     def is_taken(self, topics: tuple[str, ...]) -> bool:
-        """Whether a subscription is in force, or there is none to go on if it is refused.
+        """Return True if this subscription is in effect, or is the member's first.
 
-        A grant may show that before the answer does: two heartbeats are under way (ME2).
+        Because two heartbeats can be outstanding, a grant for a new topic may show that the
+        subscription was accepted before the response to its own heartbeat does.
         """
         if self._accepted is None:
             return topics == self.topics
@@ -283,29 +281,29 @@ class Member:
 
     @property
     def is_out(self) -> bool:
-        """Whether it is not in the group, and not on its way there."""
+        """Whether the member is in the OUT state."""
         return self.state is MemberState.OUT
 
     @property
     def is_gone(self) -> bool:
-        """Whether it is out, or says goodbye."""
+        """Whether the member has left the group or is leaving it."""
         return self.state in {MemberState.OUT, MemberState.LEAVING}
 
     @property
     def is_left_out(self) -> bool:
-        """Whether it was told what to hold, and that is nothing."""
+        """Whether the member has received an assignment and it is empty."""
         epoch, named = self._told
         return epoch != JOINING and not named
 
     @property
     def owned(self) -> set[Key]:
-        """What the coordinator is told to be held."""
+        """The partitions that heartbeats report as owned."""
         return set(self._owned)
 
     # -- Heartbeats --------------------------------------------------------------------------
 
     def due(self, now_ms: int) -> tuple[int, GroupHeartbeatRequest] | None:
-        """The heartbeat that is due, and its number; it counts as being under way."""
+        """Return the number and request of the heartbeat to send now, or None."""
         self._look_for_stall(now_ms)
         if self.state is MemberState.OUT or now_ms < self._not_before_ms:
             return None
@@ -328,7 +326,7 @@ class Member:
         return self._numbers, request
 
     def _look_for_stall(self, now_ms: int) -> None:
-        """Tell of it where the session ended because nothing ran here: no error would."""
+        """Warn if this process was stalled for a whole session, since no error would show it."""
         timeout_ms = self.in_force.session_timeout_ms or SESSION_TIMEOUT_MS
         if self._awake_ms is not None and now_ms - self._awake_ms > timeout_ms:
             log.warning(_STOOD_STILL, self.group_id, now_ms - self._awake_ms, timeout_ms)
@@ -336,7 +334,7 @@ class Member:
         self._awake_ms = now_ms if is_in else None
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
-        """When `due` has something without an answer in between."""
+        """Return when `next_heartbeat` must next run if no response arrives first, or None."""
         waits = [self._not_before_ms] if self.state is not MemberState.OUT else []
         if self._ask_again_ms is not None:
             waits.append(self._ask_again_ms)
@@ -350,10 +348,10 @@ class Member:
         answer: GroupHeartbeatResponse | RinglogError,
         now_ms: int,
     ) -> None:
-        """What became of heartbeat `number`."""
+        """Handle the response to heartbeat `number`, or its error."""
         sent_ms, topics = self._sent.pop(number, None), self._naming.pop(number, None)
         if sent_ms is None:
-            return  # of another life of this member
+            return  # sent under an earlier member id
         if isinstance(answer, RinglogError):
             self._on_error(number, topics, answer, now_ms)
             return
@@ -365,7 +363,7 @@ class Member:
             return
         if topics is not None:
             self._accepted = topics
-            if topics != self.topics:  # it may have come behind the one that was to replace it
+            if topics != self.topics:  # it may have arrived after its replacement
                 self._has_news = self._names_topics = True
         if answer.member_epoch < self.epoch:
             return
@@ -379,15 +377,16 @@ class Member:
         self.health = Health(answer.health, answer.why, answer.hint)
         if answer.assignment is not None:
             self._reconcile(answer.assignment, now_ms)
-            # Told the same again: the coordinator is not sure what is held here. It may have
-            # granted, and taken back, what this member never heard of, and keeps that from others.
+            # A repeated assignment means that the coordinator is unsure what this member owns. It
+            # may have granted and revoked a partition that this member never saw, and it withholds
+            # that partition from others until the member reports what it owns.
             named = {Key(one.topic_uuid, one.partition) for one in answer.assignment}
             told = self.epoch, named
             is_repeated, self._told = told == self._told, told
             self._has_news |= is_repeated and self._reported != (self.epoch, self.owned)
 
     def _take_settings(self, settings: GroupSettings) -> None:
-        """ME7."""
+        """Adopt the group's settings, and use their values for any future rejoin."""
         if settings != self.in_force:
             named = structs.asdict(self._settings).items()
             altered = {name: getattr(settings, name) for name, value in named if value is not None}
@@ -417,7 +416,7 @@ class Member:
     ) -> None:
         self.trouble = error
         if self.state is MemberState.LEAVING:
-            # Told or not: the session ends by itself.
+            # No retry is needed: if the leave request was lost, the session expires anyway.
             if number == self._goodbye:
                 self._go_out()
             return
@@ -439,16 +438,16 @@ class Member:
             if self.state is MemberState.IN:
                 self._events.append(AllLost(error.cause))
             self.failure = error
-            self.leave()  # else its partitions wait for the session's end, and an attempt counts
+            self.leave()  # or its partitions stay blocked until expiry, which counts an attempt
             return
         self._failed += 1
         self._not_before_ms = now_ms + self._backoff.pause_ms(self._failed, self._rng)
-        # Whatever was to be told may not have arrived.
+        # The failed heartbeat may not have arrived, so send its contents again.
         self._has_news = True
         self._names_topics |= number == self._named_in
 
     def _left_ms(self, now_ms: int) -> int:
-        """Of the session, by its own count; there is none before it was let in."""
+        """Return the remaining session time by the local clock, or a default before joining."""
         if self.confirmed_ms is None:
             return SESSION_TIMEOUT_MS
         timeout_ms = self.in_force.session_timeout_ms or SESSION_TIMEOUT_MS

@@ -1,9 +1,7 @@
-"""Flat ranges of offsets, `[start, end, start, end, ...]`, each end exclusive.
+"""Operations on sets of offsets stored as flat ranges.
 
-Owns their arithmetic. Must not know what they are ranges of.
-
-Invariants:
-    FT1 No list that is given is changed.
+A flat range list has the form `[start, end, start, end, ...]`, with exclusive ends. The functions
+never modify their arguments.
 """
 
 from array import array
@@ -14,12 +12,12 @@ from ringlog.client.protocol.groups import Failure, Retry
 
 
 def pairs(flat: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Flat ranges one by one."""
+    """Iterate over flat ranges as (start, end) pairs."""
     return zip(flat[::2], flat[1::2], strict=True)
 
 
 def merged(flat: list[int]) -> list[int]:
-    """Flat ranges in any order as sorted ones that do not touch."""
+    """Sort flat ranges and merge those that overlap or touch."""
     out: list[int] = []
     for start, end in sorted(pairs(flat)):
         if out and start <= out[-1]:
@@ -30,7 +28,7 @@ def merged(flat: list[int]) -> list[int]:
 
 
 def without(flat: list[int], offsets: list[int]) -> list[int]:
-    """Flat ranges without some offsets, which ascend."""
+    """Return the flat ranges with the ascending `offsets` removed."""
     out: list[int] = []
     for start, end in pairs(flat):
         at = start
@@ -42,7 +40,7 @@ def without(flat: list[int], offsets: list[int]) -> list[int]:
 
 
 def ended(failed: Iterable[Failure], retries: Iterable[Retry]) -> list[int]:
-    """Flat ranges that failed and do not come again: parked, or dropped."""
+    """Return the failed ranges that will not be retried: they are dead-lettered or dropped."""
     flat: list[int] = []
     for failure in failed:
         at = failure.start
@@ -55,7 +53,7 @@ def ended(failed: Iterable[Failure], retries: Iterable[Retry]) -> list[int]:
 
 
 def holds(flat: list[int], offset: int) -> bool:
-    """Whether sorted ranges have an offset."""
+    """Return True if the sorted flat ranges contain `offset`."""
     return bisect_right(flat, offset) % 2 == 1
 
 
@@ -73,7 +71,7 @@ class RangeSet:
         self._bounds = array("q", flat)
 
     def __len__(self) -> int:
-        """Number of ranges."""
+        """Return the number of ranges."""
         return len(self._bounds) // 2
 
     def __contains__(self, offset: int) -> bool:
@@ -82,10 +80,10 @@ class RangeSet:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, RangeSet) and self._bounds == other._bounds
 
-    __hash__ = None  # type: ignore[assignment]  # it changes
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
-        """Ranges in order. The set must not change meanwhile."""
+        """Iterate over the ranges in order. Do not modify the set during iteration."""
         bounds = self._bounds
         return zip(bounds[::2], bounds[1::2], strict=True)
 
@@ -93,32 +91,32 @@ class RangeSet:
         return f"RangeSet({self.flat()})"
 
     def flat(self) -> list[int]:
-        """All bounds, as they travel."""
+        """Return the set as a flat range list, which is its wire format."""
         return self._bounds.tolist()
 
     @property
     def record_count(self) -> int:
-        """Number of offsets in the set."""
+        """The number of offsets in the set."""
         return sum(self._bounds[1::2]) - sum(self._bounds[::2])
 
     def covers(self, start: int, end: int) -> bool:
-        """Whether all of [start, end), which is not empty, is in the set."""
+        """Return True if the set contains all of the non-empty range [start, end)."""
         place = bisect_right(self._bounds, start)
         return place % 2 == 1 and self._bounds[place] >= end
 
     def first_gap(self, offset: int) -> int:
-        """Lowest offset from `offset` on that is not in the set."""
+        """Return the lowest offset at or after `offset` that is not in the set."""
         place = bisect_right(self._bounds, offset)
         return self._bounds[place] if place % 2 else offset
 
     def next_start(self, offset: int) -> int | None:
-        """Lowest start of a range that is above `offset`."""
+        """Return the lowest range start that is greater than `offset`, or None."""
         place = bisect_right(self._bounds, offset)
         place += place % 2
         return self._bounds[place] if place < len(self._bounds) else None
 
     def gaps(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """The parts of [start, end) that are not in the set, in order."""
+        """Yield the parts of [start, end) that are not in the set, in order."""
         while (start := self.first_gap(start)) < end:
             upto = self.next_start(start)
             upto = end if upto is None else min(upto, end)
@@ -126,7 +124,10 @@ class RangeSet:
             start = upto
 
     def parts(self, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """The parts of [start, end) that are in the set, in order. It must not change meanwhile."""
+        """Yield the parts of [start, end) that are in the set, in order.
+
+        Do not modify the set during iteration.
+        """
         bounds = self._bounds
         if start < end:
             for place in range(bisect_right(bounds, start) // 2 * 2, bisect_left(bounds, end), 2):
@@ -134,19 +135,19 @@ class RangeSet:
 
     @property
     def end(self) -> int:
-        """Exclusive end of the last range; 0: there is none."""
+        """The exclusive end of the last range, or 0 if the set is empty."""
         return self._bounds[-1] if self._bounds else 0
 
     def growth(self, start: int, end: int) -> int:
-        """By how many ranges `add` would make it longer; negative: shorter."""
+        """Return the change in the number of ranges that `add(start, end)` would cause."""
         first = bisect_left(self._bounds, start)
         last = bisect_right(self._bounds, end)
         return (2 - first % 2 - last % 2 - (last - first)) // 2
 
     def add(self, start: int, end: int) -> None:
-        """Put all of [start, end), which is not empty, in."""
+        """Add the non-empty range [start, end)."""
         bounds = self._bounds
-        if not bounds or start > bounds[-1]:  # the common case, without a search
+        if not bounds or start > bounds[-1]:  # common case: append without searching
             bounds.append(start)
             bounds.append(end)
             return
@@ -156,7 +157,7 @@ class RangeSet:
         bounds[first:last] = array("q", kept)
 
     def subtract(self, start: int, end: int) -> None:
-        """Take all of [start, end), which is not empty, out."""
+        """Remove the non-empty range [start, end)."""
         bounds = self._bounds
         first = bisect_left(bounds, start)
         last = bisect_right(bounds, end)
@@ -166,10 +167,10 @@ class RangeSet:
         bounds[first:last] = array("q", kept)
 
     def drop_below(self, offset: int) -> None:
-        """Take everything below `offset` out."""
+        """Remove all offsets below `offset`."""
         if self._bounds:
             self.subtract(self._bounds[0], offset)
 
     def clear(self) -> None:
-        """Take everything out."""
+        """Remove all offsets."""
         del self._bounds[:]

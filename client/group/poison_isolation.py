@@ -1,35 +1,32 @@
-"""Handing out a lot with nothing beside it, below the offset where a member was lost.
+"""Deliver suspect records in isolation batches to find a poison record.
 
-Owns whose turn it is, and the steps: everything else is settled, the coordinator is told and says
-how many records the lot has, they are handed out, their verdicts are stored. Must not know requests
-or threads; how long a turn lasts, `client.group.poison_isolation` says.
+After a member crashes, the records that it may have been processing are suspects. For each
+isolation batch, the new owner waits until everything else is acknowledged, announces the first
+offset to the coordinator, learns the batch size from the response, delivers the records and waits
+until their acknowledgements are stored.
 
-Invariants:
-    AL1 At most one lot of all partitions is out, and nothing else is out with it.
-    AL2 The coordinator knows it before it is handed out: whoever dies with it is not held against
-        its neighbours.
-    AL3 A record that an earlier owner left to come again is a lot of its own.
-    AL4 The coordinator hears that a lot is over before anything else is handed out: what is left of
-        it, paused or waiting for its key, would be blamed for whatever kills next.
-    AL5 For an application that is starved (`client.group.ack_timeout`) care ends in all partitions
-    at
-        once, if the coordinator agrees; until it has answered no lot is named.
-    AL6 Care lasts as long as one record below stays unsettled, which may be for ever; lots do not.
-        A record is in one lot of each owner; one that keeps failing behind all others, and in half
-        of the time at most. Retries of later records are no lots.
-    AL7 A partition whose leader is away holds up no other: its lot ends, it gets none until it can
-        be read, and nobody waits for verdicts of it that the coordinator refuses.
+- At most one batch is in flight across all partitions, and nothing else is in flight with it.
+- The coordinator knows a batch before it is delivered, so a crash is blamed only on that batch.
+- A record that an earlier owner left for retry forms a batch of its own.
+- The coordinator learns that a batch has ended before anything else is delivered. Otherwise an
+  undelivered remainder, paused or waiting for its key, would be blamed for the next crash.
+- If the application is starved (see `ack_timeout`) and the coordinator agrees, isolation ends in
+  all partitions at once. No batch is announced until the coordinator has responded.
+- A partition has suspects for as long as one stays unfinished, possibly forever, but the batches
+  end: a record that fails without a crash is isolated only once per owner. Records that keep
+  failing go last. Retries of records after the suspects are not isolated.
+- An unavailable partition does not block the others. Its batch ends, it gets no new one until it is
+  readable, and acknowledgements that the coordinator refuses are not waited for.
 
-How lots share a member's time, with each other and with records that need no care.
+Time is shared in slices of `SLICE_MS`:
 
-Owns the clocks. Must not know partitions but by their number and place, nor what a lot is.
-
-Invariants:
-    SLC1 Records that need no care get a break between two lots, each `SLICE_MS`; where that
-        takes longer, lots have as much time then. So they do while a lot waits for a long job,
-        but for one that began in such a break: else the lot might wait for ever.
-    SLC2 Partitions that need care take turns too, each `SLICE_MS`.
-    SLC3 Lots of records that keep failing rest after `SLICE_MS`, for as long as they have taken.
+- After each slice, ordinary records get a break between two batches. If the break takes longer than
+  a slice, the next slice is equally long.
+- Ordinary records also get a break while a batch waits for a long job, unless that job started in
+  such a break. Otherwise the batch could wait forever.
+- Partitions with suspects take turns, one slice each.
+- After records that keep failing have used a slice, they rest for as long as they took, so they get
+  at most half of the time.
 """
 
 import sys
@@ -43,31 +40,31 @@ from ringlog.storage.types import TopicPartition
 
 SLICE_MS = 2_000
 BREAK_MS = 200
-"""For the others to be fetched and handed out. The next lot waits until that is settled."""
+"""The time for ordinary deliveries between slices. The next batch waits for their acks."""
 
 
 class Slices:
-    """See the module."""
+    """Divides time between isolation batches and ordinary deliveries, and between partitions."""
 
     def __init__(self) -> None:
         self.break_until_ms: int | None = None
-        """End of the break; set until the lot behind it is named."""
+        """The end of the current break. It stays set until the next batch is announced."""
         self.rest_until_ms = self._spent_ms = 0
-        """End of the last rest (SLC3), and what such lots have taken since."""
+        """When repeatedly failing records may resume, and the time they have used since resting."""
         self._slice_until_ms: int | None = None
-        """When there is the next."""
+        """The end of the current slice, when the next break starts."""
         self._place = self._stays_until_ms = 0
-        """Among the partitions, of the one whose lots come first; and for how long."""
+        """The index of the partition whose batches go first, and the end of its slice."""
         self._old_serial = sys.maxsize
-        """Blocks up to this one were out before the last break."""
+        """Blocks up to this serial were already in flight before the last break."""
 
     @property
     def has_begun(self) -> bool:
-        """Whether a lot was named, or has given way, since no partition needed care."""
+        """Whether a slice or break has started since the last time there were no suspects."""
         return self._slice_until_ms is not None or self.break_until_ms is not None
 
     def is_break(self, now_ms: int, *, has_care: bool) -> bool:
-        """Whether no lot is chosen now; `has_care`: some partition needs care."""
+        """Return True during a break. `has_care` says whether any partition has suspects."""
         if not has_care:
             self._slice_until_ms = self.break_until_ms = None
         elif self._slice_until_ms is not None and now_ms >= self._slice_until_ms:
@@ -75,23 +72,29 @@ class Slices:
         return self.break_until_ms is not None and now_ms < self.break_until_ms
 
     def spend(self, took_ms: int, now_ms: int) -> None:
-        """The lot of a record that keeps failing is over (SLC3)."""
+        """Charge the time of a batch whose record keeps failing, and start a rest if due."""
         self._spent_ms += took_ms
         if self._spent_ms >= SLICE_MS:
             self.rest_until_ms, self._spent_ms = now_ms + self._spent_ms, 0
 
     def order(self, count: int, now_ms: int) -> list[int]:
-        """Places of so many partitions, as they are asked for a lot."""
+        """Return the indexes of `count` partitions in the order to try them for a batch."""
         first = self._place + (0 < self._stays_until_ms <= now_ms)
         return [(first + step) % count for step in range(count)]
 
     def chosen(self, place: int, now_ms: int, *, is_first: bool) -> None:
-        """The partition there has one; `is_first`: none was asked before it."""
+        """Note that the partition at index `place` got a batch.
+
+        `is_first` is True if it was the first partition tried.
+        """
         if not is_first or now_ms >= self._stays_until_ms:
             self._place, self._stays_until_ms = place, now_ms + SLICE_MS
 
     def gives_way(self, newest_serial: int, now_ms: int) -> bool:
-        """A lot has waited for `SLICE_MS`, for blocks up to that one: whether a break begins."""
+        """Start a break for a batch that has waited a whole slice. Return True if one started.
+
+        `newest_serial` is the newest in-flight block. If it began in the last break, none starts.
+        """
         is_old = 0 < newest_serial <= self._old_serial
         if is_old:
             self._old_serial = newest_serial
@@ -99,7 +102,7 @@ class Slices:
         return is_old
 
     def named(self, now_ms: int) -> None:
-        """All else is settled, and a lot goes out."""
+        """Note that a batch is being announced, and start a slice if none is running."""
         self._old_serial = sys.maxsize
         if self._slice_until_ms is None:
             took_ms = 0 if self.break_until_ms is None else now_ms - self.break_until_ms
@@ -110,28 +113,28 @@ class Slices:
 
 
 class Solo:
-    """See the module. One per member."""
+    """Selects, announces and ends the isolation batches of one member."""
 
     def __init__(self, held: Held) -> None:
         self._held = held
         self.holding: Holding | None = None
-        """The partition whose lot has its turn."""
+        """The partition that has the active isolation batch."""
         self._is_retry = False
-        """Whether it is a record that comes again."""
+        """Whether the batch is a single redelivered record."""
         self._is_stubborn = False
-        """Whether that keeps failing (AL6)."""
+        """Whether that record has failed more often than the default `max_attempts`."""
         self._chosen_ms = 0
         self._offset = NO_OFFSET
-        """Where the lot begins; NO_LOT: it is over, and that is to be told."""
+        """The batch's first offset, or NO_LOT if its end has yet to be reported."""
         self._is_told = False
-        """Whether the coordinator may know of it."""
+        """Whether the batch may have been announced to the coordinator."""
         self._known_end: int | None = None
-        """Where the coordinator says that it ends."""
+        """The batch's end offset according to the coordinator."""
         self.slices = Slices()
 
     @property
     def is_active(self) -> bool:
-        """Whether a lot has its turn."""
+        """Whether an isolation batch is active."""
         return self.holding is not None
 
     def turn(
@@ -142,13 +145,15 @@ class Solo:
         *,
         is_open: bool,
     ) -> dict[TopicPartition, int]:
-        """The beginning of a lot to be named to the coordinator now, if any, by its partition.
+        """Advance isolation and return any update for the coordinator, keyed by partition.
+
+        The value is a batch's first offset, or the marker for ending the batch or all isolation.
 
         Args:
-            holdings: all partitions.
-            paused: those of which the application wants nothing now.
-            now_ms: the time.
-            is_open: whether anything may be handed out at all.
+            holdings: All assigned partitions.
+            paused: The partitions from which the application wants no records now.
+            now_ms: The current time.
+            is_open: Whether the consumer may deliver records at all.
         """
         if (starved := self._held.timing.starved) is not None and starved in holdings:
             return {starved: NO_CARE}
@@ -161,7 +166,7 @@ class Solo:
             if (one.is_settled or not self._is_told) if stands else self._is_through(one):
                 self._end(one)
         if self.holding is None and self._is_stubborn:
-            # With the wait for all else to be settled: most handlers stood idle then.
+            # Include the wait for other acknowledgements, when most handlers were idle.
             self.slices.spend(now_ms - self._chosen_ms, now_ms)
             self._is_stubborn = False
         if self.holding is None and is_open:
@@ -171,7 +176,8 @@ class Solo:
         one = self.holding
         if one is None or one.lot or (self._held.waits and self._offset != NO_LOT):
             return {}
-        # What names it counts as not settled while it is under way; lost, it is named again.
+        # An outstanding announcement also makes the partition unsettled, so it is sent again only
+        # if it was lost.
         if not (one.is_settled and all(map(_is_out_of_the_way, holdings.values()))):
             self._give_way(holdings.values(), now_ms)
             return {}
@@ -180,7 +186,7 @@ class Solo:
         return {one.partition: self._offset}
 
     def on_care(self, holdings: Iterable[Holding], *, is_kept: bool) -> None:
-        """AL5: the coordinator has answered."""
+        """Handle the coordinator's response to a request to end isolation."""
         self._held.timing.starved, self._held.timing.is_refused = None, is_kept
         if not is_kept:
             self.holding = None
@@ -188,7 +194,7 @@ class Solo:
                 one.end_care()
 
     def _give_way(self, holdings: Iterable[Holding], now_ms: int) -> None:
-        """SLC1: the lot has waited for long, and is chosen anew behind a turn of the others."""
+        """Drop a batch that has waited a whole slice, so that ordinary records get a break."""
         if self._is_told or now_ms < self._chosen_ms + SLICE_MS:
             return
         newest = max((block.serial for one in holdings for block in one.handed.blocks), default=0)
@@ -201,7 +207,7 @@ class Solo:
         return self.slices.is_break(now_ms, has_care=any(one.is_careful for one in holdings))
 
     def on_named(self, holding: Holding, lot: range) -> None:
-        """The coordinator knows of a lot: it may be handed out."""
+        """Allow delivery of the batch that the coordinator has confirmed."""
         if not lot or holding is not self.holding or lot.start != self._offset:
             return
         self._known_end = lot.stop
@@ -210,7 +216,7 @@ class Solo:
         elif not self._is_retry:
             holding.lot = lot
         else:
-            # Records that waited for their key are new to the coordinator: its lot may be longer.
+            # The coordinator sees a record from a key queue as new and may allow a longer batch.
             holding.lot = lot[:1]
             holding.read_alone(lot.start, self._chosen_ms)
 
@@ -241,14 +247,14 @@ class Solo:
                 self._is_retry, self._offset = False, offset
             else:
                 continue
-            one.unread(lambda _: True)  # they would be out beside the lot
+            one.unread(lambda _: True)  # they would be in flight together with the batch
             self.holding, self._is_told, self._known_end = one, False, None
             self._chosen_ms = now_ms
             self.slices.chosen(place, now_ms, is_first=not step)
             return
 
     def _is_stalled(self, one: Holding, now_ms: int) -> bool:
-        """AL7."""
+        """Return True if the partition cannot be read or its acknowledgements are refused."""
         if one.is_refused:
             return True
         if self._is_retry:
@@ -257,17 +263,17 @@ class Solo:
 
     def _is_through(self, one: Holding) -> bool:
         if self._is_retry:
-            # Also one that retention has taken is looked for: so its loss is told.
+            # Wait for the read even if retention deleted the record, so that the loss is reported.
             return bool(one.lot) and one.is_settled and not (one.reading and one.reading.wanted)
         end = one.lot.stop if one.lot else self._offset + 1
         at = NO_OFFSET if one.slot is None else one.next_offset(one.slot.position)
-        # After a seek the main path brings what is committed, too.
+        # After a seek, records below the committed offset are delivered too.
         if one.committed >= end and not self._offset <= at < end:
-            # Retention may have taken it before its verdicts came.
+            # Retention may have deleted the batch before it was acknowledged.
             return one.is_settled
         if not (one.lot and one.is_settled):
             return False
-        # The application may have gone elsewhere, or what failed has to come through first.
+        # The application may have made a seek, or a failed record may be blocking the rest.
         return at not in one.lot or one.is_blocked
 
     def _end(self, one: Holding) -> None:
@@ -278,12 +284,15 @@ class Solo:
 
 
 def _is_out_of_the_way(holding: Holding) -> bool:
-    """Whether the application has nothing of it, and what it has said is stored or cannot be."""
+    """Return True if nothing is in flight and all acknowledgements are stored or refused."""
     return holding.is_settled or (holding.is_refused and not holding.handed.blocks)
 
 
 def _first_due(holding: Holding, now_ms: int) -> Due | None:
-    """The retry that is the next lot: the oldest; those that keep failing last, by their time."""
+    """Return the retry to isolate next, or None.
+
+    The lowest offset goes first. Records that keep failing go last, ordered by due time.
+    """
     due = holding.due(now_ms)
     if holding.reading is not None and holding.reading.is_unreadable:
         return None

@@ -1,42 +1,35 @@
-"""The time of what one `poll` returned: a list that the application works through.
+"""The ack timeout of a poll batch, which is the list of records that one `poll` returns.
 
-Owns when a record of such a list has taken too long, and when the list is given up. Must not know
-marks, records, or what becomes of them.
+The consumer cannot see which record the application is working on, so it assumes that they are
+processed in order. Any acknowledgement, even a late one, is a sign of progress and restarts the
+timeout. Only the first unacknowledged record can time out, and the later ones have not failed
+however long it takes. Records before an acknowledged one were skipped, and they time out too.
 
-Nobody says which record of a list is being worked on: a verdict, or a call that comes too late for
-one, tells that the application goes on. In between one record is in turn, and nobody has begun with
-those behind it: however long that one takes, they have not failed. Those before one that has its
-verdict were passed over: they have had their turn, and it is not them that the list is stuck at.
+When a record times out, the batch is *stuck* until the next sign of progress. If none comes within
+`max_processing_ms`, the rest of the batch returns to the group without an attempt.
 
-    state      left when
-    IN TURN    the application goes on: time begins anew. The record's time without that: STUCK
-    STUCK      the application goes on: IN TURN. `longest_ms` without that: the list is given up
-
-Invariants:
-    LI1 Between two signs that the application goes on at most one record of a list fails by time,
-        beside those that were passed over.
-    LI2 What is left of a list that is given up comes again, and no attempt counts.
-    LI3 Time that is asked for a record counts when that is in turn: it is no sign, and moves no
-        other's.
-    LI4 Where it may be a record that was taken back, or whose partition is lost, which takes so
-        long, the one in turn comes again, and no attempt counts.
+- Between two signs of progress at most one record times out, apart from skipped ones.
+- Time given by `extend` applies once that record is the first unacknowledged one. It is not a sign
+  of progress and does not affect other records.
+- If a record of the batch was taken back or its partition was lost, the application may be busy
+  with that one. The record that times out is then redelivered without counting an attempt.
 """
 
 import enum
 
 
 class Overdue(enum.Enum):
-    """What has taken too long."""
+    """The part of a poll batch that has timed out."""
 
     NOTHING = enum.auto()
     RECORD = enum.auto()
-    """The one in turn."""
+    """The first unacknowledged record."""
     LIST = enum.auto()
-    """The application with all of it."""
+    """The whole rest of the batch."""
 
 
 class Listing:
-    """See the module."""
+    """The timeout state of the records returned by one `poll`."""
 
     __slots__ = (
         "goes_on",
@@ -49,36 +42,37 @@ class Listing:
     )
 
     def __init__(self, since_ms: int, *, is_returned: bool = True) -> None:
-        """The first record's time begins at `since_ms`."""
+        """Start the first record's timeout at `since_ms`."""
         self.since_ms = since_ms
         self.is_returned = is_returned
-        """Whether the application has it: another thread may commit while it is made."""
+        """Whether `poll` has returned the batch. Another thread may commit while it is built."""
         self.is_single = False
-        """Whether it has one record."""
+        """Whether the batch has exactly one record."""
         self.has_gaps = False
-        """Whether records of it were taken back: the application may work on those all the same."""
+        """Whether records were taken back, which the application may be processing anyway."""
         self.goes_on = False
-        """Set at each sign of it."""
+        """Whether there has been a sign of progress since the last check."""
         self.is_stuck = False
         self.reached = (0, 0)
-        """The farthest verdict of the application: serial of a block, and place in it."""
+        """The furthest acknowledged record, as (block serial, index in the block)."""
 
     def note_verdict(self, serial: int, place: int) -> None:
-        """The application has given one."""
+        """Note that the application acknowledged index `place` of block `serial`."""
         self.goes_on = True
         self.reached = max(self.reached, (serial, place))
 
     def overdue(self, now_ms: int, time_ms: int, longest_ms: int, until_ms: int = 0) -> Overdue:
-        """What has taken too long by now; a record is told once.
+        """Return what has timed out. A record's timeout is returned only once.
 
         Args:
-            now_ms: the time.
-            time_ms: what the record in turn has, from when it is that.
-            longest_ms: what the application has with the others, once one took too long.
-            until_ms: nothing has before that.
+            now_ms: The current time.
+            time_ms: The time allowed for the first unacknowledged record.
+            longest_ms: The time allowed for the rest of the batch once it is stuck.
+            until_ms: Nothing times out before this time.
         """
         if self.goes_on:
-            # A list with one verdict has the time of all its records, whatever fails among them.
+            # Never move the start back: a batch that is acked as a whole keeps the combined time of
+            # its records, even if some of them fail.
             self.since_ms, self.goes_on, self.is_stuck = max(self.since_ms, now_ms), False, False
         elif now_ms < until_ms:
             return Overdue.NOTHING

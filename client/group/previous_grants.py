@@ -1,68 +1,78 @@
-"""What a member had of one partition under earlier grants: its application may still speak of it.
+"""Remember what was delivered from a partition under earlier grants.
 
-Owns how records at equal offsets are told apart, and what a commit may stem from. Must not know
-verdicts, requests, or why a grant has ended.
+The application may still acknowledge or commit those records, although their offsets can belong to
+different records after a log truncation or after the topic was recreated.
 
-Invariants:
-    PST1 A record that has taken the offset of one that was handed out before has a higher
-        generation. Where no log has lost anything and no topic was made again, it is 0.
-    PST2 A commit names the earlier records that it may stem from, until the application has got
-        others up to there. Whether those are lost, the coordinator knows; a deleted topic's are.
+- A record that reuses the offset of a previously delivered record has a higher generation. The
+  generation is 0 unless the log lost records or the topic was recreated.
+- A commit lists the earlier records that its offset may be based on, until the application has read
+  that far again. The coordinator knows whether those records were lost. Records of a deleted topic
+  always are.
 """
 
 from ringlog.client.protocol.leader_epochs import EpochOffsets, has_lost
 
 _KEPT = 8
-"""Epochs that are remembered: the newest."""
+"""The number of most recent leader epochs to remember."""
 
 
 def _joined(ends: EpochOffsets) -> EpochOffsets:
-    """The highest end of each epoch."""
+    """Return the highest end offset of each of the most recent epochs."""
     return tuple(dict(sorted(ends)).items())[-_KEPT:]
 
 
 class Past:
-    """Of one life of a topic. Guarded by the lock of the consumer, but for `generation_of`."""
+    """The delivery history of one partition, for one topic UUID.
+
+    Guarded by the consumer's lock, except for `generation_of`.
+    """
 
     def __init__(self, topic_uuid: bytes = b"") -> None:
         self.topic_uuid = topic_uuid
         self.end = 0
-        """Behind all that was handed out, in earlier lives too."""
+        """One past the highest offset delivered, including from deleted topics of the same name."""
         self.deleted_end = 0
-        """The same, in earlier lives only."""
+        """One past the highest offset delivered from deleted topics of the same name."""
         self._first = 0
-        """Generation with which this life began."""
+        """The first generation of this topic UUID."""
         self._partings: set[int] = set()
-        """Epochs that were seen to have records where older ones had been fetched."""
+        """The leader epochs found to reuse offsets that had been fetched in older epochs."""
         self._fetched: EpochOffsets = ()
         self._got: EpochOffsets = ()
-        """How far the application got in each epoch, less what it has got anew since."""
+        """The offset that the application reached in each epoch, minus what it has reread since."""
 
     def made_again(self, topic_uuid: bytes) -> "Past":
-        """That of the topic which has the name now."""
+        """Return the history for a new topic that has replaced this one under the same name."""
         past = Past(topic_uuid)
         past.end = past.deleted_end = self.end
         past._first = self._first + len(self._partings) + 1
         return past
 
     def generation_of(self, epoch: int, base_offset: int) -> int:
-        """Of the records of a batch (PST1); asked by the one thread that takes records out."""
+        """Return the generation of a batch's records. Only the decoding thread calls this."""
         if self._fetched and has_lost(((epoch, base_offset),), self._fetched):
             self._partings.add(epoch)
         return self._first + sum(one <= epoch for one in self._partings)
 
     def note_handed(self, fetched: EpochOffsets, end: int) -> None:
-        """A grant has ended, under which records were handed out up to `end`."""
+        """Record the epochs fetched and the delivery end offset of a grant that has ended."""
         self.end = max(self.end, end)
         self._fetched = _joined((*self._fetched, *fetched))
 
     def note_got(self, read: EpochOffsets, anew: range) -> None:
-        """Likewise: what its commits may stem from, and the offsets that the application got."""
+        """Record how far the application read under a grant that has ended.
+
+        `read` holds the (epoch, end offset) pairs that later commits may be based on, and `anew`
+        the offsets that the application received under that grant.
+        """
         left = ((epoch, anew.start if end - 1 in anew else end) for epoch, end in self._got)
         self._got = _joined((*left, *read))
 
     def behind(self, offset: int, got: int) -> EpochOffsets:
-        """What a commit of `offset` may stem from (PST2), the application being at `got` now."""
+        """Return the (epoch, end offset) pairs of earlier grants that `offset` may be based on.
+
+        `got` is the offset that the application has reached under the current grant.
+        """
         if offset > self.end:
             return ()
         ends = ((epoch, min(end, offset)) for epoch, end in self._got)

@@ -1,19 +1,17 @@
-"""Handlers of `run` that do not end: what becomes of their records, and of what waits.
+"""Time limits for the handlers of `run`.
 
-Owns the limits, and what a member says of itself then. A handler cannot be ended from outside, only
-gone round. Must not know threads, loops or requests.
+A handler cannot be stopped from outside, so the consumer can only work around one that hangs.
 
-    a handler has been busy for             its record               later ones of its key
-    less than `max_processing_ms`           has its time             wait
-    more: it is late                        has its time             wait
-    `max_attempts` times as long: lost      goes to the dead letters go on
+    handler has run for             state     its record      later records with its key
+    less than `max_processing_ms`   normal    in flight       wait
+    longer                          late      in flight       wait
+    `max_attempts` times as long    lost      dead-lettered   continue
 
-Invariants:
-    HG1 A record whose handler runs does not come again meanwhile, unless its partition changes
-        hands: the next handler would hang in it, too.
-    HG2 While all handlers are late or lost, their member keeps what they are busy with, and others
-        get the rest. It takes its share again when one has ended.
-    HG3 Without dead letters nothing is lost: what took too long comes again, behind its handler.
+- A record is not redelivered while its handler runs, unless the partition changes owner, because
+  the next handler would hang on it too.
+- While all handlers are late or lost, the member keeps the partitions that they are working on and
+  other members get the rest. It takes its share again when a handler returns.
+- With dead letters disabled, no record is dropped. It is redelivered once its handler returns.
 """
 
 from typing import NamedTuple
@@ -23,39 +21,40 @@ from ringlog.client.record import Record
 
 MAX_PROCESSING_MS = 300_000
 MAX_ATTEMPTS = 4
-"""Until the coordinator says what is in force."""
+"""The defaults that apply until the coordinator sends the group's settings."""
 
 HINT = (
-    "see what they wait for, and start that process again; "
-    "other members get what none of its handlers has"
+    "find out what the handlers are waiting for and restart the process; other members "
+    "take over the work that these handlers have not started"
 )
 
 
 class Limits(NamedTuple):
-    """See the module's table."""
+    """The running times after which a handler is late, and after which its record fails."""
 
     late_ms: int
     lost_ms: int
     kind: int
-    """Of the verdict on what is lost."""
+    """The kind of failure to report after `lost_ms`: REJECT, or ACK_TIMEOUT without dead letters.
+    """
 
     def is_lost(self, since_ms: int, now_ms: int) -> bool:
-        """Whether the record of a call that began at `since_ms` is dead-lettered by now."""
+        """Return True if a call started at `since_ms` has run long enough to dead-letter."""
         return self.kind == REJECT and now_ms >= since_ms + self.lost_ms
 
 
 def limits_of(settings: GroupSettings) -> Limits:
-    """Those that a group's settings make."""
+    """Derive the limits from a group's settings."""
     late_ms = settings.max_processing_ms or MAX_PROCESSING_MS
     kind = ACK_TIMEOUT if settings.dead_letter_topic == "" else REJECT
     return Limits(late_ms, late_ms * (settings.max_attempts or MAX_ATTEMPTS), kind)
 
 
 def hanging(first: Record, keeps: list[PartitionSet], late_ms: int) -> Hanging:
-    """What a member says when all its handlers are late; `first`: what has taken longest."""
+    """Build the report that all handlers are late. `first` is the longest-running record."""
     return Hanging(
-        f"every handler of run() has been busy for more than {late_ms} ms, the first with "
-        f"{first.topic}-{first.partition} at offset {first.offset}",
+        f"every handler of run() has been busy for more than {late_ms} ms, the longest "
+        f"with {first.topic}-{first.partition} at offset {first.offset}",
         HINT,
         keeps,
     )

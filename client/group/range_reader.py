@@ -1,15 +1,14 @@
-"""Reading ranges of partitions apart from their main path: what comes again, what is leased.
+"""Read specific offset ranges of a partition, for retries and leases.
 
-Owns which ranges are read next, and that nothing beside them is handed out. A fetcher of its own
-does the reading. Must not know why a range is wanted, requests of groups, or threads.
+A second fetcher does the reading, independently of the main fetch position. `RangeReader` positions
+that fetcher and filters out the records that were not requested.
 
-Invariants:
-    RR1 Each range is handed out once, in parts where it has to be, with its attempt; a part that
-        was taken back is wanted again.
-    RR2 A partition of which nothing is wanted is not fetched from, but to learn that it can be
-        read again.
-    RR3 It reads ahead only as far again as is wanted, for first deliveries also as was handed out:
-        the rest may never be needed, and on a slow link the coordinator's answers wait behind it.
+- Each range is delivered once with its attempt number, in several parts if necessary. A part that
+  is taken back is requested again.
+- A partition with no pending ranges is fetched only to detect that it is readable again.
+- Read-ahead is limited to the number of pending records, plus the number already delivered in the
+  case of first deliveries. More may never be needed, and on a slow link it would delay the
+  coordinator's responses.
 """
 
 from bisect import bisect_left
@@ -29,13 +28,13 @@ from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
 LOOK = 0
-"""In the place of an attempt: the records are looked at, and not handed out."""
+"""A special attempt number: read the records only to learn their keys, without delivering them."""
 
 _offset = attrgetter("offset")
 
 
 class Wanted(NamedTuple):
-    """Records [start, end) to be handed out as this delivery."""
+    """Offsets [start, end) to deliver with the given attempt number."""
 
     start: int
     end: int
@@ -43,33 +42,33 @@ class Wanted(NamedTuple):
 
 
 class Reading:
-    """Ranges of one partition; the gate of its slot."""
+    """The pending ranges of one partition, and the delivery filter for their fetches."""
 
     def __init__(self, handed: Handed, held: Held, topic_uuid: bytes) -> None:
         self.stamp = 0
         self.topic_uuid = topic_uuid
         self.wanted: deque[Wanted] = deque()
         self.gone: list[int] = []
-        """Flat ranges that were wanted and are not there any more; who wanted them empties it."""
+        """Flat ranges that were requested but have been deleted. The caller drains the list."""
         self.gone_below = 0
-        """End of the last of those: a coordinator may learn of that log start later."""
+        """The end of the last deleted range. The coordinator may learn the new log start later."""
         self.seen: list[Record] = []
-        """Records that were to be looked at; who wanted that empties it."""
+        """The records read for key lookups. The caller drains the list."""
         self.is_held_back = False
-        """Whether nothing of it may be handed out just now."""
+        """Whether delivery is suspended."""
         self.is_unreadable = False
-        """As `Slot.is_unreadable`, at the last turn."""
+        """Whether the partition was unreadable at the last `step`."""
         self._handed = handed
         self._held = held
         self._slot: Slot | None = None
 
     def want(self, one: Wanted) -> None:
-        """Read this range too, behind the others."""
+        """Queue a range after the pending ones."""
         self.wanted.append(one)
         self.stamp += 1
 
     def want_in_order(self, ranges: list[Wanted]) -> None:
-        """Read these too, in sweeps: a step back may cost a fetch, and none starves."""
+        """Queue ranges in ascending sweeps, which avoids refetching and starves no range."""
         if ranges:
             every, here = [*self.wanted, *ranges], self.wanted[0].start if self.wanted else 0
             if not self.is_looking:
@@ -78,12 +77,12 @@ class Reading:
             self.stamp += 1
 
     def want_again(self, one: Wanted) -> None:
-        """Read a range that was taken back, before the others."""
+        """Queue a range that was taken back, ahead of the pending ones."""
         self.wanted.appendleft(one)
         self.stamp += 1
 
     def keep(self, offsets: range) -> None:
-        """Want nothing outside of some offsets."""
+        """Drop the parts of pending ranges that lie outside `offsets`."""
         cut = (
             Wanted(max(start, offsets.start), min(end, offsets.stop), attempt)
             for start, end, attempt in self.wanted
@@ -92,7 +91,7 @@ class Reading:
         self.stamp += 1
 
     def withdraw(self, waits: Callable[[int], bool]) -> list[Wanted]:
-        """Give up the ranges whose first offset has to wait, and return them."""
+        """Remove and return the pending ranges for whose first offset `waits` is true."""
         found = {one for one in self.wanted if one.attempt != LOOK and waits(one.start)}
         if found:
             self.wanted = deque(one for one in self.wanted if one not in found)
@@ -100,7 +99,7 @@ class Reading:
         return sorted(found)
 
     def give_away(self) -> None:
-        """Want nothing more of it: another member is to have what was leased."""
+        """Return all pending leases to the group for another member."""
         for one in self.wanted:
             self._handed.pass_on(*one)
         self.wanted.clear()
@@ -108,33 +107,33 @@ class Reading:
 
     @property
     def is_used(self) -> bool:
-        """Whether there is, or was, something to be read."""
+        """Whether any range is pending or has been read."""
         return bool(self.wanted or self.gone or self._slot)
 
     @property
     def slots(self) -> list[Slot]:
-        """The one that reads what is wanted, unless it only has to pass what retention took."""
+        """The active fetch state, if any. Empty while it is only skipping deleted records."""
         slot = self._slot if self.wanted or self.is_unreadable else None
         return [] if slot is None or isinstance(slot.trouble, OffsetOutOfRange) else [slot]
 
     @property
     def is_looking(self) -> bool:
-        """Whether there are still records to be looked at."""
+        """Whether any key lookup is pending."""
         return any(one.attempt == LOOK for one in self.wanted)
 
     @property
     def only_looks(self) -> bool:
-        """Whether records are to be looked at, and none to be handed out."""
+        """Whether there are pending ranges and all of them are key lookups."""
         return bool(self.wanted) and all(one.attempt == LOOK for one in self.wanted)
 
     @property
     def count(self) -> int:
-        """Records that are wanted."""
+        """The number of records in the pending ranges."""
         return sum(one.end - one.start for one in self.wanted)
 
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
-        """See `fetch_slot.Gate`."""
-        # What lies behind the position was not read: the turn goes there, as it does far ahead.
+        """Return how many of the fetched `records` are consumed, and which to deliver."""
+        # Stop at a range before the fetch position or far ahead of it. `step` moves the fetcher.
         while self.wanted and self._slot is not None and self._slot.comes_to(self.wanted[0].start):
             start, end, attempt = self.wanted[0]
             first, last = (bisect_left(records, at, key=_offset) for at in (start, end))
@@ -147,14 +146,14 @@ class Reading:
             elif chosen:
                 return last, [structs.replace(one, attempt=attempt) for one in chosen]
             else:
-                self._handed.add_acked(start, end)  # the log has no such offsets
+                self._handed.add_acked(start, end)  # these offsets do not exist in the log
             self._pass(chosen[-1].offset + 1 if chosen else end)
         self._held.wants_turn = True
         self.shut()
         return 0, []
 
     def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
-        """See `fetch_slot.Gate`."""
+        """Mark `records` as in flight. Those in `spoiled` failed to deserialize."""
         attempt = self.wanted[0].attempt
         self._pass(records[-1].offset + 1)
         self._held.hand(self._handed, records, attempt=attempt, of_ranges=True)
@@ -164,7 +163,7 @@ class Reading:
             self.shut()
 
     def checkpoint(self) -> Callable[[], None]:
-        """See `fetch_slot.Gate`."""
+        """Return a function that undoes the next delivery."""
         first, count, take_back = self.wanted[0], len(self.wanted), self._handed.checkpoint()
 
         def undo() -> None:
@@ -177,18 +176,18 @@ class Reading:
         return undo
 
     def _pass(self, behind: int) -> None:
-        """The next range is dealt with up to there."""
+        """Remove the offsets below `behind` from the first pending range."""
         _, end, attempt = self.wanted.popleft()
         if behind < end:
             self.wanted.appendleft(Wanted(behind, end, attempt))
 
     def tell(self, record: Record) -> None:
-        """See `fetch_slot.Gate`."""
+        """Mark a record as in flight whose deserialization error is raised to the application."""
         self.hand([record], [])
         self._handed.tell_spoiled()
 
     def turn(self, fetcher: Fetcher, partition: TopicPartition, now_ms: int) -> None:
-        """Have the slot read what is wanted next."""
+        """Position the fetcher at the first pending range, or pause it if there is none."""
         slot = self._slot
         self.is_unreadable = slot is not None and slot.is_unreadable(now_ms)
         if not self.wanted:
@@ -211,7 +210,7 @@ class Reading:
             if not self.wanted:
                 slot.paused = True
                 return
-            # Not below the log start: a leader that knows less does not have it yet.
+            # The offset is at or above the log start, so the leader does not have it yet.
             fetcher.rewind(slot, self.wanted[0].start)
         start = self.wanted[0].start
         if not slot.comes_to(start) or start > slot.fetch_from:
@@ -221,26 +220,26 @@ class Reading:
         slot.paused = slot.is_shut = self.is_held_back
 
     def _pass_what_is_gone(self, fetcher: Fetcher, slot: Slot) -> None:
-        """Retention was faster: nobody gets what is below the log start."""
+        """Drop the part of the first pending range that retention has deleted."""
         start, end, attempt = self.wanted[0]
         gone = min(end, slot.log_start)
         if gone > start:
             self.wanted.popleft()
             self.gone += (start, gone)
             self.gone_below = max(self.gone_below, gone)
-            if attempt != LOOK:  # that is wanted once more, to be handed out
+            if attempt != LOOK:  # after a key lookup, the real read reports the loss
                 fetcher.lost.append(Lost(slot.partition, start, gone))
             if gone < end:
                 self.wanted.appendleft(Wanted(gone, end, attempt))
 
     def stop(self, fetcher: Fetcher, partition: TopicPartition) -> None:
-        """Read nothing of it any more."""
+        """Drop all pending ranges and remove the partition from the fetcher."""
         self.wanted.clear()
         if self._slot is not None:
             fetcher.remove(partition)
             self._slot = None
 
     def shut(self) -> None:
-        """Hand out nothing until the next turn."""
+        """Stop delivering until the next `step`."""
         if self._slot is not None:
             self._slot.is_shut = True

@@ -1,18 +1,10 @@
-"""What the application of a member has yet to be told.
+"""Queue rebalance events for the application, and select the callbacks that receive them.
 
-Owns the order, and that assignments in a row are told as one. Must not know who tells, or when.
+Events are reported in the order in which they happened, and consecutive assignments are merged.
 
-Invariants:
-    NTC1 Nothing is told before what happened earlier.
-
-Whose `on_assign` and `on_revoke` are called: they belong to a subscription.
-
-Owns the functions that were named with each. Must not know when they are called, or on which
-thread. Guarded by the lock of the consumer.
-
-Invariants:
-    CB1 In force are those of the last subscription that the coordinator has taken. One that is
-        refused changes nothing, whether or not its call still waits.
+`on_assign` and `on_revoke` belong to a subscription. The active pair is that of the last
+subscription that the coordinator accepted. A refused subscription changes nothing, whether or not
+its `subscribe` call is still waiting. Guarded by the consumer's lock.
 """
 
 from collections import deque
@@ -26,38 +18,38 @@ from ringlog.storage.types import TopicPartition
 
 
 class Callbacks(NamedTuple):
-    """Those of one subscription."""
+    """The rebalance callbacks of one subscription."""
 
     on_assign: Callback | None = None
     on_revoke: Callback | None = None
 
 
 class Offers:
-    """See the module."""
+    """Tracks which subscription's callbacks are active."""
 
     def __init__(self, is_taken: Callable[[tuple[str, ...]], bool]) -> None:
-        """`is_taken` says of some topics whether they are the subscription in force."""
+        """`is_taken(topics)` returns True if that subscription is in effect."""
         self._is_taken = is_taken
         self._in_force = Callbacks()
         self._open: dict[tuple[str, ...], Callbacks] = {}
-        """Of subscriptions that were asked for since, the newest last."""
+        """The callbacks of subscriptions that are not accepted yet, oldest first."""
 
     def offer(self, topics: tuple[str, ...], callbacks: Callbacks) -> None:
-        """A subscription is about to be asked for."""
+        """Register the callbacks of a subscription that is about to be requested."""
         self.in_force()
         self._open.pop(topics, None)
         self._open[topics] = callbacks
         self.in_force()
 
     def in_force(self) -> Callbacks:
-        """Those to be called now."""
+        """Return the callbacks of the subscription that is in effect."""
         while self._open and any(map(self._is_taken, self._open)):
             self._in_force = self._open.pop(next(iter(self._open)))
         return self._in_force
 
 
 class Notice(NamedTuple):
-    """Something the application is told on the thread that polls."""
+    """An assignment, revocation or error to report on the polling thread."""
 
     assigned: list[TopicPartition]
     revoked: list[Holding]
@@ -65,7 +57,7 @@ class Notice(NamedTuple):
 
 
 class Notices:
-    """See the module."""
+    """The queue of events that the application has not received yet."""
 
     def __init__(self) -> None:
         self._waiting: deque[Notice] = deque()
@@ -74,20 +66,20 @@ class Notices:
         return bool(self._waiting)
 
     def add(self, notice: Notice) -> None:
-        """Something has happened."""
+        """Queue an event, merging consecutive assignments."""
         if self._waiting and self._waiting[-1].assigned and notice.assigned:
             self._waiting[-1].assigned.extend(notice.assigned)
         else:
             self._waiting.append(notice)
 
     def put_back(self, notice: Notice) -> None:
-        """It was taken, and not told to the end."""
+        """Requeue an event whose callback was interrupted."""
         self._waiting.appendleft(notice)
 
     def drop_errors(self) -> None:
-        """The application subscribes anew: why it was out is of no interest any more."""
+        """Discard the queued errors, which a new subscription makes obsolete."""
         self._waiting = deque(one for one in self._waiting if one.error is None)
 
     def take(self) -> Notice | None:
-        """The oldest, if any."""
+        """Remove and return the oldest event, or None."""
         return self._waiting.popleft() if self._waiting else None

@@ -1,15 +1,12 @@
-"""When what comes again goes before the records that were taken out ahead.
+"""Decide when a due retry overtakes the prefetched records.
 
-Owns that time. Must not know where records go back to, or what is taken then.
+Iteration and `run` prefetch hundreds of records. If each takes a second, a retry that waited for
+all of them would be delivered minutes after its backoff ended.
 
-An iteration and `run` take hundreds of records at once. Where each takes a second, a retry that
-waited for all of them would come minutes behind its backoff.
-
-Invariants:
-    PRC1 A retry that is read waits `PATIENCE_MS` for what is ahead; quick work is through by then,
-         and nothing is taken twice.
-    PRC2 Behind retries the other records have as much time as those took: else two that keep
-         failing would starve all others.
+- A fetched retry waits `RETRY_WAIT_MS` for the prefetched records. Fast work finishes in that time,
+  so nothing has to be taken back and decoded twice.
+- After retries, the other records get as much time as the retries took. Otherwise two records that
+  keep failing would starve all others.
 """
 
 from ringlog.client.fetch.prefetch import Ahead
@@ -19,28 +16,28 @@ PATIENCE_MS = 200
 
 
 class Precedence:
-    """See the module. One per member; times are monotonic."""
+    """The retry priority state of one member. All times are monotonic."""
 
     def __init__(self) -> None:
         self._ready_ms: int | None = None
-        """Since when a retry waits behind others."""
+        """When a fetched retry started to wait for prefetched records."""
         self._out_ms: int | None = None
-        """Since when retries are handed out and lack a verdict."""
+        """When the retries that are currently in flight started."""
         self._rest_until_ms = 0
         self._was_due = False
 
     def in_the_way(self, ahead: Ahead) -> list[Record]:
-        """Take out what has to go back, if that was due since this was last called."""
+        """Remove and return the prefetched records if `is_due` was true since the last call."""
         was_due, self._was_due = self._was_due, False
         return ahead.take_next(len(ahead)) if was_due else []
 
     def is_due(self, now_ms: int, *, waits: bool, is_out: bool) -> bool:
-        """Whether what is ahead has to go back now. To be asked at each tick.
+        """Return True if prefetched records must make way for a retry. Call this every tick.
 
         Args:
-            now_ms: the time.
-            waits: whether a retry is read, and other records are ahead of it.
-            is_out: whether an earlier retry is handed out, and lacks its verdict.
+            now_ms: The current time.
+            waits: Whether a retry has been fetched and prefetched records are queued before it.
+            is_out: Whether an earlier retry is still in flight.
         """
         if is_out and self._out_ms is None:
             self._out_ms = now_ms

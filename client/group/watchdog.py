@@ -1,16 +1,15 @@
-"""What a member does when a handler or a deserializer takes too long.
+"""React to a handler or deserializer that takes too long.
 
-Both have the limits in `client.group.processing_limits` and use the functions here. `Crew.look`
-watches handlers from the thread that polls. `Overseer` watches deserializers from the IO thread,
-because they run on the thread that polls. While a deserializer is late, the member keeps that
-record's partition and its leases. Once the record is lost, it keeps nothing.
+Both are subject to the limits in `client.group.processing_limits` and share the functions here.
+`HandlerScheduler` watches handlers from the polling thread. Deserializers run on the polling
+thread, so `DeserializerWatchdog` watches them from the I/O thread.
 
-Invariants:
-    OV1 No other member gets the record before it is lost: that one would hang in it, too. Without
-        dead letters it never is.
-    OV2 No other record counts an attempt for it: the time of those that the application has stands
-        still, for who would settle them is the one that waits.
-    OV3 When the deserializer returns after all, its member takes its share again.
+- While a deserializer is late, the member keeps that record's partition and its leases, because
+  another member would hang on the record too. Once the record is dead-lettered, it keeps nothing.
+  With dead letters disabled, that never happens.
+- The ack timeouts of other records are suspended, because the thread that would acknowledge them is
+  the one that is blocked.
+- If the deserializer eventually returns, the member takes its share of partitions again.
 """
 
 import logging
@@ -39,7 +38,7 @@ def report_hanging(member: Member, found: Hanging | None, *, is_first: bool) -> 
 
 
 def partitions_to_keep(core: GroupCore, records: Iterable[Record]) -> list[PartitionSet]:
-    """The assigned partitions of `records`. Another member would hang on the same records."""
+    """Return the assigned partitions of `records`, on which another member would hang too."""
     busy_with = {TopicPartition(record.topic, record.partition) for record in records}
     return [
         PartitionSet(one.topic, core.holdings[one].key.topic_uuid, [one.partition])
@@ -48,10 +47,10 @@ def partitions_to_keep(core: GroupCore, records: Iterable[Record]) -> list[Parti
 
 
 def give_leases_away(core: GroupCore, ahead: Ahead, *, also_delivered: bool) -> None:
-    """In mode `shared`, pass prefetched records on to other members.
+    """In `shared` mode, return the leases of prefetched records to the group.
 
-    The coordinator takes partitions from a member that hangs, but not leases. `also_delivered`
-    includes records that were delivered and that no handler is working on.
+    The coordinator takes partitions from a hung member, but not leases. `also_delivered` includes
+    records that were delivered but that no handler is working on.
     """
     if not core.is_shared:
         return
@@ -60,14 +59,14 @@ def give_leases_away(core: GroupCore, ahead: Ahead, *, also_delivered: bool) -> 
     core.held.give_away(ahead.drop(core.holdings.keys()))
     for holding in core.holdings.values():
         for block in holding.handed.blocks if also_delivered else ():
-            if not block.extended:  # else a handler of `run` may be at work on it
+            if not block.extended:  # otherwise a handler of `run` may be working on it
                 holding.handed.give_back(block)
         if holding.reading is not None:
             holding.reading.give_away()
 
 
 class Overseer:
-    """See the module; an `Agent` of `client.network.io_thread`."""
+    """Watches the running deserializer from the I/O thread."""
 
     def __init__(
         self,
@@ -77,7 +76,7 @@ class Overseer:
         lock: AbstractContextManager[object],
         wake: Callable[[], None],
     ) -> None:
-        """Look after `deserializing`; `wake` has the group take a turn."""
+        """Watch `deserializing`. `wake` wakes the I/O thread after a state change."""
         self._core = core
         self._ahead = ahead
         self._deserializing = deserializing
@@ -87,7 +86,10 @@ class Overseer:
         self._stood_until_ms = 0
 
     def turn(self, now_ms: int) -> int | None:
-        """Go round a deserializer that hangs (`Agent.turn`); heartbeats bring enough turns."""
+        """Check the running deserializer, and return the time of the next check.
+
+        No timer is needed while none is running, because heartbeats cause frequent enough calls.
+        """
         with self._lock:
             limits = limits_of(self._core.member.in_force)
             call = self._deserializing.call
@@ -107,10 +109,13 @@ class Overseer:
             return lost_ms if now_ms < lost_ms else None
 
     def on_client_ended(self, error: RinglogError) -> None:
-        """Nothing to do (`Agent.on_client_ended`)."""
+        """Do nothing, because the watchdog holds no resources."""
 
     def _stop_clocks(self, since_ms: int, now_ms: int) -> None:
-        """OV2. While a record is open there is a turn each `core.TICK_MS`."""
+        """Exclude the time since `since_ms` from the ack timeouts.
+
+        This runs once per tick while any record is in flight.
+        """
         if now_ms > since_ms:
             put_off(self._core.held.partitions.values(), now_ms - since_ms)
             self._stood_until_ms = now_ms
@@ -124,13 +129,14 @@ class Overseer:
         self._wake()
 
     def _reject(self, call: Call, why: str) -> None:
-        """Nothing where that was done, or the record is not the next of its partition any more."""
+        """Dead-letter the hung call's record, if it is still the next one in its partition."""
         held, records = self._core.held, call.hand_up_to(call.record)
         if not records:
             return
         *before, record = records
         if (block := held.block_of(record)) is not None:
-            # Not `Held.fail`: to a list that would say that the application has passed the others.
+            # Avoid `InFlightRecords.fail`, which would mark the earlier records of the poll batch
+            # as skipped by the application.
             place = block.place_of(record)
             held.partitions[block.partition].fail(block, place, place + 1, REJECT, why)
         self._core.give_back(before)

@@ -1,4 +1,4 @@
-"""Defaults and limits of a consumer."""
+"""Defaults and validation of the consumer settings."""
 
 import pytest
 
@@ -28,25 +28,25 @@ def test_the_defaults_become_the_limits_of_the_fetcher() -> None:
         ("buffer_memory", (0, 2**40 + 1, 1.5)),
     ],
 )
-def test_what_no_consumer_can_use_is_refused_by_name(name: str, values: tuple[object, ...]) -> None:
+def test_invalid_setting_is_rejected_by_name(name: str, values: tuple[object, ...]) -> None:
     for value in values:
         with pytest.raises(InvalidArgument, match=name):
             ConsumerConfig(**{name: value})  # type: ignore[arg-type]  # wrong on purpose
 
 
-def test_the_ends_of_each_range_are_allowed() -> None:
+def test_boundary_values_are_allowed() -> None:
     ConsumerConfig(None, "none", 1, 10, 1, 1, 1)
     ConsumerConfig(None, "earliest", 2**31 - 1, 300_000, 2**31 - 1, 2**31 - 1, 2**40)
 
 
-def test_a_reset_that_is_not_known_names_those_that_are() -> None:
+def test_unknown_auto_offset_reset_lists_the_valid_values() -> None:
     with pytest.raises(InvalidArgument) as caught:
         ConsumerConfig(auto_offset_reset="middle")  # type: ignore[arg-type]  # wrong on purpose
-    assert caught.value.hint == "give one of earliest, latest, none"
+    assert caught.value.hint == "valid values: earliest, latest, none"
 
 
-def test_what_cannot_be_read_goes_to_dead_letters_in_a_group_only() -> None:
-    with pytest.raises(InvalidArgument, match="there is no group"):
+def test_dead_lettering_undeserializable_records_requires_a_group() -> None:
+    with pytest.raises(InvalidArgument, match="requires a consumer group"):
         ConsumerConfig(deserialization_errors="dead-letter")
     ConsumerConfig(GroupConfig("g", GroupSettings()), deserialization_errors="dead-letter")
     with pytest.raises(InvalidArgument, match="deserialization_errors"):

@@ -1,4 +1,4 @@
-"""What both consumers are, without waiting; the calls that wait are in the tests of the façades."""
+"""The implementation shared by both consumers. See also `test_sync` and the asyncio tests."""
 
 import contextlib
 import itertools
@@ -25,7 +25,7 @@ from tests.unit.client.group.calls_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
-def test_nothing_is_assigned_at_first_and_nothing_is_asked() -> None:
+def test_new_consumer_has_no_assignment_and_sends_no_request() -> None:
     consumer = Consumer(bootstrap_servers="127.0.0.1:1")
     assert consumer.assignment == set()
     assert consumer.health().state == "ok"
@@ -38,12 +38,12 @@ def test_nothing_is_assigned_at_first_and_nothing_is_asked() -> None:
     assert repr(consumer).endswith("closed>")
 
 
-def test_a_member_assigns_nothing_by_itself() -> None:
+def test_group_member_cannot_call_assign() -> None:
     with (
         Consumer(group_id="g", bootstrap_servers="127.0.0.1:1") as consumer,
-        pytest.raises(InvalidArgument, match="leave group_id out"),
+        pytest.raises(InvalidArgument, match="omit group_id"),
     ):
-        consumer.assign([("t", 0)])  # type: ignore[list-item]  # a caller's shorthand
+        consumer.assign([("t", 0)])  # type: ignore[list-item]  # a plain tuple is accepted
 
 
 def test_a_replay_has_the_settings_of_its_consumer_but_no_group() -> None:
@@ -52,11 +52,11 @@ def test_a_replay_has_the_settings_of_its_consumer_but_no_group() -> None:
     )
     config = consumer._reader_config()
     assert (config.group, config.auto_offset_reset, config.fetch_max_bytes) == (None, "none", 9)
-    assert config.fetch_min_bytes == 1, "all that it reads is there"
+    assert config.fetch_min_bytes == 1, "replayed records already exist"
     consumer.close(0)
 
 
-def test_partitions_that_go_and_come_are_told_in_this_order() -> None:
+def test_on_revoke_is_called_before_on_assign() -> None:
     told: list[str] = []
     with (
         ScriptedBroker({"t": 1, "two": 2}) as broker,
@@ -69,7 +69,7 @@ def test_partitions_that_go_and_come_are_told_in_this_order() -> None:
 
 @pytest.fixture
 def slow_to_grant(monkeypatch: pytest.MonkeyPatch) -> World:
-    """A member gets its partition only once it has asked who has it."""
+    """Return a group that grants the partition only after the member describes the group."""
     world = World()
     coordinator, describe = world.coordinator, world.coordinator.describe
     coordinator.pinned = {("t", 0): "one that has yet to give it back"}
@@ -93,7 +93,7 @@ def test_a_seek_of_a_new_member_waits_for_its_partitions(slow_to_grant: World) -
         assert (consumer.position("t", 0), consumer.committed("t", 0)) == (10, 0)
 
 
-def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
+def test_lag_is_empty_only_if_the_member_will_get_no_partition() -> None:
     world = World()
     world.coordinator.pinned = {}
     with world.broker, world.consumer() as consumer:
@@ -101,19 +101,19 @@ def test_no_lag_is_told_only_of_a_member_that_is_to_have_no_partition() -> None:
         with pytest.raises(UnknownPartition, match="no partition for this member"):
             consumer.seek_to_end()
         world.coordinator.pinned = {("t", 0): "one that has yet to give it back"}
-        # Each look at the clock finds an hour gone.
+        # Each clock reading advances the time by an hour.
         for call in (consumer.lag, consumer.seek_to_beginning):
             with pytest.MonkeyPatch.context() as patch:
                 hours = itertools.count(monotonic_ms() - 2 * 3_600_000, 3_600_000)
                 patch.setattr("ringlog.client.consumer.core.monotonic_ms", hours.__next__)
-                with pytest.raises(DeadlineExceeded, match="has not handed out its partitions"):
+                with pytest.raises(DeadlineExceeded, match="has not assigned its partitions"):
                     call()
 
 
 @pytest.mark.parametrize(
     ("said", "raised"), [(LeaderNotAvailable, DeadlineExceeded), (PartitionDamaged,) * 2]
 )
-def test_no_lag_is_told_without_a_partition_where_the_group_could_not_begin(
+def test_lag_raises_if_a_partition_has_no_initial_offset(
     monkeypatch: pytest.MonkeyPatch, said: type[BrokerError], raised: type[Exception]
 ) -> None:
     world = World(partitions=2)
@@ -132,8 +132,8 @@ def test_no_lag_is_told_without_a_partition_where_the_group_could_not_begin(
             consumer.lag()
 
 
-def test_the_health_of_a_shared_member_tells_what_it_cannot_fetch() -> None:
-    """Leases are read beside the main path, which has no partition in that mode."""
+def test_health_reports_fetch_errors_in_shared_mode() -> None:
+    """Leases are read by the second fetcher. The main one has no partitions in this mode."""
     world = World()
     world.coordinator.settings.group_mode = "shared"
     world.coordinator.ends["t", 0] = 10
@@ -148,7 +148,7 @@ def test_the_health_of_a_shared_member_tells_what_it_cannot_fetch() -> None:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_a_member_is_told_the_reset_of_its_own_group(mode: str) -> None:
+def test_reset_hint_names_the_members_own_group(mode: str) -> None:
     world = World()
     world.coordinator.settings.group_mode = mode
     world.coordinator.ends["t", 0] = 10
@@ -162,7 +162,7 @@ def test_a_member_is_told_the_reset_of_its_own_group(mode: str) -> None:
         assert consumer.health().hint == told.value.hint
 
 
-def test_run_can_be_called_again_behind_damage() -> None:
+def test_run_can_be_called_again_after_a_damaged_partition() -> None:
     world, seen, is_damaged = World(), [], True
     world.broker.script = lambda request, count: (
         PartitionDamaged("lost")
@@ -183,14 +183,14 @@ def test_run_can_be_called_again_behind_damage() -> None:
     assert seen == [(offset, 1) for offset in range(10)]
 
 
-def test_the_health_of_a_member_tells_that_no_broker_is_connected(
+def test_health_reports_that_no_broker_is_connected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Only the session says so here: a connection that ends would fail a heartbeat as well."""
+    """Only the client's flag is set, since a real disconnect would also fail a heartbeat."""
     world = World()
     with world.broker, world.consumer() as consumer:
         assert consumer.poll(FAR_S)
-        # What is fetched is judged first, and an answer that is late would be told instead.
+        # Fetch health takes precedence, so a late fetch response would be reported instead.
         monkeypatch.setattr("ringlog.client.consumer.core.PATIENCE_MS", 3_600_000)
         monkeypatch.setattr(Session, "out_of_reach", NoBrokerReachable("all are gone"))
         health = consumer.health()

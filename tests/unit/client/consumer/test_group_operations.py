@@ -1,4 +1,4 @@
-"""A consumer in a group, through the calls an application makes; a thread stands in for brokers."""
+"""A group consumer, tested through its public API against a scripted broker."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ from tests.unit.client.interruptions import interrupt_everywhere
 ZERO = TopicPartition("t", 0)
 
 
-def test_iterating_with_an_ack_each_settles_all_and_closing_stores_it(world: World) -> None:
+def test_iterating_with_acks_finishes_everything_and_close_stores_it(world: World) -> None:
     with world.consumer() as consumer:
         for record in consumer:
             assert consumer.ack(record)
@@ -40,7 +40,7 @@ def test_iterating_with_an_ack_each_settles_all_and_closing_stores_it(world: Wor
     assert world.coordinator.members == {}
 
 
-def test_committing_acks_what_was_handed_out_and_waits_until_it_is_stored(world: World) -> None:
+def test_commit_acks_delivered_records_and_waits_until_stored(world: World) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 4)
         assert consumer.nack(records[1], delay_ms=60_000, reason="later")
@@ -53,7 +53,7 @@ def test_committing_acks_what_was_handed_out_and_waits_until_it_is_stored(world:
         assert consumer.committed("t", 0) == 7
 
 
-def test_lag_counts_an_ack_right_behind_a_commit(world: World) -> None:
+def test_lag_includes_acks_immediately_after_commit(world: World) -> None:
     with world.consumer() as consumer:
         for left in range(9, -1, -1):
             assert consumer.ack(consumer.poll(FAR_S, 1)[0])
@@ -61,7 +61,7 @@ def test_lag_counts_an_ack_right_behind_a_commit(world: World) -> None:
             assert consumer.lag() == {ZERO: left}
 
 
-def test_a_commit_that_is_refused_for_one_partition_counts_for_the_others() -> None:
+def test_commit_refused_for_one_partition_succeeds_for_the_others() -> None:
     world = World(partitions=2)
     world.coordinator.commit_errors[1] = OffsetOutOfRange("offset 50 lies behind its end, 0")
     with world.broker, world.consumer() as consumer:
@@ -82,7 +82,7 @@ WRONG: dict[str, Callable[[Consumer, object], object]] = {
 
 
 @pytest.mark.parametrize("call", WRONG)
-def test_a_verdict_on_what_is_no_record_says_what_is_taken(world: World, call: str) -> None:
+def test_acknowledging_a_non_record_explains_the_expected_argument(world: World, call: str) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 2)
         for what, name in ((records, "a list of 2"), (None, "None"), (ZERO, "a TopicPartition")):
@@ -94,7 +94,7 @@ def test_a_verdict_on_what_is_no_record_says_what_is_taken(world: World, call: s
         assert consumer.ack(records[0])
 
 
-def test_offsets_that_no_request_holds_are_committed_by_several() -> None:
+def test_commit_too_large_for_one_request_is_split() -> None:
     world = World(300)
     with world.consumer() as consumer:
         everything = {TopicPartition("t", partition): 0 for partition in range(300)}
@@ -103,7 +103,7 @@ def test_offsets_that_no_request_holds_are_committed_by_several() -> None:
         assert consumer.committed("t", 0) == 7
 
 
-def test_a_commit_of_what_are_no_offsets_says_what_is_taken_and_settles_nothing(
+def test_commit_with_invalid_offsets_raises_and_acks_nothing(
     world: World,
 ) -> None:
     with world.consumer() as consumer:
@@ -122,7 +122,7 @@ def test_a_commit_of_what_are_no_offsets_says_what_is_taken_and_settles_nothing(
         assert (ledger.committed, ledger.settled) == (0, set())
 
 
-def test_the_application_is_told_what_it_gets_and_gives_back(world: World) -> None:
+def test_callbacks_report_assigned_and_revoked_partitions(world: World) -> None:
     told: list[tuple[str, list[TopicPartition]]] = []
     with world.consumer() as consumer:
         consumer.subscribe(
@@ -135,13 +135,13 @@ def test_the_application_is_told_what_it_gets_and_gives_back(world: World) -> No
 
 
 @pytest.mark.parametrize("error", [GroupTaken("in use"), GroupSettingsDiffer("4 and 9")])
-def test_who_is_not_let_in_is_told_at_once(world: World, error: GroupTaken) -> None:
+def test_refused_join_raises_at_once(world: World, error: GroupTaken) -> None:
     world.coordinator.refusal = error
     with pytest.raises(type(error)):
         world.consumer()
 
 
-def test_running_acks_what_returns_and_nacks_what_raises(world: World) -> None:
+def test_run_acks_on_return_and_nacks_on_exception(world: World) -> None:
     consumer = world.consumer()
     seen: list[int] = []
 
@@ -160,7 +160,7 @@ def test_running_acks_what_returns_and_nacks_what_raises(world: World) -> None:
 
 
 class Ended(BaseException):
-    """As what `pytest.fail` raises."""
+    """A BaseException like the one that `pytest.fail` raises."""
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
@@ -183,8 +183,8 @@ def test_a_handler_that_exits_ends_the_run_while_it_waits_for_records(
     def handler(record: Record) -> None:
         if record.offset == 9:
             assert all(others.acquire(timeout=FAR_S) for _ in range(9))
-            assert waits.wait(FAR_S), "the reader has taken out everything there is"
-            # Else it would come again, and wake the reader.
+            assert waits.wait(FAR_S), "every record has been prefetched"
+            # Otherwise the redelivery would wake the polling thread.
             consumer.ack(record)
             sys.exit("enough")
         others.release()
@@ -216,7 +216,7 @@ async def test_a_handler_that_exits_ends_the_run_of_an_async_consumer(world: Wor
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
-def test_closing_begins_nothing_more_and_waits_for_what_runs(
+def test_close_starts_no_new_records_and_waits_for_running_handlers(
     world: World, concurrency: int
 ) -> None:
     consumer = world.consumer()
@@ -238,7 +238,7 @@ def test_closing_begins_nothing_more_and_waits_for_what_runs(
         stop()
         stopped.set()
 
-    consumer._group.core.stop = noted  # type: ignore[method-assign]  # noted
+    consumer._group.core.stop = noted  # type: ignore[method-assign]  # spy on the call
     consumer.close(FAR_S)
     running.join(FAR_S)
     assert sorted(seen) == list(range(concurrency))
@@ -247,7 +247,9 @@ def test_closing_begins_nothing_more_and_waits_for_what_runs(
 
 
 @looped
-async def test_closing_an_async_consumer_does_the_same(world: World) -> None:
+async def test_async_close_starts_no_new_records_and_waits_for_running_handlers(
+    world: World,
+) -> None:
     consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
     begun, seen = asyncio.Event(), list[int]()
 
@@ -279,13 +281,13 @@ def test_a_handler_that_runs_its_own_consumer_is_refused(world: World) -> None:
     assert "called by a handler of the same consumer" in world.coordinator.ledger().reasons[0]
 
 
-def test_who_seeks_what_its_group_has_not_assigned_is_told_when_to(world: World) -> None:
+def test_seek_in_an_unassigned_partition_suggests_on_assign(world: World) -> None:
     with world.consumer() as consumer, pytest.raises(UnknownPartition) as error:
         consumer.seek("t", 7, 0)
     assert "on_assign" in error.value.hint
 
 
-def test_a_run_that_ended_leaves_what_it_did_not_begin_with(world: World) -> None:
+def test_ended_run_leaves_unstarted_records_available(world: World) -> None:
     with world.consumer() as consumer:
 
         def handler(record: Record) -> None:
@@ -297,7 +299,7 @@ def test_a_run_that_ended_leaves_what_it_did_not_begin_with(world: World) -> Non
         assert [one.offset for one in consumer.poll(FAR_S)] == list(range(3, 10))
 
 
-def test_running_with_after_acks_nothing_before_its_handler_has_returned(world: World) -> None:
+def test_run_with_ack_policy_after_acks_only_when_the_handler_returns(world: World) -> None:
     consumer = world.consumer(ack_policy="after")
 
     def handler(record: Record) -> None:
@@ -311,7 +313,7 @@ def test_running_with_after_acks_nothing_before_its_handler_has_returned(world: 
 
 
 @pytest.mark.parametrize("call", ["nack", "reject"])
-def test_a_reason_that_is_no_unicode_is_told_with_escapes(world: World, call: str) -> None:
+def test_reason_with_invalid_unicode_is_escaped(world: World, call: str) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 3)
         assert getattr(consumer, call)(records[0], reason="cannot open \udcff.txt")
@@ -328,7 +330,7 @@ VERDICTS: dict[str, Callable[[Consumer | AsyncConsumer, Record], bool]] = {
 }
 
 
-def test_a_verdict_after_the_end_is_none(world: World) -> None:
+def test_acknowledgement_after_close_returns_false(world: World) -> None:
     consumer = world.consumer()
     records = consumer.poll(FAR_S, 6)
     assert consumer.ack(records[0])
@@ -340,8 +342,8 @@ def test_a_verdict_after_the_end_is_none(world: World) -> None:
     assert world.coordinator.ledger().committed == 1
 
 
-def test_who_closes_without_any_time_still_says_so(world: World) -> None:
-    """Else the group would wait until its session ends."""
+def test_close_with_zero_timeout_still_leaves_the_group(world: World) -> None:
+    """Otherwise the group would wait for the session to expire."""
     consumer = world.consumer()
     assert consumer.ack(consumer.poll(FAR_S, 6)[0])
     consumer.close(0)
@@ -350,7 +352,7 @@ def test_who_closes_without_any_time_still_says_so(world: World) -> None:
 
 
 @looped
-async def test_a_verdict_after_the_end_of_an_async_consumer_is_none(world: World) -> None:
+async def test_acknowledgement_after_async_close_returns_false(world: World) -> None:
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         records = await consumer.poll(FAR_S, 6)
         assert consumer.ack(records[0])
@@ -361,7 +363,7 @@ async def test_a_verdict_after_the_end_of_an_async_consumer_is_none(world: World
     assert world.coordinator.ledger().committed == 1
 
 
-def test_what_is_said_while_another_thread_closes_is_stored_or_refused(world: World) -> None:
+def test_acknowledgement_during_a_concurrent_close_is_stored_or_refused(world: World) -> None:
     consumer = world.consumer()
     records = consumer.poll(FAR_S, 10)
     closing = threading.Thread(target=consumer.close)
@@ -373,7 +375,7 @@ def test_what_is_said_while_another_thread_closes_is_stored_or_refused(world: Wo
 
 
 def refusals(consumer: Consumer | AsyncConsumer, record: Record) -> int:
-    """How many verdicts raise ClientForked, and whether health says why: 5 in all."""
+    """Count the acknowledgement calls that raise ClientForked, plus 1 if health reports it."""
     count = int(consumer.health().state == "stuck" and "fork" in consumer.health().why)
     for say in VERDICTS.values():
         try:
@@ -391,7 +393,7 @@ def exit_code_in_child(work: Callable[[], int]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def test_in_the_child_of_a_fork_no_verdict_is_taken_and_health_says_why(world: World) -> None:
+def test_forked_child_cannot_acknowledge_and_health_says_why(world: World) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 2)
         assert consumer.ack(records[0])
@@ -400,7 +402,7 @@ def test_in_the_child_of_a_fork_no_verdict_is_taken_and_health_says_why(world: W
 
 
 @looped
-async def test_the_same_in_the_child_of_an_async_consumer(world: World) -> None:
+async def test_forked_child_of_an_async_consumer_cannot_acknowledge(world: World) -> None:
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         records = await consumer.poll(FAR_S, 2)
         assert consumer.ack(records[0])
@@ -415,7 +417,7 @@ class Silent(Exception):
     __repr__ = __str__
 
 
-def test_an_error_of_a_deserializer_that_cannot_be_shown_holds_up_nothing(world: World) -> None:
+def test_unprintable_deserializer_error_blocks_nothing(world: World) -> None:
     def spoiled(_value: bytes | None) -> object:
         raise Silent
 
@@ -424,7 +426,7 @@ def test_an_error_of_a_deserializer_that_cannot_be_shown_holds_up_nothing(world:
             assert consumer.poll(0.05) == []
 
 
-def test_verdicts_need_a_group_and_a_group_assigns_itself(world: World) -> None:
+def test_acknowledgements_require_a_group_and_assign_forbids_one(world: World) -> None:
     with Consumer("t", bootstrap_servers=world.broker.address) as alone:
         calls: list[Callable[[], object]] = [alone.commit, partial(alone.committed, "t", 0)]
         for call in calls:
@@ -432,13 +434,15 @@ def test_verdicts_need_a_group_and_a_group_assigns_itself(world: World) -> None:
                 call()
     with (
         world.consumer() as consumer,
-        pytest.raises(InvalidArgument, match="assigned by its group"),
+        pytest.raises(InvalidArgument, match="the group assigns the partitions"),
     ):
         consumer.assign([ZERO])
 
 
-def test_amid_a_call_verdicts_are_given_later_and_waits_are_refused(world: World) -> None:
-    """As a signal handler finds it that interrupts its consumer."""
+def test_reentrant_acknowledgements_are_deferred_and_reentrant_waits_are_rejected(
+    world: World,
+) -> None:
+    """This is the situation of a signal handler that interrupts a consumer call."""
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 4)
         with consumer._changed:
@@ -449,14 +453,14 @@ def test_amid_a_call_verdicts_are_given_later_and_waits_are_refused(world: World
             assert {block.marks.count(0) for block in consumer._marks.partitions[ZERO].blocks} == {
                 4
             }
-            with pytest.raises(InvalidArgument, match="interrupts one of the same consumer"):
+            with pytest.raises(InvalidArgument, match="interrupted another call"):
                 consumer.commit()
         consumer.commit()
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
 
 
-def test_a_handler_that_closes_the_consumer_it_interrupts_does_not_wait_for_it(
+def test_close_from_an_interrupting_signal_handler_does_not_wait(
     world: World,
 ) -> None:
     consumer = world.consumer()
@@ -473,7 +477,7 @@ def test_a_handler_that_closes_the_consumer_it_interrupts_does_not_wait_for_it(
     assert world.coordinator.members == {}
 
 
-def test_a_poll_may_be_interrupted_anywhere_by_a_verdict(world: World) -> None:
+def test_poll_can_be_interrupted_anywhere_by_an_acknowledgement(world: World) -> None:
     world.broker.fill("t", 0, 1_000)
     got: list[Record] = []
     with world.consumer() as consumer:
@@ -491,6 +495,6 @@ def test_a_poll_may_be_interrupted_anywhere_by_a_verdict(world: World) -> None:
         assert world.coordinator.ledger().committed == len(got)
 
 
-def test_a_reason_in_the_place_of_the_delay_is_told_its_name(world: World) -> None:
+def test_reason_passed_as_the_delay_suggests_the_keyword(world: World) -> None:
     with world.consumer() as consumer, pytest.raises(InvalidArgument, match="reason="):
         consumer.nack(consumer.poll(FAR_S)[0], "boom")  # type: ignore[arg-type]  # wrong on purpose

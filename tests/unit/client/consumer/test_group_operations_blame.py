@@ -1,4 +1,4 @@
-"""Records that an error is not held against: others work on them, or nobody does."""
+"""An application error is not charged to a record that may not have caused it."""
 
 import asyncio
 import sys
@@ -42,10 +42,10 @@ def fail_with_the_second_and_leave_the_first(consumer: Consumer) -> None:
         (fail_with_the_second_and_leave_the_first, {1: 2}),
     ],
 )
-def test_a_record_that_is_merely_left_is_a_suspect_and_no_more(
+def test_record_left_unacknowledged_is_only_a_suspect(
     world: World, work: Callable[[Consumer], None], failed: dict[int, int]
 ) -> None:
-    """The last attempt would park it: the coordinator has it handed out alone first."""
+    """Charging its last attempt would dead-letter it, so the coordinator isolates it first."""
 
     def read() -> None:
         with world.consumer() as consumer:
@@ -58,7 +58,7 @@ def test_a_record_that_is_merely_left_is_a_suspect_and_no_more(
 
 
 def end_program(consumer: Consumer, error: BaseException) -> None:
-    """As after an error of the main thread that nobody caught."""
+    """Run the exit hook as if the main thread had ended with an uncaught error."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "last_value", error, raising=False)
         patch.setattr(shutdown, "_ended_by", None)
@@ -67,7 +67,7 @@ def end_program(consumer: Consumer, error: BaseException) -> None:
         shutdown.close_all()
 
 
-def test_what_ends_the_main_thread_is_no_failure_of_another(world: World) -> None:
+def test_main_thread_error_is_not_charged_to_another_threads_record(world: World) -> None:
     consumer = world.consumer()
     polling = threading.Thread(target=consumer.poll, args=(FAR_S, 1))
     polling.start()
@@ -76,7 +76,7 @@ def test_what_ends_the_main_thread_is_no_failure_of_another(world: World) -> Non
     assert world.goodbye() == (LEAVING, {})
 
 
-def test_an_error_beside_run_is_no_failure_of_its_handlers(world: World) -> None:
+def test_error_outside_run_is_not_charged_to_its_handlers(world: World) -> None:
     begun, goes_on = threading.Event(), threading.Event()
 
     def handle(_record: Record) -> None:
@@ -98,7 +98,7 @@ def test_an_error_beside_run_is_no_failure_of_its_handlers(world: World) -> None
 
 
 @looped
-async def test_nor_is_it_one_of_handlers_that_it_cancels(world: World) -> None:
+async def test_error_outside_run_is_not_charged_to_the_handlers_it_cancels(world: World) -> None:
     begun = asyncio.Event()
 
     async def handle(_record: Record) -> None:
@@ -121,8 +121,8 @@ async def test_nor_is_it_one_of_handlers_that_it_cancels(world: World) -> None:
 
 
 @looped
-async def test_what_a_cancelled_run_was_busy_with_comes_again_at_once(world: World) -> None:
-    """Not after the time of a handler that hangs, as a dead letter; nor behind later records."""
+async def test_records_of_a_cancelled_run_are_redelivered_at_once(world: World) -> None:
+    """They must not be dead-lettered like those of a hung handler, or overtaken by later ones."""
     begun = asyncio.Event()
 
     async def handle(record: Record) -> None:
@@ -146,10 +146,10 @@ async def test_what_a_cancelled_run_was_busy_with_comes_again_at_once(world: Wor
 
 @pytest.mark.parametrize("group_id", ["g", None])
 @pytest.mark.parametrize("is_async", [False, True])
-def test_what_ends_an_iteration_that_waits_has_no_error_behind_it(
+def test_exception_that_ends_a_waiting_iteration_has_no_context(
     world: World, monkeypatch: pytest.MonkeyPatch, group_id: str | None, *, is_async: bool
 ) -> None:
-    """Else `sys.exit` in a signal handler is taken for one in an `except`: a failure."""
+    """Otherwise `sys.exit` in a signal handler would look like a failure in an `except` block."""
 
     async def iterate() -> None:
         servers = world.broker.address

@@ -1,4 +1,4 @@
-"""Several that close one consumer: threads, tasks, and its own handlers and functions."""
+"""Closing one consumer from several threads, tasks, handlers and callbacks."""
 
 import asyncio
 import gc
@@ -23,7 +23,7 @@ ZERO = TopicPartition("t", 0)
 
 
 @looped
-async def test_a_handler_may_close_its_consumer_and_its_verdict_counts(world: World) -> None:
+async def test_handler_can_close_its_consumer_and_its_ack_counts(world: World) -> None:
     consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
     seen: list[int] = []
 
@@ -37,8 +37,8 @@ async def test_a_handler_may_close_its_consumer_and_its_verdict_counts(world: Wo
     assert not world.coordinator.members
 
 
-def test_who_closes_what_another_thread_closes_waits_for_it(world: World) -> None:
-    """As the end of `with` does, once another thread has ended the work in it."""
+def test_close_waits_for_a_close_in_another_thread(world: World) -> None:
+    """This happens when a `with` block exits because another thread closed the consumer."""
     consumer = world.consumer()
     told: list[object] = []
     begun, goes_on = threading.Event(), threading.Event()
@@ -55,7 +55,7 @@ def test_who_closes_what_another_thread_closes_waits_for_it(world: World) -> Non
         closing = threads.submit(consumer.close, FAR_S)
         assert begun.wait(FAR_S)
         consumer.close(0)
-        assert world.coordinator.members, "the other one is still at it"
+        assert world.coordinator.members, "the other close is still running"
         goes_on.set()
         consumer.close(FAR_S)
         assert not world.coordinator.members
@@ -65,7 +65,7 @@ def test_who_closes_what_another_thread_closes_waits_for_it(world: World) -> Non
 
 
 @looped
-async def test_who_closes_what_another_task_closes_waits_for_it(world: World) -> None:
+async def test_close_waits_for_a_close_in_another_task(world: World) -> None:
     consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
     told: list[object] = []
     begun, goes_on = asyncio.Event(), asyncio.Event()
@@ -81,7 +81,7 @@ async def test_who_closes_what_another_task_closes_waits_for_it(world: World) ->
     closing = asyncio.create_task(consumer.close(FAR_S))
     await asyncio.wait_for(begun.wait(), FAR_S)
     await consumer.close(0)
-    assert world.coordinator.members, "the other one is still at it"
+    assert world.coordinator.members, "the other close is still running"
     goes_on.set()
     await consumer.close(FAR_S)
     assert not world.coordinator.members
@@ -91,12 +91,12 @@ async def test_who_closes_what_another_task_closes_waits_for_it(world: World) ->
 
 
 @looped
-async def test_closing_stores_verdicts_that_no_request_holds(
+async def test_close_stores_acknowledgements_that_need_several_requests(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "ringlog.client.group.ack_batches.PORTION_BYTES", 500
-    )  # one or two verdicts
+    )  # fits one or two acknowledgements
     with world.consumer() as consumer:
         for record in consumer.poll(FAR_S):
             assert consumer.nack(record, reason="E" * 300)
@@ -110,7 +110,7 @@ async def test_closing_stores_verdicts_that_no_request_holds(
 
 @pytest.mark.parametrize("has_verdict", [False, True])
 @looped
-async def test_a_handler_that_closing_does_not_wait_for_is_named(
+async def test_handler_that_outlives_close_is_logged(
     world: World, caplog: pytest.LogCaptureFixture, *, has_verdict: bool
 ) -> None:
     consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
@@ -128,15 +128,15 @@ async def test_a_handler_that_closing_does_not_wait_for_is_named(
     goes_on.set()
     await asyncio.wait_for(running, FAR_S)
     said = [text for text in caplog.messages if "close(timeout)" in text]
-    named = "t-0: close() did not wait for the handler at offset 0:"
+    named = "t-0: close() did not wait for the handler at offset 0,"
     assert [text.startswith(named) for text in said] == ([] if has_verdict else [True])
 
 
-def test_a_closed_member_keeps_no_error_that_it_was_made_amid(world: World) -> None:
-    """An error keeps the frames of its traceback, with all that they hold."""
+def test_close_releases_the_exception_captured_at_creation(world: World) -> None:
+    """An exception keeps its traceback frames alive, with all of their local variables."""
 
     class EarlierError(Exception):
-        """One of which there can be a weak reference."""
+        """An exception type that supports weak references."""
 
     try:
         raise EarlierError
@@ -150,7 +150,7 @@ def test_a_closed_member_keeps_no_error_that_it_was_made_amid(world: World) -> N
 
 @pytest.mark.parametrize("is_async", [False, True])
 @looped
-async def test_verdicts_that_are_not_taken_are_named_and_leave_time_for_the_goodbye(
+async def test_refused_acknowledgements_are_reported_and_leave_time_to_leave_the_group(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_async: bool
 ) -> None:
     world = World(partitions=2)
@@ -160,7 +160,7 @@ async def test_verdicts_that_are_not_taken_are_named_and_leave_time_for_the_good
     wait_until = GroupAgent.wait_until
 
     def until_refused(group: GroupAgent, done: Callable[[], bool], until_ms: int) -> Waits[bool]:
-        """Time is up once all is stored that can be."""
+        """Time out as soon as everything that can be stored has been stored."""
         core = group.core
         deadlines.append(until_ms)
 
@@ -169,7 +169,7 @@ async def test_verdicts_that_are_not_taken_are_named_and_leave_time_for_the_good
             return not core.member.is_gone and is_stored and core.line.trouble is not None
 
         yield from wait_until(group, lambda: done() or is_up(), until_ms)
-        core.line.trouble = None  # as by any answer about another partition
+        core.line.trouble = None  # as a response for another partition would
         return done()
 
     async def call(result: Any) -> Any:
@@ -182,18 +182,18 @@ async def test_verdicts_that_are_not_taken_are_named_and_leave_time_for_the_good
         while count < 20:
             count += len(await call(consumer.poll(FAR_S)))
         monkeypatch.setattr(GroupAgent, "wait_until", until_refused)
-        named = "verdicts on t-0 are not stored: its leader has not told of its end"
+        named = "acknowledgements for t-0 are not stored: its leader has not told of its end"
         with pytest.raises(DeadlineExceeded, match=named):
             await call(consumer.commit())
         await call(consumer.close(FAR_S))
-    assert deadlines[-2] < deadlines[-1], "the goodbye has time of its own"
+    assert deadlines[-2] < deadlines[-1], "the leave request has its own deadline"
     assert not world.coordinator.members
-    assert f"records may come again: {named}" in caplog.messages
+    assert f"records may be redelivered: {named}" in caplog.messages
 
 
 @pytest.mark.parametrize("kind", ["member", "reader", "producer"])
-def test_a_close_amid_a_close_of_its_thread_does_not_wait_for_that(world: World, kind: str) -> None:
-    """As with two SIGTERMs, which `timeout` sends: to its child, and to the process group."""
+def test_reentrant_close_does_not_wait_for_the_outer_close(world: World, kind: str) -> None:
+    """`timeout` causes this by sending SIGTERM to both its child and the process group."""
     made: list[Consumer | BatchProducer] = []
     address = world.broker.address
 

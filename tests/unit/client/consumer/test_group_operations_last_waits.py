@@ -1,4 +1,4 @@
-"""Waits that a cancellation shortens."""
+"""The waits of a closing member, which cancellation shortens but does not skip."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +21,7 @@ def two_waits() -> Waits[None]:
         yield from waits.until(bool, 9_000, grace_ms=20)
 
 
-def test_a_cancellation_leaves_each_wait_its_grace_and_comes_at_the_end(
+def test_cancellation_leaves_each_wait_its_grace_period_and_is_raised_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(group_operations, "monotonic_ms", iter([100, 105, 200]).__next__)
@@ -35,7 +35,7 @@ def test_a_cancellation_leaves_each_wait_its_grace_and_comes_at_the_end(
     assert raised.value is first
 
 
-def test_ctrl_c_ends_it_at_once() -> None:
+def test_ctrl_c_ends_the_waits_at_once() -> None:
     waits = two_waits()
     next(waits)
     with pytest.raises(KeyboardInterrupt):

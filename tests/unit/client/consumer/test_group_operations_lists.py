@@ -1,4 +1,4 @@
-"""Lists that slow deserializers make."""
+"""Poll batches that are built by slow deserializers."""
 
 from collections.abc import Callable
 
@@ -13,7 +13,7 @@ from tests.unit.client.group.calls_world import FAR_S, World
 ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
 
 
-def test_a_take_ends_when_its_time_is_up_and_the_rest_comes_next(
+def test_poll_returns_when_deserialization_time_is_up_and_the_rest_follows(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.consumer.poller.TAKE_MS", 0)
@@ -22,7 +22,7 @@ def test_a_take_ends_when_its_time_is_up_and_the_rest_comes_next(
     assert lists == [[offset] for offset in range(10)]
 
 
-def test_no_time_runs_for_a_list_that_is_made_behind_a_wait(
+def test_ack_timeout_does_not_run_while_a_batch_is_built_after_a_wait(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begins: list[int] = []
@@ -44,10 +44,10 @@ def test_no_time_runs_for_a_list_that_is_made_behind_a_wait(
 
 
 @pytest.mark.parametrize("change", ["revoked", "paused"])
-def test_what_is_not_wanted_any_more_when_a_deserializer_returns_is_not_in_the_list(
+def test_partition_revoked_or_paused_during_deserialization_is_left_out(
     monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    """Partition 1 goes to another member, or is paused, while a record of 0 is being made."""
+    """Partition 1 is revoked or paused while a record of partition 0 is being deserialized."""
     world, has_waited = World(2), list[bool]()
     world.broker.fill("t", 1, 2)
     monkeypatch.setattr("ringlog.client.consumer.poller.TAKE_MS", 5_000)
@@ -72,7 +72,7 @@ def test_what_is_not_wanted_any_more_when_a_deserializer_returns_is_not_in_the_l
             lambda: sum(bool(one.chunks) and not one.holds_back for one in [*slots.values()]) == 2,
             "both have records to hand out",
         )
-        slots[ZERO].had = 1  # so that the other has the first turn
+        slots[ZERO].had = 1  # so that the other partition goes first
         records = consumer.poll(FAR_S)
         assert (has_waited, {one.partition for one in records}) == ([True], {0})
         assert all(map(consumer.ack, records))

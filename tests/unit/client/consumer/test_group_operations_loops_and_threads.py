@@ -1,4 +1,4 @@
-"""A member of an event loop that is closed by hand, cancelled amid its close, or in threads."""
+"""An asyncio member whose loop is closed, whose close is cancelled, or that threads call."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,7 @@ def member(world: World) -> AsyncConsumer:
     return AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
 
 
-def test_a_member_whose_loop_was_closed_hands_out_nothing_and_takes_no_verdict(
+def test_member_with_a_closed_loop_delivers_and_acknowledges_nothing(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     consumer = member(world)
@@ -30,17 +30,17 @@ def test_a_member_whose_loop_was_closed_hands_out_nothing_and_takes_no_verdict(
 
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         first = loop.run_until_complete(step())
-    assert "group g: this member ends as in a crash" in caplog.text
+    assert "group g: this member stopped as if it had crashed" in caplog.text
     assert not consumer.ack(first)
     assert not consumer.nack(first)
     with pytest.raises(InvalidArgument, match="another event loop"):
         asyncio.run(step())
 
 
-def test_a_run_that_its_loop_leaves_behind_goes_quietly(
+def test_run_abandoned_by_its_loop_ends_quietly(
     world: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gc.collect()  # what other tests have left
+    gc.collect()  # clear garbage left by other tests
     caplog.clear()
     ignored: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", ignored.append)
@@ -63,14 +63,14 @@ def test_a_run_that_its_loop_leaves_behind_goes_quietly(
     assert caplog.text.count("Task was destroyed") == 1, "the application's own"
 
 
-def test_calls_that_are_not_awaited_may_come_from_another_thread(world: World) -> None:
-    """In its debug mode the loop refuses what is not safe there."""
+def test_non_coroutine_methods_can_be_called_from_another_thread(world: World) -> None:
+    """In debug mode the event loop rejects operations that are not thread-safe."""
 
     async def main() -> None:
         async with member(world) as consumer:
             first, second = await consumer.poll(FAR_S, 2)
             await consumer.committed("t", 0)
-            for _ in range(20):  # a round that is due anyway would hide it
+            for _ in range(20):  # repeat, as an unrelated loop wakeup could hide a failure
                 await asyncio.to_thread(consumer.pause)
             assert await asyncio.to_thread(consumer.ack, first)
             assert await asyncio.to_thread(consumer.nack, second, 60_000)
@@ -80,10 +80,10 @@ def test_calls_that_are_not_awaited_may_come_from_another_thread(world: World) -
     assert (ledger.committed, ledger.retries) == (1, {1: 2})
 
 
-def test_a_close_that_is_cancelled_again_and_again_has_its_last_word(
+def test_repeatedly_cancelled_close_still_flushes_and_leaves(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As in a scope of anyio."""
+    """An anyio cancel scope cancels every await in this way."""
     monkeypatch.setattr(group_operations, "LAST_WORD_MS", FAR_S * 1000)
 
     async def main() -> None:

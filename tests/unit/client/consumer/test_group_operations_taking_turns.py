@@ -1,4 +1,4 @@
-"""A task that works between its records, and awaits nothing else, lets the loop run."""
+"""A task that does blocking work between records still lets the event loop run."""
 
 import asyncio
 import time
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Work:
-    """Takes longer than a turn, and counts how often it came without a round of the loop."""
+    """Slow blocking work that counts how often it runs without a loop iteration in between."""
 
     def __init__(self) -> None:
         self.most_in_a_row = self._in_a_row = 0
@@ -35,7 +35,7 @@ class Work:
 
 @pytest.mark.parametrize("way", ["alone", "in a group", "replay"])
 @looped
-async def test_an_iteration_has_a_turn_behind_each_slow_record(world: World, way: str) -> None:
+async def test_iteration_yields_to_the_loop_after_each_slow_record(world: World, way: str) -> None:
     work, group_id = Work(), "g" if way == "in a group" else None
     async with AsyncConsumer(
         "t", bootstrap_servers=world.broker.address, group_id=group_id, auto_offset_reset="earliest"
@@ -52,8 +52,10 @@ async def test_an_iteration_has_a_turn_behind_each_slow_record(world: World, way
 
 @pytest.mark.parametrize("key", [None, b"k"])
 @looped
-async def test_a_sender_has_a_turn_behind_few_slow_records(world: World, key: bytes | None) -> None:
-    """It notices within nine that they have become slow, and from then on looks at each."""
+async def test_producer_yields_to_the_loop_after_a_few_slow_records(
+    world: World, key: bytes | None
+) -> None:
+    """The producer notices slow work within nine sends, and then checks on every send."""
     first, later = Work(), Work()
     async with AsyncBatchProducer(world.broker.address, linger_ms=60_000) as producer:
         for _ in range(300):
@@ -66,7 +68,7 @@ async def test_a_sender_has_a_turn_behind_few_slow_records(world: World, key: by
 
 
 @looped
-async def test_a_sender_that_is_quick_again_takes_the_short_way(world: World) -> None:
+async def test_producer_returns_to_the_fast_path_when_work_is_fast_again(world: World) -> None:
     async with AsyncBatchProducer(world.broker.address, linger_ms=60_000) as producer:
         await producer.send("t", b"slow")
         producer._turn_s = float("inf")
@@ -77,7 +79,7 @@ async def test_a_sender_that_is_quick_again_takes_the_short_way(world: World) ->
 @pytest.mark.parametrize("blocks", [False, True])
 @pytest.mark.parametrize("is_connecting", [False, True])
 @looped
-async def test_behind_slow_work_a_connection_gets_more_than_one_round(
+async def test_pending_connection_gets_several_loop_iterations_after_slow_work(
     monkeypatch: pytest.MonkeyPatch, *, is_connecting: bool, blocks: bool
 ) -> None:
     client, sleep = AsyncClient(ClientConfig(("a:1",))), AsyncMock(wraps=asyncio.sleep)

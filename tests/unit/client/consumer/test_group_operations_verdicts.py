@@ -1,4 +1,4 @@
-"""Verdicts that come by themselves, or on what could not be handed out."""
+"""Implicit acknowledgements, and acknowledgements around deserialization errors and seeks."""
 
 import asyncio
 import gc
@@ -42,7 +42,7 @@ def leave_asking_for_the_next(world: World) -> None:
 
 
 def leave_uncaught(world: World) -> None:
-    """As a program that ends by it: what is left is closed at its end."""
+    """End as a program with an uncaught error does, closing the open consumer at exit."""
     consumer = world.consumer()
     try:
         fail_at_2(consumer)
@@ -101,7 +101,7 @@ def fail_at_2(consumer: Consumer) -> None:
         leave_a_loop_that_closes,
     ],
 )
-def test_the_record_in_which_an_application_ends_by_an_error_has_failed(
+def test_record_being_processed_fails_when_the_application_exits_with_an_error(
     world: World, leave: Callable[[World], None]
 ) -> None:
     with pytest.raises(ValueError, match="boom"):
@@ -114,9 +114,7 @@ def test_the_record_in_which_an_application_ends_by_an_error_has_failed(
 
 @pytest.mark.parametrize("policy", ["manual", "after"])
 @pytest.mark.parametrize("most", [1, 10])
-def test_an_error_blames_a_record_only_if_it_is_known_which(
-    world: World, most: int, policy: str
-) -> None:
+def test_error_is_charged_only_if_the_record_is_known(world: World, most: int, policy: str) -> None:
     def read() -> None:
         with world.consumer(ack_policy=policy) as consumer:
             raise ValueError(len(consumer.poll(FAR_S, most)))
@@ -126,14 +124,14 @@ def test_an_error_blames_a_record_only_if_it_is_known_which(
     assert world.goodbye() == ((LEAVING, {0: 2}) if most == 1 else (FAILING, {}))
 
 
-def test_who_ends_its_thread_and_leaves_a_consumer_to_nobody_has_failed(world: World) -> None:
-    """The error went with the thread: that this has ended tells of it."""
+def test_thread_that_ends_without_closing_its_consumer_counts_as_failed(world: World) -> None:
+    """The exception is gone with the thread, so the thread's end is the only evidence."""
 
     def read() -> None:
         consumer = world.consumer()
         for record in consumer:
             if record.offset == 2:
-                return  # as at an error that nobody catches
+                return  # like an uncaught exception
             consumer.ack(record)
 
     def leave() -> None:
@@ -151,8 +149,8 @@ def test_who_ends_its_thread_and_leaves_a_consumer_to_nobody_has_failed(world: W
     assert world.goodbye() == (LEAVING, {2: 2})
 
 
-def test_an_exit_because_of_an_error_is_one(world: World) -> None:
-    """Which was caught, said, and left the program with `sys.exit`."""
+def test_sys_exit_while_handling_an_error_counts_as_a_failure(world: World) -> None:
+    """The program catches the error, reports it and calls `sys.exit`."""
 
     def read() -> None:
         with world.consumer() as consumer:
@@ -166,8 +164,8 @@ def test_an_exit_because_of_an_error_is_one(world: World) -> None:
     assert world.goodbye() == (LEAVING, {0: 2})
 
 
-def test_nothing_has_failed_where_the_application_ends_in_order(world: World) -> None:
-    """By itself, by an exit, and where an error was met before the consumer was made."""
+def test_clean_exit_fails_no_record(world: World) -> None:
+    """This covers returning, `sys.exit`, and an error raised before the consumer was created."""
     with pytest.raises(SystemExit), world.consumer() as consumer:
         sys.exit(len(consumer.poll(FAR_S)))
     assert world.goodbye() == (LEAVING, {})
@@ -182,7 +180,7 @@ def test_nothing_has_failed_where_the_application_ends_in_order(world: World) ->
     assert world.goodbye() == (LEAVING, {})
 
 
-def test_a_record_that_no_deserializer_takes_has_failed_also_where_the_error_is_caught(
+def test_undeserializable_record_fails_even_if_the_error_is_caught(
     world: World,
 ) -> None:
     def strict(value: bytes | None) -> bytes | None:
@@ -202,8 +200,8 @@ def test_a_record_that_no_deserializer_takes_has_failed_also_where_the_error_is_
     assert world.goodbye()[0] == LEAVING
 
 
-def test_with_after_a_list_has_the_time_of_all_its_records(world: World) -> None:
-    """The verdict on the first comes with that on the last."""
+def test_ack_policy_after_gives_a_batch_the_time_of_all_its_records(world: World) -> None:
+    """The first record is acked only together with the last."""
     world.coordinator.settings.ack_timeout_ms = 250
     with world.consumer(ack_policy="after") as consumer:
         assert len(consumer.poll(FAR_S)) == 10
@@ -214,7 +212,7 @@ def test_with_after_a_list_has_the_time_of_all_its_records(world: World) -> None
     assert (ledger.committed, ledger.retries) == (10, {})
 
 
-def test_who_commits_lists_is_given_the_time_of_all_their_records_too(world: World) -> None:
+def test_committing_batches_gives_them_the_time_of_all_their_records(world: World) -> None:
     world.coordinator.settings.ack_timeout_ms = 250
     with world.consumer() as consumer:
         assert len(consumer.poll(FAR_S, 2)) == 2
@@ -226,7 +224,7 @@ def test_who_commits_lists_is_given_the_time_of_all_their_records_too(world: Wor
     assert (ledger.committed, ledger.retries) == (10, {})
 
 
-def test_what_cannot_be_deserialized_comes_once_for_each_delivery_and_wants_a_verdict(
+def test_deserialization_error_is_raised_once_per_delivery_and_needs_an_ack(
     world: World,
 ) -> None:
     def strict(value: bytes | None) -> bytes | None:
@@ -255,18 +253,18 @@ def test_what_cannot_be_deserialized_comes_once_for_each_delivery_and_wants_a_ve
 
 
 @pytest.mark.parametrize("call", ["nack", "reject"])
-def test_a_reason_is_a_text_or_an_exception(world: World, call: str) -> None:
+def test_reason_must_be_a_string_or_an_exception(world: World, call: str) -> None:
     with world.consumer() as consumer:
         (record,) = consumer.poll(FAR_S, 1)
-        with pytest.raises(InvalidArgument, match="give a text, or the exception"):
+        with pytest.raises(InvalidArgument, match="pass a string or an exception"):
             getattr(consumer, call)(record, reason=b"bytes")
         assert getattr(consumer, call)(record, reason=KeyError("id"))
     assert world.coordinator.ledger().reasons == ["KeyError: 'id'"]
 
 
 @looped
-async def test_amid_a_call_verdicts_of_an_async_consumer_are_given_later(world: World) -> None:
-    """As a signal handler that the loop does not know of finds it."""
+async def test_reentrant_acknowledgements_of_an_async_consumer_are_deferred(world: World) -> None:
+    """This is the situation of a signal handler that was not registered with the event loop."""
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         records = await consumer.poll(FAR_S, 4)
         with consumer._word:
@@ -282,7 +280,7 @@ async def test_amid_a_call_verdicts_of_an_async_consumer_are_given_later(world: 
         assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
 
 
-def test_behind_an_iteration_too_a_slow_record_of_a_poll_fails_alone(world: World) -> None:
+def test_slow_polled_record_times_out_alone_even_after_an_iteration(world: World) -> None:
     world.coordinator.settings.ack_timeout_ms = 250
     with world.consumer() as consumer:
         consumer.ack(next(iter(consumer)))
@@ -292,8 +290,8 @@ def test_behind_an_iteration_too_a_slow_record_of_a_poll_fails_alone(world: Worl
         assert [consumer.ack(one) for one in others] == [True] * 8
 
 
-def test_what_one_seeks_back_to_is_the_groups_work_again(world: World) -> None:
-    """A failure of it counts, and comes again."""
+def test_backward_seek_makes_records_unfinished_again(world: World) -> None:
+    """A failure of such a record counts, and the record is retried."""
     with world.consumer() as consumer:
         assert [consumer.ack(one) for one in consumer.poll(FAR_S)] == [True] * 10
         consumer.seek("t", 0, 3)
@@ -313,7 +311,9 @@ def test_what_one_seeks_back_to_is_the_groups_work_again(world: World) -> None:
 
 
 @looped
-async def test_the_same_of_an_async_consumer_that_seeks_again_at_once(world: World) -> None:
+async def test_repeated_backward_seek_of_an_async_consumer_makes_records_unfinished_again(
+    world: World,
+) -> None:
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         for record in await consumer.poll(FAR_S):
             consumer.ack(record)
@@ -330,10 +330,8 @@ async def test_the_same_of_an_async_consumer_that_seeks_again_at_once(world: Wor
 
 
 @pytest.mark.parametrize(("taken", "to", "committed"), [(0, 5, 5), (0, 12, 10), (1, 5, 0)])
-def test_of_seeks_in_a_row_the_last_counts(
-    world: World, taken: int, to: int, committed: int
-) -> None:
-    """Though the first is stored by then: else the group's offset would stay behind by chance."""
+def test_last_of_consecutive_seeks_wins(world: World, taken: int, to: int, committed: int) -> None:
+    """This holds even if the first is already stored, or timing would decide the offset."""
     with world.consumer() as consumer:
         assert [consumer.ack(one) for one in consumer.poll(FAR_S)] == [True] * 10
         world.broker.fill("t", 0, 5)
@@ -348,7 +346,7 @@ def test_of_seeks_in_a_row_the_last_counts(
 
 
 @pytest.mark.parametrize("make", [lambda _: object(), lambda _: (object(),), lambda _: None, list])
-def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes], object]) -> None:
+def test_handlers_are_ordered_by_the_raw_key(world: World, make: Callable[[bytes], object]) -> None:
     log = world.broker.logs["t", 0]
     log[:] = [structs.replace(one, key=b"%d" % (one.offset // 5)) for one in log]
     with world.consumer(key_deserializer=make) as consumer:
@@ -360,7 +358,7 @@ def test_turns_go_by_keys_as_they_are_stored(world: World, make: Callable[[bytes
     assert [turn.record.offset for turn in filter(None, turns)] == [0, 5]
 
 
-def test_in_mode_shared_every_seek_is_refused_and_names_what_helps(world: World) -> None:
+def test_shared_mode_rejects_every_seek_and_suggests_a_reset(world: World) -> None:
     world.coordinator.settings.group_mode = "shared"
     with world.consumer() as consumer:
         seeks: list[Callable[[], object]] = [
@@ -375,7 +373,7 @@ def test_in_mode_shared_every_seek_is_refused_and_names_what_helps(world: World)
                 seek()
 
 
-def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
+def test_gap_reported_by_the_coordinator_reaches_on_lost(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.coordinator.settings.group_mode = "shared"
@@ -389,10 +387,10 @@ def test_a_gap_that_the_coordinator_tells_of_comes_to_on_lost(
 
 @pytest.mark.usefixtures("no_turn_by_time")
 @looped
-async def test_an_iteration_gives_what_it_has_at_hand_without_a_turn_of_the_loop(
+async def test_iteration_yields_prefetched_records_without_a_loop_iteration(
     world: World,
 ) -> None:
-    """A turn for each record would cost many times what the record does."""
+    """A loop iteration per record would cost many times more than the record itself."""
     turns: list[int] = []
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         async for record in consumer:
@@ -403,8 +401,10 @@ async def test_an_iteration_gives_what_it_has_at_hand_without_a_turn_of_the_loop
             asyncio.get_running_loop().call_soon(turns.append, record.offset)
 
 
-def test_an_ack_of_a_retry_from_before_a_reset_is_none_of_the_new_delivery(world: World) -> None:
-    """Its handler may have nacked it in vain, and `run` acks whatever returns."""
+def test_ack_of_a_retry_from_before_a_reset_does_not_apply_to_the_new_delivery(
+    world: World,
+) -> None:
+    """The handler's nack may have been ignored, and `run` acks whenever a handler returns."""
     with world.consumer() as consumer:
         first, second = consumer.poll(FAR_S, 2)
         assert consumer.ack(first)

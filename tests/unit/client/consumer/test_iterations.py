@@ -1,4 +1,4 @@
-"""Which loops count as left."""
+"""Detecting abandoned loops over a consumer."""
 
 from dataclasses import dataclass
 
@@ -17,7 +17,7 @@ def loop_of(runner: Runner, offset: int | None = None) -> Loop[Runner]:
     return loop
 
 
-def test_those_of_the_same_runner_and_of_such_as_have_ended_are_left_once() -> None:
+def test_loops_of_the_same_or_an_ended_runner_are_abandoned_once() -> None:
     mine, other, ended = Runner(), Runner(), Runner(lives=False)
     beside, new = loop_of(other, 0), loop_of(mine)
     loops = [beside, loop_of(mine, 1), loop_of(ended, 2), loop_of(Runner(), 3), loop_of(ended)]

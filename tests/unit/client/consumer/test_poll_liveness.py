@@ -1,4 +1,4 @@
-"""Who polls, how long silence is waited for behind them, and what becomes of what they had."""
+"""What happens to a member and its records after the polling thread has ended."""
 
 import contextlib
 import threading
@@ -24,7 +24,7 @@ TIME_MS = 5_000
 
 
 class Watched:
-    """A member with ten records, and who polls it."""
+    """A member with ten records, and the liveness check of its polling thread."""
 
     def __init__(self) -> None:
         self.world, self.client = joined(ack_timeout_ms=TIME_MS)
@@ -36,7 +36,7 @@ class Watched:
             self.presence.turn(self.world.now_ms)
             return turn()
 
-        self.client.turn = turn_both  # type: ignore[method-assign]  # as the client's agents
+        self.client.turn = turn_both  # type: ignore[method-assign]  # run both, as the I/O thread does
 
     def poll(self, most: int = 1) -> list[Record]:
         held = self.client.core.held
@@ -65,7 +65,7 @@ def watched(monkeypatch: pytest.MonkeyPatch) -> Watched:
 
 
 def in_thread(call: Callable[[], T]) -> T:
-    """What it returns on a thread that has ended then."""
+    """Call a function on a new thread, and return its result after the thread has ended."""
     results: list[T] = []
     thread = threading.Thread(target=lambda: results.append(call()), name="worker")
     thread.start()
@@ -77,13 +77,13 @@ def health(client: Client) -> Health:
     return health_in_group(client.core, Health("ok", 0, "", ""), client.world.now_ms)
 
 
-def test_who_lives_may_be_silent_for_as_long_as_it_likes(watched: Watched) -> None:
+def test_live_thread_can_be_silent_indefinitely(watched: Watched) -> None:
     in_thread(watched.poll)
     watched.poll()
     assert watched.is_in(100 * TIME_MS)
 
 
-def test_behind_a_thread_that_has_ended_its_record_has_failed_and_the_member_leaves(
+def test_ended_thread_fails_its_record_and_the_member_leaves(
     watched: Watched,
 ) -> None:
     (record,) = in_thread(watched.poll)
@@ -95,19 +95,19 @@ def test_behind_a_thread_that_has_ended_its_record_has_failed_and_the_member_lea
     assert watched.goodbyes() == [LEAVING]
     said = health(watched.client)
     assert (said.state, said.why) == ("stuck", ledger.reasons[0])
-    assert "poll joins again" in said.hint
-    assert not watched.is_in(100 * TIME_MS), "nor does it come back by itself"
+    assert "poll() rejoins" in said.hint
+    assert not watched.is_in(100 * TIME_MS), "it does not rejoin without a poll"
 
 
-def test_of_several_records_none_is_blamed_alone(watched: Watched) -> None:
-    """Not by its time either, which ends in the same moment."""
+def test_no_record_is_charged_if_several_are_in_flight(watched: Watched) -> None:
+    """The ack timeout expires at the same moment and must not charge one either."""
     assert len(in_thread(lambda: watched.poll(4))) == 4
     assert not watched.is_in(TIME_MS + 100)
     assert watched.goodbyes() == [FAILING]
     assert watched.world.coordinator.ledger().retries == {}
 
 
-def test_the_next_poll_joins_again_and_hears_what_was_lost(watched: Watched) -> None:
+def test_next_poll_rejoins_and_reports_the_lost_partitions(watched: Watched) -> None:
     in_thread(watched.poll)
     assert not watched.is_in(2 * TIME_MS)
     watched.poll()
@@ -117,7 +117,7 @@ def test_the_next_poll_joins_again_and_hears_what_was_lost(watched: Watched) -> 
     assert [len(one.revoked) for one in watched.client.notices if one.revoked] == [1]
 
 
-def test_verdicts_and_time_that_is_asked_for_say_that_others_work_on(watched: Watched) -> None:
+def test_acks_and_extensions_from_other_threads_keep_the_member_in(watched: Watched) -> None:
     first, second, third = in_thread(lambda: watched.poll(3))
     for record in (first, second):
         assert watched.is_in(TIME_MS - 100)
@@ -128,14 +128,14 @@ def test_verdicts_and_time_that_is_asked_for_say_that_others_work_on(watched: Wa
     assert not watched.is_in(200)
 
 
-def test_who_still_waits_in_a_poll_is_there(watched: Watched) -> None:
+def test_thread_still_waiting_in_poll_keeps_the_member_in(watched: Watched) -> None:
     with watched.presence:
         in_thread(watched.poll)
         assert watched.is_in(100 * TIME_MS)
 
 
-def test_threads_that_take_turns_may_be_silent_in_between(watched: Watched) -> None:
-    """As a timer has them: each works off what it got, and ends."""
+def test_successive_short_lived_threads_can_leave_gaps(watched: Watched) -> None:
+    """With a timer, for example, each thread processes what it polled and then ends."""
 
     def work() -> None:
         for record in watched.poll():
@@ -146,22 +146,22 @@ def test_threads_that_take_turns_may_be_silent_in_between(watched: Watched) -> N
     assert watched.is_in(100 * TIME_MS)
 
 
-def test_threads_that_take_turns_are_known_though_the_first_silence_was_too_long(
+def test_successive_threads_are_recognized_even_if_the_first_gap_was_too_long(
     watched: Watched,
 ) -> None:
-    """Polls that do not wait find nothing before the member has joined: it left again each time."""
+    """A non-blocking poll gets nothing until the rejoin, so the member must not leave again."""
     in_thread(lambda: watched.poll(0))
     assert not watched.is_in(2 * TIME_MS)
     in_thread(lambda: watched.poll(0))
     assert watched.is_in(100 * TIME_MS)
 
 
-def test_a_list_with_one_verdict_has_the_time_of_all_its_records(watched: Watched) -> None:
+def test_batch_acked_as_a_whole_gets_the_time_of_all_its_records(watched: Watched) -> None:
     def poll_list() -> None:
         assert len(watched.poll(4)) == 4
         (block,) = watched.client.core.held.partitions[ZERO].blocks
         assert block.listing is not None
-        block.listing.since_ms += 3 * TIME_MS  # as `calls` has it where lists are acked
+        block.listing.since_ms += 3 * TIME_MS  # as `Group.poll` does for such batches
 
     in_thread(poll_list)
     assert watched.is_in(4 * TIME_MS - 100)

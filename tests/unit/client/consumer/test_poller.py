@@ -1,4 +1,4 @@
-"""Taking out, waiting and reporting; one thread unless the test is about two."""
+"""Taking records, waiting for them and reporting events."""
 
 import logging
 import sys
@@ -21,7 +21,7 @@ FAR_S = 20
 
 
 class PollerWorld(AgentWorld):
-    """One partition with ten records, fetched."""
+    """One partition with ten fetched records."""
 
     def __init__(
         self,
@@ -41,14 +41,14 @@ class PollerWorld(AgentWorld):
         return [one.offset for one in self.go(self.poller.poll(most, monotonic_ms() + wait_ms))]
 
 
-def test_what_is_there_comes_at_once_and_nothing_when_time_is_up() -> None:
+def test_buffered_records_return_at_once_and_a_timeout_returns_none() -> None:
     world = PollerWorld()
     assert world.poll(4) == [0, 1, 2, 3]
     assert world.poll() == [4, 5, 6, 7, 8, 9]
     assert world.poll() == []
 
 
-def test_a_group_is_told_for_how_long_a_poll_has_waited_in_vain() -> None:
+def test_group_learns_how_long_an_empty_poll_waited() -> None:
     world = PollerWorld()
     group = world.poller.group = create_autospec(GroupSide, instance=True)
     group.attention = group.is_idle = False
@@ -58,22 +58,22 @@ def test_a_group_is_told_for_how_long_a_poll_has_waited_in_vain() -> None:
     assert 0 < group.waited.call_args.args[0] < FAR_S * 1_000
 
 
-def test_what_comes_again_is_first_but_starves_nothing() -> None:
+def test_retries_go_first_without_starving_other_records() -> None:
     world, again = PollerWorld(), PollerWorld()
     again.poll(5)
     world.poller._sources.insert(0, again.poller._sources[0])
     assert [world.poll(2) for _ in range(6)] == [[5, 6], [0, 1], [7, 8], [2, 3], [9, 4], [5, 6]]
 
 
-def test_what_is_taken_out_makes_room_for_more_at_once() -> None:
+def test_taking_records_frees_buffer_space_at_once() -> None:
     world = PollerWorld()
     world.leader.append(0, 5)
     assert len(world.poll()) == 10
-    # Taking out woke the IO thread.
+    # Taking the records woke the I/O thread.
     assert world.fetcher.has_records
 
 
-def test_the_io_thread_is_woken_when_there_is_room_and_not_before() -> None:
+def test_io_thread_is_woken_only_when_buffer_space_is_freed() -> None:
     world = PollerWorld()
     world.leader.append(0, 5)
     world.run()
@@ -94,7 +94,7 @@ def test_a_record_that_comes_later_ends_the_wait() -> None:
     later.join()
 
 
-def test_the_time_of_the_last_record_moves_with_records_only() -> None:
+def test_last_record_time_changes_only_with_records() -> None:
     world = PollerWorld()
     world.poller.last_record_ms = 0
     world.poll()
@@ -105,7 +105,7 @@ def test_the_time_of_the_last_record_moves_with_records_only() -> None:
     assert world.poller.last_record_ms == 0
 
 
-def test_an_error_comes_when_nothing_stands_before_it() -> None:
+def test_error_is_raised_only_when_no_record_precedes_it() -> None:
     world = PollerWorld()
     world.slot().halt(PartitionDamaged("bad"))
     assert len(world.poll()) == 10
@@ -136,7 +136,7 @@ def test_closing_ends_a_wait() -> None:
     later.join()
 
 
-def test_closing_by_a_callback_is_not_slept_over() -> None:
+def test_close_from_a_callback_is_noticed_before_waiting() -> None:
     def close(_event: Lost) -> None:
         world.closed = True
 
@@ -147,7 +147,7 @@ def test_closing_by_a_callback_is_not_slept_over() -> None:
         world.poll(wait_ms=FAR_S * 1000)
 
 
-def test_what_came_while_there_was_nothing_to_take_is_not_slept_over(
+def test_records_arriving_just_after_an_empty_take_are_noticed_before_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = PollerWorld()
@@ -161,10 +161,10 @@ def test_what_came_while_there_was_nothing_to_take_is_not_slept_over(
     assert len(world.poll()) == 10
 
 
-# -- iteration ----------------------------------------------------------------------------
+# -- Iteration -------------------------------------------------------------------------------
 
 
-def test_filling_takes_records_out_once() -> None:
+def test_fill_prefetches_records_once() -> None:
     world = PollerWorld()
     world.go(world.poller.fill(monotonic_ms()))
     world.go(world.poller.fill(monotonic_ms()))
@@ -175,7 +175,7 @@ def test_filling_takes_records_out_once() -> None:
     assert world.poll() == [4, 5, 6, 7, 8, 9]
 
 
-def test_filling_takes_nothing_while_there_is_something() -> None:
+def test_fill_takes_nothing_while_records_are_prefetched() -> None:
     world = PollerWorld()
     world.leader.append(0, 1_000)
     world.run()
@@ -185,17 +185,17 @@ def test_filling_takes_nothing_while_there_is_something() -> None:
     assert world.slot().position == 500
 
 
-def test_filling_ends_when_time_is_up() -> None:
+def test_fill_returns_on_timeout() -> None:
     world = PollerWorld()
     world.poll()
     world.go(world.poller.fill(monotonic_ms()))
     assert not world.poller.ahead
 
 
-# -- events -------------------------------------------------------------------------------
+# -- Events ----------------------------------------------------------------------------------
 
 
-def test_each_lost_range_is_told_before_any_record_and_a_raise_loses_nothing() -> None:
+def test_lost_ranges_are_reported_before_records_and_survive_a_callback_error() -> None:
     told: list[Lost] = []
 
     def on_lost(event: Lost) -> None:
@@ -212,7 +212,7 @@ def test_each_lost_range_is_told_before_any_record_and_a_raise_loses_nothing() -
     assert len(world.poll()) == 10
 
 
-def test_gained_partitions_are_told_once_or_forgotten() -> None:
+def test_added_partitions_are_reported_once_or_dropped_without_a_callback() -> None:
     world = PollerWorld()
     world.agent.gained = [world.place(7)]
     world.poll()
@@ -252,14 +252,14 @@ def test_without_a_callback_a_lost_range_is_a_warning(caplog: pytest.LogCaptureF
         world.poll()
     assert [one.getMessage() for one in caplog.records] == [
         "t-0: offsets 3 to 7 (exclusive) were deleted before they were read",
-        "t-0: offset 90 lies behind the end, reading goes on at 10",
+        "t-0: offset 90 is beyond the end of the log; continuing at 10",
     ]
 
 
-# -- two threads --------------------------------------------------------------------------
+# -- Several threads -------------------------------------------------------------------------
 
 
-def test_a_slow_deserializer_holds_no_other_thread_beyond_its_time() -> None:
+def test_slow_deserializer_does_not_block_another_thread_past_its_timeout() -> None:
     inside, go_on = threading.Event(), threading.Event()
 
     def slow(value: bytes | None) -> bytes | None:
@@ -273,7 +273,7 @@ def test_a_slow_deserializer_holds_no_other_thread_beyond_its_time() -> None:
     other.start()
     assert inside.wait(FAR_S)
     assert world.poll(wait_ms=5) == []
-    # Nor the IO thread, which needs the fetcher.
+    # The I/O thread, which needs the fetcher, is not blocked either.
     changed = world.agent.changed
     assert isinstance(changed, Monitor)
     assert changed.acquire(timeout=FAR_S)
@@ -283,7 +283,7 @@ def test_a_slow_deserializer_holds_no_other_thread_beyond_its_time() -> None:
     assert taken == list(range(10))
 
 
-def test_threads_may_take_their_turns() -> None:
+def test_different_threads_can_poll_one_after_another() -> None:
     world = PollerWorld()
     assert world.poll(3) == [0, 1, 2]
     taken: list[int] = []
@@ -301,7 +301,7 @@ def test_polling_inside_a_deserializer_is_refused() -> None:
 
 @pytest.fixture
 def eager_threads() -> Iterator[None]:
-    """Threads switch as often as they can, so that a missing lock shows."""
+    """Make threads switch as often as possible, to expose missing locks."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -334,7 +334,7 @@ def test_threads_that_poll_and_iterate_get_each_record_once() -> None:
     assert sorted(seen) == list(range(3_010))
 
 
-def test_a_child_of_a_fork_gets_a_lock_that_is_free() -> None:
+def test_forked_child_gets_an_unlocked_lock() -> None:
     world = PollerWorld()
     taken = threading.Event()
     done = threading.Event()

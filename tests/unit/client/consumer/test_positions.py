@@ -1,4 +1,4 @@
-"""Where a consumer reads, and what an iteration that is ahead makes of a move."""
+"""Positions, seeks and pauses, and how they affect prefetched records."""
 
 import threading
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ T = TopicPartition("t", 0)
 
 @pytest.fixture
 def consumer() -> Iterator[Consumer]:
-    """It has yielded the first of ten records, and is ahead with others."""
+    """Yield a consumer that has delivered the first of ten records and prefetched the rest."""
     with ScriptedBroker({"t": 1}) as broker:
         broker.fill("t", 0, 10)
         with Consumer(
@@ -28,12 +28,12 @@ def consumer() -> Iterator[Consumer]:
             yield running
 
 
-def test_what_an_iteration_is_ahead_with_is_not_passed(consumer: Consumer) -> None:
+def test_position_does_not_pass_prefetched_records(consumer: Consumer) -> None:
     assert consumer.position("t", 0) == 1
     assert consumer.lag() == {T: 9}
 
 
-def test_a_seek_drops_what_an_iteration_is_ahead_with(consumer: Consumer) -> None:
+def test_seek_drops_prefetched_records(consumer: Consumer) -> None:
     consumer.seek("t", 0, 7)
     assert not consumer._ahead
     assert next(iter(consumer)).offset == 7
@@ -41,14 +41,14 @@ def test_a_seek_drops_what_an_iteration_is_ahead_with(consumer: Consumer) -> Non
     assert next(iter(consumer)).offset == 0
 
 
-def test_a_pause_gives_back_what_an_iteration_is_ahead_with(consumer: Consumer) -> None:
+def test_pause_takes_back_prefetched_records(consumer: Consumer) -> None:
     consumer.pause(T)
     assert (consumer.paused, consumer.poll(0.01)) == ({T}, [])
     consumer.resume(T)
     assert consumer.poll(20, 1)[0].offset == 1
 
 
-def test_a_resume_wakes_who_waits_for_no_answer_will(consumer: Consumer) -> None:
+def test_resume_wakes_a_waiting_poll_without_a_fetch_response(consumer: Consumer) -> None:
     consumer.pause(T)
     changed = consumer._changed
     assert isinstance(changed, Monitor)
@@ -60,7 +60,7 @@ def test_a_resume_wakes_who_waits_for_no_answer_will(consumer: Consumer) -> None
         assert not waiter.locked()
 
 
-def test_what_is_not_assigned_is_named(consumer: Consumer) -> None:
+def test_error_names_the_unassigned_partition(consumer: Consumer) -> None:
     for call in (consumer.pause, consumer.resume, consumer.seek_to_end):
         with pytest.raises(UnknownPartition, match="not assigned"):
             call(TopicPartition("t", 5))
@@ -69,7 +69,7 @@ def test_what_is_not_assigned_is_named(consumer: Consumer) -> None:
 
 
 @pytest.mark.parametrize("named", [(), (T,)])
-def test_a_member_pauses_what_it_holds_and_goes_on_where_it_was(
+def test_member_pauses_its_partitions_and_resumes_at_the_same_position(
     named: tuple[TopicPartition, ...],
 ) -> None:
     world = World()
@@ -84,7 +84,7 @@ def test_a_member_pauses_what_it_holds_and_goes_on_where_it_was(
         assert member.poll(FAR_S, 1)[0].offset == 1
 
 
-def test_a_pause_of_all_holds_what_is_assigned_later_until_a_resume() -> None:
+def test_pausing_all_covers_later_assignments_until_resume() -> None:
     with ScriptedBroker({"t": 3}) as broker, Consumer(bootstrap_servers=broker.address) as reader:
         one, two = TopicPartition("t", 1), TopicPartition("t", 2)
         reader.pause()
@@ -95,7 +95,7 @@ def test_a_pause_of_all_holds_what_is_assigned_later_until_a_resume() -> None:
         assert reader.paused == {one}
 
 
-def test_seconds_or_an_offset_for_a_time_are_warned_of_once(
+def test_timestamp_that_looks_like_seconds_or_an_offset_warns_once(
     consumer: Consumer, caplog: pytest.LogCaptureFixture
 ) -> None:
     consumer.seek_to_timestamp(0)
@@ -103,7 +103,7 @@ def test_seconds_or_an_offset_for_a_time_are_warned_of_once(
     consumer.seek_to_timestamp(1_800_000_000)
     consumer.seek_to_timestamp(5)
     list(consumer.replay("t", start=3, end=3))
-    assert [said.partition(" is taken as milliseconds")[0] for said in caplog.messages] == [
+    assert [said.partition(" is interpreted as milliseconds")[0] for said in caplog.messages] == [
         "1800000000",
         "3",
     ]
@@ -123,8 +123,8 @@ def test_a_partition_may_be_named_as_one_argument() -> None:
             member.seek("t", 0)
 
 
-def test_a_replay_asks_for_a_position_only_at_its_ends() -> None:
-    """To ask for all behind each poll made 1,000 partitions more than ten times as slow."""
+def test_replay_looks_up_positions_only_at_partition_ends() -> None:
+    """Looking up every position after each poll is over ten times slower with 1,000 partitions."""
     partitions = 20
     with ScriptedBroker({"t": partitions}) as broker:
         for number in range(partitions):

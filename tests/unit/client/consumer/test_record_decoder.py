@@ -1,4 +1,4 @@
-"""Decoding, deserializers, and when a position moves."""
+"""Decoding batches, running deserializers and advancing positions."""
 
 import contextlib
 import random
@@ -18,8 +18,8 @@ from tests.unit.client.fetch_world import LIMITS, FetchWorld, fetched
 
 
 def filled(partitions: int = 1, records: int = 10, **settings: object) -> FetchWorld:
-    """Everything is buffered."""
-    world = FetchWorld(partitions, **settings)  # type: ignore[arg-type]  # by name
+    """Create a fetcher with all records already buffered."""
+    world = FetchWorld(partitions, **settings)  # type: ignore[arg-type]  # keyword settings
     for number in range(partitions):
         world.leader.append(number, records)
     world.assign(*range(partitions))
@@ -27,7 +27,7 @@ def filled(partitions: int = 1, records: int = 10, **settings: object) -> FetchW
     return world
 
 
-def test_records_come_whole_and_move_the_position() -> None:
+def test_records_are_decoded_completely_and_advance_the_position() -> None:
     world = FetchWorld()
     world.assign(0)
     world.go_on(1)
@@ -38,7 +38,7 @@ def test_records_come_whole_and_move_the_position() -> None:
     assert world.fetcher.buffered_bytes == 0
 
 
-def test_a_take_unpacks_only_so_much() -> None:
+def test_take_limits_the_bytes_it_decompresses() -> None:
     world = FetchWorld()
     world.assign(0)
     world.go_on(1)
@@ -48,7 +48,7 @@ def test_a_take_unpacks_only_so_much() -> None:
     assert [world.offsets(), world.offsets()] == [[0, 1, 2, 3], [4, 5]]
 
 
-def test_a_batch_is_handed_out_in_parts() -> None:
+def test_batch_can_be_delivered_in_parts() -> None:
     world = filled()
     for first in (0, 4, 8):
         assert world.slot().position == first
@@ -58,7 +58,7 @@ def test_a_batch_is_handed_out_in_parts() -> None:
     assert world.take() == []
 
 
-def test_only_so_many_batches_are_left_decoded_and_shares_are_equal_all_the_same() -> None:
+def test_decoded_batches_are_limited_and_partitions_still_get_equal_shares() -> None:
     count = MAX_LEFT + 3
     world = filled(count, 20)
     had, most_left = [0] * count, 0
@@ -72,7 +72,7 @@ def test_only_so_many_batches_are_left_decoded_and_shares_are_equal_all_the_same
 
 
 @pytest.mark.parametrize("most", [1, 7, 50])
-def test_a_backlog_in_large_batches_gets_no_more_than_what_was_written_record_by_record(
+def test_partition_with_large_batches_gets_no_larger_share(
     most: int,
 ) -> None:
     world = FetchWorld(2, limits=LIMITS._replace(max_bytes=100_000, partition_bytes=50_000))
@@ -88,7 +88,7 @@ def test_a_backlog_in_large_batches_gets_no_more_than_what_was_written_record_by
         assert abs(had[0] - had[1]) <= most
 
 
-def test_a_partition_whose_deserializer_raises_has_no_second_turn_before_the_others() -> None:
+def test_partition_with_a_deserializer_error_goes_after_the_others() -> None:
     world = filled(2, value=picky(b"1:0"))
     assert world.offsets(4) == [0, 1, 2, 3]
     with pytest.raises(DeserializationFailed):
@@ -96,7 +96,7 @@ def test_a_partition_whose_deserializer_raises_has_no_second_turn_before_the_oth
     assert world.offsets(4) == [4, 5, 6, 7]
 
 
-def test_one_take_goes_on_over_batches_and_partitions() -> None:
+def test_one_take_spans_batches_and_partitions() -> None:
     world = FetchWorld(2)
     for number in (0, 1):
         world.leader.append(number, 3)
@@ -118,17 +118,17 @@ def test_records_below_the_offset_asked_for_are_left_out() -> None:
 
 
 def changed(batch: bytes, **fields: int) -> bytes:
-    """Another header in front of the same records; the CRC is right."""
+    """Rewrite a batch's header, keeping its records and a valid CRC."""
     records = batch[HEADER_SIZE:]
     header = msgspec.structs.replace(read_header(batch), **fields)
     return pack_header(header, records) + records
 
 
-def test_a_batch_with_nothing_to_hand_out_is_passed() -> None:
+def test_batch_without_deliverable_records_is_skipped() -> None:
     world = FetchWorld()
     world.assign(0)
     world.fetcher.seek(world.slot(), 4)
-    # Compacted: the header's last offset is 7, of the records only offset 3 is left.
+    # A compacted batch: its header ends at offset 7, but only offset 3 remains.
     data = changed(encode_batch([b"a"], base_offset=3), last_offset_delta=4)
     world.reply(world.one(), fetched(FetchResult(9, 0, 0), frames=[data]))
     assert world.take() == []
@@ -137,7 +137,7 @@ def test_a_batch_with_nothing_to_hand_out_is_passed() -> None:
 
 
 def corrupt(number: int = 0) -> FetchWorld:
-    """The second batch of a partition has a wrong byte; the others have none."""
+    """Corrupt one byte in the second batch of one partition."""
     world = FetchWorld(2)
     for at in (0, 1):
         world.leader.append(at, 3)
@@ -162,7 +162,7 @@ def test_a_corrupt_batch_halts_its_partition_before_any_of_its_records() -> None
     assert world.slot().position == 3
 
 
-def test_a_codec_that_is_not_built_in_is_named() -> None:
+def test_error_names_a_missing_codec() -> None:
     world = FetchWorld()
     world.assign(0)
     world.go_on(1)
@@ -185,19 +185,19 @@ def picky(bad: bytes) -> Callable[[bytes | None], object]:
     return deserialize
 
 
-def test_deserializers_make_keys_and_values() -> None:
+def test_deserializers_convert_keys_and_values() -> None:
     world = filled(records=1, key=lambda key: ("key", key), value=lambda value: ("value", value))
     (record,) = world.take()
     assert (record.key, record.value) == (("key", None), ("value", b"0:0"))
     assert (record.topic, record.partition, record.offset, record.timestamp) == ("t", 0, 0, 0)
 
 
-def test_what_a_deserializer_raises_comes_again_until_a_seek() -> None:
+def test_deserializer_error_repeats_until_a_seek() -> None:
     world = filled(value=picky(b"0:3"))
     assert world.offsets() == [0, 1, 2]
     for _ in range(2):
         with pytest.raises(
-            DeserializationFailed, match="t-0 at offset 3 a deserializer raised ValueError: no"
+            DeserializationFailed, match="deserialize t-0 at offset 3: ValueError: no"
         ) as caught:
             world.take()
         assert isinstance(caught.value.record, Record)
@@ -210,7 +210,7 @@ def test_what_a_deserializer_raises_comes_again_until_a_seek() -> None:
     assert world.offsets() == [4, 5, 6, 7, 8, 9]
 
 
-def test_the_others_go_on_beside_a_deserializer_that_raises() -> None:
+def test_other_partitions_continue_after_a_deserializer_error() -> None:
     world = filled(2, value=picky(b"0:0"))
     with pytest.raises(DeserializationFailed):
         world.take(2)
@@ -221,7 +221,7 @@ def test_the_others_go_on_beside_a_deserializer_that_raises() -> None:
     assert seen == [(1, offset) for offset in range(10)]
 
 
-def test_a_key_that_cannot_be_read_is_no_different() -> None:
+def test_key_deserializer_error_behaves_like_a_value_error() -> None:
     world = FetchWorld(key=picky(b""))
     world.leader.append(0, 1)
     world.assign(0)
@@ -231,7 +231,7 @@ def test_a_key_that_cannot_be_read_is_no_different() -> None:
 
 
 def meddling(act: Callable[[FetchWorld], object]) -> FetchWorld:
-    """`act` is called once, while the record with offset 1 is being deserialized."""
+    """Call `act` once, while the record at offset 1 is being deserialized."""
     acts = [act]
 
     def deserialize(value: bytes | None) -> bytes | None:
@@ -262,7 +262,7 @@ def test_a_pause_by_a_deserializer_holds_the_record_back() -> None:
     assert world.offsets() == list(range(10))
 
 
-def test_a_take_inside_a_take_says_so() -> None:
+def test_reentrant_take_is_rejected() -> None:
     world = meddling(FetchWorld.take)
     assert world.offsets(1) == [0]
     with pytest.raises(DeserializationFailed, match="a deserializer asked for records") as caught:
@@ -276,7 +276,7 @@ def test_a_seek_while_a_corrupt_batch_is_decoded_wins() -> None:
     assert len(world.take(3)) == 3
 
     class Seeking(contextlib.AbstractContextManager[None]):
-        """Each entry of the lock is where another thread may have been before."""
+        """Another thread may have changed the state before any acquisition of the lock."""
 
         entries = 0
 
@@ -313,7 +313,7 @@ def test_the_lock_is_not_held_while_a_deserializer_runs() -> None:
     assert during == {("deserialize", 0), ("sink", 1)}
 
 
-def test_what_was_open_and_is_gone_is_left() -> None:
+def test_partly_consumed_batch_is_dropped_after_a_seek() -> None:
     world = filled(2)
     world.take(3)
     world.fetcher.seek(world.slot(0), 9)
@@ -324,7 +324,7 @@ def test_what_was_open_and_is_gone_is_left() -> None:
     ]
 
 
-def test_a_chunk_of_a_slot_that_was_dropped_is_not_touched() -> None:
+def test_chunk_of_an_unassigned_partition_is_not_touched() -> None:
     world = filled()
     chunk = world.fetcher.next_chunk()
     assert isinstance(chunk, Chunk)
@@ -334,7 +334,7 @@ def test_a_chunk_of_a_slot_that_was_dropped_is_not_touched() -> None:
     assert world.fetcher.buffered_bytes == 0
 
 
-def test_few_compressed_batches_stay_decoded_where_partitions_hold_back() -> None:
+def test_few_compressed_batches_stay_decoded_for_suspended_partitions() -> None:
     numbers = range(3 * MAX_LEFT)
     world = FetchWorld(len(numbers))
     world.assign(*numbers)
@@ -347,7 +347,7 @@ def test_few_compressed_batches_stay_decoded_where_partitions_hold_back() -> Non
             rows = [FetchResult(6, 0, 0)] * len(request.slots)
             world.reply(request, fetched(*rows, frames=[data]))
     slots = [world.slot(number) for number in numbers]
-    for count in 2, 1, 1:  # amid a batch, at its end, amid the next
+    for count in 2, 1, 1:  # stop inside a batch, at its end, and inside the next
         for slot in slots:
             for other in slots:
                 other.paused = other is not slot

@@ -1,4 +1,4 @@
-"""The bounds of a replay, over a reader that is a list."""
+"""The bounds of a replay, tested with an in-memory consumer."""
 
 from collections.abc import Generator, Iterable, Mapping
 from typing import cast
@@ -23,13 +23,13 @@ from ringlog.storage.types import TopicPartition
 
 
 class ListReader:
-    """Two partitions: offsets 2 to 9 and 0 to 4; timestamps 1,000 x offset."""
+    """Two partitions, with offsets 2 to 9 and 0 to 4. Each timestamp is 1,000 x the offset."""
 
     starts = (2, 0)
     tops = (10, 5)
     _passed_over = 0
     beyond = 2
-    """Records behind the tops, which came after the replay began."""
+    """The number of records appended after the replay started."""
 
     def __init__(self) -> None:
         self.positions = list(self.starts)
@@ -92,7 +92,7 @@ class ListReader:
         yield from ()
         self.polls += 1
         for number in {0, 1} - self.paused:
-            # Records come in threes, whatever the bound.
+            # Each poll returns three records, regardless of the bound.
             first = self.positions[number]
             last = min(first + 3, self.tops[number] + self.beyond)
             if self.stuck_at is not None and first >= self.stuck_at:
@@ -108,7 +108,7 @@ class ListReader:
 def replay(
     start: Bound = None, end: Bound = None, *, reader: ListReader | None = None
 ) -> Generator[Record, None, None]:
-    """As a façade goes through it."""
+    """Run a replay the way `Consumer.replay` does."""
     return drive(Replay("t", start, end, patience_ms=3_000), reader or ListReader())
 
 
@@ -120,7 +120,7 @@ def drive(replay: Replay, reader: ListReader) -> Generator[Record, None, None]:
 
 
 def done(call: Waits[T]) -> T:
-    """Go through a call that waits for nothing."""
+    """Run an operation that never waits, and return its result."""
     try:
         next(call)
     except StopIteration as end:
@@ -154,35 +154,39 @@ ALL = [*((0, offset) for offset in range(2, 10)), *((1, offset) for offset in ra
         ({}, {}, ALL),
     ],
 )
-def test_every_record_between_the_bounds_and_no_other(
+def test_replay_returns_exactly_the_records_between_its_bounds(
     start: Bound, end: Bound, expected: list[tuple[int, int]]
 ) -> None:
     assert places(start, end) == expected
 
 
-def test_a_start_behind_the_end_of_the_log_gives_nothing_and_is_no_error() -> None:
+def test_start_beyond_the_log_end_gives_an_empty_replay() -> None:
     reader = ListReader()
     assert not list(replay({0: 998, 1: 998}, {0: 999, 1: 999}, reader=reader))
     assert reader.polls == 0
 
 
-def test_a_range_that_is_empty_is_not_waited_for() -> None:
+def test_empty_range_does_not_wait() -> None:
     reader = ListReader()
     assert not list(replay({0: 5, 1: 5}, {0: 5, 1: 2}, reader=reader))
     assert reader.polls == 0
 
 
 @pytest.mark.parametrize("call", ["_do_poll", "_do_position"])
-def test_a_start_that_is_gone_is_an_error(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-    """Whichever call is the first behind the broker's answer raises it."""
+def test_deleted_start_offset_raises(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """The first call after the broker's response raises the error, whichever call that is."""
 
     def gone(*_: object) -> None:
         raise OffsetOutOfRange("gone", hint="seek")
 
     monkeypatch.setattr(ListReader, call, gone)
-    with pytest.raises(OffsetOutOfRange, match=r"gone \(give `start` an offset in that range"):
+    with pytest.raises(
+        OffsetOutOfRange, match=r"gone \(pass an offset within that range as `start`"
+    ):
         places({0: 1})
-    with pytest.raises(OffsetOutOfRange, match=r"gone \(retention or delete_records has overtaken"):
+    with pytest.raises(
+        OffsetOutOfRange, match=r"gone \(retention or delete_records removed records"
+    ):
         places(None)
 
 
@@ -205,7 +209,7 @@ def test_the_reader_is_closed_at_the_end() -> None:
 @pytest.mark.parametrize(
     "bound", ["earliest", 1.5, True, [1], -1, {-1: 0}, {"0": 0}, {0: "0"}, {0: -1}]
 )
-def test_what_is_no_bound_is_refused_at_once(bound: Bound) -> None:
+def test_invalid_bound_is_rejected_at_once(bound: Bound) -> None:
     for arguments in ((bound, None), (None, bound)):
         name = "start" if arguments[0] is bound else "end"
         with pytest.raises(InvalidArgument, match=rf"{name}(\[0\])? is "):
@@ -214,15 +218,15 @@ def test_what_is_no_bound_is_refused_at_once(bound: Bound) -> None:
 
 def test_a_partition_that_does_not_exist_is_refused() -> None:
     for bounds in (({2: 0}, None), (None, {0: 1, 2: 0})):
-        with pytest.raises(InvalidArgument, match=r"has 2 partitions, not \[2\]"):
+        with pytest.raises(InvalidArgument, match=r"has 2 partitions, so \[2\] is out of range"):
             places(*bounds)
 
 
-def test_a_replay_that_does_not_get_on_ends_with_the_reason() -> None:
+def test_replay_without_progress_fails_with_the_cause() -> None:
     reader = ListReader()
     reader.stuck_at = 5
     seen = []
-    with pytest.raises(DeadlineExceeded, match="does not get on: t-0: nobody leads it"):
+    with pytest.raises(DeadlineExceeded, match="no progress: t-0: nobody leads it"):
         seen += [one.offset for one in replay({0: 2, 1: 5}, reader=reader)]
     assert seen == []
     assert reader.polls == 1 + 4
@@ -234,7 +238,7 @@ def test_a_replay_ends_at_the_end_of_the_log() -> None:
     assert len(list(replay(reader=reader))) == len(ALL)
 
 
-def test_patience_begins_anew_with_each_record() -> None:
+def test_each_record_restarts_the_progress_timeout() -> None:
     reader = ListReader()
     records = replay({0: 2, 1: 5}, reader=reader)
     assert [next(records).offset for _ in range(3)] == [2, 3, 4]
@@ -251,7 +255,7 @@ def test_patience_begins_anew_with_each_record() -> None:
         (CorruptRecord("bad", hint="seek past it"), "start={0: 4, 1: 0}"),
     ],
 )
-def test_advice_to_seek_becomes_advice_on_start(error: RinglogError, advice: str) -> None:
+def test_seek_hint_is_rewritten_in_terms_of_start(error: RinglogError, advice: str) -> None:
     replay, cause = Replay("t", {0: 7}, {0: 4}, patience_ms=1), ValueError()
     reader = cast("Reader", ListReader())
     done(replay.begin(reader))

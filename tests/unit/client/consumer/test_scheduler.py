@@ -1,4 +1,4 @@
-"""What handlers begin with, who is idle, and the end of it."""
+"""Assigning records to handlers, waking idle workers and ending a run."""
 
 import threading
 
@@ -17,8 +17,8 @@ class Bell:
         self.rung += 1
 
 
-class Word(Monitor):  # type: ignore[misc]  # see there
-    """Counts how often the reader is told to look."""
+class Word(Monitor):  # type: ignore[misc]  # subclassed only to count calls
+    """A monitor that counts how often the polling thread is notified."""
 
     told = 0
 
@@ -39,21 +39,21 @@ def offset_of(turn: Turn | None) -> int | None:
     return None if turn is None else turn.record.offset
 
 
-def test_a_record_has_its_time_from_its_beginning() -> None:
+def test_time_limit_starts_when_the_handler_starts() -> None:
     ready = ready_with(record(0), record(1))
     crew, _ = crew_of(ready)
     assert offset_of(crew.next(None, 5)) == 0
     assert ready.given == [(0, MAX_PROCESSING_MS)]
 
 
-def test_what_is_held_no_more_is_not_begun() -> None:
+def test_record_no_longer_in_flight_is_not_started() -> None:
     ready = ready_with(record(0), record(1), record(2))
     ready.over = {0, 1}
     crew, _ = crew_of(ready)
     assert offset_of(crew.next(None, 5)) == 2
 
 
-def test_nothing_is_begun_while_it_may_not_be_and_what_waited_lies_ready_again() -> None:
+def test_nothing_starts_while_suspended_and_waiting_records_are_requeued() -> None:
     ready = ready_with(record(0, b"k"), record(1, b"k"), record(2, b"k"))
     crew, bell = crew_of(ready)
     first = crew.next(None, 5)
@@ -64,7 +64,7 @@ def test_nothing_is_begun_while_it_may_not_be_and_what_waited_lies_ready_again()
     assert ready.left() == [1, 2]
 
 
-def test_who_is_idle_is_woken_one_at_a_time_while_there_are_more() -> None:
+def test_idle_workers_are_woken_one_at_a_time_while_records_remain() -> None:
     ready = ready_with()
     crew, bell = crew_of(ready)
     for _ in range(3):
@@ -78,7 +78,7 @@ def test_who_is_idle_is_woken_one_at_a_time_while_there_are_more() -> None:
     assert bell.rung == 2, "nothing is left for the third"
 
 
-def test_the_reader_is_told_when_nothing_is_left() -> None:
+def test_polling_thread_is_notified_when_the_queue_is_empty() -> None:
     word = Word()
     crew, _ = crew_of(Ready(record(0), record(1), changed=word))
     crew.next(None, 5)
@@ -87,7 +87,7 @@ def test_the_reader_is_told_when_nothing_is_left() -> None:
     assert word.told == 1
 
 
-def test_at_the_end_all_who_are_idle_go_and_the_first_error_stays() -> None:
+def test_ending_wakes_all_idle_workers_and_keeps_the_first_error() -> None:
     ready = ready_with()
     crew, bell = crew_of(ready)
     for _ in range(3):
@@ -101,7 +101,7 @@ def test_at_the_end_all_who_are_idle_go_and_the_first_error_stays() -> None:
     assert ready.left() == [0]
 
 
-def test_a_handler_is_known_by_what_it_takes_from() -> None:
+def test_handler_context_identifies_its_consumer() -> None:
     ready = ready_with()
     crew, _ = crew_of(ready)
     seen = []

@@ -1,4 +1,4 @@
-"""The façade: what a caller sees. A broker of one thread stands in for a real one."""
+"""The public API of `Consumer` without a group, against a scripted broker."""
 
 import itertools
 import os
@@ -33,7 +33,7 @@ ZERO, ONE = TopicPartition("two", 0), TopicPartition("two", 1)
 
 @pytest.fixture
 def broker() -> Iterator[ScriptedBroker]:
-    """Topic `t` has ten records in one partition, `two` five in each of two."""
+    """Topic `t` has one partition of ten records, and `two` has two partitions of five."""
     with ScriptedBroker({"t": 1, "two": 2, "empty": 1}) as running:
         running.fill("t", 0, 10)
         running.fill("two", 0, 5)
@@ -43,14 +43,14 @@ def broker() -> Iterator[ScriptedBroker]:
 
 @pytest.fixture
 def idle(broker: ScriptedBroker) -> Iterator[Consumer]:
-    """Nothing is assigned."""
+    """A consumer with nothing assigned."""
     with reading(broker) as running:
         yield running
 
 
 def reading(broker: ScriptedBroker, *topics: str, **settings: object) -> Consumer:
     values = {"auto_offset_reset": "earliest", "request_timeout_ms": 5_000, **settings}
-    return Consumer(topics, bootstrap_servers=broker.address, **values)  # type: ignore[arg-type]  # by name
+    return Consumer(topics, bootstrap_servers=broker.address, **values)  # type: ignore[arg-type]  # keyword settings
 
 
 def take(consumer: Consumer, count: int) -> list[Record]:
@@ -69,10 +69,12 @@ def places(records: list[Record]) -> list[tuple[int, int]]:
 BOTH = [(partition, offset) for partition in (0, 1) for offset in range(5)]
 
 
-# -- subscribing --------------------------------------------------------------------------
+# -- Subscribing -----------------------------------------------------------------------------
 
 
-def test_a_name_or_several_and_positions_when_it_returns(broker: ScriptedBroker) -> None:
+def test_subscribe_takes_one_or_several_topics_and_resolves_positions(
+    broker: ScriptedBroker,
+) -> None:
     with Consumer("t", bootstrap_servers=broker.address) as consumer:
         assert consumer.position("t", 0) == 10
     with reading(broker, "two", "t") as consumer:
@@ -92,12 +94,14 @@ def test_an_unknown_topic_changes_nothing(broker: ScriptedBroker, idle: Consumer
         reading(broker, "nope")
 
 
-def test_a_partition_that_does_not_exist_is_told_at_once(idle: Consumer) -> None:
+def test_unknown_partition_raises_at_once(idle: Consumer) -> None:
     with pytest.raises(UnknownPartition, match="2 partitions"):
         idle.assign([TopicPartition("two", 7)])
 
 
-def test_callbacks_get_what_came_and_the_old_one_what_went(idle: Consumer) -> None:
+def test_new_on_assign_gets_added_partitions_and_old_on_revoke_gets_removed_ones(
+    idle: Consumer,
+) -> None:
     told: list[tuple[str, list[TopicPartition]]] = []
 
     def note(name: str) -> Callable[[list[TopicPartition]], object]:
@@ -117,14 +121,14 @@ def test_callbacks_get_what_came_and_the_old_one_what_went(idle: Consumer) -> No
     assert idle.assignment == set()
 
 
-def test_what_is_assigned_again_goes_on_where_it_is(idle: Consumer) -> None:
+def test_reassigned_partition_keeps_its_position(idle: Consumer) -> None:
     idle.assign([("two", 0)])  # type: ignore[list-item]  # a plain tuple will do
     assert places(take(idle, 3)) == [(0, 0), (0, 1), (0, 2)]
     idle.subscribe("two")
     assert places(take(idle, 7)) == [*((0, o) for o in (3, 4)), *((1, o) for o in range(5))]
 
 
-def test_no_broker_is_told_with_each_address_by_every_first_call() -> None:
+def test_first_call_lists_every_address_when_no_broker_is_reachable() -> None:
     calls: list[Callable[[Consumer], object]] = [
         lambda consumer: consumer.subscribe("t"),
         lambda consumer: consumer.assign([ZERO]),
@@ -140,7 +144,7 @@ def test_no_broker_is_told_with_each_address_by_every_first_call() -> None:
         Consumer("t", bootstrap_servers="127.0.0.1:1", bootstrap_timeout_ms=200)
 
 
-def test_a_position_that_nobody_tells_has_a_deadline(broker: ScriptedBroker) -> None:
+def test_unresolved_position_times_out(broker: ScriptedBroker) -> None:
     def busy(request: RequestHeader, _count: int) -> object:
         return Busy("full") if request.api_key == ApiKey.LIST_OFFSETS else None
 
@@ -149,10 +153,10 @@ def test_a_position_that_nobody_tells_has_a_deadline(broker: ScriptedBroker) -> 
         reading(broker, "t", request_timeout_ms=300)
 
 
-# -- reading ------------------------------------------------------------------------------
+# -- Reading ---------------------------------------------------------------------------------
 
 
-def test_poll_gives_what_there_is_and_waits_no_longer_than_told(broker: ScriptedBroker) -> None:
+def test_poll_returns_available_records_and_respects_its_timeout(broker: ScriptedBroker) -> None:
     with reading(broker, "t") as consumer:
         assert [one.offset for one in take(consumer, 4)] == [0, 1, 2, 3]
         assert [one.offset for one in take(consumer, 6)] == [4, 5, 6, 7, 8, 9]
@@ -161,7 +165,7 @@ def test_poll_gives_what_there_is_and_waits_no_longer_than_told(broker: Scripted
         assert consumer.position("t", 0) == 10
 
 
-def test_iteration_goes_on_where_poll_stopped_and_the_reverse(broker: ScriptedBroker) -> None:
+def test_iteration_and_poll_continue_from_each_other(broker: ScriptedBroker) -> None:
     with reading(broker, "t") as consumer:
         assert len(take(consumer, 2)) == 2
         assert [one.offset for one in itertools.islice(consumer, 3)] == [2, 3, 4]
@@ -170,7 +174,7 @@ def test_iteration_goes_on_where_poll_stopped_and_the_reverse(broker: ScriptedBr
         assert [one.offset for one in itertools.islice(consumer, 3)] == [7, 8, 9]
 
 
-def test_seeks_and_pauses_reach_what_an_iteration_holds(broker: ScriptedBroker) -> None:
+def test_seeks_and_pauses_apply_to_prefetched_records(broker: ScriptedBroker) -> None:
     with reading(broker, "two") as consumer:
         records = iter(consumer)
         first = next(records)
@@ -198,7 +202,7 @@ def test_an_iteration_ends_when_the_consumer_is_closed(broker: ScriptedBroker) -
         consumer.poll()
 
 
-def test_closing_ends_what_waits_in_other_threads(broker: ScriptedBroker) -> None:
+def test_close_ends_waits_in_other_threads(broker: ScriptedBroker) -> None:
     consumer = reading(broker, "empty")
     ended: list[object] = []
 
@@ -231,11 +235,11 @@ def test_ctrl_c_ends_poll_and_iteration_within_100_ms(broker: ScriptedBroker) ->
                     consumer.poll(30) if name == "poll" else next(iter(consumer))
                 times.append(time.monotonic() - began - 0.02)
                 timer.join()
-    # The best of a few: a busy machine may stop us at any time.
+    # Take the best of several runs, because a busy machine can stall the process at any time.
     assert max(map(min, waits.values())) < 0.1
 
 
-def test_a_lost_range_is_told_before_what_follows_it(broker: ScriptedBroker) -> None:
+def test_lost_range_is_reported_before_the_records_after_it(broker: ScriptedBroker) -> None:
     told: list[Lost] = []
     with reading(broker, on_lost=told.append) as consumer:
         consumer.assign([ZERO])
@@ -252,7 +256,7 @@ def test_a_lost_range_is_told_before_what_follows_it(broker: ScriptedBroker) -> 
         assert consumer.position(*ZERO) == 1
 
 
-# -- positions ----------------------------------------------------------------------------
+# -- Positions -------------------------------------------------------------------------------
 
 
 def test_seeks_by_offset_time_and_end(broker: ScriptedBroker) -> None:
@@ -268,7 +272,7 @@ def test_seeks_by_offset_time_and_end(broker: ScriptedBroker) -> None:
         assert places(take(consumer, 6)) == [(0, 4), *((1, offset) for offset in range(5))]
 
 
-def test_offsets_of_partitions_that_are_not_read(broker: ScriptedBroker) -> None:
+def test_offsets_can_be_looked_up_for_unassigned_partitions(broker: ScriptedBroker) -> None:
     broker.log_starts["two", 1] = 2
     with reading(broker) as consumer:
         assert consumer.end_offsets([ZERO, TopicPartition("t", 0)]) == {
@@ -284,7 +288,7 @@ def test_offsets_of_partitions_that_are_not_read(broker: ScriptedBroker) -> None
             consumer.end_offsets([TopicPartition("two", 2)])
 
 
-def test_an_error_of_a_look_up_that_passes_is_tried_again(broker: ScriptedBroker) -> None:
+def test_offset_lookup_retries_a_transient_error(broker: ScriptedBroker) -> None:
     full = ListOffsetsResult(-1, -1, Busy("full").info())
 
     def busy_once(request: RequestHeader, count: int) -> object:
@@ -305,7 +309,7 @@ def test_many_offsets_take_one_request(broker: ScriptedBroker) -> None:
     assert broker.seen.count(ApiKey.LIST_OFFSETS) == 1
 
 
-def test_lag_counts_from_what_is_handed_out(broker: ScriptedBroker) -> None:
+def test_lag_is_measured_from_the_delivered_position(broker: ScriptedBroker) -> None:
     with reading(broker, "two") as consumer:
         assert consumer.lag() == {ZERO: 5, ONE: 5}
         record = next(iter(consumer))
@@ -316,7 +320,7 @@ def test_lag_counts_from_what_is_handed_out(broker: ScriptedBroker) -> None:
         assert consumer.lag() == {ZERO: 0, ONE: 0}
 
 
-def test_lag_does_not_leave_out_what_has_no_position(broker: ScriptedBroker) -> None:
+def test_lag_does_not_omit_a_partition_without_a_position(broker: ScriptedBroker) -> None:
     with reading(broker, "two") as consumer:
         with consumer._changed:
             slot = consumer._fetcher.slots[ONE]
@@ -330,7 +334,7 @@ def test_lag_does_not_leave_out_what_has_no_position(broker: ScriptedBroker) -> 
             consumer.position(*ONE)
 
 
-def test_only_what_is_assigned_has_a_position(idle: Consumer) -> None:
+def test_only_assigned_partitions_have_a_position(idle: Consumer) -> None:
     calls: list[Callable[[], object]] = [
         lambda: idle.seek("t", 0, 0),
         lambda: idle.position("t", 0),
@@ -338,7 +342,7 @@ def test_only_what_is_assigned_has_a_position(idle: Consumer) -> None:
         lambda: idle.seek_to_end(ZERO),
     ]
     for call in calls:
-        with pytest.raises(UnknownPartition, match="assign or subscribe"):
+        with pytest.raises(UnknownPartition, match=r"assign\(\) or subscribe"):
             call()
 
 
@@ -361,7 +365,7 @@ def test_arguments_out_of_range_are_refused(broker: ScriptedBroker) -> None:
         assert consumer.position("t", 0) == 0
 
 
-# -- flow ---------------------------------------------------------------------------------
+# -- Pausing, callbacks and replay -----------------------------------------------------------
 
 
 def test_a_paused_partition_waits_and_loses_nothing(broker: ScriptedBroker) -> None:
@@ -406,7 +410,7 @@ def test_a_deserializer_may_call_the_consumer(broker: ScriptedBroker) -> None:
     assert positions == [0] * 10
 
 
-def test_replay_reads_beside_the_positions(broker: ScriptedBroker) -> None:
+def test_replay_does_not_change_positions(broker: ScriptedBroker) -> None:
     with Consumer("two", bootstrap_servers=broker.address) as consumer:
         assert places(list(consumer.replay("two", {0: 3}, {1: 1}))) == [(0, 3), (0, 4), (1, 0)]
         assert consumer.position(*ZERO) == 5
@@ -427,7 +431,7 @@ def test_a_replay_reads_with_the_settings_of_its_consumer(broker: ScriptedBroker
         reader.close()
 
 
-def test_health_names_the_trouble(broker: ScriptedBroker) -> None:
+def test_health_names_the_problem(broker: ScriptedBroker) -> None:
     with reading(broker, "t") as consumer:
         assert consumer.health().state == "ok"
         take(consumer, 10)
@@ -436,10 +440,10 @@ def test_health_names_the_trouble(broker: ScriptedBroker) -> None:
         assert consumer.health().state == "stuck"
 
 
-# -- forks --------------------------------------------------------------------------------
+# -- Forking ---------------------------------------------------------------------------------
 
 
-def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on(broker: ScriptedBroker) -> None:
+def test_forked_child_is_refused_and_the_parent_continues(broker: ScriptedBroker) -> None:
     with reading(broker, "t") as consumer:
         take(consumer, 1)
         held, done = threading.Event(), threading.Event()
@@ -449,7 +453,7 @@ def test_after_a_fork_the_child_is_refused_and_the_parent_goes_on(broker: Script
                 held.set()
                 done.wait(FAR_S)
 
-        # The child's copies of these locks are held by a thread that it does not have.
+        # In the child, these locks are held by a thread that does not exist.
         holder = threading.Thread(target=hold)
         holder.start()
         held.wait(FAR_S)

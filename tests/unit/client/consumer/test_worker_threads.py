@@ -1,4 +1,4 @@
-"""Records on several threads, each with its verdict."""
+"""Running handlers on several threads and acknowledging their records."""
 
 import asyncio
 import threading
@@ -36,13 +36,13 @@ class Judge:
 def handle_all(
     ready: Ready, judge: Judge, handler: Callable[[Record], object], concurrency: int = 1
 ) -> None:
-    """Until every record was begun, or it is over."""
+    """Run the workers until every record has been started or the run ends."""
     with Workers(judge, handler, concurrency, ready.crew) as crew, ready.changed:
         while ready.ahead and not crew.is_over:
             ready.changed.wait(FAR_S)
 
 
-def test_what_returns_is_acked_and_what_raises_is_nacked_with_its_reason() -> None:
+def test_handler_return_acks_and_exception_nacks_with_its_reason() -> None:
     judge = Judge()
 
     def handler(one: Record) -> None:
@@ -53,19 +53,19 @@ def test_what_returns_is_acked_and_what_raises_is_nacked_with_its_reason() -> No
     assert judge.said == [("ack", 0, None), ("nack", 1, "ValueError: no"), ("ack", 2, None)]
 
 
-def test_what_handlers_raise_is_logged_with_its_traceback_but_not_each_time(
+def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     handle_all(Ready(*map(record, range(20))), Judge(), lambda one: one.offset / 0)
     assert caplog.text.count("one.offset / 0") == 5
-    assert "t-0: the handler raised at offset 0, attempt 1" in caplog.text
+    assert "t-0: the handler raised an exception at offset 0, attempt 1" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("topic", "counts", "is_said"),
     [("auto", True, True), ("", True, False), ("auto", False, False)],
 )
-def test_the_last_attempt_is_logged_as_that_however_many_came_before(
+def test_last_attempt_is_logged_despite_the_rate_limit(
     caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_said: bool
 ) -> None:
     ready, judge = Ready(*map(record, range(9)), record(9, attempt=2)), Judge()
@@ -73,21 +73,21 @@ def test_the_last_attempt_is_logged_as_that_however_many_came_before(
     judge.counts = counts
     handle_all(ready, judge, lambda one: one.offset / 0)
     assert caplog.text.count("the last") == is_said
-    assert ("9, attempt 2, the last by max_attempts=2" in caplog.text) == is_said
+    assert ("9, attempt 2, the last allowed by max_attempts=2" in caplog.text) == is_said
 
 
-def test_a_coroutine_that_nobody_awaits_is_no_handled_record() -> None:
+def test_handler_returning_a_coroutine_fails_its_record() -> None:
     judge = Judge()
     ready = Ready(*map(record, range(3)))
-    with pytest.raises(InvalidArgument, match="nobody awaits it"):
+    with pytest.raises(InvalidArgument, match="never awaited"):
         handle_all(ready, judge, lambda _one: asyncio.sleep(0))
     assert judge.said == [("nack", 0, "the handler gave a coroutine")]
     assert ready.left() == [1, 2]
 
 
-def test_nor_is_a_generator_that_nobody_runs() -> None:
+def test_handler_returning_a_generator_fails_its_record() -> None:
     judge = Judge()
-    with pytest.raises(InvalidArgument, match="nobody runs it"):
+    with pytest.raises(InvalidArgument, match="never iterated"):
         handle_all(Ready(record(0)), judge, lambda one: (one for _ in range(1)))
     assert judge.said == [("nack", 0, "the handler gave a generator")]
 
@@ -96,7 +96,7 @@ def test_records_of_a_key_stay_in_order() -> None:
     keys = (b"a", b"b", b"c")
     order: dict[str, list[int]] = defaultdict(list)
     ready = Ready(*(record(offset, keys[offset % 3]) for offset in range(300)))
-    # What is set aside for a key is handled before the end: its handler goes on with it.
+    # Records queued for a key are finished before the end, by the same worker.
     everything = threading.Semaphore(0)
 
     def handler(one: Record) -> None:
@@ -109,7 +109,7 @@ def test_records_of_a_key_stay_in_order() -> None:
     assert all(one == sorted(one) for one in order.values())
 
 
-def test_a_slow_record_holds_up_only_those_of_its_key() -> None:
+def test_slow_record_blocks_only_its_own_key() -> None:
     ready = Ready(*(record(offset, b"%d" % (offset % 5)) for offset in range(50)))
     others, everything = threading.Semaphore(0), threading.Semaphore(0)
     seen: list[int] = []
@@ -127,13 +127,13 @@ def test_a_slow_record_holds_up_only_those_of_its_key() -> None:
     assert sorted(seen[:40]) == [one for one in range(50) if one % 5]
 
 
-def test_records_without_a_key_are_handled_side_by_side() -> None:
+def test_records_without_a_key_are_handled_concurrently() -> None:
     together = threading.Barrier(3)
     handle_all(Ready(*map(record, range(3))), Judge(), lambda _one: together.wait(FAR_S), 3)
     assert not together.broken
 
 
-def test_what_was_begun_is_finished_though_the_reader_fails_and_nothing_else() -> None:
+def test_polling_error_lets_running_handlers_finish_and_starts_no_more() -> None:
     judge, changed = Judge(), Monitor()
     ready = Ready(changed=changed)
     crews: list[Crew] = []
@@ -160,7 +160,7 @@ def test_what_was_begun_is_finished_though_the_reader_fails_and_nothing_else() -
     assert ready.left() == [1, 2, 3, 4]
 
 
-def test_a_handler_that_hangs_is_left_behind(caplog: pytest.LogCaptureFixture) -> None:
+def test_hung_handler_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
     judge, begun, goes_on = Judge(), threading.Event(), threading.Event()
     ready = Ready(record(0), max_processing_ms=1)
 
@@ -180,7 +180,7 @@ class Silent(Exception):
         raise RuntimeError("nothing to show")
 
 
-def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
+def test_unprintable_exception_is_reported_by_its_type() -> None:
     judge = Judge()
 
     def handler(_one: Record) -> None:
@@ -192,7 +192,7 @@ def test_an_error_that_cannot_be_shown_is_told_by_its_type() -> None:
 
 @pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyboardInterrupt()])
 @pytest.mark.parametrize("concurrency", [1, 3])
-def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: int) -> None:
+def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> None:
     judge = Judge()
     ready = Ready(*(record(offset, b"k") for offset in range(9)))
 
@@ -213,7 +213,7 @@ def test_what_is_no_exception_ends_all_of_it(error: BaseException, concurrency: 
 
 
 @pytest.mark.parametrize("most", [0, 2])
-def test_where_a_thread_cannot_be_started_none_is_left_and_no_record_is_lost(
+def test_failed_thread_start_stops_all_workers_and_loses_no_record(
     monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
     judge, ready = Judge(), Ready(*map(record, range(50)))
@@ -238,7 +238,7 @@ def test_where_a_thread_cannot_be_started_none_is_left_and_no_record_is_lost(
     assert sorted(one.offset for one in handled) == list(range(50))
 
 
-def test_the_thread_of_a_handler_that_closes_ends_behind_its_verdict() -> None:
+def test_thread_of_a_handler_that_closes_exits_after_its_ack() -> None:
     judge, ready = Judge(), Ready(*map(record, range(3)))
     threads: list[threading.Thread] = []
     closes = threading.Event()

@@ -1,4 +1,4 @@
-"""A consumer in a group against a thread that stands in for brokers."""
+"""A real group consumer connected to a scripted broker that runs in a thread."""
 
 import msgspec
 
@@ -22,7 +22,7 @@ GROUP_APIS = {
 
 
 class World:
-    """Topic `t` with ten records in its first partition, and a coordinator of one group."""
+    """Topic `t`, with ten records in partition 0, and a scripted coordinator for one group."""
 
     def __init__(self, partitions: int = 1) -> None:
         self.broker = ScriptedBroker({"t": partitions, "t.g.dlq": 1, "__groups": 16})
@@ -36,14 +36,14 @@ class World:
             return None
         body = msgspec.msgpack.decode(request.body, type=APIS[api].request)
         answer = self.coordinator.serve(body)
-        # One thread holds nothing back: what would wait hears at once that there is nothing.
+        # The broker has one thread and cannot long-poll, so it sends an empty response at once.
         return self.coordinator.nothing_new(body) if answer is None else answer
 
     def goodbye(self) -> tuple[int, dict[int, int]]:
-        """How the last member went, and what comes again."""
+        """Return the member epoch of the last heartbeat, and the pending retries."""
         heard = [one for one in self.coordinator.heard if isinstance(one, GroupHeartbeatRequest)]
         return heard[-1].member_epoch, self.coordinator.ledger().retries
 
     def consumer(self, **settings: object) -> Consumer:
         values = {"group_id": "g", "request_timeout_ms": 5_000, **settings}
-        return Consumer("t", bootstrap_servers=self.broker.address, **values)  # type: ignore[arg-type]  # by name
+        return Consumer("t", bootstrap_servers=self.broker.address, **values)  # type: ignore[arg-type]  # keyword settings

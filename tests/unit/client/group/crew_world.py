@@ -1,4 +1,4 @@
-"""What a crew needs besides handlers: records that lie ready, and a core that lets them out."""
+"""Prefetched records and a stub group core, for testing the handler scheduler."""
 
 from types import SimpleNamespace
 from typing import cast
@@ -21,7 +21,7 @@ def record(offset: int, key: object = None, *, partition: int = 0, attempt: int 
 
 
 class Ready:
-    """Records that handlers may begin with."""
+    """A prefetch queue of records that handlers can start on."""
 
     def __init__(
         self,
@@ -33,11 +33,11 @@ class Ready:
         self.changed = Monitor() if changed is None else changed
         self.is_open = True
         self.over: set[int] = set()
-        """Offsets whose delivery has ended."""
+        """The offsets that are no longer in flight."""
         self.given: list[tuple[int, int]] = []
-        """(offset, ms) of what got its time."""
+        """The (offset, time limit in ms) of each record that was started."""
         self.back: list[Record] = []
-        """What was begun and comes again."""
+        """The records that were taken back for redelivery."""
         self.core = SimpleNamespace(
             member=SimpleNamespace(
                 in_force=GroupSettings(max_processing_ms=max_processing_ms),
@@ -65,5 +65,5 @@ class Ready:
         return record.offset not in self.over
 
     def left(self) -> list[int]:
-        """Offsets that nobody has begun with."""
+        """Remove and return the offsets that no handler has started."""
         return [one.offset for one in self.ahead.take(1_000)]

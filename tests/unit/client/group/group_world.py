@@ -1,4 +1,4 @@
-"""A member's core, its fetchers, a leader and a coordinator, step by step on one thread."""
+"""A single-threaded simulation of group members, a partition leader and a coordinator."""
 
 import contextlib
 import itertools
@@ -34,7 +34,7 @@ _ids = itertools.count(1)
 
 
 class Client:
-    """One consumer: core, fetchers and what was taken out of them."""
+    """One simulated consumer: its group core, fetchers and prefetch queue."""
 
     def __init__(self, world: "GroupWorld", reset_ms: int = EARLIEST) -> None:
         self.world = world
@@ -57,10 +57,10 @@ class Client:
         self.ahead = self.core.stock.ahead
         self.core.stock.list_size = 500
         self.parked: list[tuple[Ask, int]] = []
-        """Requests that wait for their answer, and since when."""
+        """The requests that are awaiting a response, with their send times."""
         self.notices: list[Notice] = []
         self.lost = False
-        """Whether every request goes without an answer."""
+        """Whether all requests go unanswered."""
         self.asked: list[Message] = []
 
     def join(self, *topics: str) -> None:
@@ -69,7 +69,7 @@ class Client:
         self.world.run()
 
     def turn(self) -> bool:
-        """One round; whether anything happened."""
+        """Run one I/O loop iteration. Return True if any response was delivered."""
         world = self.world
         asks = self.core.turn(world.now_ms)
         fetches = [
@@ -112,10 +112,10 @@ class Client:
             return Answer(error=said)
         return None if said is None else Answer(said)
 
-    # -- the application -------------------------------------------------------------------
+    # -- Application calls -------------------------------------------------------------------
 
     def attend(self) -> list[Notice]:
-        """Take up all notices, as the polling thread does, which waits for records."""
+        """Handle all pending events, as a thread that is waiting in `poll` would."""
         self.core.held.ask()
         self.core.stock.ask()
         told = []
@@ -131,7 +131,7 @@ class Client:
         return told
 
     def take(self, most: int = 1_000) -> list[Record]:
-        """What a poll gives now."""
+        """Return the records that a poll would return now."""
         self.attend()
         records: list[Record] = []
         for source in self.sources:
@@ -145,12 +145,12 @@ class Client:
         return [one.offset for one in self.take(most)]
 
     def later(self, ms: int) -> list[tuple[int, int]]:
-        """(offset, attempt) of what comes within that time."""
+        """Advance the clock by `ms`, poll, and return the (offset, attempt) pairs."""
         self.world.run(ms)
         return [(one.offset, one.attempt) for one in self.take()]
 
     def fill(self, most: int = 500) -> None:
-        """What an iteration takes out ahead."""
+        """Prefetch records as an iteration would."""
         for source in self.sources:
             source.take(most, self.ahead.extend)
 
@@ -166,18 +166,18 @@ class Client:
 
 
 def is_held_back(answer: Answer) -> bool:
-    """Whether a leader with nothing to say would wait."""
+    """Return True if this fetch response has no error, so a leader without data would wait."""
     body = answer.body
     return isinstance(body, FetchResponse) and not any(row.error for row in body.results)
 
 
 def wait_of(ask: Ask) -> int:
-    """How long a coordinator may hold an answer back."""
+    """Return the request's long-poll time in ms."""
     return ask.body.wait_ms if isinstance(ask.body, GroupHeartbeatRequest | AcquireRequest) else 0
 
 
 class GroupWorld:
-    """See the module. Topic `t`; the value of a record is `<partition>:<offset>`."""
+    """The simulated cluster. It has topic `t`, whose values are `<partition>:<offset>`."""
 
     def __init__(self, partitions: int = 1, **settings: object) -> None:
         self.leader = Leader(partitions)
@@ -187,7 +187,7 @@ class GroupWorld:
         self.clients: list[Client] = []
         self.waiting: list[tuple[Fetcher, Outgoing]] = []
         self.silent: set[int] = set()
-        """Brokers whose answers wait for the next `append`."""
+        """The brokers whose responses are withheld until the next `append`."""
 
     def client(self, **settings: int) -> Client:
         client = Client(self, **settings)
@@ -203,7 +203,7 @@ class GroupWorld:
         self.run()
 
     def run(self, ms: int = 0) -> None:
-        """Let so much time pass, in steps; at the end nothing is due any more."""
+        """Advance the clock by `ms` in small steps, running the clients until they are idle."""
         until_ms = self.now_ms + ms
         while True:
             for _ in range(1_000):
@@ -211,14 +211,14 @@ class GroupWorld:
                 if not any(turns):
                     break
             else:
-                raise AssertionError("it does not come to rest")
+                raise AssertionError("the clients never become idle")
             if self.now_ms >= until_ms:
                 return
             self.now_ms = min(until_ms, self.now_ms + 50)
             self._end_waits()
 
     def _end_waits(self) -> None:
-        """A leader with nothing to say does say so, before that is late."""
+        """Complete the long-polling fetches before the client would consider them late."""
         for fetcher, request in list(self.waiting):
             is_due = any(slot.late_ms <= self.now_ms for slot in request.slots)
             if is_due and request.broker_id not in self.silent:
@@ -227,7 +227,7 @@ class GroupWorld:
 
 
 def joined(records: int = 10, partitions: int = 1, **settings: object) -> tuple[GroupWorld, Client]:
-    """One member that holds everything, with so many records in each partition."""
+    """Create one member that owns all partitions, each with `records` records."""
     world = GroupWorld(partitions, **settings)
     for partition in range(partitions):
         if records:

@@ -1,6 +1,7 @@
-"""A coordinator and its ledgers as plain values: honest, small, and it misbehaves as told.
+"""A small in-memory group coordinator whose failures can be scripted.
 
-What it decides, the real one decides elsewhere; members only have to get on with it.
+It implements just enough of the protocol to exercise a member. The real coordinator's decisions are
+tested separately.
 """
 
 from collections import Counter
@@ -51,22 +52,22 @@ Place = tuple[str, int]
 
 
 class Ledger:
-    """Of one partition."""
+    """The group's progress in one partition."""
 
     def __init__(self) -> None:
         self.committed = NO_OFFSET
         self.settled: set[int] = set()
         self.retries: dict[int, int] = {}
-        """Offset -> number of the next delivery."""
+        """The next attempt number of each failed offset."""
         self.wait_ms: dict[int, int] = {}
-        """Offset -> how long a new owner waits with it."""
+        """The remaining backoff that a new owner sees, by offset."""
         self.parked: list[int] = []
         self.reasons: list[str] = []
         self.acks: Counter[int] = Counter()
         self.careful_until = 0
         self.alone: list[int] = []
         self.lot = 1
-        """Records that go out alone together, retries aside."""
+        """The size of an isolation batch. A retry is always isolated alone."""
         self.keeps_care = False
         self.handed_end = 0
         self.leased: dict[int, str] = {}
@@ -126,22 +127,22 @@ class Ledger:
 
 
 class Joined:
-    """A member as its coordinator sees it."""
+    """The coordinator's view of one member."""
 
     def __init__(self, request: GroupHeartbeatRequest) -> None:
         self.epoch = 1
         self.acquires: dict[int, AcquireRequest] = {}
         self.topics = request.topics or []
         self.owned: set[Place] = set()
-        """As it says."""
+        """The partitions that the member reported as owned."""
         self.told: set[Place] = set()
-        """What it may believe to own."""
+        """The partitions that the member may believe it owns."""
         self.has_heard: set[Place] | None = None
-        """The last assignment it was told."""
+        """The last assignment sent to the member."""
 
 
 class Coordinator:
-    """Of one group."""
+    """The coordinator of a single group."""
 
     def __init__(self, topics: dict[str, int], **settings: object) -> None:
         self.topics = topics
@@ -154,23 +155,23 @@ class Coordinator:
             "session_timeout_ms": 10_000,
             **settings,
         }
-        self.settings = GroupSettings(**values)  # type: ignore[arg-type]  # by name
+        self.settings = GroupSettings(**values)  # type: ignore[arg-type]  # keyword settings
         self.members: dict[str, Joined] = {}
         self.ledgers: dict[Place, Ledger] = {}
         self.pinned: dict[Place, str] | None = None
-        """Place -> member id, instead of dealing them out in turn."""
+        """A fixed mapping from partition to member id that overrides round-robin assignment."""
         self.refusal: BrokerError | None = None
-        """Said to every heartbeat."""
+        """The error to return for every heartbeat."""
         self.untold: set[int] = set()
-        """Partitions whose acks are refused for the moment."""
+        """The partitions whose acks are refused with a retriable error."""
         self.settle_errors: list[BrokerError] = []
-        """Said of the next rows."""
+        """The errors to return for the next partitions in settle requests."""
         self.commit_errors: dict[int, BrokerError] = {}
-        """Said of explicit commits, by partition."""
+        """The errors to return for explicit commits, by partition."""
         self.missing = False
-        """Whether the topic of all groups is not made yet."""
+        """Whether the `__groups` topic has not been created yet."""
         self.newer: set[Place] = set()
-        """What came after the group began."""
+        """The partitions that were created after the group started."""
         self.full: set[Place] = set()
         self.ends: dict[Place, int] = {}
         self.prepared: list[PrepareGroupRequest] = []
@@ -181,7 +182,7 @@ class Coordinator:
         return self.ledgers.setdefault((topic, partition), Ledger())
 
     def reset(self, offset: int, partition: int = 0) -> None:
-        """Have a partition read from there on, and grant it anew to whoever has it."""
+        """Reset a partition to `offset` and grant it again to its current owner."""
         ledger = self.ledger(partition)
         ledger.committed = offset
         ledger.settled.clear()
@@ -198,7 +199,7 @@ class Coordinator:
         return {place: ids[turn % len(ids)] for turn, place in enumerate(places)} if ids else {}
 
     def owners(self) -> dict[Place, set[str]]:
-        """Who may believe to own what."""
+        """Return the members that may believe they own each partition."""
         found: dict[Place, set[str]] = {}
         for member_id, member in self.members.items():
             for place in member.told:
@@ -206,7 +207,7 @@ class Coordinator:
         return found
 
     def serve(self, body: Message) -> Message | BrokerError | None:
-        """The answer; None: held back."""
+        """Return the response to a request, or None to keep it waiting as a long poll."""
         self.heard.append(body)
         match body:
             case GroupHeartbeatRequest():
@@ -233,7 +234,7 @@ class Coordinator:
                 return self.describe(body)
 
     def describe(self, body: DescribeGroupRequest) -> Message:
-        """Its state and who owns what."""
+        """Return the group's state and each member's partitions."""
         rows = [
             MemberDescription(
                 name,
@@ -250,10 +251,10 @@ class Coordinator:
         return DescribeGroupResponse(body.group_id, state, self.settings, rows, [], 1, "ok", "", "")
 
     def nothing_new(self, body: Message) -> Message:
-        """The answer to what was held back long enough."""
+        """Return the empty response for a long poll that has timed out."""
         if isinstance(body, AcquireRequest):
             return AcquireResponse([])
-        assert isinstance(body, GroupHeartbeatRequest), "nothing else is held back"
+        assert isinstance(body, GroupHeartbeatRequest), "no other request long-polls"
         return self.said(self.members[body.member_id], None)
 
     def heartbeat(self, body: GroupHeartbeatRequest) -> Message | BrokerError | None:
@@ -263,7 +264,7 @@ class Coordinator:
             self.members.pop(body.member_id, None)
             return self.said(Joined(body), None)
         if body.member_epoch == JOINING:
-            assert body.settings is not None, "named when joining"
+            assert body.settings is not None, "a join request carries the settings"
             self.members.setdefault(body.member_id, Joined(body))
         member = self.members.get(body.member_id)
         if member is None:
@@ -283,7 +284,7 @@ class Coordinator:
         return self.said(member, given)
 
     def given(self, member_id: str, member: Joined) -> set[Place]:
-        """What it is to hold: of the target, what no other may believe to own."""
+        """Return the member's target partitions that no other member may still own."""
         shared = self.settings.group_mode == "shared"
         others = {
             place
@@ -347,7 +348,10 @@ class Coordinator:
         return CommitOffsetsResponse(results)
 
     def _is_newest(self, body: AcquireRequest) -> bool:
-        """A request replaces the one that waits; leases that it does not name are told again."""
+        """Return True if no later acquire request has replaced this one.
+
+        A new request also releases the leases that it does not list, so that they are sent again.
+        """
         asked = self.members[body.member_id].acquires
         if id(body) not in asked:
             asked[id(body)] = body

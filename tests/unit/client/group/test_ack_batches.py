@@ -1,4 +1,4 @@
-"""Verdicts of a partition in parts that fit a request."""
+"""Splitting a partition's acknowledgements into parts that fit in a request."""
 
 from itertools import pairwise
 
@@ -33,7 +33,7 @@ def parts_of(one: Round, most: int = PORTION_BYTES) -> list[SettlePartition]:
 
 
 @pytest.mark.parametrize("reason", ["", "€" * MAX_REASON_CHARACTERS])
-def test_every_verdict_goes_once_the_oldest_first_and_each_part_fits(reason: str) -> None:
+def test_each_acknowledgement_is_sent_once_oldest_first_in_parts_that_fit(reason: str) -> None:
     offsets = range(FAR, FAR + 20_000, 4)
     acked = [edge for offset in offsets for edge in (offset, offset + 1)]
     failed = [failure(offset + 2, reason) for offset in reversed(offsets)]
@@ -47,7 +47,7 @@ def test_every_verdict_goes_once_the_oldest_first_and_each_part_fits(reason: str
     assert all(end < start for (_, end), (start, _) in pairwise(spans))
 
 
-def test_a_part_has_no_more_verdicts_than_it_may() -> None:
+def test_part_respects_the_range_limit() -> None:
     one = Round([0, 1, 4, 9], [failure(2), failure(3)])
     assert [(part.acked, len(part.failed)) for part in parts_of(one, 1)] == [
         ([0, 1], 0),
@@ -57,11 +57,11 @@ def test_a_part_has_no_more_verdicts_than_it_may() -> None:
     ]
 
 
-def test_nothing_to_settle_is_one_part_that_tells_how_far_records_went() -> None:
+def test_empty_round_sends_one_part_with_the_delivery_end() -> None:
     assert [part.handed_end for part in parts_of(Round([], []))] == [FAR]
 
 
-def test_of_two_failures_of_a_record_the_later_goes() -> None:
+def test_only_the_later_of_two_failures_of_a_record_is_sent() -> None:
     before_reset, behind = Failure(3, 6, NACK, -1, "old", 3), Failure(4, 5, NACK, -1, "new", 1)
     (part,) = parts_of(Round([], [before_reset, behind]))
     sent = [(one.start, one.end, one.attempt) for one in part.failed]

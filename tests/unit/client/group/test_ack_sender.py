@@ -1,4 +1,4 @@
-"""Sending verdicts, and each kind of answer."""
+"""Sending acknowledgements and handling each kind of response."""
 
 import logging
 
@@ -17,7 +17,7 @@ def acked_rows(client: Client) -> list[list[int]]:
     return [row.acked for one in bodies for row in one.partitions if row.acked]
 
 
-def test_what_a_full_coordinator_did_not_take_is_sent_again_with_what_came_since() -> None:
+def test_acks_refused_by_a_busy_coordinator_are_resent_with_newer_ones() -> None:
     world, client = joined(10)
     records = client.take()
     world.coordinator.settle_errors = [Busy("full")]
@@ -31,7 +31,7 @@ def test_what_a_full_coordinator_did_not_take_is_sent_again_with_what_came_since
     assert client.core.line.trouble is None
 
 
-def test_a_verdict_that_is_refused_for_good_is_dropped_with_a_warning(
+def test_permanently_refused_ack_is_dropped_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING, "ringlog.client")
@@ -44,7 +44,7 @@ def test_a_verdict_that_is_refused_for_good_is_dropped_with_a_warning(
     assert client.offsets() == [0, 1, 2]
 
 
-def test_an_answer_of_another_shape_is_no_answer() -> None:
+def test_malformed_response_is_treated_as_lost() -> None:
     world, client = joined(3)
     (record, *_) = client.take()
     serve = world.coordinator.settle
@@ -52,16 +52,16 @@ def test_an_answer_of_another_shape_is_no_answer() -> None:
     def shorter(body: SettleRequest) -> SettleResponse:
         return SettleResponse([])
 
-    world.coordinator.settle = shorter  # type: ignore[method-assign]  # of this one
+    world.coordinator.settle = shorter  # type: ignore[method-assign]  # patch this instance
     client.core.held.ack(record)
     world.run(60)
     assert client.core.line.trouble is not None
-    world.coordinator.settle = serve  # type: ignore[method-assign]  # as it was
+    world.coordinator.settle = serve  # type: ignore[method-assign]  # restore
     world.run(500)
     assert world.coordinator.ledger().committed == 1
 
 
-def test_an_answer_for_a_partition_that_went_meanwhile_changes_nothing() -> None:
+def test_response_for_a_lost_partition_is_ignored() -> None:
     world, client = joined(3)
     (record, *_) = client.take()
     client.core.held.ack(record)
@@ -80,7 +80,7 @@ def test_an_answer_for_a_partition_that_went_meanwhile_changes_nothing() -> None
     assert client.core.is_joined
 
 
-def test_a_stale_topic_waits_for_the_coordinator_to_notice() -> None:
+def test_stale_topic_error_waits_for_the_coordinator_to_notice() -> None:
     world, client = joined(3)
     (record, *_) = client.take()
     world.coordinator.settle_errors = [StaleTopic("made anew")]
@@ -93,7 +93,7 @@ def settle_bodies(client: Client) -> list[SettleRequest]:
     return [one for one in client.asked if isinstance(one, SettleRequest)]
 
 
-def test_verdicts_that_no_request_holds_go_in_several_and_all_are_stored() -> None:
+def test_acks_too_large_for_one_request_are_split_and_all_stored() -> None:
     world, client = joined(1_000, partitions=2)
     records = client.take(2_000)
     for record in records:
@@ -106,7 +106,7 @@ def test_verdicts_that_no_request_holds_go_in_several_and_all_are_stored() -> No
         assert world.coordinator.ledger(partition).retries == dict.fromkeys(range(1_000), 2)
 
 
-def test_while_verdicts_wait_for_their_turn_nothing_new_is_handed_out() -> None:
+def test_delivery_stops_while_acks_exceed_one_request() -> None:
     world, client = joined(2_000)
     for record in client.take(1_000):
         assert client.core.held.fail(record, NACK, 60_000, "E" * 2_000)
@@ -119,8 +119,8 @@ def test_while_verdicts_wait_for_their_turn_nothing_new_is_handed_out() -> None:
     assert client.offsets() == list(range(1_000, 2_000))
 
 
-def test_a_ledger_at_its_limit_gets_the_oldest_verdict_alone() -> None:
-    """It takes what moves it, refuses the rest, and says nothing of what it took."""
+def test_oldest_ack_is_sent_alone_when_the_coordinator_is_at_its_limit() -> None:
+    """The coordinator accepts only what advances the offset, and does not say what it accepted."""
     world, client = joined(40)
     serve = world.coordinator.settle
     taken: set[int] = set()
@@ -135,7 +135,7 @@ def test_a_ledger_at_its_limit_gets_the_oldest_verdict_alone() -> None:
         refusal = Busy("40 unsettled ranges wait, which is the most").info()
         return SettleResponse([SettleResult(head, [], [], is_full=True, error=refusal)])
 
-    world.coordinator.settle = full  # type: ignore[method-assign, assignment]  # of this one
+    world.coordinator.settle = full  # type: ignore[method-assign, assignment]  # patch this instance
     for record in client.take():
         assert client.core.held.fail(record, NACK, 0, "bad")
     for _ in range(40):
@@ -145,7 +145,7 @@ def test_a_ledger_at_its_limit_gets_the_oldest_verdict_alone() -> None:
     assert world.coordinator.ledger().committed == 40
 
 
-def test_a_log_that_parted_from_what_was_read_is_told_to_the_coordinator_before_the_user() -> None:
+def test_log_divergence_is_reported_to_the_coordinator_before_the_application() -> None:
     world, client = joined(3)
     client.take()
     holding = client.core.holdings[ZERO]
@@ -163,16 +163,18 @@ def test_a_log_that_parted_from_what_was_read_is_told_to_the_coordinator_before_
     assert holding.slot.error is error
 
 
-def test_nobody_is_warned_of_verdicts_who_gave_none(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_late_ack_warning_if_the_application_acked_nothing(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     world, _ = joined(0)
     world.coordinator.settle_errors = [InvalidRequest("granted anew")]
     world.append(3)
     world.run(500)
     assert not world.coordinator.settle_errors
-    assert "verdicts" not in caplog.text
+    assert "acknowledgements" not in caplog.text
 
 
-def test_what_was_refused_travels_apart_from_the_rest() -> None:
+def test_refused_partitions_are_sent_in_a_separate_request() -> None:
     world, client = joined(3, partitions=2)
     records = client.take()
     world.coordinator.untold = {0}
@@ -184,7 +186,7 @@ def test_what_was_refused_travels_apart_from_the_rest() -> None:
     assert {tuple(row.partition for row in one.partitions) for one in bodies} == {(0,), (1,)}
 
 
-def test_verdicts_that_are_waited_for_follow_a_request_under_way_without_a_pause() -> None:
+def test_flushed_acks_follow_an_outstanding_request_without_delay() -> None:
     world, client = joined(3)
     first, second, third = client.take()
     client.lost, wanted = True, {}
@@ -198,4 +200,4 @@ def test_verdicts_that_are_waited_for_follow_a_request_under_way_without_a_pause
     assert client.core.is_flushed(wanted)
     client.core.held.ack(third)
     client.turn()
-    assert acked_rows(client) == [[0, 1], [1, 2]], "what nobody waits for is still collected"
+    assert acked_rows(client) == [[0, 1], [1, 2]], "unflushed acks are still batched"

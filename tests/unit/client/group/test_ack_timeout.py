@@ -1,4 +1,7 @@
-"""Who is starved, and what becomes of its time. Time as such: `test_held`, `test_listing`."""
+"""Ack timeouts of an application that is starved by poison-record isolation.
+
+Ordinary timeouts are covered by `test_in_flight` and `test_poll_timeout`.
+"""
 
 import pytest
 
@@ -14,7 +17,7 @@ both_ways = pytest.mark.parametrize("is_list", [False, True])
 
 
 def waiting(*, is_list: bool) -> Held:
-    """It got two records at 0 ms, and asks for more behind a crash."""
+    """Deliver two records at 0 ms to an application that then asks for more during isolation."""
     held = Held()
     held.listing = Listing(0) if is_list else None
     held.hand(held.hold(ZERO), [record(0), record(1)])
@@ -31,7 +34,7 @@ def fails_at(held: Held, now_ms: int) -> bool:
 
 
 @both_ways
-def test_the_time_of_who_is_starved_begins_anew(*, is_list: bool) -> None:
+def test_timeout_restarts_for_a_starved_application(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     assert (fails_at(held, 999), held.timing.starved) == (False, None)
     assert (fails_at(held, 1_000), held.timing.starved) == (False, ZERO)
@@ -41,10 +44,10 @@ def test_the_time_of_who_is_starved_begins_anew(*, is_list: bool) -> None:
 
 @both_ways
 @pytest.mark.parametrize("gets_more", [False, True])
-def test_who_was_starved_is_spared_once_though_isolation_has_ended(
+def test_timeout_restarts_once_even_after_isolation_has_ended(
     *, is_list: bool, gets_more: bool
 ) -> None:
-    """Another member has ended it, or lots have a break."""
+    """Another member may have ended isolation, or the isolation batches may be on a break."""
     held = waiting(is_list=is_list)
     assert not fails_at(held, 990)
     held.timing.is_isolating, held.is_asked = False, not gets_more
@@ -54,7 +57,7 @@ def test_who_was_starved_is_spared_once_though_isolation_has_ended(
 
 
 @both_ways
-def test_the_wait_for_the_answer_spares_nothing_again(*, is_list: bool) -> None:
+def test_waiting_for_the_coordinator_does_not_restart_the_timeout_again(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     assert [fails_at(held, now_ms) for now_ms in (1_000, 1_050)] == [False, False]
     held.timing.starved, held.timing.is_isolating = None, False
@@ -62,7 +65,7 @@ def test_the_wait_for_the_answer_spares_nothing_again(*, is_list: bool) -> None:
 
 
 @both_ways
-def test_a_refusal_holds_for_the_next_that_is_late_and_no_longer(*, is_list: bool) -> None:
+def test_refusal_to_end_isolation_applies_only_to_the_next_timeout(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     held.timing.is_refused = True
     assert not fails_at(held, 999)
@@ -71,7 +74,7 @@ def test_a_refusal_holds_for_the_next_that_is_late_and_no_longer(*, is_list: boo
 
 
 @both_ways
-def test_who_asked_for_time_is_at_work_and_not_starved(*, is_list: bool) -> None:
+def test_application_that_called_extend_is_not_starved(*, is_list: bool) -> None:
     held = waiting(is_list=is_list)
     held.extend(record(0), 0, 1_500)
     if not is_list:
@@ -80,11 +83,11 @@ def test_who_asked_for_time_is_at_work_and_not_starved(*, is_list: bool) -> None
     assert held.timing.starved is None
 
 
-@pytest.mark.parametrize(("owner", "step"), [(Handed, "collect"), (Timing, "look")])
-def test_an_ack_amid_the_look_at_a_list_gives_the_next_record_its_time(
+@pytest.mark.parametrize(("owner", "step"), [(Handed, "collect"), (Timing, Timing.look.__name__)])
+def test_ack_during_a_timeout_check_gives_the_next_record_its_full_time(
     monkeypatch: pytest.MonkeyPatch, owner: type, step: str
 ) -> None:
-    """`ack` takes no lock: it may come between any two steps of the IO thread."""
+    """`ack` takes no lock, so it can run between any two steps of the I/O thread."""
     held = waiting(is_list=True)
     held.timing.is_isolating = False
     held.extend(record(0), 0, 9_000)

@@ -1,4 +1,4 @@
-"""The gate of one partition, and verdicts on their way."""
+"""The delivery filter and pending acknowledgements of one assigned partition."""
 
 import pytest
 
@@ -62,7 +62,7 @@ def hand(holding: Holding, *which: Record) -> None:
 
 
 def passing(holding: Holding, rows: list[Record]) -> tuple[int, list[int]]:
-    """The main path comes to `rows`, and goes on behind them."""
+    """Run `rows` through the delivery filter and advance the fetch position."""
     assert holding.slot is not None
     holding.slot.position = rows[-1].offset + 1
     return offsets(holding.choose(rows))
@@ -72,7 +72,7 @@ def stored(holding: Holding, committed: int = 0, *retries: Retry) -> None:
     holding.on_stored(SettleResult(committed, list(retries), [], False), 1_000)
 
 
-def test_the_main_path_passes_over_what_is_settled_retrying_or_parking() -> None:
+def test_first_delivery_skips_finished_retrying_and_dead_lettering_records() -> None:
     holding = holding_of(3, [4, 6, 9, 10], [Retry(7, 8, 2, 0)], [12, 14])
     assert [holding.next_offset(one) for one in range(3, 16)] == [
         *(3, 6, 6, 6, 8, 8, 10, 10, 11, 14, 14, 14, 15)
@@ -81,7 +81,7 @@ def test_the_main_path_passes_over_what_is_settled_retrying_or_parking() -> None
     assert offsets(holding.choose(records(14, 15))) == (2, [14, 15])
 
 
-def test_nothing_is_chosen_beyond_what_the_coordinator_was_told() -> None:
+def test_nothing_is_delivered_beyond_the_reported_end() -> None:
     holding = holding_of()
     holding.told_end = 3
     assert offsets(holding.choose(records(1, 2, 3, 4))) == (2, [1, 2])
@@ -91,7 +91,7 @@ def test_nothing_is_chosen_beyond_what_the_coordinator_was_told() -> None:
     assert holding.slot.is_shut
 
 
-def test_below_careful_until_only_the_lot_is_chosen_and_nothing_beside_it() -> None:
+def test_among_suspects_only_the_isolation_batch_is_delivered() -> None:
     holding = holding_of(careful_until=5)
     assert offsets(holding.choose(records(0, 1, 2))) == (0, [])
     holding.lot = range(2)
@@ -99,14 +99,14 @@ def test_below_careful_until_only_the_lot_is_chosen_and_nothing_beside_it() -> N
     assert offsets(holding.choose(records(2, 3))) == (0, [])
     assert holding.slot is not None
     assert holding.slot.is_shut
-    assert offsets(holding.choose(records(5, 6))) == (0, []), "not while a lot is out"
+    assert offsets(holding.choose(records(5, 6))) == (0, []), "not during an isolation batch"
     holding.lot = range(4, 5)
     assert offsets(holding.choose(records(4, 5, 6))) == (1, [4])
     holding.lot = range(0)
     assert offsets(holding.choose(records(5, 6))) == (2, [5, 6])
 
 
-def test_verdicts_are_sent_until_they_are_stored() -> None:
+def test_acks_are_resent_until_stored() -> None:
     holding = holding_of()
     hand(holding, *records(0, 1, 2))
     for offset in (0, 2):
@@ -132,14 +132,14 @@ def test_verdicts_are_sent_until_they_are_stored() -> None:
     assert holding.request(tells=True) is None
 
 
-def test_a_commit_by_name_is_the_verdict_on_all_below_it() -> None:
+def test_explicit_commit_acknowledges_everything_below_it() -> None:
     holding = holding_of()
     hand(holding, *records(0, 1, 2))
     holding.take_ledger(LedgerView(2, -1, [], [], [], 0), 1_000)
     assert [holding._held.ack(one) for one in records(0, 1, 2)] == [False, False, True]
 
 
-def test_what_is_fetched_is_told_at_once_also_after_an_answer_was_lost() -> None:
+def test_fetched_end_is_reported_at_once_and_again_after_a_lost_response() -> None:
     holding = holding_of()
     assert holding.request(tells=False) is None
     assert holding.slot is not None
@@ -151,16 +151,16 @@ def test_what_is_fetched_is_told_at_once_also_after_an_answer_was_lost() -> None
     assert holding.request(tells=False) == told
 
 
-def test_a_newer_word_of_a_failed_record_replaces_the_older() -> None:
+def test_newer_retry_of_a_record_replaces_the_older() -> None:
     holding = holding_of(retries=[Retry(5, 9, 2, 0)])
     holding.come_again(Due(5, 9, 3, 77))
     holding.come_again(Due(1, 2, 2, 0))
     assert holding.retries == [Due(1, 2, 2, 0), Due(5, 9, 3, 77)]
-    assert holding.next_due_ms(10) == 77, "what is due and waits hides no later one"
+    assert holding.next_due_ms(10) == 77, "a blocked retry does not hide a later one"
 
 
 @pytest.mark.parametrize("order", ["continue", "block"])
-def test_only_block_waits_for_what_failed(order: str) -> None:
+def test_only_block_order_waits_for_a_failed_record(order: str) -> None:
     holding = holding_of(order=order)
     hand(holding, *records(0, 1))
     assert not holding.is_blocked
@@ -180,7 +180,7 @@ def test_only_block_waits_for_what_failed(order: str) -> None:
     assert not holding.is_blocked
 
 
-def test_with_key_later_records_of_the_key_follow_one_by_one_in_order() -> None:
+def test_key_order_releases_later_records_one_by_one() -> None:
     holding = holding_of(order="key")
     keys = [b"a", b"b", b"a", b"b", b"a", None]
     rows = [record(offset, key) for offset, key in enumerate(keys)]
@@ -209,7 +209,7 @@ def test_with_key_later_records_of_the_key_follow_one_by_one_in_order() -> None:
 
 
 @pytest.mark.parametrize("comes_again", [True, False])
-def test_a_record_that_is_parked_or_dropped_holds_up_nobody_of_its_key(comes_again: bool) -> None:
+def test_dead_lettered_or_dropped_record_unblocks_its_key(comes_again: bool) -> None:
     holding = holding_of(order="key")
     rows = [record(offset, b"a") for offset in range(4)]
     hand(holding, *rows[:2])
@@ -222,7 +222,7 @@ def test_a_record_that_is_parked_or_dropped_holds_up_nobody_of_its_key(comes_aga
     assert [one.start for one in holding.take_due(1_000)] == [1 if comes_again else 2]
 
 
-def test_what_waits_for_its_key_waits_once_when_the_path_goes_back() -> None:
+def test_rewind_does_not_queue_a_record_twice() -> None:
     holding = holding_of(order="key")
     hand(holding, record(0, b"a"))
     holding._held.fail(record(0), NACK, -1, "")
@@ -236,19 +236,19 @@ def test_what_waits_for_its_key_waits_once_when_the_path_goes_back() -> None:
     assert holding.lines.waiting == 1
 
 
-def test_what_was_begun_is_passed_over_when_the_path_goes_back_before_it() -> None:
+def test_rewind_skips_records_that_were_already_delivered() -> None:
     holding = holding_of(0)
     holding.rewound([2, 4, 5], 8)
     assert offsets(holding.choose(records(2, 3, 4, 5, 6, 7, 8))) == (7, [2, 4, 5, 8])
 
 
-def test_after_a_seek_everything_comes_whatever_became_of_it() -> None:
+def test_seek_delivers_every_record_whatever_its_state() -> None:
     holding = holding_of(0, [2, 5])
     holding.sought()
     assert offsets(holding.choose(records(1, 2, 3))) == (3, [1, 2, 3])
 
 
-def test_a_failed_record_that_retention_took_holds_up_nobody_of_its_key() -> None:
+def test_failed_record_deleted_by_retention_unblocks_its_key() -> None:
     holding = holding_of(order="key")
     rows = [record(offset, b"a") for offset in range(3)]
     hand(holding, rows[0])
@@ -265,7 +265,7 @@ def test_a_failed_record_that_retention_took_holds_up_nobody_of_its_key() -> Non
     assert holding.reading.gone == []
 
 
-def test_careful_records_that_retention_took_leave_nobody_waiting() -> None:
+def test_suspects_deleted_by_retention_block_nothing() -> None:
     holding = holding_of(3, careful_until=9)
     holding._held.hand(holding.handed, records(3))
     holding._held.ack(record(3))
@@ -278,7 +278,7 @@ def test_careful_records_that_retention_took_leave_nobody_waiting() -> None:
     assert offsets(holding.choose(records(5, 6))) == (2, [5, 6])
 
 
-def test_what_was_settled_otherwise_is_passed_by_a_path_that_is_behind() -> None:
+def test_lagging_position_skips_records_finished_elsewhere() -> None:
     holding = holding_of(3, careful_until=9)
     holding._held.hand(holding.handed, records(3))
     holding._held.ack(record(3))
@@ -292,7 +292,7 @@ def test_what_was_settled_otherwise_is_passed_by_a_path_that_is_behind() -> None
     assert holding.next_offset(4) == 4
 
 
-def test_what_is_in_hand_is_all_that_has_no_stored_verdict() -> None:
+def test_held_ranges_are_all_without_a_stored_acknowledgement() -> None:
     holding = holding_of()
     holding.reading = Reading(holding.handed, holding._held, UUID)
     holding.reading.want(Wanted(40, 50, 1))
@@ -308,7 +308,7 @@ def test_what_is_in_hand_is_all_that_has_no_stored_verdict() -> None:
     assert holding.in_hand == [2, 10, 40, 50]
 
 
-def test_with_key_a_retry_waits_for_older_records_that_nobody_has_looked_at() -> None:
+def test_key_order_retry_waits_for_older_unread_records() -> None:
     holding = holding_of(retries=[Retry(2, 3, 2, 0)], order="key")
     assert holding.take_due(1_000) == []
     passing(holding, records(0, 1))

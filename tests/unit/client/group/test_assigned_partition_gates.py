@@ -1,4 +1,4 @@
-"""What stands still takes no room, and goes on when its reason has ended."""
+"""A stopped partition uses no buffer space, and resumes when the cause is gone."""
 
 from ringlog.client.group.assigned_partition import LOOK_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
@@ -7,14 +7,14 @@ from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 def test_a_paused_partition_is_not_fetched() -> None:
     world, client = joined(0)
     client.core.paused.add(ZERO)
-    world.append(3)  # the fetch that waited
+    world.append(3)  # completes the waiting fetch
     world.append(3)
     assert client.fetcher.slots[ZERO].fetch_from == 3
     client.core.paused.clear()
     assert client.offsets() == list(range(6))
 
 
-def test_a_full_ledger_gets_what_it_waits_for_and_is_asked_until_it_has_room() -> None:
+def test_full_partition_delivers_only_its_gaps_and_polls_until_there_is_space() -> None:
     world = GroupWorld()
     world.append(4)
     ledger = world.coordinator.ledger()
@@ -31,7 +31,7 @@ def test_a_full_ledger_gets_what_it_waits_for_and_is_asked_until_it_has_room() -
     assert client.later(LOOK_MS) == [(4, 1), (5, 1)]
 
 
-def test_in_mode_shared_nothing_is_fetched_to_find_the_beginning() -> None:
+def test_shared_mode_finds_the_initial_offset_without_fetching() -> None:
     world = GroupWorld(group_mode="shared")
     world.append(3)
     client = world.client()
@@ -40,7 +40,7 @@ def test_in_mode_shared_nothing_is_fetched_to_find_the_beginning() -> None:
     assert client.fetcher._batch_bytes == 0
 
 
-def test_among_lots_nothing_is_read_ahead_and_behind_them_again() -> None:
+def test_read_ahead_stops_during_isolation_and_resumes_after() -> None:
     world = GroupWorld()
     for _ in range(30):
         world.append(10)
@@ -51,4 +51,4 @@ def test_among_lots_nothing_is_read_ahead_and_behind_them_again() -> None:
     chunks = client.fetcher.slots[ZERO].chunks
     assert len(chunks) == 1
     assert client.offsets() == [0]
-    assert len(chunks) == 2, "though that record is not settled"
+    assert len(chunks) == 2, "although that record is unacknowledged"

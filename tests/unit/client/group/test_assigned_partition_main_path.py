@@ -1,4 +1,4 @@
-"""Where the main path goes back to, and what it takes for seen."""
+"""First deliveries: rewinding the fetch position, and which records count as received."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from tests.unit.client.group.test_assigned_partition import (
 
 
 def parked_first() -> Holding:
-    """Offset 0, of key `a`, has failed for the last time; that is on its way to the coordinator."""
+    """Return a partition that is reporting the final failure of offset 0, which has key `a`."""
     holding = holding_of(order="key")
     hand(holding, record(0, b"a"))
     holding._held.fail(record(0), NACK, -1, "")
@@ -27,7 +27,7 @@ def parked_first() -> Holding:
     return holding
 
 
-def test_a_long_line_comes_all_at_once_when_its_failure_is_through() -> None:
+def test_long_key_queue_is_delivered_at_once_when_its_failed_record_finishes() -> None:
     holding = parked_first()
     rows = [record(at, b"a" if at % 2 else b"b") for at in range(1, 9)]
     assert passing(holding, rows) == (8, [2, 4, 6, 8])
@@ -38,7 +38,7 @@ def test_a_long_line_comes_all_at_once_when_its_failure_is_through() -> None:
     assert holding.take_due(1_000) == []
 
 
-def test_who_stood_in_line_and_was_not_passed_comes_by_the_main_path_alone() -> None:
+def test_queued_record_ahead_of_the_position_is_delivered_only_once() -> None:
     holding = parked_first()
     assert holding.slot is not None
     holding.slot.position = 1
@@ -48,7 +48,7 @@ def test_who_stood_in_line_and_was_not_passed_comes_by_the_main_path_alone() -> 
     assert holding.take_due(1_000) == []
 
 
-def test_what_was_begun_stays_passed_over_after_a_seek_when_the_group_is_ahead() -> None:
+def test_delivered_records_stay_skipped_after_a_seek_below_the_committed_offset() -> None:
     holding = holding_of()
     holding.sought()
     assert holding.slot is not None
@@ -60,7 +60,7 @@ def test_what_was_begun_stays_passed_over_after_a_seek_when_the_group_is_ahead()
     assert holding.next_offset(1) == 3
 
 
-def test_what_was_settled_before_a_seek_that_a_commit_has_passed_is_not_told_as_lost() -> None:
+def test_records_finished_before_a_seek_and_commit_are_not_reported_lost() -> None:
     holding = holding_of(settled=[2, 3])
     holding.sought()
     assert holding.slot is not None
@@ -73,35 +73,35 @@ def test_what_was_settled_before_a_seek_that_a_commit_has_passed_is_not_told_as_
     assert holding.lost == []
 
 
-def test_a_full_ledger_lets_through_what_a_seek_goes_back_to() -> None:
+def test_full_partition_still_delivers_after_a_backward_seek() -> None:
     holding = holding_of(settled=[1, 5])
     holding.is_full = True
     holding.sought()
     assert [holding.is_at_limit(at) for at in (0, 4, 5)] == [False, False, True]
 
 
-def test_a_seek_back_moves_a_group_that_dead_letters_have_moved_since() -> None:
+def test_backward_seek_rewinds_an_offset_that_dead_letters_have_advanced() -> None:
     world, client = joined(5)
     client.ack(*client.take())
     world.run(100)
     holding = client.core.holdings[ZERO]
-    holding.committed, holding._skip = 0, [0, 1]  # as it heard last, while 0 was being parked
+    holding.committed, holding._skip = 0, [0, 1]  # stale, from while 0 was dead-lettering
     client.core.sought(ZERO, ())
     client.fetcher.seek(client.fetcher.slots[ZERO], 2)
     world.run(100)
     assert world.coordinator.ledger().committed == 2
 
 
-def test_a_record_that_no_deserializer_took_says_nothing_of_those_before_it() -> None:
+def test_undeserializable_record_does_not_mark_earlier_ones_as_received() -> None:
     holding = holding_of()
     hand(holding, record(0), record(1))
     holding.tell(record(2))
     holding._held.ack_seen()
     holding.handed.collect()
-    assert holding.handed.acked == [], "nor was it processed itself"
+    assert holding.handed.acked == [], "and it was not acked either"
 
 
-def test_what_was_set_aside_is_not_seen_for_a_later_record_that_is() -> None:
+def test_record_waiting_for_its_key_is_not_acked_with_a_later_one() -> None:
     holding, ahead = holding_of(), Ahead()
     rows = [record(0, b"a"), record(1, b"a"), record(2, b"b")]
     hand(holding, *rows)
@@ -115,7 +115,7 @@ def test_what_was_set_aside_is_not_seen_for_a_later_record_that_is() -> None:
     assert holding.handed.is_open(1)
 
 
-def test_a_seek_to_what_has_just_failed_leaves_it_its_attempts_and_its_time() -> None:
+def test_seek_to_a_failed_record_keeps_its_attempts_and_backoff() -> None:
     _, client = joined(2)
     client.fail(client.take()[0])
     client.core.sought(ZERO, ())
@@ -124,7 +124,7 @@ def test_a_seek_to_what_has_just_failed_leaves_it_its_attempts_and_its_time() ->
     assert client.later(500) == [(0, 2)]
 
 
-def test_a_seek_back_ends_a_retry_that_is_being_read_and_a_flush_waits_for_it() -> None:
+def test_backward_seek_cancels_a_retry_being_read_and_flush_waits_for_the_seek() -> None:
     world, client = joined(2)
     first, second = client.take()
     client.ack(first)
@@ -139,7 +139,7 @@ def test_a_seek_back_ends_a_retry_that_is_being_read_and_a_flush_waits_for_it() 
     assert client.core.is_flushed(wanted)
 
 
-def test_who_has_failed_too_waits_for_its_own_verdict() -> None:
+def test_second_failed_record_of_a_key_waits_until_its_failure_is_stored() -> None:
     holding = holding_of(order="key")
     rows = [record(0, b"a"), record(1, b"a")]
     passing(holding, rows)
@@ -153,7 +153,7 @@ def test_who_has_failed_too_waits_for_its_own_verdict() -> None:
 
 
 @pytest.mark.parametrize("order", ["key", "block"])
-def test_after_a_seek_a_retry_that_is_due_waits_for_what_lies_before_it(order: str) -> None:
+def test_due_retry_waits_for_earlier_records_after_a_seek(order: str) -> None:
     world, client = joined(0, retry_order=order)
     world.leader.keys = 1
     world.append(2)
@@ -165,7 +165,7 @@ def test_after_a_seek_a_retry_that_is_due_waits_for_what_lies_before_it(order: s
     assert client.offsets() == [0]
 
 
-def test_a_commit_does_not_double_a_retry_that_is_to_come_alone() -> None:
+def test_commit_does_not_duplicate_a_retry_awaiting_isolation() -> None:
     world, client = joined(0, retry_order="key")
     world.leader.keys = 1
     holding, ledger = client.core.holdings[ZERO], world.coordinator.ledger()
@@ -178,7 +178,7 @@ def test_a_commit_does_not_double_a_retry_that_is_to_come_alone() -> None:
     assert client.later(600) == []
 
 
-def test_a_retry_in_hand_does_not_come_again_when_an_older_record_is_through() -> None:
+def test_in_flight_retry_is_not_repeated_when_an_older_record_finishes() -> None:
     world, client = joined(0, retry_order="key")
     world.leader.keys = 1
     world.append(2)
@@ -190,19 +190,21 @@ def test_a_retry_in_hand_does_not_come_again_when_an_older_record_is_through() -
     assert client.later(600) == []
 
 
-def test_a_retry_that_is_taken_back_is_looked_for_though_retention_has_passed_it() -> None:
+def test_taken_back_retry_is_read_even_if_retention_has_passed_it() -> None:
     world, client = joined(1)
     client.fail(client.take()[0])
     world.run(600)
     client.fill()
     client.core.holdings[ZERO].committed = 1
     client.core.give_back(client.ahead.drop({ZERO}))
-    assert client.core.holdings[ZERO].in_hand == [0, 1], "so its loss is told, and its line ends"
+    assert client.core.holdings[ZERO].in_hand == [0, 1], (
+        "its loss is reported and its key is released"
+    )
 
 
 @pytest.mark.parametrize("order", ["key", "block"])
 @pytest.mark.parametrize("is_placed", [True, False])
-def test_a_failure_amid_a_seek_leaves_nothing_out(order: str, *, is_placed: bool) -> None:
+def test_failure_during_a_seek_skips_no_record(order: str, *, is_placed: bool) -> None:
     world, client = joined(0, retry_order=order)
     world.leader.keys = 2
     world.append(4)

@@ -1,4 +1,4 @@
-"""What comes again: who opens under a new owner, and what a position may pass."""
+"""Redeliveries: what a new owner delivers first, and which retries a position may pass."""
 
 import pytest
 
@@ -12,26 +12,26 @@ from tests.unit.client.group.test_order import next_owner, read_all
 
 @pytest.mark.parametrize("order", ["continue", "key", "block"])
 @pytest.mark.parametrize("careful_until", [0, 7])
-def test_a_new_owner_begins_with_what_a_crash_has_left(order: str, careful_until: int) -> None:
+def test_new_owner_starts_with_the_record_left_by_a_crash(order: str, careful_until: int) -> None:
     _, client = next_owner(order, {0: 2}, {}, careful_until=careful_until)
     assert read_all(client) == list(range(10))
 
 
-def test_the_main_path_waits_for_the_opener_and_for_no_other_retry() -> None:
+def test_first_deliveries_wait_only_for_the_oldest_inherited_retry() -> None:
     assert holding_of(retries=[Retry(0, 1, 2, 0)]).is_blocked
     assert not holding_of(retries=[Retry(0, 1, 2, 500)]).is_blocked
     assert not holding_of(retries=[Retry(1, 2, 2, 0)]).is_blocked
 
 
-def test_a_position_passes_no_retry_but_those_that_failed_here() -> None:
+def test_position_passes_only_retries_that_failed_on_this_member() -> None:
     holding = holding_of(retries=[Retry(0, 1, 3, 0), Retry(1, 4, 2, 500)])
     assert holding.first_unseen(5) == 0
     holding.come_again(Due(0, 1, 4, 9_000))
     assert holding.first_unseen(5) == 1
-    assert holding.first_unseen(0) == 0, "where a seek went"
+    assert holding.first_unseen(0) == 0, "at the seek target"
 
 
-def test_a_position_lies_behind_a_retry_that_has_come_where_a_seek_went() -> None:
+def test_position_advances_past_a_retry_delivered_at_the_seek_target() -> None:
     world, client = next_owner("continue", {0: 2}, {})
     client.core.sought(ZERO, ())
     client.fetcher.seek(client.fetcher.slots[ZERO], 0)
@@ -40,7 +40,7 @@ def test_a_position_lies_behind_a_retry_that_has_come_where_a_seek_went() -> Non
     assert client.core.holdings[ZERO].first_unseen(client.fetcher.slots[ZERO].position) == 1
 
 
-def test_nobody_stands_in_line_behind_what_is_rejected() -> None:
+def test_rejected_record_does_not_block_its_key() -> None:
     holding = holding_of(order="key")
     hand(holding, record(0, b"a"))
     holding._held.fail(record(0), REJECT, -1, "")
@@ -49,7 +49,7 @@ def test_nobody_stands_in_line_behind_what_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(("max_attempts", "delay_ms"), [(2, 0), (1, -1)])
-def test_what_ended_its_program_comes_again_at_once_while_it_has_attempts(
+def test_record_that_stopped_the_program_is_retried_at_once_while_attempts_remain(
     max_attempts: int, delay_ms: int
 ) -> None:
     holding = holding_of()
@@ -59,7 +59,7 @@ def test_what_ended_its_program_comes_again_at_once_while_it_has_attempts(
     assert [one.delay_ms for one in holding.handed.failures] == [delay_ms]
 
 
-def test_no_attempt_counts_for_the_time_that_a_record_takes_which_was_taken_back() -> None:
+def test_time_spent_on_a_taken_back_record_costs_no_attempt() -> None:
     holding, rows = holding_of(order="key"), [record(0, b"a"), record(1, b"a"), record(2, b"b")]
     holding._held.listing = Listing(0)
     hand(holding, *rows)

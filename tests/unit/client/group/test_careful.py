@@ -1,4 +1,4 @@
-"""What a lost member may have had comes in lots, with nothing beside them: one whole client."""
+"""Poison-record isolation in a complete client: suspects are delivered in isolated batches."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from ringlog.client.record import Record
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
 
 
-def test_below_careful_until_each_record_is_named_and_comes_alone() -> None:
+def test_each_suspect_is_announced_and_delivered_alone() -> None:
     world = GroupWorld(2)
     world.append(5)
     world.append(5, 1)
@@ -36,7 +36,7 @@ def test_below_careful_until_each_record_is_named_and_comes_alone() -> None:
     ]
 
 
-def test_a_careful_verdict_is_not_kept_for_the_tick() -> None:
+def test_ack_of_a_suspect_is_sent_without_waiting_for_the_tick() -> None:
     world = GroupWorld()
     world.append(20)
     world.coordinator.ledger().committed = 0
@@ -50,8 +50,8 @@ def test_a_careful_verdict_is_not_kept_for_the_tick() -> None:
     assert world.now_ms == 1_000
 
 
-def test_nothing_is_taken_for_an_application_that_has_not_asked() -> None:
-    """It may be killed before it does, or behind the last record: no other is to blame then."""
+def test_no_suspect_is_announced_before_the_application_asks() -> None:
+    """A crash before asking, or after the last record, must not be blamed on an unseen record."""
     world, client = with_lots()
     ledger = world.coordinator.ledger()
     world.run(5_000)
@@ -62,7 +62,7 @@ def test_nothing_is_taken_for_an_application_that_has_not_asked() -> None:
     assert client.offsets() == [4, 5, 6, 7]
 
 
-def test_nor_are_leases_until_it_has_asked_once() -> None:
+def test_nothing_is_leased_before_the_application_first_asks() -> None:
     world, client = with_lots(group_mode="shared")
     world.run(5_000)
     assert not any(isinstance(one, AcquireRequest) for one in client.asked)
@@ -72,7 +72,7 @@ def test_nor_are_leases_until_it_has_asked_once() -> None:
 def with_lots(
     order: str = "continue", partitions: int = 1, **settings: object
 ) -> tuple[GroupWorld, Client]:
-    """Of the first partition 10 records are careful, 4 to a lot, and 2 are not."""
+    """Join a group in which 10 of partition 0's 12 records are suspects, in batches of 4."""
     world = GroupWorld(partitions, retry_order=order, **settings)
     ledger = world.coordinator.ledger()
     ledger.committed, ledger.careful_until, ledger.lot = 0, 10, 4
@@ -83,7 +83,7 @@ def with_lots(
     return world, client
 
 
-def test_a_lot_comes_whole_however_it_is_taken_and_nothing_beside_it() -> None:
+def test_isolation_batch_is_delivered_whole_and_alone_whatever_the_poll_size() -> None:
     world, client = with_lots(partitions=2)
     world.coordinator.ledger(1).committed = 0
     for lot in ([0, 1, 2, 3], [4, 5, 6, 7], [8, 9]):
@@ -96,7 +96,7 @@ def test_a_lot_comes_whole_however_it_is_taken_and_nothing_beside_it() -> None:
     assert sorted({one.partition for one in client.take()}) == [0, 1]
 
 
-def test_of_what_is_careful_nothing_behind_it_counts_as_handed_out() -> None:
+def test_reported_end_stops_at_the_last_suspect_during_isolation() -> None:
     world, client = with_lots()
     assert world.coordinator.ledger().handed_end == 10
     for _ in range(3):
@@ -105,7 +105,7 @@ def test_of_what_is_careful_nothing_behind_it_counts_as_handed_out() -> None:
     assert world.coordinator.ledger().handed_end == 12
 
 
-def test_where_order_is_kept_the_rest_of_a_lot_waits_for_what_failed() -> None:
+def test_rest_of_an_isolation_batch_waits_for_a_failed_record_when_ordered() -> None:
     world, client = with_lots("block")
     first, second = client.take(2)
     client.fail(first)
@@ -119,7 +119,7 @@ def test_where_order_is_kept_the_rest_of_a_lot_waits_for_what_failed() -> None:
     assert client.offsets() == [2, 3, 4, 5]
 
 
-def test_slow_lots_leave_the_other_partitions_their_turn_and_get_as_much_time() -> None:
+def test_slow_isolation_shares_time_equally_with_other_partitions() -> None:
     world, client = with_lots(partitions=2)
     world.coordinator.ledger().lot = 1
     seen: list[tuple[int, int]] = []
@@ -135,7 +135,7 @@ def test_slow_lots_leave_the_other_partitions_their_turn_and_get_as_much_time() 
     assert [partition for partition, _ in seen[:22]] == [0] * 3 + [1] * 12 + [0] * 7
 
 
-def test_a_long_job_that_a_lot_waits_for_holds_up_nobody_else() -> None:
+def test_isolation_waiting_for_a_long_job_does_not_block_other_records() -> None:
     world, client = with_lots(partitions=2)
     client.core.paused.add(ZERO)
     slow, *others = client.take()
@@ -155,12 +155,12 @@ def test_a_long_job_that_a_lot_waits_for_holds_up_nobody_else() -> None:
             world.run(300)
     world.run(300)
     world.append(1, 1)
-    assert not any(client.later(100) for _ in range(50)), "13 began in their turn, and takes long"
+    assert not any(client.later(100) for _ in range(50)), "13 started in the break and is slow"
     client.ack(slow, *got)
     assert client.later(100) == [(offset, 1) for offset in range(4)]
 
 
-def test_partitions_that_need_care_take_turns() -> None:
+def test_partitions_with_suspects_take_turns() -> None:
     world = GroupWorld(2)
     for partition in (0, 1):
         ledger = world.coordinator.ledger(partition)
@@ -180,7 +180,7 @@ def test_partitions_that_need_care_take_turns() -> None:
 
 
 @pytest.mark.parametrize("keeps_care", [False, True])
-def test_who_waits_for_more_before_it_settles_a_lot_gets_more_if_the_coordinator_agrees(
+def test_starved_application_gets_more_records_if_the_coordinator_agrees(
     caplog: pytest.LogCaptureFixture, *, keeps_care: bool
 ) -> None:
     world, client = with_lots(ack_timeout_ms=500)
@@ -188,15 +188,15 @@ def test_who_waits_for_more_before_it_settles_a_lot_gets_more_if_the_coordinator
     ledger.keeps_care = keeps_care
     assert (len(client.take()), client.take()) == (4, [])
     world.run(700)
-    assert "also when poll() returns none" in caplog.text
+    assert "when poll() returns nothing" in caplog.text
     assert [one.offset for one in client.take()] == ([] if keeps_care else list(range(4, 12)))
     assert not ledger.retries
     client.take()
     world.run(500)
-    assert 0 in ledger.retries, "its time began anew once"
+    assert 0 in ledger.retries, "its timeout restarted once"
 
 
-def test_who_hangs_on_a_lot_and_asks_for_nothing_fails_by_its_time() -> None:
+def test_application_hung_on_an_isolation_batch_times_out() -> None:
     world, client = with_lots(ack_timeout_ms=500)
     client.take()
     world.run(700)
@@ -216,7 +216,7 @@ def failing_behind_a_crash(
     return world, client
 
 
-def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() -> None:
+def test_repeatedly_failing_records_starve_neither_others_nor_each_other() -> None:
     world, client = failing_behind_a_crash({0: 5, 1: 500}, 10)
     seen: list[int] = []
     for _ in range(120):
@@ -229,7 +229,7 @@ def test_records_that_keep_failing_starve_neither_the_others_nor_each_other() ->
     assert seen.count(1) >= seen.count(0) - 2 > 5
 
 
-def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() -> None:
+def test_retries_after_the_suspects_are_not_isolated_and_never_overlap_a_batch() -> None:
     world = GroupWorld()
     world.append(20)
     ledger = world.coordinator.ledger()
@@ -250,9 +250,9 @@ def test_behind_the_search_later_retries_are_no_lots_and_none_is_beside_one() ->
     assert client.offsets() == []
 
 
-def test_one_that_fails_slowly_rests_for_as_long() -> None:
+def test_slow_failing_record_rests_for_as_long_as_it_ran() -> None:
     world, client = failing_behind_a_crash({0: 2, 1: 5, 2: 6}, 3)
-    client.ack(*client.take())  # a new owner begins with it, whatever it is
+    client.ack(*client.take())  # a new owner always starts with this record
     (record,) = client.take()
     world.run(4_000)
     client.fail(record, delay_ms=60_000)
@@ -264,7 +264,7 @@ def test_one_that_fails_slowly_rests_for_as_long() -> None:
     assert client.offsets() == [2]
 
 
-def test_the_wait_for_other_records_earns_a_rest_too() -> None:
+def test_time_waiting_for_other_records_counts_towards_the_rest() -> None:
     world, client = failing_behind_a_crash({0: 2, 1: 5, 2: 6, 3: 7}, 4)
     client.ack(*client.take())
     (record,) = client.take()
@@ -283,7 +283,7 @@ def test_the_wait_for_other_records_earns_a_rest_too() -> None:
 
 
 @pytest.mark.parametrize("retry_order", ["continue", "key", "block"])
-def test_one_that_keeps_failing_is_a_lot_once_for_each_owner(retry_order: str) -> None:
+def test_repeatedly_failing_record_is_isolated_once_per_owner(retry_order: str) -> None:
     world = GroupWorld(max_attempts=1_000, retry_order=retry_order)
     world.append(1)
     ledger = world.coordinator.ledger()
@@ -292,13 +292,13 @@ def test_one_that_keeps_failing_is_a_lot_once_for_each_owner(retry_order: str) -
     client.join()
     for attempt in range(3, 9):
         world.run(100)
-        (record,) = client.take() or client.take()  # the first may only look up its key
+        (record,) = client.take() or client.take()  # the first poll may only look up the key
         assert record.attempt == attempt
         client.fail(record, delay_ms=0)
     assert ledger.alone.count(0) == 1
 
 
-def test_what_fails_in_lots_comes_again_together_while_the_search_goes_on() -> None:
+def test_records_that_failed_in_isolation_are_retried_together() -> None:
     world, client = failing_behind_a_crash({}, 20)
     world.coordinator.ledger().lot = 2
     polls = []
@@ -324,7 +324,7 @@ def keyed_behind_a_crash(records: int, *, keys: int, lot: int) -> tuple[GroupWor
     return world, client
 
 
-def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
+def test_long_key_queue_is_delivered_in_full_isolation_batches() -> None:
     world, client = keyed_behind_a_crash(200, keys=1, lot=50)
     ledger = world.coordinator.ledger()
     client.fail(client.take(1)[0], delay_ms=1_000)
@@ -338,7 +338,7 @@ def test_a_long_line_of_one_key_comes_in_whole_lots() -> None:
     assert len(ledger.alone) < 20
 
 
-def test_short_lines_of_many_keys_come_in_whole_lots_too() -> None:
+def test_short_key_queues_are_delivered_in_full_isolation_batches() -> None:
     world, client = keyed_behind_a_crash(40, keys=20, lot=20)
     ledger = world.coordinator.ledger()
     for record in client.take():

@@ -1,4 +1,4 @@
-"""What a failed request means to a member."""
+"""Routing, timeouts and error tracking of coordinator requests."""
 
 import random
 
@@ -38,28 +38,28 @@ def test_requests_go_to_the_leader_of_the_groups_partition() -> None:
     assert ask.timeout_ms == 3_000
 
 
-def test_an_answer_may_be_held_back_in_each_attempt() -> None:
+def test_timeout_allows_a_long_poll_in_every_attempt() -> None:
     body = AcquireRequest("g", "id", 1, 5, 3_000)
     ask = line_of().ask(body, lambda _answer, _now: None, held_ms=body.wait_ms)
     assert ask.timeout_ms // ATTEMPTS_IN_TIME > 3_000
 
 
 @pytest.mark.parametrize(("interval_ms", "look_ms"), [(333, 333), (3_333, PATIENCE_MS)])
-def test_a_short_session_is_impatient(interval_ms: int, look_ms: int) -> None:
+def test_short_session_checks_for_a_new_coordinator_sooner(interval_ms: int, look_ms: int) -> None:
     line = line_of()
     line.member.wait_ms = interval_ms
     assert line.ask(SettleRequest("g", "id", 1, []), lambda _answer, _now: None).look_ms == look_ms
 
 
 @pytest.mark.parametrize("error", [UnknownMember("gone"), FencedMember("older")])
-def test_who_is_not_known_joins_anew(error: RinglogError) -> None:
+def test_unknown_member_rejoins(error: RinglogError) -> None:
     line = line_of()
     line.on_error(Answer(error=error), 50)
     assert line.member.state is MemberState.JOINING
     assert line.trouble is None
 
 
-def test_other_failures_pause_and_are_told() -> None:
+def test_other_errors_are_recorded_and_start_a_backoff() -> None:
     line = line_of()
     for answer in (Answer(error=Busy("full")), Answer(GroupSettings())):
         line.on_error(answer, 50)
@@ -68,7 +68,7 @@ def test_other_failures_pause_and_are_told() -> None:
     assert line.member.state is MemberState.IN
 
 
-def test_a_trouble_outlasts_other_answers_its_pause_and_its_next_attempt() -> None:
+def test_error_persists_through_other_responses_the_backoff_and_the_retry() -> None:
     line, settle, error = line_of(), SettleRequest("g", "id", 1, []), Busy("full")
     line.ask(settle, line.on_error).on_answer(Answer(error=error), 0)
     other = line.ask(AcquireRequest("g", "id", 1, 5, 0), lambda _answer, _now: None)

@@ -1,4 +1,4 @@
-"""Reasons as texts that a request can hold."""
+"""Converting failure reasons to strings that can be sent."""
 
 import re
 
@@ -13,14 +13,14 @@ class Unkind(Exception):
         raise SystemExit
 
 
-def test_an_error_is_told_as_it_shows_itself_or_by_its_type() -> None:
+def test_exception_is_formatted_with_its_message_or_only_its_type() -> None:
     assert reason_of(ValueError("no")) == "ValueError: no"
     assert reason_of(TimeoutError()) == "TimeoutError"
     assert reason_of(Unkind()) == f"{__name__}.Unkind"
     assert reason_of(re.error("bad")) == f"re.{re.error.__name__}: bad"
 
 
-def test_a_reason_is_one_short_line_with_the_cause_and_without_the_record() -> None:
+def test_reason_is_one_short_line_with_the_cause_and_without_the_record() -> None:
     undecoded = UnicodeDecodeError("utf-8", b"secret\xe9", 6, 7, "invalid start byte")
     assert reason_of(undecoded).endswith("in position 6: invalid start byte")
     assert "secret" not in reason_of(undecoded)
@@ -32,7 +32,7 @@ def test_a_reason_is_one_short_line_with_the_cause_and_without_the_record() -> N
 
 
 @pytest.mark.parametrize("said", ["", "größer als 5 €", "a" * 2_000, "\udcff" * 2_000, "x\ud800"])
-def test_every_reason_can_travel_and_is_bounded(said: str) -> None:
+def test_every_reason_is_encodable_and_bounded(said: str) -> None:
     text = sendable(said)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(text)) == text
     assert len(text) <= MAX_REASON_CHARACTERS

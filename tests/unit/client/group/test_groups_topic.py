@@ -1,4 +1,4 @@
-"""What is looked for, and made, before a member joins."""
+"""Checking for and creating the `__groups` topic before a member joins."""
 
 import random
 
@@ -28,7 +28,7 @@ class World:
         on_answer(Answer(MetadataResponse("c", 0, [], [row])), 0)
 
 
-def test_who_finds_the_topic_of_groups_joins_without_the_controller() -> None:
+def test_member_joins_without_the_controller_if_the_groups_topic_exists() -> None:
     world = World()
     under_way = [world.preparation.is_under_way]
     world.look()
@@ -38,7 +38,7 @@ def test_who_finds_the_topic_of_groups_joins_without_the_controller() -> None:
     assert world.preparation.turn() == []
 
 
-def test_the_controller_is_asked_for_the_topic_of_groups_and_no_dead_letters() -> None:
+def test_controller_is_asked_for_the_groups_topic_but_no_dead_letter_topic() -> None:
     world = World()
     world.look(missing=True)
     ((route, body, _, on_answer),) = world.preparation.turn()
@@ -49,7 +49,7 @@ def test_the_controller_is_asked_for_the_topic_of_groups_and_no_dead_letters() -
     assert world.member.state is MemberState.JOINING
 
 
-def test_a_failure_is_the_members() -> None:
+def test_failed_check_fails_the_member() -> None:
     world = World()
     world.look(missing=True)
     error = RegistryUnavailable("away")
@@ -63,12 +63,12 @@ def test_a_failure_is_the_members() -> None:
     failures.append(world.member.failure)
     assert isinstance(failures[0], RegistryUnavailable)
     assert failures[0].cause == (
-        "topic '__groups', which keeps the offsets of all groups, cannot be made: away"
+        "cannot create topic '__groups', which stores the offsets of all groups: away"
     )
     assert failures[1:] == [None, gone]
 
 
-def test_a_topic_that_is_gone_is_looked_for_again_at_most_once_a_second() -> None:
+def test_missing_groups_topic_is_rechecked_at_most_once_a_second() -> None:
     world = World()
     world.look()
     world.preparation.again(5_000)
@@ -80,7 +80,7 @@ def test_a_topic_that_is_gone_is_looked_for_again_at_most_once_a_second() -> Non
     assert world.member.member_id == "id"
 
 
-def test_a_bad_name_is_no_fault_of_the_topic_of_all_groups() -> None:
+def test_invalid_group_name_is_not_blamed_on_the_groups_topic() -> None:
     world = World()
     world.look(missing=True)
     error = InvalidGroup("'my group' is no group id")

@@ -1,4 +1,4 @@
-"""What somebody has to act on is told first."""
+"""The health of a group member. Problems that need action are reported first."""
 
 import pytest
 
@@ -20,7 +20,7 @@ from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 OK = Health("ok", 5, "", "")
 
 
-def test_each_trouble_in_its_order() -> None:
+def test_problems_are_reported_in_order_of_severity() -> None:
     world, client = joined(3)
     core, is_lapsed = client.core, False
     records = client.take()
@@ -28,7 +28,7 @@ def test_each_trouble_in_its_order() -> None:
 
     def says(reading: Health = OK) -> tuple[str, str]:
         found = health_in_group(core, reading, world.now_ms)
-        # A member that is not confirmed any more: since it was last.
+        # After a lapse, the problem dates from the last confirmed heartbeat.
         assert found.since_ms == (client.core.member.confirmed_ms if is_lapsed else 5)
         return found.state, found.why
 
@@ -38,12 +38,12 @@ def test_each_trouble_in_its_order() -> None:
     core.line.trouble = Busy("full")
     assert says() == ("waiting", "full")
     core.holdings[ZERO].is_full = True
-    assert "too many settled ranges" in says()[1]
+    assert "too many acknowledged ranges" in says()[1]
     assert "ack, nack or reject" in health_in_group(core, OK, world.now_ms).hint
     core.held.take_back(records)
-    assert says() == ("waiting", "a retry"), "the coordinator knows until when"
+    assert says() == ("waiting", "a retry"), "the coordinator knows how long the wait is"
     core.member.health = Told()
-    assert "by itself" in health_in_group(core, OK, world.now_ms).hint
+    assert "automatically" in health_in_group(core, OK, world.now_ms).hint
     assert says(Health("waiting", 5, "no leader", "")) == ("waiting", "no leader")
     world.now_ms += 60_000
     is_lapsed = True
@@ -58,25 +58,25 @@ def test_each_trouble_in_its_order() -> None:
     assert says(Health("stuck", 5, "damaged", "")) == ("stuck", "damaged")
 
 
-def test_a_silent_coordinator_is_told_long_before_the_session_lapses() -> None:
-    """Who fetches nothing, as in mode `shared` without records, has no late fetch to go by."""
+def test_silent_coordinator_is_reported_long_before_the_session_lapses() -> None:
+    """An idle member in `shared` mode fetches nothing, so no late fetch would reveal it."""
     _world, client = joined(3)
     member = client.core.member
     assert member.confirmed_ms is not None
-    # The heartbeat that was answered was held back, and so is the next.
+    # Both the last answered heartbeat and the next one are long polls.
     due_ms = member.confirmed_ms + 2 * member.wait_ms
     assert health_in_group(client.core, OK, due_ms + PATIENCE_MS) == OK
     late_ms = due_ms + PATIENCE_MS + 1
     assert not member.is_lapsed(late_ms)
     found = health_in_group(client.core, OK, late_ms)
     assert found.state == "waiting"
-    assert found.why == "the group's coordinator is silent, or the link to it is slow"
+    assert found.why == "the group coordinator is not responding, or the connection to it is slow"
     assert "max_partition_fetch_bytes" in found.hint
     assert found.since_ms == member.confirmed_ms
 
 
 @pytest.mark.parametrize("is_told", [True, False], ids=["by heartbeats", "by refusals"])
-def test_trouble_keeps_its_start_while_records_go_out(
+def test_problem_keeps_its_start_time_while_records_are_delivered(
     monkeypatch: pytest.MonkeyPatch, *, is_told: bool
 ) -> None:
     world, client = joined(10)
@@ -106,13 +106,13 @@ def test_trouble_keeps_its_start_while_records_go_out(
     assert later().since_ms >= well_ms
 
 
-def test_who_is_not_in_yet_waits() -> None:
+def test_member_that_has_not_joined_is_waiting() -> None:
     client = GroupWorld().client()
     found = health_in_group(client.core, OK, 0)
-    assert (found.state, "has not let this member in" in found.why) == ("waiting", True)
+    assert (found.state, "has not admitted this member" in found.why) == ("waiting", True)
 
 
-def test_a_member_without_a_partition_is_well_and_says_why_it_gets_nothing() -> None:
+def test_member_without_a_partition_is_ok_and_says_why_it_is_idle() -> None:
     world, first = joined(3)
     world.coordinator.pinned = {("t", 0): first.core.member.member_id}
     second = world.client()
@@ -123,26 +123,26 @@ def test_a_member_without_a_partition_is_well_and_says_why_it_gets_nothing() -> 
     assert health_in_group(first.core, OK, world.now_ms) == OK
 
 
-def test_a_list_that_gets_no_verdict_is_told_until_one_comes() -> None:
+def test_unacknowledged_poll_batch_is_reported_until_an_ack_arrives() -> None:
     world, client = joined(3, ack_timeout_ms=1_000)
     core = client.core
     core.held.listing = Listing(world.now_ms)
     records = client.take()
     core.held.listing = None
     world.run(1_200)
-    assert "no verdict" in health_in_group(core, OK, world.now_ms).why
+    assert "not acknowledged" in health_in_group(core, OK, world.now_ms).why
     client.ack(records[1])
     world.run(100)
-    assert "no verdict" not in health_in_group(core, OK, world.now_ms).why
+    assert "not acknowledged" not in health_in_group(core, OK, world.now_ms).why
 
 
-def test_no_connection_is_told_before_a_heartbeat_is_missed() -> None:
+def test_lost_connection_is_reported_before_a_heartbeat_is_missed() -> None:
     world, client = joined(3)
     found = health_in_group(client.core, OK, world.now_ms, Busy("refused"))
     assert (found.state, found.why) == ("waiting", "refused")
 
 
-def test_what_reads_a_retry_is_judged_too() -> None:
+def test_health_includes_retry_fetches() -> None:
     world, client = joined(3)
     assert side_slots(client.core) == []
     client.fail(client.take()[0], delay_ms=0)
@@ -162,7 +162,7 @@ def refuse(patch: pytest.MonkeyPatch, world: GroupWorld, kind: type) -> None:
 @pytest.mark.parametrize(
     ("mode", "kind"), [("shared", AcquireRequest), ("ordered", CommitOffsetsRequest)]
 )
-def test_an_idle_member_is_well_again_once_what_failed_works(mode: str, kind: type) -> None:
+def test_idle_member_is_ok_again_once_the_failed_request_succeeds(mode: str, kind: type) -> None:
     world = GroupWorld(group_mode=mode)
     client = world.client()
     with pytest.MonkeyPatch.context() as patch:
@@ -175,7 +175,9 @@ def test_an_idle_member_is_well_again_once_what_failed_works(mode: str, kind: ty
     assert health_in_group(client.core, OK, world.now_ms) == OK
 
 
-def test_the_trouble_of_verdicts_goes_with_their_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledgement_error_clears_when_its_partition_is_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world, client = joined(1)
     records = client.take()
     refuse(monkeypatch, world, SettleRequest)

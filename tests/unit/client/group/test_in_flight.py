@@ -1,4 +1,4 @@
-"""What is handed out, the marks of verdicts, and time."""
+"""In-flight records, their acknowledgements and their timeouts."""
 
 import logging
 import random
@@ -45,7 +45,7 @@ def test_acks_in_any_order_become_ranges_once() -> None:
     assert held.partitions[ZERO].is_settled
 
 
-def test_the_first_verdict_stands() -> None:
+def test_first_acknowledgement_wins() -> None:
     held = held_with(0, 1)
     assert held.ack(record(0))
     assert not held.ack(record(0))
@@ -58,20 +58,20 @@ def test_the_first_verdict_stands() -> None:
     assert acked(held) == [0, 1]
 
 
-def test_an_ack_that_was_written_behind_the_end_is_taken_back() -> None:
+def test_lock_free_ack_after_close_is_undone() -> None:
     held = held_with(0, 1)
     (block,) = held.partitions[ZERO].blocks
     block.marks[0] = ACKED
-    assert held.confirm(block, 0), "`last` had changed, no more"
+    assert held.confirm(block, 0), "only `last` had changed"
     held.end()
     assert acked(held) == [0, 1]
     block.marks[1] = ACKED
-    assert held.confirm(block, 0), "collected before it was looked at"
+    assert held.confirm(block, 0), "collected before it was confirmed"
     assert not held.confirm(block, 1)
     assert acked(held) == []
 
 
-def test_records_beside_gaps_are_blocks_of_their_own() -> None:
+def test_offset_gaps_split_records_into_blocks() -> None:
     held = held_with(0, 1, 5, 6, 9)
     assert [(one.base, one.size) for one in held.partitions[ZERO].blocks] == [
         (0, 2),
@@ -83,7 +83,7 @@ def test_records_beside_gaps_are_blocks_of_their_own() -> None:
     assert acked(held) == [0, 1, 6, 7, 9, 10]
 
 
-def test_a_verdict_counts_for_its_own_delivery() -> None:
+def test_acknowledgement_applies_only_to_its_own_delivery() -> None:
     held = held_with(*range(10))
     held.fail(record(4), NACK, -1, "")
     held.hand(held.partitions[ZERO], [record(4, attempt=2)], attempt=2, of_ranges=True)
@@ -96,7 +96,7 @@ def test_a_verdict_counts_for_its_own_delivery() -> None:
     assert acked(held) == [3, 5]
 
 
-def test_what_is_dropped_is_held_no_more() -> None:
+def test_dropped_partition_has_no_records_in_flight() -> None:
     held = held_with(0, 1)
     held.ack(record(0))
     held.drop(ZERO)
@@ -105,7 +105,7 @@ def test_what_is_dropped_is_held_no_more() -> None:
     assert not held.extend(record(1), 0, 5)
 
 
-def test_any_number_of_verdicts_in_any_order_are_told_exactly_once() -> None:
+def test_acknowledgements_in_any_order_are_reported_exactly_once() -> None:
     rng = random.Random(5)
     for _ in range(200):
         held = held_with(*(one for one in range(60) if rng.random() < 0.9))
@@ -130,7 +130,7 @@ def test_any_number_of_verdicts_in_any_order_are_told_exactly_once() -> None:
         assert held.partitions[ZERO].blocks == []
 
 
-# -- time ------------------------------------------------------------------------------------
+# -- Timeouts --------------------------------------------------------------------------------
 
 
 def timeouts(held: Held, partition: TopicPartition = ZERO) -> list[tuple[int, int]]:
@@ -139,7 +139,7 @@ def timeouts(held: Held, partition: TopicPartition = ZERO) -> list[tuple[int, in
     return [(one.start, one.end) for one in failures]
 
 
-def test_time_runs_from_when_the_application_got_a_record() -> None:
+def test_timeout_starts_when_the_application_receives_a_record() -> None:
     held = held_with(*range(6))
     held.collect(0, 100, LONG_MS)
     held.current = record(1)
@@ -156,7 +156,7 @@ def test_time_runs_from_when_the_application_got_a_record() -> None:
     assert timeouts(held) == [(0, 2), (2, 3)]
 
 
-def test_earlier_blocks_were_got_before_the_current_record_though_it_is_through() -> None:
+def test_earlier_blocks_count_as_received_even_if_the_current_record_is_acked() -> None:
     held = held_with(0, 1)
     held.hand(held.partitions[ZERO], [record(2)])
     held.current = record(2)
@@ -167,7 +167,7 @@ def test_earlier_blocks_were_got_before_the_current_record_though_it_is_through(
 
 
 def listed(*offsets: int) -> tuple[Held, Listing]:
-    """One `poll` returned them at time 0, those of partition 1 first."""
+    """Deliver the offsets as one poll batch at time 0, after one record of partition 1."""
     held = Held()
     held.listing = listing = Listing(0)
     held.hold(ZERO)
@@ -178,7 +178,7 @@ def listed(*offsets: int) -> tuple[Held, Listing]:
     return held, listing
 
 
-def test_a_list_gets_its_time_anew_at_each_verdict() -> None:
+def test_each_acknowledgement_restarts_the_poll_batch_timeout() -> None:
     held, listing = listed(0, 1, 2)
     assert held.ack(record(0, 1))
     held.collect(90, 100, LONG_MS)
@@ -193,8 +193,8 @@ def test_a_list_gets_its_time_anew_at_each_verdict() -> None:
 
 
 @pytest.mark.parametrize("verdict", ["ack", "nack"])
-def test_of_a_list_only_the_record_in_turn_takes_too_long(verdict: str) -> None:
-    """However long: the next one's time begins with the verdict that comes too late."""
+def test_only_the_first_unacknowledged_record_of_a_batch_times_out(verdict: str) -> None:
+    """However long it takes, the next record's timeout starts with its late acknowledgement."""
     held, _ = listed(3, 4, 5)
     for now_ms in range(0, 2_000, 50):
         held.collect(now_ms, 100, LONG_MS)
@@ -211,7 +211,7 @@ def test_of_a_list_only_the_record_in_turn_takes_too_long(verdict: str) -> None:
     assert timeouts(held) == [(3, 4)]
 
 
-def test_a_list_waits_for_a_record_that_was_given_more_time() -> None:
+def test_poll_batch_waits_for_an_extended_record() -> None:
     held, _ = listed(0, 1)
     held.ack(record(0, 1))
     held.extend(record(0), 0, 500)
@@ -223,14 +223,14 @@ def test_a_list_waits_for_a_record_that_was_given_more_time() -> None:
     assert timeouts(held) == [(0, 1)]
 
 
-def test_time_for_a_later_record_of_a_list_is_none_for_the_one_in_turn() -> None:
+def test_extending_a_later_record_does_not_extend_the_current_one() -> None:
     held, _ = listed(0, 1)
     held.extend(record(1), 0, 5_000)
     held.collect(100, 100, LONG_MS)
     assert (timeouts(held, ONE), timeouts(held)) == ([(0, 1)], [])
 
 
-def test_time_for_all_of_a_list_begins_for_each_when_it_is_in_turn() -> None:
+def test_extended_time_starts_when_each_record_becomes_current() -> None:
     held, _ = listed(0, 1)
     first = record(0, 1)
     for one in (first, record(0), record(1)):
@@ -238,9 +238,9 @@ def test_time_for_all_of_a_list_begins_for_each_when_it_is_in_turn() -> None:
     for now_ms in range(0, 2_000, 50):
         held.collect(now_ms, 100, LONG_MS)
         if now_ms == 300:
-            assert not held.extend(first, now_ms, 300), "which is no sign, either"
+            assert not held.extend(first, now_ms, 300), "a timeout is not progress"
     assert (timeouts(held, ONE), timeouts(held)) == ([(0, 1)], [])
-    assert held.partitions[ONE].failures[0].reason == "no verdict within 300 ms"
+    assert held.partitions[ONE].failures[0].reason == "not acknowledged within 300 ms"
     held.ack(first)
     held.collect(2_000, 100, LONG_MS)
     held.collect(2_299, 100, LONG_MS)
@@ -249,7 +249,7 @@ def test_time_for_all_of_a_list_begins_for_each_when_it_is_in_turn() -> None:
     assert timeouts(held) == [(0, 1)]
 
 
-def test_a_list_that_gets_one_verdict_has_what_was_asked_for_any_of_it() -> None:
+def test_batch_acked_as_a_whole_gets_the_extensions_of_all_its_records() -> None:
     held, _ = listed(0, 1)
     held.acks_lists = True
     held.extend(record(1), 0, 5_000)
@@ -259,7 +259,7 @@ def test_a_list_that_gets_one_verdict_has_what_was_asked_for_any_of_it() -> None
     assert timeouts(held, ONE) == [(0, 1)]
 
 
-def test_what_a_poll_takes_from_an_iteration_is_a_list_from_then_on() -> None:
+def test_prefetched_records_returned_by_poll_become_a_poll_batch() -> None:
     held = held_with(*range(4))
     held.hand(held.partitions[ZERO], [record(7, attempt=2)], attempt=2, of_ranges=True)
     held.current = record(0)
@@ -275,7 +275,7 @@ def test_what_a_poll_takes_from_an_iteration_is_a_list_from_then_on() -> None:
     assert held.partitions[ZERO].blocks == []
 
 
-def test_what_is_left_of_a_list_that_nothing_is_heard_of_goes_back_and_no_attempt_counts() -> None:
+def test_rest_of_a_stuck_batch_is_returned_without_an_attempt() -> None:
     held, _ = listed(0, 1, 3)
     held.collect(100, 100, 1_000)
     held.collect(1_099, 100, 1_000)
@@ -286,7 +286,7 @@ def test_what_is_left_of_a_list_that_nothing_is_heard_of_goes_back_and_no_attemp
     assert not held.ack(record(0))
 
 
-def test_who_got_more_time_keeps_it_and_no_more() -> None:
+def test_extended_record_gets_exactly_the_requested_time() -> None:
     held = held_with(*range(5))
     held.current = record(4)
     held.collect(0, 100, LONG_MS)
@@ -297,10 +297,10 @@ def test_who_got_more_time_keeps_it_and_no_more() -> None:
     assert timeouts(held) == [(0, 2), (3, 5)]
     held.collect(300, 100, LONG_MS)
     assert timeouts(held) == [(0, 2), (3, 5), (2, 3)]
-    assert held.partitions[ZERO].failures[-1].reason == "no verdict within 280 ms"
+    assert held.partitions[ZERO].failures[-1].reason == "not acknowledged within 280 ms"
 
 
-def test_acking_all_that_was_seen_leaves_what_was_not() -> None:
+def test_ack_seen_leaves_records_not_yet_received() -> None:
     held = held_with(*range(4))
     held.hold(ONE)
     held.hand(held.partitions[ONE], [record(one, 1) for one in range(2)])
@@ -311,7 +311,7 @@ def test_acking_all_that_was_seen_leaves_what_was_not() -> None:
     assert acked(held, partition=ONE) == []
 
 
-def test_what_was_seen_stays_seen_when_the_last_record_is_through() -> None:
+def test_records_stay_received_after_the_last_one_is_acked() -> None:
     held = held_with(0, 1)
     held.hand(held.partitions[ZERO], [record(2)])
     held.current = record(2)
@@ -321,7 +321,7 @@ def test_what_was_seen_stays_seen_when_the_last_record_is_through() -> None:
     assert acked(held) == [0, 2]
 
 
-def test_what_nobody_saw_is_taken_back_without_a_verdict() -> None:
+def test_unseen_records_are_taken_back_without_an_acknowledgement() -> None:
     held = held_with(*range(4))
     back = held.take_back([record(2), record(3)])
     assert [offset for _, offset in back] == [2, 3]
@@ -332,7 +332,7 @@ def test_what_nobody_saw_is_taken_back_without_a_verdict() -> None:
     assert held.partitions[ZERO].is_settled
 
 
-def test_what_has_a_verdict_is_not_taken_back() -> None:
+def test_acknowledged_records_are_not_taken_back() -> None:
     held = held_with(*range(3))
     assert held.extend(record(1), 0, 100)
     held.collect(100, 1_000, LONG_MS)
@@ -340,7 +340,7 @@ def test_what_has_a_verdict_is_not_taken_back() -> None:
     assert [offset for _, offset in held.take_back([record(1), record(2)])] == [2]
 
 
-def test_the_last_verdict_of_a_careful_lot_is_hurried() -> None:
+def test_last_ack_of_an_isolation_batch_is_sent_at_once() -> None:
     hurried = []
     for careful in (False, True):
         held = held_with(*range(3))
@@ -352,8 +352,8 @@ def test_the_last_verdict_of_a_careful_lot_is_hurried() -> None:
     assert hurried == [False, False, False, False, False, True]
 
 
-def test_a_record_that_comes_again_was_not_got_yet() -> None:
-    """Behind a reset the same record comes as the same delivery, and those before it once more."""
+def test_redelivered_record_does_not_count_as_received() -> None:
+    """After an offset reset, the record and those before it return with the same attempt."""
     held = held_with(0, 1)
     held.current = record(1)
     handed = held.partitions[ZERO]
@@ -369,7 +369,7 @@ def test_a_record_that_comes_again_was_not_got_yet() -> None:
 
 
 @pytest.mark.parametrize("rejects", [True, False])
-def test_what_cannot_be_read_is_rejected_or_passed_over(rejects: bool) -> None:
+def test_undeserializable_record_is_rejected_or_skipped(rejects: bool) -> None:
     held = held_with(0)
     held.rejects_spoiled = rejects
     held.spoil(record(0), "no json")
@@ -377,7 +377,7 @@ def test_what_cannot_be_read_is_rejected_or_passed_over(rejects: bool) -> None:
     assert acked(held) == ([] if rejects else [0, 1])
 
 
-def test_who_never_acks_is_told_of_the_setting_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_application_that_never_acks_is_warned_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, "ringlog.client")
     for verdicts, warned in ((0, 1), (1, 0)):
         caplog.clear()
@@ -410,7 +410,7 @@ def timed_out(held: Held, *times_ms: int) -> list[int]:
 
 
 @pytest.mark.parametrize("is_acked", [True, False])
-def test_all_that_was_passed_over_in_a_list_fails_by_its_time(*, is_acked: bool) -> None:
+def test_all_skipped_records_of_a_batch_time_out(*, is_acked: bool) -> None:
     held = list_of_ten()
     held.extend(record(3), 0, 500)
     for offset in (0, 2, 5):
@@ -418,18 +418,20 @@ def test_all_that_was_passed_over_in_a_list_fails_by_its_time(*, is_acked: bool)
     assert held.ack(record(7)) if is_acked else held.fail(record(7), NACK, -1, "")
     assert timed_out(held, 0, 99) == []
     assert timed_out(held, 100, 499) == [1, 4, 6]
-    assert timed_out(held, 600, 700, 800, 900) == [1, 4, 6, 3, 8], "nobody got to the last"
+    assert timed_out(held, 600, 700, 800, 900) == [1, 4, 6, 3, 8], (
+        "the last record was never started"
+    )
 
 
 @pytest.mark.parametrize("rejects", [True, False])
-def test_what_no_deserializer_took_passes_over_nothing(*, rejects: bool) -> None:
+def test_undeserializable_record_does_not_mark_earlier_ones_as_skipped(*, rejects: bool) -> None:
     held = list_of_ten()
     held.rejects_spoiled = rejects
     held.spoil(record(7), "bad")
     assert timed_out(held, 0, 100, 200, 300) == [0]
 
 
-def test_a_list_that_may_be_at_a_record_of_a_lost_partition_blames_no_other() -> None:
+def test_batch_with_a_lost_partition_charges_no_attempt_on_timeout() -> None:
     held = Held()
     held.listing = Listing(0)
     for partition in (ONE, ZERO):

@@ -1,4 +1,4 @@
-"""Blocks of one partition, their marks, and what of them is to be sent."""
+"""The in-flight blocks of one partition, and the acknowledgements collected from them."""
 
 from ringlog.client.group.in_flight_blocks import ACKED, FAILED, OPEN, TAKEN, Block, Handed
 from ringlog.client.protocol.groups import GIVEN_BACK, NACK
@@ -19,7 +19,7 @@ def handed(*blocks: Block) -> Handed:
     return made
 
 
-def test_acks_are_collected_once_and_blocks_go_when_nothing_is_open() -> None:
+def test_acks_are_collected_once_and_finished_blocks_are_dropped() -> None:
     one = handed(block(0, [ACKED, OPEN, ACKED]), block(3, [ACKED, FAILED]))
     assert one.unsettled() == [1, 2, 0, 1, 2, 3, 3, 4]
     assert one.collect()
@@ -29,7 +29,7 @@ def test_acks_are_collected_once_and_blocks_go_when_nothing_is_open() -> None:
     assert one.acked == [0, 1, 2, 4]
 
 
-def test_what_comes_anew_is_forgotten_where_it_was_open_and_nowhere_else() -> None:
+def test_forget_affects_only_unacknowledged_records_in_its_range() -> None:
     one = handed(block(0, [OPEN, OPEN, ACKED]), block(3, [OPEN, OPEN]), block(9, [OPEN]))
     one.forget(1, 4)
     assert [list(each.marks) for each in one.blocks] == [
@@ -39,7 +39,7 @@ def test_what_comes_anew_is_forgotten_where_it_was_open_and_nowhere_else() -> No
     ]
 
 
-def test_what_is_given_back_is_what_was_open() -> None:
+def test_only_unacknowledged_records_are_returned_to_the_group() -> None:
     one = handed(block(0, [OPEN, ACKED, OPEN, OPEN]))
     one.fail(one.blocks[0], 0, 1, NACK, "bad")
     one.give_back(one.blocks[0])

@@ -1,4 +1,4 @@
-"""The first to say where a partition begins is right."""
+"""Storing a group's initial offsets, where the first member to propose one wins."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def begins(client: Client) -> list[tuple[int, int]]:
     return [(row.partition, row.offset) for one in bodies for row in one.partitions]
 
 
-def test_all_partitions_that_were_found_share_a_request() -> None:
+def test_resolved_partitions_share_one_request() -> None:
     world = GroupWorld(3)
     for partition in range(3):
         world.append(4, partition)
@@ -25,7 +25,7 @@ def test_all_partitions_that_were_found_share_a_request() -> None:
     assert [one.committed for one in client.core.holdings.values()] == [4, 4, 4]
 
 
-def test_more_partitions_than_a_request_holds_begin_by_several(
+def test_too_many_partitions_for_one_request_are_split(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(chunking, "PORTION_BYTES", 100)
@@ -36,7 +36,7 @@ def test_more_partitions_than_a_request_holds_begin_by_several(
     assert all(one.begun for one in client.core.holdings.values())
 
 
-def test_where_another_member_began_first_this_one_reads_too() -> None:
+def test_member_adopts_the_initial_offset_that_another_stored_first() -> None:
     world = GroupWorld()
     world.append(9)
     client = world.client(reset_ms=LATEST)
@@ -47,14 +47,14 @@ def test_where_another_member_began_first_this_one_reads_too() -> None:
         ledger.committed = 2
         return serve(body)
 
-    world.coordinator.commit = late  # type: ignore[method-assign, assignment]  # of this one
+    world.coordinator.commit = late  # type: ignore[method-assign, assignment]  # patch this instance
     client.join()
     assert begins(client) == [(0, 9)]
     assert client.offsets() == list(range(2, 9))
 
 
 @pytest.mark.parametrize(("reset_ms", "committed"), [(EARLIEST, 0), (LATEST, 4)])
-def test_a_seek_while_the_beginning_is_stored_stands(reset_ms: int, committed: int) -> None:
+def test_seek_survives_a_concurrent_initial_commit(reset_ms: int, committed: int) -> None:
     world = GroupWorld()
     world.append(9)
     client = world.client(reset_ms=reset_ms)
@@ -67,7 +67,7 @@ def test_a_seek_while_the_beginning_is_stored_stands(reset_ms: int, committed: i
             client.fetcher.seek(slot, 4)
         return serve(body)
 
-    world.coordinator.commit = seek_meanwhile  # type: ignore[method-assign, assignment]  # of this one
+    world.coordinator.commit = seek_meanwhile  # type: ignore[method-assign, assignment]  # patch this instance
     client.join()
     if reset_ms == EARLIEST:
         assert [one._got for one in client.core.holdings.values()] == [4]
@@ -75,7 +75,7 @@ def test_a_seek_while_the_beginning_is_stored_stands(reset_ms: int, committed: i
     assert world.coordinator.ledger().committed == committed
 
 
-def test_a_failure_is_tried_again_and_nothing_is_handed_out_before() -> None:
+def test_failed_initial_commit_is_retried_before_any_delivery() -> None:
     world = GroupWorld()
     world.append(3)
     client = world.client()
@@ -85,7 +85,7 @@ def test_a_failure_is_tried_again_and_nothing_is_handed_out_before() -> None:
     def busy(body: CommitOffsetsRequest) -> object:
         return errors.pop() if errors else serve(body)
 
-    world.coordinator.commit = busy  # type: ignore[method-assign, assignment]  # of this one
+    world.coordinator.commit = busy  # type: ignore[method-assign, assignment]  # patch this instance
     client.join()
     assert client.offsets() == []
     world.run(1_000)
@@ -93,7 +93,7 @@ def test_a_failure_is_tried_again_and_nothing_is_handed_out_before() -> None:
     assert begins(client) == [(0, 0)] * 3
 
 
-def test_what_is_newer_than_its_group_begins_at_its_start() -> None:
+def test_partition_newer_than_the_group_is_read_from_its_start() -> None:
     world = GroupWorld(2)
     for partition in range(2):
         world.append(4, partition)

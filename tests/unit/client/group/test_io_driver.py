@@ -1,4 +1,4 @@
-"""The bridge between a group's core, the session, and the thread that polls."""
+"""The driver that connects the group core to the network and the polling thread."""
 
 import threading
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
 
 
 class World(AgentWorld):
-    """A core that is told what to do, and does nothing else."""
+    """A driver around a scripted stub of the group core."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class World(AgentWorld):
 
 
 def is_locked(world: AgentWorld) -> bool:
-    """Whether somebody has the consumer's lock: another thread does not get it."""
+    """Return True if another thread cannot acquire the consumer's lock."""
     changed = world.agent.changed
     assert isinstance(changed, Monitor)
     got: list[bool] = []
@@ -70,7 +70,7 @@ def is_locked(world: AgentWorld) -> bool:
     return not got
 
 
-def test_what_the_core_asks_is_sent_and_its_answer_comes_back_with_the_lock() -> None:
+def test_requests_are_sent_and_responses_handled_under_the_lock() -> None:
     world = World()
     answers: list[tuple[Answer, int, bool]] = []
 
@@ -87,7 +87,7 @@ def test_what_the_core_asks_is_sent_and_its_answer_comes_back_with_the_lock() ->
     assert answers == [(answer, 111, True)]
 
 
-def test_who_waits_is_woken_when_the_core_says_so() -> None:
+def test_waiting_threads_are_woken_when_the_core_asks() -> None:
     world = World()
     world.core.woke = True
     woken = threading.Event()
@@ -109,7 +109,7 @@ def test_who_waits_is_woken_when_the_core_says_so() -> None:
     assert world.core.woke is False
 
 
-def test_the_application_is_told_in_order_and_only_then_is_a_partition_given_back() -> None:
+def test_callbacks_run_in_order_before_a_partition_is_released() -> None:
     world = World()
     told: list[object] = []
     holdings = [SimpleNamespace(partition=each, is_reported=False) for each in (ONE, ZERO)]
@@ -120,7 +120,7 @@ def test_the_application_is_told_in_order_and_only_then_is_a_partition_given_bac
         ),
     )
     world.group.callbacks.offer(("t",), callbacks)
-    world.notice = Notice([ONE, ZERO], holdings)  # type: ignore[arg-type]  # what is used of them
+    world.notice = Notice([ONE, ZERO], holdings)  # type: ignore[arg-type]  # stubs
     world.attend()
     assert told == [
         ("in", [ZERO, ONE], False),
@@ -130,7 +130,7 @@ def test_the_application_is_told_in_order_and_only_then_is_a_partition_given_bac
     assert world.core.held.hurried
 
 
-def test_what_a_function_raises_comes_out_and_holds_up_nothing() -> None:
+def test_callback_exception_propagates_without_delaying_the_release() -> None:
     world = World()
     holding = SimpleNamespace(partition=ZERO, is_reported=False)
 
@@ -138,13 +138,13 @@ def test_what_a_function_raises_comes_out_and_holds_up_nothing() -> None:
         raise ValueError("mine")
 
     world.group.callbacks.offer(("t",), Callbacks(on_revoke=fail))
-    world.notice = Notice([], [holding])  # type: ignore[list-item]  # what is used of it
+    world.notice = Notice([], [holding])  # type: ignore[list-item]  # stub
     with pytest.raises(ValueError, match="mine"):
         world.attend()
     assert holding.is_reported
 
 
-def test_an_error_of_the_group_is_raised_and_nothing_is_nothing() -> None:
+def test_group_error_is_raised_and_no_event_is_a_no_op() -> None:
     world = World()
     world.attend()
     world.notice = Notice([], [], GroupTaken("in use"))
@@ -153,7 +153,7 @@ def test_an_error_of_the_group_is_raised_and_nothing_is_nothing() -> None:
     assert (world.group.attention, world.group.is_idle) == (True, False)
 
 
-def test_waiting_ends_when_it_is_so_or_nothing_runs() -> None:
+def test_wait_ends_when_the_condition_holds_or_the_client_fails() -> None:
     world = World()
     world.deaf = True
 
@@ -166,7 +166,7 @@ def test_waiting_ends_when_it_is_so_or_nothing_runs() -> None:
     assert wait(0) is True
 
 
-def test_a_turn_is_soon_if_it_is_due_within_a_tick_and_nobody_waits_for_it() -> None:
+def test_next_step_is_soon_if_due_within_a_tick_and_nothing_is_urgent() -> None:
     world = World()
     world.core.held.wants_turn = False
     assert not world.group.turns_soon(1_000), "none is due"
@@ -177,7 +177,7 @@ def test_a_turn_is_soon_if_it_is_due_within_a_tick_and_nobody_waits_for_it() -> 
     assert not world.group.turns_soon(1_000)
 
 
-def test_no_turn_is_taken_before_the_answers_that_have_come() -> None:
+def test_step_is_skipped_while_responses_are_waiting() -> None:
     world = World()
     world.session.has_answers = True
     world.group.turn(0)

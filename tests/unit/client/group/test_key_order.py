@@ -1,4 +1,4 @@
-"""Who waits for whom among records of one key."""
+"""The per-key queues of `retry_order="key"`."""
 
 import pytest
 
@@ -11,32 +11,32 @@ def record(offset: int, key: bytes | None = b"a") -> Record:
 
 
 def lines_with(*keys: bytes | None) -> KeyLines:
-    """Records from 0 on with these keys are out."""
+    """Create queues with records of these keys in flight, starting at offset 0."""
     lines = KeyLines()
     lines.note(record(offset, key) for offset, key in enumerate(keys))
     return lines
 
 
 def waits(lines: KeyLines, *offsets: int) -> list[int]:
-    """Of new records of the key a those that wait."""
+    """Offer new records with key `a`, and return those that have to wait."""
     rows = [record(offset) for offset in offsets]
     chosen = lines.in_turn(rows)
     return [one.offset for one in rows if one not in chosen]
 
 
-def test_nobody_waits_before_a_record_of_the_key_has_failed() -> None:
+def test_nothing_waits_until_a_record_of_the_key_fails() -> None:
     lines = lines_with(b"a", b"b", None)
     assert not lines
     assert waits(lines, 3) == []
     assert lines.fail(1, 3)
     assert waits(lines, 4) == []
     assert lines.fail(0, 1)
-    assert not lines.fail(0, 1), "said before"
+    assert not lines.fail(0, 1), "already queued"
     assert waits(lines, 5, 6) == [5, 6]
     assert lines.waiting == 2
 
 
-def test_each_has_its_turn_when_the_one_before_is_through() -> None:
+def test_each_record_is_released_when_the_previous_one_finishes() -> None:
     lines = lines_with(b"a")
     lines.fail(0, 1)
     waits(lines, 1, 2)
@@ -48,7 +48,7 @@ def test_each_has_its_turn_when_the_one_before_is_through() -> None:
     assert lines.waiting == 0
 
 
-def test_of_many_that_come_again_the_oldest_of_each_key_has_its_turn() -> None:
+def test_only_the_oldest_retry_of_each_key_is_released() -> None:
     lines = lines_with(b"a", None, b"b", b"a", None, None, b"b")
     again = list(lines.sort(Due(0, 7, 2, 50)))
     assert [one[:2] for one in again] == [(0, 1), (1, 2), (2, 3), (4, 6)]
@@ -57,7 +57,7 @@ def test_of_many_that_come_again_the_oldest_of_each_key_has_its_turn() -> None:
     assert lines.through([0, 1]) == [Due(3, 4, 2, 50)]
 
 
-def test_an_older_one_that_fails_later_goes_first() -> None:
+def test_older_record_that_fails_later_goes_first() -> None:
     lines = lines_with(b"a", b"a")
     lines.fail(1, 2)
     assert list(lines.sort(Due(1, 2, 2, 0))) == [Due(1, 2, 2, 0)]
@@ -67,8 +67,8 @@ def test_an_older_one_that_fails_later_goes_first() -> None:
     assert lines.through([0, 1]) == [Due(1, 2, 2, 0)]
 
 
-def test_a_new_one_that_is_older_than_all_in_line_goes_first() -> None:
-    """An earlier owner had not come to it."""
+def test_new_record_older_than_the_whole_queue_goes_first() -> None:
+    """An earlier owner of the partition had not reached that record."""
     lines = KeyLines()
     lines.note([record(5)])
     list(lines.sort(Due(5, 6, 2, 0)))
@@ -79,7 +79,7 @@ def test_a_new_one_that_is_older_than_all_in_line_goes_first() -> None:
 
 
 @pytest.mark.parametrize("settled", [[1, 2], [1, 3]])
-def test_who_is_settled_in_line_is_passed(settled: list[int]) -> None:
+def test_record_finished_while_queued_is_skipped(settled: list[int]) -> None:
     lines = lines_with(b"a")
     lines.fail(0, 1)
     waits(lines, 1, 2, 3)
@@ -87,7 +87,7 @@ def test_who_is_settled_in_line_is_passed(settled: list[int]) -> None:
     assert [one.start for one in lines.through([0, 1])] == settled[1:]
 
 
-def test_lines_close_up_where_only_some_offsets_are_kept() -> None:
+def test_queues_shrink_to_the_offsets_that_are_kept() -> None:
     lines = lines_with(b"a", b"a")
     list(lines.sort(Due(0, 2, 3, 0)))
     waits(lines, 5, 6)

@@ -1,4 +1,4 @@
-"""When a member of a shared group asks for more."""
+"""When a member in `shared` mode requests more leases."""
 
 from ringlog.client.errors import Busy
 from ringlog.client.group.coordinator_client import PAUSE_MS, Ask
@@ -11,14 +11,14 @@ from tests.unit.client.group.scripted_coordinator import UUID
 
 
 def asked_for(client: Client) -> Leases:
-    """Those of an application that waits for a long list."""
+    """Return the acquire requests sent for an application that polls for many records."""
     leases = Leases(client.core.line, client.core.held, client.ranges.lost.append)
     leases.stock.list_size = 4 * ACQUIRE_RECORDS
     leases.stock.ask()
     return leases
 
 
-def test_one_request_is_under_way_and_none_while_enough_is_leased() -> None:
+def test_one_request_is_active_and_none_while_enough_is_leased() -> None:
     _, client = joined(0)
     leases = asked_for(client)
     asks: list[Ask] = []
@@ -41,7 +41,7 @@ def test_one_request_is_under_way_and_none_while_enough_is_leased() -> None:
     assert len(asks) == 2
 
 
-def test_a_failure_pauses_and_an_answer_to_an_older_life_is_not_taken() -> None:
+def test_failure_backs_off_and_an_obsolete_response_is_ignored() -> None:
     _, client = joined(0)
     leases = asked_for(client)
     asks: list[Ask] = []
@@ -57,7 +57,7 @@ def test_a_failure_pauses_and_an_answer_to_an_older_life_is_not_taken() -> None:
     assert not reading.wanted
 
 
-def test_who_has_more_in_hand_than_a_request_names_settles_some_first() -> None:
+def test_member_with_too_many_leases_to_list_must_ack_first() -> None:
     _, client = joined(0)
     leases = asked_for(client)
     asks: list[Ask] = []
@@ -70,7 +70,7 @@ def test_who_has_more_in_hand_than_a_request_names_settles_some_first() -> None:
     assert len(asks) == 1
 
 
-def test_a_lease_of_another_topic_of_that_name_is_not_taken() -> None:
+def test_lease_for_another_topic_of_the_same_name_is_ignored() -> None:
     world, client = joined(0, group_mode="shared")
     client.attend()
     (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
@@ -78,8 +78,8 @@ def test_a_lease_of_another_topic_of_that_name_is_not_taken() -> None:
     assert client.core.holdings[ZERO].in_hand == []
 
 
-def test_a_lease_whose_records_are_gone_stays_in_hand() -> None:
-    """Else the coordinator tells it again, and the application hears of the gap again."""
+def test_lease_of_deleted_records_is_still_listed_as_held() -> None:
+    """Otherwise the coordinator would repeat the lease, and the gap would be reported twice."""
     world, client = joined(0, group_mode="shared")
     client.attend()
     (ask,) = [one for one, _ in client.parked if isinstance(one.body, AcquireRequest)]
@@ -92,7 +92,7 @@ def test_a_lease_whose_records_are_gone_stays_in_hand() -> None:
     assert client.core.holdings[ZERO].in_hand == [0, 5]
 
 
-def test_whose_handlers_hang_asks_for_nothing() -> None:
+def test_member_with_hung_handlers_requests_nothing() -> None:
     _, client = joined(0)
     asks: list[Ask] = []
     client.member.hangs(Hanging("why", "hint", []))
@@ -100,16 +100,16 @@ def test_whose_handlers_hang_asks_for_nothing() -> None:
     assert asks == []
 
 
-def test_behind_a_crash_nothing_is_asked_for_before_the_application_waits() -> None:
+def test_during_isolation_nothing_is_leased_until_the_application_waits() -> None:
     _, client = joined(0)
     leases, held = asked_for(client), client.core.held
     asks: list[Ask] = []
     held.is_asked = True
     leases.turn(asks, client.core.holdings, 0)
-    held.is_asked = False  # it has got a lot since, and is still at it
+    held.is_asked = False  # it is still processing an isolation batch
     asks.pop().on_answer(Answer(AcquireResponse([], is_isolating=True)), 0)
     leases.turn(asks, client.core.holdings, 0)
     assert asks == []
-    assert held.ask(), "a turn has to hear of it"
+    assert held.ask(), "the I/O thread must be woken"
     leases.turn(asks, client.core.holdings, 0)
     assert len(asks) == 1

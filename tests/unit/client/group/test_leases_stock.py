@@ -1,4 +1,4 @@
-"""What a member of a shared group keeps in stock, and when the others get it."""
+"""The size of a member's lease backlog, and when it is returned to the group."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.property.test_crew import Word
 from tests.unit.client.group.group_world import Client, GroupWorld, joined
 
 AWAY_MS = PATIENCE_MS + PERIOD_MS + 100
-"""By then a stock has gone back."""
+"""The time after which an inactive application's backlog has been returned."""
 
 
 def leased(client: Client) -> list[int]:
@@ -19,7 +19,7 @@ def leased(client: Client) -> list[int]:
 
 
 def step(client: Client) -> int | None:
-    """An iteration goes on, and acknowledges at once; None: it has to wait."""
+    """Take and ack one record as an iteration would. Return None if none is available."""
     client.core.stock.list_size = 0
     if not client.ahead:
         client.attend()
@@ -37,7 +37,7 @@ def test_nothing_is_leased_before_the_application_asks() -> None:
 
 
 @pytest.mark.parametrize("polls", [True, False])
-def test_the_others_get_what_an_application_that_hangs_has_not_begun(polls: bool) -> None:
+def test_other_members_get_the_unstarted_leases_of_a_hung_application(polls: bool) -> None:
     world, client = joined(40, group_mode="shared")
     assert (client.offsets(10) if polls else [step(client) for _ in range(10)]) == list(range(10))
     client.fill(0 if polls else 3)
@@ -51,10 +51,10 @@ def test_the_others_get_what_an_application_that_hangs_has_not_begun(polls: bool
     other.core.paused.update(other.core.holdings)
     world.run()
     world.append(1)
-    assert client.offsets() + client.offsets() == [45]  # behind what it had read in vain
+    assert client.offsets() + client.offsets() == [45]  # after the records it fetched but returned
 
 
-def test_a_record_that_took_too_long_does_not_come_back_to_who_hangs() -> None:
+def test_timed_out_record_is_not_leased_to_the_hung_member_again() -> None:
     world, client = joined(1, group_mode="shared", ack_timeout_ms=AWAY_MS)
     assert client.offsets() == [0]
     world.run(AWAY_MS + 200)
@@ -75,7 +75,7 @@ def test_slow_records_spread_over_the_members() -> None:
         assert max(len(leased(client)) for client in clients) <= 3
 
 
-def test_quick_records_come_in_full_leases_and_go_back_in_order_when_they_turn_slow() -> None:
+def test_fast_records_get_full_leases_which_return_in_order_when_work_slows() -> None:
     world, client = joined(2_500, group_mode="shared")
     client.core.stock.list_size, count = 0, 0
     client.attend()
@@ -88,7 +88,7 @@ def test_quick_records_come_in_full_leases_and_go_back_in_order_when_they_turn_s
     assert (asked[0], asked[-1]) == (1, ACQUIRE_RECORDS)
     assert len(asked) < 15
     for offset in range(count, count + 8):
-        if (got := step(client)) is None:  # what went back is being stored
+        if (got := step(client)) is None:  # the returned leases are being stored
             world.run(TICK_MS)
             got = step(client)
         assert got == offset
@@ -111,7 +111,7 @@ def test_nothing_is_leased_while_every_handler_is_busy() -> None:
     assert leased(client) == [0, 1]
 
 
-def test_who_looks_in_now_and_then_without_waiting_gets_records() -> None:
+def test_application_that_polls_rarely_without_waiting_gets_records() -> None:
     stock = Stock()
     for now_ms in (0, 5_000):
         assert stock.ask()
@@ -119,7 +119,7 @@ def test_who_looks_in_now_and_then_without_waiting_gets_records() -> None:
         stock.leased(1)
         back = [stock.look(1, at) for at in range(now_ms, now_ms + 5_000, PERIOD_MS)]
         assert any(back) == (now_ms == 0)
-    # Once it takes them in quick succession, it is waited for as long as any other.
+    # Once it polls frequently, it gets the normal inactivity timeout again.
     stock.leased(2)
     stock.look(2, 10_000)
     stock.look(1, 10_001)
@@ -130,7 +130,7 @@ def test_who_looks_in_now_and_then_without_waiting_gets_records() -> None:
     ("waited_ms", "under_way", "goes_back"),
     [(PERIOD_MS, 0, True), (PERIOD_MS - 1, 0, False), (PERIOD_MS, 1, False)],
 )
-def test_a_break_is_forgotten_once_a_poll_has_waited_in_vain(
+def test_longer_inactivity_timeout_ends_once_a_poll_has_waited_a_full_period(
     waited_ms: int, under_way: int, goes_back: bool
 ) -> None:
     stock = Stock()
@@ -147,7 +147,7 @@ def test_a_break_is_forgotten_once_a_poll_has_waited_in_vain(
     assert any(stock.look(1, at) for at in range(61_000, 66_000, PERIOD_MS)) == goes_back
 
 
-def test_who_waits_for_records_that_are_slow_to_come_is_woken_and_keeps_them() -> None:
+def test_application_waiting_for_a_slow_fetch_is_woken_and_keeps_its_leases() -> None:
     stock = Stock()
     stock.ask()
     stock.look(0, 0)
@@ -163,7 +163,7 @@ def test_who_waits_for_records_that_are_slow_to_come_is_woken_and_keeps_them() -
         assert not stock.look(1, stock.due_ms)
 
 
-def test_waiting_for_a_slow_coordinator_is_not_slowness_but_a_lull_is_forgotten() -> None:
+def test_rate_estimate_survives_a_slow_coordinator_but_not_a_long_idle_time() -> None:
     stock, now_ms = Stock(), 0
     for _ in range(8):
         stock.ask()
@@ -180,7 +180,7 @@ def test_waiting_for_a_slow_coordinator_is_not_slowness_but_a_lull_is_forgotten(
     assert stock.room == 1
 
 
-def test_nothing_goes_back_while_a_deserializer_runs() -> None:
+def test_no_lease_is_returned_while_a_deserializer_runs() -> None:
     world, client = joined(10, group_mode="shared")
     client.attend()
     client.ahead.is_taking = True

@@ -1,4 +1,4 @@
-"""What one consumer does in its group, against a coordinator of plain values."""
+"""The group state machine of one consumer, run against a scripted coordinator."""
 
 import pytest
 
@@ -30,10 +30,10 @@ def settles(client: Client) -> list[SettleRequest]:
     return [one for one in client.asked if isinstance(one, SettleRequest)]
 
 
-# -- from the beginning to settled ---------------------------------------------------------
+# -- Reading and acknowledging ---------------------------------------------------------------
 
 
-def test_a_member_begins_reads_acks_and_everything_is_settled() -> None:
+def test_member_joins_reads_and_acks_everything() -> None:
     world, client = joined(10)
     assert client.core.is_joined
     assert client.core.assignment == {ZERO}
@@ -48,7 +48,7 @@ def test_a_member_begins_reads_acks_and_everything_is_settled() -> None:
     assert [one.only_first for one in begins] == [True]
 
 
-def test_nothing_is_handed_out_before_the_coordinator_was_told_how_far_it_may_go() -> None:
+def test_nothing_is_delivered_before_the_delivery_end_is_reported() -> None:
     world = GroupWorld()
     world.append(10)
     client = world.client()
@@ -58,7 +58,7 @@ def test_nothing_is_handed_out_before_the_coordinator_was_told_how_far_it_may_go
     assert world.coordinator.ledger().handed_end == 10
     client.lost = True
     world.append(5)
-    # Sent is enough; that it arrived is not waited for.
+    # Sending the request is enough. Delivery does not wait for the response.
     assert settles(client)[-1].partitions[0].handed_end == 15
     assert len(client.take()) == 15
 
@@ -74,7 +74,7 @@ def test_acks_are_sent_together_within_the_tick() -> None:
     assert rows == [[0, 100]]
 
 
-def test_a_group_without_a_ledger_begins_where_the_reset_says() -> None:
+def test_new_group_starts_at_auto_offset_reset() -> None:
     world = GroupWorld()
     world.append(10)
     client = world.client(reset_ms=LATEST)
@@ -85,7 +85,7 @@ def test_a_group_without_a_ledger_begins_where_the_reset_says() -> None:
     assert world.coordinator.ledger().committed == 10
 
 
-def test_a_partition_that_a_topic_gained_begins_at_its_start() -> None:
+def test_added_partition_is_read_from_its_start() -> None:
     world = GroupWorld(2)
     world.append(5, 1)
     client = world.client(reset_ms=LATEST)
@@ -94,7 +94,7 @@ def test_a_partition_that_a_topic_gained_begins_at_its_start() -> None:
     assert client.offsets() == [0, 1, 2, 3, 4]
 
 
-def test_a_topic_that_was_made_again_since_begins_at_its_start() -> None:
+def test_recreated_topic_is_read_from_its_start() -> None:
     world = GroupWorld()
     world.append(5)
     client = world.client(reset_ms=LATEST)
@@ -103,7 +103,7 @@ def test_a_topic_that_was_made_again_since_begins_at_its_start() -> None:
     assert client.offsets() == [0, 1, 2, 3, 4]
 
 
-def test_a_ledger_says_where_to_go_on_and_what_to_leave_out() -> None:
+def test_stored_progress_decides_where_to_resume_and_what_to_skip() -> None:
     world = GroupWorld()
     world.append(20)
     ledger = world.coordinator.ledger()
@@ -120,10 +120,10 @@ def test_a_ledger_says_where_to_go_on_and_what_to_leave_out() -> None:
     assert ledger.committed == 20
 
 
-# -- failures --------------------------------------------------------------------------------
+# -- Failures --------------------------------------------------------------------------------
 
 
-def test_a_failed_record_comes_again_by_its_time_and_the_others_are_not_held_up() -> None:
+def test_failed_record_is_retried_after_its_backoff_without_blocking_others() -> None:
     world, client = joined(5)
     records = client.take()
     client.fail(records[1], reason="no luck")
@@ -135,7 +135,7 @@ def test_a_failed_record_comes_again_by_its_time_and_the_others_are_not_held_up(
     assert world.coordinator.ledger().reasons == ["no luck"]
 
 
-def test_each_failure_counts_once_though_its_answer_is_lost() -> None:
+def test_failure_counts_once_even_if_the_response_is_lost() -> None:
     world, client = joined(1)
     (record,) = client.take()
     world.coordinator.settle_errors = [Busy("full")] * 3
@@ -144,7 +144,7 @@ def test_each_failure_counts_once_though_its_answer_is_lost() -> None:
     assert world.coordinator.ledger().retries == {0: 2}
 
 
-def test_what_is_rejected_does_not_come_again() -> None:
+def test_rejected_record_is_not_redelivered() -> None:
     world, client = joined(2)
     records = client.take()
     client.fail(records[0], REJECT)
@@ -154,7 +154,7 @@ def test_what_is_rejected_does_not_come_again() -> None:
     assert world.coordinator.ledger().committed == 2
 
 
-def test_a_record_without_a_verdict_fails_after_its_time_from_hand_out() -> None:
+def test_unacknowledged_record_fails_after_the_ack_timeout() -> None:
     world, client = joined(3, ack_timeout_ms=2_000)
     world.run(10_000)
     records = client.take()
@@ -165,7 +165,7 @@ def test_a_record_without_a_verdict_fails_after_its_time_from_hand_out() -> None
     assert not client.core.held.ack(records[1])
 
 
-def test_a_record_that_was_given_more_time_keeps_it() -> None:
+def test_extended_record_outlives_the_ack_timeout() -> None:
     world, client = joined(2, ack_timeout_ms=1_000)
     records = client.take()
     assert client.core.held.extend(records[1], world.now_ms, 5_000)
@@ -176,7 +176,7 @@ def test_a_record_that_was_given_more_time_keeps_it() -> None:
     assert world.coordinator.ledger().settled == {1}
 
 
-def test_with_block_nothing_follows_before_what_failed_is_through() -> None:
+def test_block_order_delivers_nothing_until_the_failed_record_finishes() -> None:
     world, client = joined(10, retry_order="block")
     records = client.take(3)
     client.fill()
@@ -193,7 +193,7 @@ def test_with_block_nothing_follows_before_what_failed_is_through() -> None:
     assert client.offsets() == [3, 4, 5, 6, 7, 8, 9]
 
 
-def test_a_full_partition_waits_until_the_oldest_is_settled() -> None:
+def test_full_partition_waits_until_the_oldest_record_is_acked() -> None:
     world, client = joined(10)
     world.coordinator.full.add(("t", 0))
     records = client.take(5)
@@ -206,10 +206,10 @@ def test_a_full_partition_waits_until_the_oldest_is_settled() -> None:
     assert client.offsets() == [5, 6, 7, 8, 9]
 
 
-# -- membership ------------------------------------------------------------------------------
+# -- Membership ------------------------------------------------------------------------------
 
 
-def test_a_partition_goes_to_another_when_all_that_was_handed_out_of_it_is_stored() -> None:
+def test_revoked_partition_is_released_once_its_acks_are_stored() -> None:
     world, first = joined(10, 2)
     records = first.take()
     second = world.client()
@@ -230,7 +230,7 @@ def test_a_partition_goes_to_another_when_all_that_was_handed_out_of_it_is_store
     assert {len(one) for one in owners} == {1}
 
 
-def test_what_was_taken_ahead_of_a_revoked_partition_comes_at_its_new_owner() -> None:
+def test_prefetched_records_of_a_revoked_partition_go_to_the_new_owner() -> None:
     world, first = joined(10, 2)
     first.fill()
     second = world.client()
@@ -242,7 +242,7 @@ def test_what_was_taken_ahead_of_a_revoked_partition_comes_at_its_new_owner() ->
     assert world.coordinator.ledger(1).retries == {}
 
 
-def test_the_patience_with_a_revocation_ends_before_the_coordinators() -> None:
+def test_revocation_times_out_before_the_coordinator_would() -> None:
     world, first = joined(10, 2, max_processing_ms=2_000, session_timeout_ms=6_000)
     first.take()
     second = world.client()
@@ -253,7 +253,7 @@ def test_the_patience_with_a_revocation_ends_before_the_coordinators() -> None:
     assert second.core.assignment == {ONE}
 
 
-def test_who_does_not_settle_gives_a_partition_back_after_a_while() -> None:
+def test_revoked_partition_is_released_after_a_timeout_without_acks() -> None:
     world, first = joined(10, 2)
     records = first.take()
     second = world.client()
@@ -262,7 +262,7 @@ def test_who_does_not_settle_gives_a_partition_back_after_a_while() -> None:
     assert second.core.assignment == {ONE}
     late = next(one for one in records if one.partition == 1)
     assert not first.core.held.ack(late)
-    with pytest.raises(FencedMember, match="t-1 is this member's no more: the group gave it"):
+    with pytest.raises(FencedMember, match="t-1 is no longer assigned.*: the group reassigned"):
         first.core.holding_of(ONE)
     with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
         first.core.holding_of(TopicPartition("t", 7))
@@ -280,7 +280,7 @@ def test_members_that_lose_nothing_are_not_disturbed() -> None:
     assert len(first.take()) == 6
 
 
-def test_a_member_that_is_forgotten_joins_anew_and_goes_on_from_its_ledger() -> None:
+def test_expired_member_rejoins_and_resumes_from_the_stored_progress() -> None:
     world, client = joined(5)
     records = client.take()
     client.ack(records[0])
@@ -295,7 +295,7 @@ def test_a_member_that_is_forgotten_joins_anew_and_goes_on_from_its_ledger() -> 
     assert client.offsets() == [1, 2, 3, 4]
 
 
-def test_a_fenced_verdict_gives_the_partition_back_and_asks_for_it_anew() -> None:
+def test_fenced_ack_releases_the_partition_and_requests_it_again() -> None:
     world, client = joined(5)
     records = client.take()
     world.coordinator.settle_errors = [FencedMember("another has it")]
@@ -305,7 +305,7 @@ def test_a_fenced_verdict_gives_the_partition_back_and_asks_for_it_anew() -> Non
     assert client.offsets() == [0, 1, 2, 3, 4]
 
 
-def test_nothing_is_handed_out_while_the_session_may_have_ended() -> None:
+def test_nothing_is_delivered_while_the_session_may_have_expired() -> None:
     world, client = joined(10)
     client.take(2)
     client.lost = True
@@ -316,7 +316,7 @@ def test_nothing_is_handed_out_while_the_session_may_have_ended() -> None:
     assert client.offsets() == list(range(2, 10))
 
 
-def test_a_missing_topic_of_groups_is_made_by_the_controller() -> None:
+def test_controller_creates_a_missing_groups_topic() -> None:
     world = GroupWorld()
     world.append(3)
     client = world.client()
@@ -333,7 +333,7 @@ def test_a_missing_topic_of_groups_is_made_by_the_controller() -> None:
     assert client.core.is_joined
 
 
-def test_a_refusal_for_good_is_told_once_and_ends_the_membership() -> None:
+def test_permanent_refusal_is_reported_once_and_ends_the_membership() -> None:
     world, client = joined(3)
     world.coordinator.refusal = InvalidGroup("no such thing")
     world.run(4_000)
@@ -343,7 +343,7 @@ def test_a_refusal_for_good_is_told_once_and_ends_the_membership() -> None:
     assert client.core.assignment == set()
 
 
-def test_who_subscribes_anew_is_not_told_why_it_was_out_before() -> None:
+def test_new_subscription_discards_the_earlier_error() -> None:
     world, client = joined(3)
     world.coordinator.refusal = InvalidGroup("no such thing")
     world.run(4_000)
@@ -353,7 +353,7 @@ def test_who_subscribes_anew_is_not_told_why_it_was_out_before() -> None:
     assert [one.error for one in client.attend() if one.error is not None] == []
 
 
-def test_a_coordinator_that_reads_its_state_is_waited_for() -> None:
+def test_member_waits_for_a_loading_coordinator() -> None:
     world, client = joined(3)
     world.coordinator.refusal = CoordinatorNotReady("reading")
     world.run(4_000)
@@ -363,7 +363,7 @@ def test_a_coordinator_that_reads_its_state_is_waited_for() -> None:
     assert len(client.take()) == 3
 
 
-def test_flushing_ends_when_all_that_was_given_is_stored() -> None:
+def test_flush_completes_when_all_acks_are_stored() -> None:
     world, client = joined(5)
     for record in client.take():
         client.core.held.ack(record)
@@ -376,7 +376,7 @@ def test_flushing_ends_when_all_that_was_given_is_stored() -> None:
     assert client.core.flush(world.now_ms) == {}
 
 
-def test_leaving_gives_back_without_an_attempt() -> None:
+def test_leaving_returns_records_without_an_attempt() -> None:
     world, client = joined(5)
     client.take()
     client.core.stop()
@@ -387,7 +387,7 @@ def test_leaving_gives_back_without_an_attempt() -> None:
     assert world.coordinator.ledger().retries == {}
 
 
-def test_what_is_paused_or_sought_away_from_comes_again_in_order() -> None:
+def test_records_taken_back_by_a_pause_or_seek_return_in_order() -> None:
     world, client = joined(10)
     first = client.take(2)
     client.fill()
@@ -408,7 +408,7 @@ def test_what_is_paused_or_sought_away_from_comes_again_in_order() -> None:
     assert world.coordinator.ledger().committed == 4
 
 
-# -- shared ----------------------------------------------------------------------------------
+# -- Shared mode -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("failing", [0, 7])
@@ -432,7 +432,7 @@ def test_members_share_a_partition_and_each_record_comes_once(failing: int) -> N
     assert world.coordinator.ledger().committed == 1_200
 
 
-def test_heartbeats_of_an_idle_member_are_few() -> None:
+def test_idle_member_sends_few_heartbeats() -> None:
     world, client = joined(0)
     before = len(client.asked)
     world.run(30_000)

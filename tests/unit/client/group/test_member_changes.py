@@ -1,4 +1,4 @@
-"""What changes under a member that goes on: offsets of its partitions, settings of its group."""
+"""Changes to a running member's offsets, topics and group settings."""
 
 from collections import Counter
 from unittest.mock import Mock
@@ -12,8 +12,8 @@ from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 
 @pytest.mark.parametrize("unsettled", [0, 2])
-def test_a_partition_that_is_reset_is_read_anew_by_its_owner(unsettled: int) -> None:
-    """Also by one that has read to its end; verdicts on what it had before count no more."""
+def test_owner_rereads_a_partition_after_an_offset_reset(unsettled: int) -> None:
+    """This holds even at the end of the log. Acks of earlier deliveries no longer count."""
     world, client = joined(5)
     records = client.take()
     client.ack(*records[unsettled:])
@@ -33,7 +33,7 @@ def test_a_partition_that_is_reset_is_read_anew_by_its_owner(unsettled: int) -> 
     assert world.coordinator.ledger().acks == settled
 
 
-def test_an_order_of_retries_that_is_altered_holds_for_what_is_held() -> None:
+def test_altered_retry_order_applies_to_assigned_partitions() -> None:
     world, client = joined(10)
     world.coordinator.settings.retry_order = "block"
     world.run(3_500)
@@ -41,8 +41,8 @@ def test_an_order_of_retries_that_is_altered_holds_for_what_is_held() -> None:
     assert client.offsets() == []
 
 
-def test_what_is_revoked_before_it_has_begun_is_never_told_to_be_assigned() -> None:
-    """Its application would take it for its own for ever."""
+def test_partition_revoked_before_initialization_is_never_reported_as_assigned() -> None:
+    """Otherwise the application would believe forever that it owns the partition."""
     world, client = joined(5)
     client.attend()
     holding = client.core.holdings[ZERO]
@@ -51,7 +51,7 @@ def test_what_is_revoked_before_it_has_begun_is_never_told_to_be_assigned() -> N
     assert [notice.assigned for notice in client.attend()] == [[]]
 
 
-def test_a_topic_that_was_made_again_leaves_nothing_of_the_old_one_owned() -> None:
+def test_recreated_topic_releases_the_partitions_of_the_old_one() -> None:
     world, client = joined(5, group_mode="shared")
     grant = Grant("t", b"n" * 16, 0, client.member.epoch, LedgerView(0, -1, [], [], [], 0))
     client.member._reconcile([grant], world.now_ms)
@@ -59,7 +59,7 @@ def test_a_topic_that_was_made_again_leaves_nothing_of_the_old_one_owned() -> No
     assert [key.topic_uuid for key in client.member.owned] == [grant.topic_uuid]
 
 
-def test_a_subscription_is_named_again_when_its_heartbeat_failed() -> None:
+def test_subscription_is_resent_after_a_failed_heartbeat() -> None:
     world, client = joined(0)
     world.coordinator.refusal = Busy("full")
     client.join("t", "u")
@@ -70,8 +70,8 @@ def test_a_subscription_is_named_again_when_its_heartbeat_failed() -> None:
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-def test_what_was_fetched_and_is_passed_for_being_deleted_is_told(*, is_named: bool) -> None:
-    """Not so what the application passes by a commit whose answer it has not taken in yet."""
+def test_fetched_records_skipped_by_retention_are_reported_lost(*, is_named: bool) -> None:
+    """Records skipped by a commit whose response is still outstanding are not reported."""
     world = GroupWorld()
     world.append(10)
     ledger = world.coordinator.ledger()
@@ -89,7 +89,7 @@ def test_what_was_fetched_and_is_passed_for_being_deleted_is_told(*, is_named: b
     assert client.fetcher.lost == ([] if is_named else [(ZERO, 2, 4), (ZERO, 5, 7)])
 
 
-def test_an_iteration_loses_what_it_is_ahead_with_once_the_session_may_have_ended() -> None:
+def test_prefetched_records_are_taken_back_once_the_session_may_have_expired() -> None:
     world, client = joined(5, session_timeout_ms=1_000)
     client.attend()
     client.fill()
@@ -101,7 +101,7 @@ def test_an_iteration_loses_what_it_is_ahead_with_once_the_session_may_have_ende
 
 
 @pytest.mark.parametrize("has_verdict", [True, False])
-def test_the_log_warns_of_verdicts_that_go_with_their_partition(
+def test_losing_a_partition_warns_about_its_unfinished_records(
     caplog: pytest.LogCaptureFixture, has_verdict: bool
 ) -> None:
     world, client = joined(1)
@@ -112,11 +112,11 @@ def test_the_log_warns_of_verdicts_that_go_with_their_partition(
     world.run(100)
     client.member.forget("its session ended")
     world.run()
-    assert ("despite their verdicts: its session ended" in caplog.text) == has_verdict
-    assert ("still at work here: its session ended" in caplog.text) != has_verdict
+    assert ("may be redelivered: its session ended" in caplog.text) == has_verdict
+    assert ("still being processed: its session ended" in caplog.text) != has_verdict
 
 
-def test_what_was_fetched_while_the_beginning_was_stored_is_not_fetched_again() -> None:
+def test_records_fetched_during_the_initial_commit_are_not_refetched() -> None:
     _, client = joined(3)
     slot = client.fetcher.slots[ZERO]
     (chunk,) = slot.chunks
@@ -126,8 +126,8 @@ def test_what_was_fetched_while_the_beginning_was_stored_is_not_fetched_again() 
     assert list(slot.chunks) == [chunk]
 
 
-def test_a_revoked_partition_is_found_without_a_walk_over_all() -> None:
-    """Else giving half of 10,000 away would take seconds."""
+def test_revocation_does_not_scan_all_partitions() -> None:
+    """Otherwise revoking half of 10,000 partitions would take seconds."""
     world, client = joined(0, 3)
     client.attend()
     held = client.core.holdings

@@ -1,4 +1,4 @@
-"""One member against answers that are values."""
+"""The heartbeat protocol of one member, driven by hand-built responses."""
 
 import itertools
 import random
@@ -56,7 +56,7 @@ class World:
     def reply(
         self, epoch: int, *held: int, fresh: tuple[int, ...] = (), number: int | None = None
     ) -> None:
-        """An assignment of partitions `held`, those in `fresh` with a ledger."""
+        """Respond with the assignment `held`. The partitions in `fresh` include their progress."""
         grants = [Grant("t", UUID, one, epoch, LEDGER if one in fresh else None) for one in held]
         self.say(GroupHeartbeatResponse(epoch, 3_000, GroupSettings(), grants), number)
 
@@ -73,7 +73,7 @@ def owned(*partitions: int) -> list[PartitionSet]:
 
 
 def joined(*partitions: int) -> World:
-    """A member that holds those and has told so; a heartbeat waits at the coordinator."""
+    """Return a member that has reported owning these partitions and is long-polling."""
     world = World()
     world.member.join(["t"])
     world.due()
@@ -88,7 +88,7 @@ def joined(*partitions: int) -> World:
     return world
 
 
-def test_joining_names_everything_and_waits_for_nothing() -> None:
+def test_join_request_carries_everything_and_does_not_long_poll() -> None:
     world = World()
     assert world.due() is None
     world.member.join(["t", "u"])
@@ -121,7 +121,7 @@ def test_a_revoked_partition_is_owned_until_it_is_released() -> None:
     news = world.due()
     assert news is not None
     assert (news.owned, news.wait_ms, news.member_epoch) == (owned(1), 0, 2)
-    # Two are under way: a third has to wait.
+    # Two heartbeats are outstanding, so a third has to wait.
     world.member.release([Key(UUID, 1)])
     assert world.due() is None
     world.nothing_new(2, number)
@@ -130,7 +130,7 @@ def test_a_revoked_partition_is_owned_until_it_is_released() -> None:
     assert news.owned == []
 
 
-def test_an_answer_of_an_older_epoch_changes_nothing() -> None:
+def test_response_with_an_older_epoch_is_ignored() -> None:
     world = joined(0)
     parked = world.number
     world.member.join(["t", "u"])
@@ -141,7 +141,7 @@ def test_an_answer_of_an_older_epoch_changes_nothing() -> None:
     assert world.member.epoch == 5
 
 
-def test_a_newer_grant_of_what_is_held_is_held_anew_once() -> None:
+def test_newer_grant_restarts_an_owned_partition_once() -> None:
     world = joined(0, 1)
     world.reply(2, 0, 1, fresh=(0,))
     revoked, granted = world.member.take_events()
@@ -150,10 +150,10 @@ def test_a_newer_grant_of_what_is_held_is_held_anew_once() -> None:
     assert news is not None
     assert (news.member_epoch, news.owned) == (2, owned(0, 1))
     world.reply(2, 0, 1, fresh=(0,))
-    assert world.member.take_events() == [], "told again until its epoch was named"
+    assert world.member.take_events() == [], "repeated until the member reports the epoch"
 
 
-def test_what_is_being_given_back_and_granted_anew_is_held() -> None:
+def test_partition_granted_again_during_revocation_stays_owned() -> None:
     world = joined(0)
     world.reply(2)
     assert world.member.take_events() == [Revoked(Key(UUID, 0))]
@@ -166,7 +166,7 @@ def test_what_is_being_given_back_and_granted_anew_is_held() -> None:
     assert world.member.take_events() == [Revoked(Key(UUID, 0))]
 
 
-def test_a_grant_without_its_ledger_is_asked_for_again() -> None:
+def test_grant_without_progress_is_requested_again() -> None:
     world = joined()
     world.reply(2, 3)
     assert world.member.take_events() == []
@@ -181,7 +181,7 @@ def test_a_grant_without_its_ledger_is_asked_for_again() -> None:
 
 
 @pytest.mark.parametrize("how", ["heartbeat", "settle"])
-def test_who_is_unknown_joins_anew_under_a_new_id(how: str) -> None:
+def test_unknown_member_rejoins_with_a_new_id(how: str) -> None:
     world = joined(0)
     if how == "settle":
         world.member.forget("gone")
@@ -200,7 +200,7 @@ def test_who_is_unknown_joins_anew_under_a_new_id(how: str) -> None:
     assert states == [MemberState.JOINING, MemberState.IN]
 
 
-def test_a_failed_heartbeat_is_repeated_after_a_pause_with_all_it_may_not_have_told() -> None:
+def test_failed_heartbeat_is_resent_in_full_after_a_backoff() -> None:
     world = joined(0)
     world.say(CoordinatorNotReady("reading"))
     assert world.due() is None
@@ -217,7 +217,7 @@ def test_a_failed_heartbeat_is_repeated_after_a_pause_with_all_it_may_not_have_t
 
 
 @pytest.mark.parametrize("error", [GroupTaken("in use"), GroupSettingsDiffer("4 and 9")])
-def test_who_is_not_let_in_is_told_why(error: RinglogError) -> None:
+def test_refused_member_records_the_error(error: RinglogError) -> None:
     world = World()
     world.member.join(["t"])
     world.due()
@@ -240,7 +240,7 @@ def test_a_busy_coordinator_is_waited_for() -> None:
     assert world.member.failure is None
 
 
-def test_leaving_says_goodbye_once_and_ends_whatever_comes_of_it() -> None:
+def test_leave_request_is_sent_once_whatever_its_outcome() -> None:
     for answer in (None, Busy("full")):
         world = joined(0)
         parked = world.number
@@ -252,14 +252,14 @@ def test_leaving_says_goodbye_once_and_ends_whatever_comes_of_it() -> None:
             world.nothing_new(0)
         else:
             world.say(answer)
-        # The one that waits at the coordinator is not waited for.
+        # Leaving does not wait for the outstanding long poll.
         assert world.member.is_out
         world.nothing_new(1, parked)
         assert world.member.is_out
         assert world.due() is None
 
 
-def test_leaving_before_it_is_in() -> None:
+def test_leaving_while_still_joining() -> None:
     world = World()
     world.member.join(["t"])
     world.member.leave()
@@ -273,7 +273,7 @@ def test_leaving_before_it_is_in() -> None:
     assert body.member_epoch == LEAVING
 
 
-def test_a_session_lapses_by_the_time_its_last_heartbeat_left() -> None:
+def test_session_is_measured_from_the_send_time_of_the_last_heartbeat() -> None:
     world = joined(0)
     sent_ms = world.now_ms
     world.now_ms += 3_000
@@ -285,10 +285,10 @@ def test_a_session_lapses_by_the_time_its_last_heartbeat_left() -> None:
     assert not world.member.is_lapsed(sent_ms + 10_000)
 
 
-def test_a_member_that_stood_still_for_longer_than_its_session_says_so(
+def test_member_stalled_for_longer_than_its_session_logs_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """As with a coroutine that blocks the loop; not while its coordinator is away."""
+    """A blocked event loop causes the warning, but an unavailable coordinator does not."""
     world = joined(0)
     for _ in range(3):
         world.now_ms += 9_999
@@ -299,10 +299,10 @@ def test_a_member_that_stood_still_for_longer_than_its_session_says_so(
         world.due()
     world.now_ms += 12_000
     world.due()
-    assert "stood still for 12000 ms" in caplog.text
+    assert "stalled for 12000 ms" in caplog.text
 
 
-def test_a_lapsed_member_asks_at_once_whether_it_is_still_in() -> None:
+def test_lapsed_member_sends_a_heartbeat_without_long_polling() -> None:
     world = joined(0)
     world.say(Busy("full"))
     world.now_ms += 20_000
@@ -315,8 +315,8 @@ def test_a_lapsed_member_asks_at_once_whether_it_is_still_in() -> None:
     assert body.wait_ms == 3_000
 
 
-def test_who_is_told_the_same_again_says_what_it_holds() -> None:
-    """It was granted, and lost, what it never heard of: nobody else gets that before it is told."""
+def test_repeated_assignment_makes_the_member_report_what_it_owns() -> None:
+    """A partition granted and revoked without the member noticing is withheld until it reports."""
     world = joined(0)
     world.reply(3, 0)
     parked = world.due()
@@ -332,7 +332,7 @@ def test_who_is_told_the_same_again_says_what_it_holds() -> None:
     assert again.owned is None, "once for each epoch"
 
 
-def test_a_heartbeat_waits_for_half_of_what_is_left_of_the_session_at_most() -> None:
+def test_heartbeat_waits_at_most_half_of_the_remaining_session() -> None:
     world = joined(0)
     world.now_ms += 8_000
     world.nothing_new(1)

@@ -1,4 +1,4 @@
-"""Flat ranges."""
+"""The functions on flat offset ranges."""
 
 from ringlog.client.group.offset_ranges import ended, holds, merged, pairs, without
 from ringlog.client.protocol.groups import NACK, Failure, Retry
@@ -10,15 +10,15 @@ def test_ranges_are_merged_in_any_order() -> None:
     assert list(pairs([1, 2, 5, 9])) == [(1, 2), (5, 9)]
 
 
-def test_a_range_has_its_start_and_not_its_end() -> None:
+def test_range_includes_its_start_and_excludes_its_end() -> None:
     assert [at for at in range(8) if holds([1, 3, 5, 6], at)] == [1, 2, 5]
 
 
-def test_offsets_are_cut_out() -> None:
+def test_without_removes_offsets() -> None:
     assert without([0, 5, 7, 8], [0, 2, 5, 7]) == [1, 2, 3, 5]
 
 
-def test_what_failed_and_does_not_come_again_has_ended() -> None:
+def test_failed_ranges_without_a_retry_are_finished() -> None:
     assert ended([Failure(0, 5, NACK, -1, "", 1)], [Retry(0, 1, 2, 0), Retry(2, 3, 2, 0)]) == [
         1,
         2,

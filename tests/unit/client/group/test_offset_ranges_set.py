@@ -1,4 +1,4 @@
-"""Ranges against sets of integers, and their shape."""
+"""`RangeSet` compared with a plain set of integers."""
 
 import random
 
@@ -20,7 +20,7 @@ def assert_shape(ranges: RangeSet) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_adding_and_subtracting_is_that_of_sets(seed: int) -> None:
+def test_add_and_subtract_match_a_set(seed: int) -> None:
     rng = random.Random(seed)
     ranges, twin = RangeSet(), set[int]()
     for _ in range(60):
@@ -41,7 +41,7 @@ def test_adding_and_subtracting_is_that_of_sets(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_questions_are_answered_as_by_a_set(seed: int) -> None:
+def test_queries_match_a_set(seed: int) -> None:
     rng = random.Random(seed)
     twin = {at for at in range(SIZE) if rng.random() < 0.5}
     ranges = RangeSet()
@@ -60,14 +60,14 @@ def test_questions_are_answered_as_by_a_set(seed: int) -> None:
             assert all(low < high for low, high in gaps)
 
 
-def test_ranges_that_touch_are_one() -> None:
+def test_adjacent_ranges_are_merged() -> None:
     ranges = RangeSet([5, 7])
     ranges.add(7, 9)
     ranges.add(3, 5)
     assert ranges.flat() == [3, 9]
 
 
-def test_nothing_lies_below_what_is_dropped() -> None:
+def test_drop_below_removes_all_lower_offsets() -> None:
     ranges = RangeSet([1, 3, 5, 9])
     ranges.drop_below(0)
     assert ranges.flat() == [1, 3, 5, 9]

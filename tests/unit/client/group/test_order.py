@@ -1,4 +1,4 @@
-"""`retry_order` over a change of owner: what an earlier one failed with keeps its place."""
+"""`retry_order`, including records that failed under an earlier owner of the partition."""
 
 from collections.abc import Sequence
 
@@ -20,7 +20,10 @@ def next_owner(
     careful_until: int = 0,
     log_start: int = 0,
 ) -> tuple[GroupWorld, Client]:
-    """Ten records of two keys in turns, none settled; `retries`: offset -> next delivery."""
+    """Join a group with ten unfinished records whose two keys alternate.
+
+    `retries` maps each failed offset to its next attempt number.
+    """
     world = GroupWorld(retry_order=order)
     world.leader.keys = 2
     ledger = world.coordinator.ledger()
@@ -34,7 +37,7 @@ def next_owner(
 
 
 def read_all(client: Client, count: int = 10) -> list[int]:
-    """Offsets in the order in which they come, each acked at once."""
+    """Ack each record as it arrives, and return the offsets in delivery order."""
     seen: list[int] = []
     while len(seen) < count:
         client.world.run(100)
@@ -46,14 +49,14 @@ def read_all(client: Client, count: int = 10) -> list[int]:
 
 
 @pytest.mark.parametrize("careful_until", [0, 7])
-def test_with_key_the_others_go_on_and_its_own_wait(careful_until: int) -> None:
+def test_key_order_blocks_only_the_failed_key(careful_until: int) -> None:
     _, client = next_owner("key", {0: 2}, {0: 3_000}, careful_until=careful_until)
     seen = read_all(client)
     assert seen[:5] == [1, 3, 5, 7, 9]
     assert seen[5:] == [0, 2, 4, 6, 8]
 
 
-def test_with_key_the_oldest_of_each_key_comes_first_whoever_is_due_sooner() -> None:
+def test_key_order_delivers_the_oldest_record_first_whichever_is_due_sooner() -> None:
     _, client = next_owner("key", {0: 4, 1: 2, 2: 2, 3: 2}, {0: 3_000, 1: 1_000})
     seen = read_all(client)
     assert [one for one in seen if one % 2 == 0] == [0, 2, 4, 6, 8]
@@ -62,22 +65,22 @@ def test_with_key_the_oldest_of_each_key_comes_first_whoever_is_due_sooner() -> 
 
 
 @pytest.mark.parametrize("careful_until", [0, 7])
-def test_with_block_everything_waits_for_the_oldest(careful_until: int) -> None:
+def test_block_order_makes_everything_wait_for_the_oldest_record(careful_until: int) -> None:
     _, client = next_owner("block", {2: 4, 3: 2, 4: 2}, {2: 3_000}, careful_until=careful_until)
     assert read_all(client) == list(range(10))
 
 
-def test_what_retention_took_holds_up_nobody_of_its_key() -> None:
+def test_record_deleted_by_retention_unblocks_its_key() -> None:
     _, client = next_owner("key", {0: 2, 4: 2}, {4: 1_000}, log_start=2)
     seen = read_all(client, 8)
     assert [one for one in seen if one % 2 == 0] == [2, 4, 6, 8]
 
 
 @pytest.mark.parametrize(("order", "behind"), [("key", [4, 6, 8]), ("block", range(3, 10))])
-def test_who_overtook_a_failure_in_a_list_comes_again_behind_it(
+def test_polled_record_that_overtook_a_failure_is_redelivered_after_it(
     world: World, order: str, behind: Sequence[int]
 ) -> None:
-    """Its verdict is refused: it was worked on too soon."""
+    """Its ack is refused because it was processed out of order."""
     world.coordinator.settings.retry_order = order
     log = world.broker.logs["t", 0]
     log[:] = [structs.replace(one, key=b"%d" % (one.offset % 2)) for one in log]
@@ -99,10 +102,10 @@ def test_who_overtook_a_failure_in_a_list_comes_again_behind_it(
 
 
 @pytest.mark.parametrize("polls_between", [True, False])
-def test_what_overtook_two_failures_of_two_keys_comes_all(
+def test_all_records_that_overtook_failures_of_two_keys_are_redelivered(
     world: World, *, polls_between: bool
 ) -> None:
-    """The second time the path is taken back it passes what the first one has left behind."""
+    """The second rewind must not skip the records that the first one took back."""
     world.coordinator.settings.retry_order = "key"
     log = world.broker.logs["t", 0]
     log[:] = [structs.replace(one, key=b"%d" % (one.offset % 2)) for one in log]
@@ -123,7 +126,7 @@ def test_what_overtook_two_failures_of_two_keys_comes_all(
     assert [one for one in acked if not one % 2] == [0, 2, 4, 6, 8]
 
 
-def test_nobody_waits_in_a_list_for_what_is_rejected(world: World) -> None:
+def test_rejected_record_blocks_nothing_in_its_poll_batch(world: World) -> None:
     world.coordinator.settings.retry_order = "block"
     with world.consumer() as consumer:
         first, *others = consumer.poll(FAR_S)
@@ -134,7 +137,7 @@ def test_nobody_waits_in_a_list_for_what_is_rejected(world: World) -> None:
 
 
 @pytest.mark.parametrize("order", ["continue", "key", "block"])
-def test_a_retry_that_was_deleted_is_told_as_lost_once(order: str) -> None:
+def test_deleted_retry_is_reported_lost_once(order: str) -> None:
     _, client = next_owner(order, {0: 2}, {}, log_start=1)
     assert read_all(client, 9) == list(range(1, 10))
     assert [*client.fetcher.lost, *client.ranges.lost] == [(("t", 0), 0, 1)]
@@ -142,9 +145,7 @@ def test_a_retry_that_was_deleted_is_told_as_lost_once(order: str) -> None:
 
 @pytest.mark.parametrize("order", ["key", "block"])
 @pytest.mark.parametrize("is_taken_out", [False, True])
-def test_a_retry_that_is_due_loses_its_turn_to_an_older_failure(
-    order: str, *, is_taken_out: bool
-) -> None:
+def test_due_retry_yields_to_an_older_failure(order: str, *, is_taken_out: bool) -> None:
     world, client = joined(0, retry_order=order)
     world.leader.keys = 1
     world.append(2)
@@ -162,7 +163,7 @@ def test_a_retry_that_is_due_loses_its_turn_to_an_older_failure(
     assert (again.offset, client.later(100)) == (0, [(1, 2)])
 
 
-def test_keys_are_looked_up_while_another_partition_has_its_lots() -> None:
+def test_keys_are_looked_up_while_another_partition_is_isolating() -> None:
     world = GroupWorld(2, retry_order="key")
     world.leader.keys = 2
     for partition in (0, 1):
@@ -183,7 +184,7 @@ def test_keys_are_looked_up_while_another_partition_has_its_lots() -> None:
     assert seen.count(1) >= 3
 
 
-def test_nobody_waits_for_a_key_once_the_order_is_altered() -> None:
+def test_key_queues_are_released_when_retry_order_changes() -> None:
     world, client = next_owner("key", {0: 2}, {0: 50_000})
     assert read_all(client, 5) == [1, 3, 5, 7, 9]
     client.member.in_force = world.coordinator.settings = structs.replace(
@@ -193,7 +194,7 @@ def test_nobody_waits_for_a_key_once_the_order_is_altered() -> None:
 
 
 def ahead_of_a_failure(order: str, keys: int) -> tuple[Client, list[Record]]:
-    """The first of ten records has failed, and the others were taken out ahead."""
+    """Fail the first of ten records while the others are prefetched."""
     world = GroupWorld(retry_order=order)
     world.leader.keys = keys
     world.append(10)
@@ -207,7 +208,7 @@ def ahead_of_a_failure(order: str, keys: int) -> tuple[Client, list[Record]]:
     return client, ahead
 
 
-def test_with_key_a_failure_disturbs_nobody_of_other_keys() -> None:
+def test_key_order_failure_leaves_prefetched_records_of_other_keys_alone() -> None:
     client, ahead = ahead_of_a_failure("key", 10)
     assert not client.core.attention
     assert client.ahead.waiting == ahead
@@ -215,7 +216,7 @@ def test_with_key_a_failure_disturbs_nobody_of_other_keys() -> None:
 
 
 @pytest.mark.parametrize(("order", "rest"), [("key", [1, 2, 3, 4, 5, 6, 7, 8, 10]), ("block", [])])
-def test_what_goes_back_for_a_failure_is_not_fetched_again(order: str, rest: list[int]) -> None:
+def test_records_taken_back_for_a_failure_are_not_refetched(order: str, rest: list[int]) -> None:
     client, _ = ahead_of_a_failure(order, 9)
     client.core.woke = False
     assert client.core.take_notice(client.ahead) is None
@@ -224,7 +225,7 @@ def test_what_goes_back_for_a_failure_is_not_fetched_again(order: str, rest: lis
     assert client.offsets(9) == rest
 
 
-def test_what_goes_back_and_was_deleted_meanwhile_is_told_as_lost() -> None:
+def test_records_taken_back_and_then_deleted_are_reported_lost() -> None:
     world, client = joined(10)
     world.append(10)
     first, second = client.take(2)

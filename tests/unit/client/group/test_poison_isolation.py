@@ -1,4 +1,4 @@
-"""One lot at a time over two partitions, step by step."""
+"""The steps of an isolation batch, with two assigned partitions."""
 
 from collections.abc import Collection
 
@@ -25,7 +25,7 @@ ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
 
 
 class World:
-    """Partition 0 is careful until 3, partition 1 is not; both have fetched records."""
+    """Two partitions with fetched records. Only partition 0 has suspects, below offset 3."""
 
     def __init__(self, *retries: Retry) -> None:
         self.held = Held()
@@ -53,7 +53,7 @@ class World:
         return self.solo.turn(self.holdings, paused, now_ms, is_open=is_open)
 
     def end_lot(self, holding: Holding, paused: Collection[TopicPartition] = ()) -> None:
-        """The coordinator is told that it is over; nothing else goes on until it has answered."""
+        """Report the end of the batch, and check that nothing proceeds until the response."""
         assert self.turn(paused=paused) == {holding.partition: NO_LOT}
         assert self.solo.is_active
         self.solo.on_named(holding, range(NO_LOT, NO_LOT + 1))
@@ -72,7 +72,7 @@ class World:
         holding.on_stored(SettleResult(committed, [], [], False), 0)
 
 
-def test_a_record_is_named_when_all_else_is_settled_then_let_through_then_the_next() -> None:
+def test_suspect_is_announced_when_nothing_is_in_flight_and_then_delivered() -> None:
     world = World()
     other = world.hand(world.one, 0)
     assert world.turn() == {}
@@ -91,10 +91,10 @@ def test_a_record_is_named_when_all_else_is_settled_then_let_through_then_the_ne
     assert world.turn() == {ZERO: 1}
 
 
-def test_a_record_whose_naming_is_lost_or_held_back_is_named_again() -> None:
+def test_lost_or_unsent_announcement_is_repeated() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    # The line was held back: nothing was sent.
+    # The coordinator client was backing off, so nothing was sent.
     assert world.turn() == {ZERO: 0}
     world.zero.request(tells=False, alone=0)
     assert world.turn() == {}
@@ -102,9 +102,9 @@ def test_a_record_whose_naming_is_lost_or_held_back_is_named_again() -> None:
     assert world.turn() == {ZERO: 0}
 
 
-def test_a_retry_goes_first_when_it_is_due_with_its_attempt_and_one_record_of_it() -> None:
+def test_due_retry_goes_first_as_a_single_record_with_its_attempt() -> None:
     world = World(Retry(0, 2, 3, 50))
-    # Both wait: the main path passes over them, and what follows has its turn meanwhile.
+    # Both retries are waiting, so first delivery skips them and later records go first.
     assert world.turn(0) == {ZERO: 2}
     world = World(Retry(0, 2, 3, 50))
     assert world.turn(50) == {ZERO: 0}
@@ -117,13 +117,13 @@ def test_a_retry_goes_first_when_it_is_due_with_its_attempt_and_one_record_of_it
     assert world.turn(50) == {ZERO: 1}
 
 
-def test_nothing_begins_while_nothing_may_be_handed_out() -> None:
+def test_no_batch_starts_while_delivery_is_suspended() -> None:
     world = World()
     assert world.turn(is_open=False) == {}
     assert not world.solo.is_active
 
 
-def test_a_partition_that_goes_away_ends_its_turn_and_keeps_what_was_to_come() -> None:
+def test_revoked_partition_ends_its_batch_and_keeps_its_pending_records() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.zero.is_revoked = True
@@ -135,7 +135,7 @@ def test_a_partition_that_goes_away_ends_its_turn_and_keeps_what_was_to_come() -
     assert not world.zero.lot
 
 
-def test_a_lot_of_several_is_out_until_the_last_is_settled() -> None:
+def test_batch_stays_active_until_its_last_record_is_acknowledged() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
     world.solo.on_named(world.zero, range(2))
@@ -148,7 +148,7 @@ def test_a_lot_of_several_is_out_until_the_last_is_settled() -> None:
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-def test_a_partition_that_is_paused_keeps_no_other_waiting(*, is_named: bool) -> None:
+def test_paused_partition_does_not_block_the_others(*, is_named: bool) -> None:
     world = World(Retry(0, 1, 2, 0))
     world.one.careful_until = 3
     assert world.turn() == {ZERO: 0}
@@ -162,19 +162,19 @@ def test_a_partition_that_is_paused_keeps_no_other_waiting(*, is_named: bool) ->
     assert world.turn(paused=[ONE]) == {ZERO: 0}
 
 
-def test_what_else_comes_again_stays_wanted_when_a_lot_ends() -> None:
+def test_other_redeliveries_stay_pending_when_a_batch_ends() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.solo.on_named(world.zero, range(1))
     assert world.zero.reading is not None
-    world.zero.reading.wanted.clear()  # handed out, and settled
+    world.zero.reading.wanted.clear()  # delivered and acknowledged
     world.zero.reading.want(Wanted(9, 10, 2))
     world.zero.committed = 9
     assert world.turn() == {}
     assert list(world.zero.reading.wanted) == [Wanted(9, 10, 2)]
 
 
-def test_who_seeks_elsewhere_leaves_the_lot() -> None:
+def test_seek_ends_the_batch() -> None:
     world = World()
     world.settle(world.zero, world.hand(world.zero, 0), 1)
     assert world.turn() == {ZERO: 1}
@@ -184,11 +184,11 @@ def test_who_seeks_elsewhere_leaves_the_lot() -> None:
     world.zero.sought()
     world.end_lot(world.zero)
     assert world.turn() == {}
-    world.zero.is_sought = False  # what that means is looked at
+    world.zero.is_sought = False  # the seek has been resolved
     assert world.turn() == {ZERO: 0}
 
 
-def test_a_record_that_retention_took_ends_its_turn() -> None:
+def test_batch_ends_when_retention_deletes_its_record() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
     world.zero.request(tells=False, alone=0)
@@ -198,7 +198,7 @@ def test_a_record_that_retention_took_ends_its_turn() -> None:
     assert not world.solo.is_active
 
 
-def test_a_retry_that_retention_took_is_looked_for_once() -> None:
+def test_retry_deleted_by_retention_is_read_once() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.zero.request(tells=False, alone=0)
@@ -206,12 +206,12 @@ def test_a_retry_that_retention_took_is_looked_for_once() -> None:
     world.solo.on_named(world.zero, range(1))
     assert world.turn() == {}
     assert world.zero.reading is not None
-    assert world.zero.reading.wanted.pop() == Wanted(0, 1, 2), "read, and found to be gone"
+    assert world.zero.reading.wanted.pop() == Wanted(0, 1, 2), "read and found deleted"
     assert world.turn() == {ZERO: 1}
     assert world.zero.retries == []
 
 
-def test_who_pauses_with_a_lot_in_hand_still_answers_for_it() -> None:
+def test_pausing_keeps_an_in_flight_batch_active() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
     world.solo.on_named(world.zero, range(2))

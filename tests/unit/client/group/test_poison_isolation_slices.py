@@ -1,9 +1,9 @@
-"""The clocks of lots. A whole client under them: `test_careful`."""
+"""The time slices of poison-record isolation. `test_suspect_records` tests a whole client."""
 
 from ringlog.client.group.poison_isolation import BREAK_MS, SLICE_MS, Slices
 
 
-def test_lots_get_as_much_time_as_the_break_before_them_took() -> None:
+def test_slice_lasts_as_long_as_the_break_before_it() -> None:
     slices = Slices()
     slices.named(0)
     assert [slices.is_break(at, has_care=True) for at in (SLICE_MS - 1, SLICE_MS)] == [False, True]
@@ -15,7 +15,7 @@ def test_lots_get_as_much_time_as_the_break_before_them_took() -> None:
     assert not slices.is_break(times[1], has_care=False)
 
 
-def test_a_lot_does_not_give_way_for_what_began_in_the_break() -> None:
+def test_batch_does_not_yield_to_a_job_that_started_in_the_break() -> None:
     slices = Slices()
     assert [slices.gives_way(serial, 0) for serial in (0, 7, 7, 8)] == [False, True, True, False]
     slices.named(0)

@@ -1,4 +1,4 @@
-"""What the application says of records that it had under an earlier grant."""
+"""Acks and commits for records that were delivered under an earlier grant."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.unit.client.group.scripted_coordinator import UUID
 
 
 def granted_anew(kept: int) -> tuple[GroupWorld, Client, list[Record]]:
-    """Ten records of epoch 1 are in hand; the log has `kept` of them, and 13 in all."""
+    """Deliver ten records of epoch 1, truncate the log to `kept`, refill it to 13 and regrant."""
     world, client = joined(5)
     world.append(5)
     old = client.take()
@@ -27,7 +27,7 @@ def granted_anew(kept: int) -> tuple[GroupWorld, Client, list[Record]]:
     world.run(100)
     for fetcher, request in waiting:
         assert isinstance(request.body, FetchRequest)
-        request.body.partitions[0].leader_epoch = -1  # this leader knows no divergence
+        request.body.partitions[0].leader_epoch = -1  # this fake leader cannot detect divergence
         fetcher.on_answer(request, leader.answer(request), world.now_ms)
     world.run(100)
     return world, client, old
@@ -37,39 +37,39 @@ def before(client: Client, offset: int) -> EpochOffsets:
     return client.core.holdings[ZERO].commit_row(offset).read_before
 
 
-def test_a_verdict_on_a_lost_record_is_none_on_the_one_that_has_its_offset() -> None:
+def test_ack_of_a_lost_record_does_not_apply_to_its_replacement() -> None:
     _, client, old = granted_anew(5)
     new, held = client.take(), client.core.held
     assert [one.generation for one in new] == [0] * 5 + [1] * 8
     assert held.ack(new[6])
-    assert held.last.place_of(old[7]) < 0, "an ack without the lock would find it"
+    assert held.last.place_of(old[7]) < 0, "a lock-free ack would match it"
     assert not held.ack(old[7])
     assert not held.fail(old[7], REJECT, -1, "bad")
     assert held.ack(new[7])
-    assert held.ack(old[2]), "that one is still there"
+    assert held.ack(old[2]), "that record was not lost"
 
 
-def test_a_change_of_leaders_and_a_new_grant_make_no_other_records() -> None:
+def test_leader_change_and_new_grant_keep_the_generation() -> None:
     _, client, old = granted_anew(10)
     assert {one.generation for one in client.take()} == {0}
     assert client.core.held.ack(old[7])
 
 
-def test_a_commit_names_what_it_may_stem_from_until_the_application_got_that_far() -> None:
+def test_commit_lists_earlier_reads_until_the_application_catches_up() -> None:
     world, client, _ = granted_anew(5)
     assert [before(client, at) for at in (7, 10, 11)] == [((1, 7),), ((1, 10),), ()]
     client.attend()
     client.fill()
     client.core.held.current = client.ahead.take(7)[-1]
-    assert [before(client, at) for at in (7, 10)] == [(), ((1, 10),)], "the rest is only taken out"
+    assert [before(client, at) for at in (7, 10)] == [(), ((1, 10),)], "the rest is only prefetched"
     client.core.held.current = client.ahead.take(6)[-1]
     assert before(client, 10) == ()
     world.coordinator.reset(0)
     world.run(100)
-    assert before(client, 10) == ((2, 10),), "the last that it got there are of the new log"
+    assert before(client, 10) == ((2, 10),), "its latest records are from the new log"
 
 
-def test_what_a_handler_has_begun_with_it_has_got() -> None:
+def test_record_started_by_a_handler_counts_as_received() -> None:
     _, client, _ = granted_anew(5)
     client.attend()
     client.fill()
@@ -82,7 +82,7 @@ def test_what_a_handler_has_begun_with_it_has_got() -> None:
     assert [before(client, at) for at in (7, 8)] == [(), ((1, 8),)]
 
 
-def test_who_has_sought_under_the_new_grant_may_commit_that_far() -> None:
+def test_seek_under_the_new_grant_allows_a_commit_up_to_it() -> None:
     _, client, _ = granted_anew(5)
     client.attend()
     holding = client.core.holdings[ZERO]
@@ -92,7 +92,7 @@ def test_who_has_sought_under_the_new_grant_may_commit_that_far() -> None:
     assert [before(client, at) for at in (8, 10)] == [(), ((1, 10),)]
 
 
-def test_who_began_where_the_group_stood_before_it_went_back_names_that_too() -> None:
+def test_commit_also_lists_a_start_offset_from_before_a_group_rewind() -> None:
     world, client = joined(13)
     ledger = LedgerView(10, -1, [], [], [], 0, log_epoch=0)
     client.core._on_granted(Grant("t", UUID, 0, client.member.epoch, ledger), world.now_ms)
@@ -105,7 +105,7 @@ def test_who_began_where_the_group_stood_before_it_went_back_names_that_too() ->
 
 
 @pytest.mark.parametrize("epoch", [1, 2])
-def test_a_topic_made_again_has_a_generation_that_no_lost_record_had(epoch: int) -> None:
+def test_recreated_topic_gets_a_generation_that_no_lost_record_had(epoch: int) -> None:
     past = Past()
     past.note_handed(((1, 10),), 10)
     assert past.generation_of(2, 5) == 1

@@ -1,4 +1,4 @@
-"""Handlers that do not end, and what goes on without them."""
+"""Hung handlers, and the work that continues without them."""
 
 import logging
 
@@ -29,7 +29,7 @@ LOST_MS = 3 * LATE_MS
 
 
 class Run:
-    """One `run` of one member, its handlers by number."""
+    """One `run` call of one member, with its handlers identified by number."""
 
     def __init__(
         self, handlers: int, *, records: int = 6, keys: int = 0, **settings: object
@@ -42,12 +42,12 @@ class Run:
         self.start(handlers)
 
     def start(self, handlers: int) -> None:
-        """Begin with new handlers."""
+        """Start a new set of handlers."""
         self.crew = Crew(self.client.core, self.client.ahead, Word(), Word(), handlers)
         self.busy: dict[int, Turn | None] = {}
 
     def look(self, ms: int = 0) -> None:
-        """Let time pass, and do what the reader does."""
+        """Advance the clock and run the polling thread's checks."""
         self.world.run(ms)
         self.crew.look(self.world.now_ms)
         self.client.attend()
@@ -56,7 +56,7 @@ class Run:
         self.world.run()
 
     def begin(self, handler: int) -> int | None:
-        """The offset with which a handler goes on; what it had before is acked."""
+        """Ack the handler's previous record, and return the offset of its next one."""
         before = self.busy.get(handler)
         if before is not None:
             self.client.core.held.ack(before.record)
@@ -70,7 +70,7 @@ class Run:
         return "" if hanging is None else hanging.why
 
 
-def test_the_limits_follow_from_the_settings_and_without_dead_letters_nothing_is_lost() -> None:
+def test_limits_follow_the_settings_and_drop_nothing_without_dead_letters() -> None:
     assert limits_of(GroupSettings()) == Limits(
         MAX_PROCESSING_MS, MAX_ATTEMPTS * MAX_PROCESSING_MS, REJECT
     )
@@ -78,7 +78,7 @@ def test_the_limits_follow_from_the_settings_and_without_dead_letters_nothing_is
     assert limits_of(settings) == Limits(5, 10, ACK_TIMEOUT)
 
 
-def test_the_record_of_the_only_handler_ends_as_a_dead_letter_and_is_told_of_before(
+def test_hung_only_handler_is_reported_and_its_record_later_dead_lettered(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     run = Run(1)
@@ -102,12 +102,12 @@ def test_the_record_of_the_only_handler_ends_as_a_dead_letter_and_is_told_of_bef
     run.look()
     assert "t-0 at offset 0" in run.why
     assert member.hanging.keeps == []
-    assert run.begin(0) == 1, "it has ended after all"
+    assert run.begin(0) == 1, "the handler finally returned"
     run.look()
     assert run.why == ""
 
 
-def test_a_handler_that_an_earlier_run_left_behind_is_none_of_the_next() -> None:
+def test_handler_abandoned_by_an_earlier_run_does_not_count_for_the_next() -> None:
     run = Run(1)
     run.look()
     run.begin(0)
@@ -121,7 +121,7 @@ def test_a_handler_that_an_earlier_run_left_behind_is_none_of_the_next() -> None
     assert run.why != ""
 
 
-def test_later_records_of_its_key_go_on_once_it_is_lost() -> None:
+def test_later_records_of_the_key_continue_once_the_hung_one_is_dead_lettered() -> None:
     run = Run(2, records=3, keys=1)
     run.look()
     assert (run.begin(0), run.begin(1)) == (0, None)
@@ -135,7 +135,7 @@ def test_later_records_of_its_key_go_on_once_it_is_lost() -> None:
     assert run.client.ahead.running == 0
 
 
-def test_a_handler_that_asks_for_more_time_has_it() -> None:
+def test_handler_can_extend_its_time() -> None:
     run = Run(1)
     run.look()
     run.begin(0)
@@ -153,12 +153,12 @@ def test_a_handler_that_asks_for_more_time_has_it() -> None:
     assert run.world.coordinator.ledger().parked == [0]
 
 
-def test_in_mode_shared_others_get_at_once_what_no_handler_has() -> None:
+def test_shared_mode_returns_unstarted_leases_at_once() -> None:
     run = Run(1, records=50, group_mode="shared")
     run.look()
     assert run.begin(0) == 0
     run.look(LATE_MS + 100)
-    run.look(100)  # and what a request brought that was under way
+    run.look(100)  # and the leases from a request that was outstanding
     run.world.coordinator.heard.clear()
     run.look(100)
     asked = [one for one in run.world.coordinator.heard if isinstance(one, AcquireRequest)]
@@ -168,7 +168,7 @@ def test_in_mode_shared_others_get_at_once_what_no_handler_has() -> None:
     assert sorted(other.later(100)) == [(offset, 1) for offset in range(1, 50)]
 
 
-def test_without_dead_letters_it_comes_again_behind_its_handler() -> None:
+def test_without_dead_letters_the_record_is_redelivered_after_its_handler_returns() -> None:
     run = Run(2, records=1, dead_letter_topic="")
     run.look()
     assert run.begin(0) == 0

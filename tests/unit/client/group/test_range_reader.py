@@ -1,4 +1,4 @@
-"""Ranges that are read apart, one partition."""
+"""Reading specific offset ranges of one partition."""
 
 import contextlib
 import random
@@ -21,7 +21,7 @@ ZERO = TopicPartition("t", 0)
 
 
 class World:
-    """100 records in batches of ten; `take` gives (offset, attempt) of what is wanted."""
+    """100 records in batches of ten. `take` returns (offset, attempt) for the pending ranges."""
 
     def __init__(self) -> None:
         self.leader = Leader(1)
@@ -54,7 +54,7 @@ class World:
         return found
 
 
-def test_ranges_come_whole_with_their_attempt_and_nothing_beside_them() -> None:
+def test_only_the_requested_ranges_are_delivered_with_their_attempt() -> None:
     world = World()
     world.want((5, 8, 2), (8, 9, 3), (33, 34, 2), (20, 22, 4))
     assert world.take() == [(5, 2), (6, 2), (7, 2), (8, 3), (33, 2), (20, 4), (21, 4)]
@@ -68,7 +68,7 @@ def test_ranges_come_whole_with_their_attempt_and_nothing_beside_them() -> None:
     assert world.take() == []
 
 
-def test_a_range_that_does_not_fit_goes_on_later() -> None:
+def test_range_larger_than_one_take_continues_in_the_next() -> None:
     world = World()
     world.want((5, 30, 1))
     assert [one for one, _ in world.take(4)] == [5, 6, 7, 8]
@@ -76,7 +76,7 @@ def test_a_range_that_does_not_fit_goes_on_later() -> None:
     assert [one for one, _ in world.take()] == list(range(9, 30))
 
 
-def test_ranges_that_follow_each_other_are_fetched_once() -> None:
+def test_consecutive_ranges_are_fetched_once() -> None:
     world = World()
     world.want((0, 5, 1))
     world.take()
@@ -86,7 +86,7 @@ def test_ranges_that_follow_each_other_are_fetched_once() -> None:
     assert world.fetches <= fetches + 1
 
 
-def test_nothing_is_fetched_while_nothing_is_wanted() -> None:
+def test_nothing_is_fetched_without_pending_ranges() -> None:
     world = World()
     world.take()
     assert world.fetches == 0
@@ -97,7 +97,7 @@ def test_nothing_is_fetched_while_nothing_is_wanted() -> None:
     assert world.fetches == fetches
 
 
-def test_what_was_taken_back_comes_first() -> None:
+def test_range_that_was_taken_back_comes_first() -> None:
     world = World()
     world.want((5, 8, 2))
     world.take(2)
@@ -105,7 +105,7 @@ def test_what_was_taken_back_comes_first() -> None:
     assert world.take() == [(6, 2), (7, 2)]
 
 
-def test_what_retention_took_is_not_waited_for() -> None:
+def test_range_deleted_by_retention_is_not_waited_for() -> None:
     world = World()
     world.leader.delete(0, 50)
     world.want((5, 8, 2), (60, 61, 2))
@@ -114,7 +114,7 @@ def test_what_retention_took_is_not_waited_for() -> None:
     assert world.fetcher.take_error() is None
 
 
-def test_what_retention_took_is_no_error_of_the_application() -> None:
+def test_range_deleted_by_retention_raises_no_error() -> None:
     world = World()
     world.leader.delete(0, 50)
     world.want((5, 8, 2))
@@ -123,10 +123,10 @@ def test_what_retention_took_is_no_error_of_the_application() -> None:
         for request in world.fetcher.turn(world.now_ms, metadata_of(1)):
             world.fetcher.on_answer(request, world.leader.answer(request), world.now_ms)
     assert world.fetcher.slots[ZERO].state is SlotState.HALTED
-    assert not world.fetcher.has_error, "a poll may come before the next turn"
+    assert not world.fetcher.has_error, "a poll may come before the next step"
 
 
-def test_while_it_is_held_back_nothing_comes() -> None:
+def test_nothing_is_delivered_while_suspended() -> None:
     world = World()
     world.want((5, 6, 2))
     world.reading.is_held_back = True
@@ -135,7 +135,7 @@ def test_while_it_is_held_back_nothing_comes() -> None:
     assert world.take() == [(5, 2)]
 
 
-def test_stopping_forgets_all() -> None:
+def test_stop_drops_all_pending_ranges() -> None:
     world = World()
     world.want((5, 50, 2))
     world.take(3)
@@ -144,7 +144,7 @@ def test_stopping_forgets_all() -> None:
     assert world.take() == []
 
 
-def test_what_retention_took_is_passed_and_the_rest_of_its_range_comes() -> None:
+def test_partly_deleted_range_delivers_its_remainder() -> None:
     world = World()
     world.leader.delete(0, 20)
     world.want((5, 8, 2), (18, 23, 3))
@@ -152,7 +152,7 @@ def test_what_retention_took_is_passed_and_the_rest_of_its_range_comes() -> None
     assert world.reading.gone == [5, 8, 18, 20]
 
 
-def test_a_leader_that_does_not_have_it_yet_is_asked_again() -> None:
+def test_fetch_is_retried_if_the_leader_lacks_the_offset() -> None:
     world = World()
     world.want((100, 102, 2))
     assert world.take() == []
@@ -161,7 +161,7 @@ def test_a_leader_that_does_not_have_it_yet_is_asked_again() -> None:
     assert world.take() == [(100, 2), (101, 2)]
 
 
-def test_what_is_looked_at_is_seen_whole_and_not_handed_out() -> None:
+def test_key_lookup_reads_the_whole_range_without_delivering_it() -> None:
     world = World()
     world.want((5, 25, LOOK))
     world.held.wants_turn = False
@@ -170,7 +170,7 @@ def test_what_is_looked_at_is_seen_whole_and_not_handed_out() -> None:
     assert world.held.wants_turn
 
 
-def test_a_hand_out_that_is_undone_asks_for_the_turn_that_opens_its_slot_again() -> None:
+def test_undone_delivery_requests_a_step_to_resume() -> None:
     def interrupted(_records: list[Record]) -> None:
         world.held.wants_turn = False
         raise KeyboardInterrupt
@@ -184,7 +184,7 @@ def test_a_hand_out_that_is_undone_asks_for_the_turn_that_opens_its_slot_again()
     assert world.take() == [(6, 2), (7, 2)]
 
 
-def test_a_reading_that_was_stopped_can_begin_anew() -> None:
+def test_stopped_reader_can_be_restarted() -> None:
     world = World()
     for offset in (5, 50):
         world.want((offset, offset + 2, 2))
@@ -193,14 +193,14 @@ def test_a_reading_that_was_stopped_can_begin_anew() -> None:
         assert not world.reading.is_used
 
 
-def test_what_became_due_in_any_order_is_read_in_sweeps() -> None:
+def test_ranges_queued_in_any_order_are_read_in_sweeps() -> None:
     world = World()
     for offset in (50, 20, 90, 3, 70):
         world.reading.want_in_order([Wanted(offset, offset + 1, 2)])
     assert [offset for offset, _ in world.take()] == [50, 70, 90, 3, 20]
 
 
-def test_what_comes_a_third_time_is_not_fetched_again_nor_decoded_on_the_way(
+def test_third_delivery_needs_no_refetch_or_decoding_of_skipped_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World()
@@ -217,7 +217,7 @@ def test_what_comes_a_third_time_is_not_fetched_again_nor_decoded_on_the_way(
 
 
 @pytest.mark.parametrize(("count", "fetches"), [(1, 1), (2, 1), (50, 2)])
-def test_it_reads_ahead_only_for_much_and_one_batch_for_one_record(
+def test_reads_ahead_only_for_long_ranges_and_one_batch_for_one_record(
     count: int, fetches: int
 ) -> None:
     world = World()
@@ -228,7 +228,7 @@ def test_it_reads_ahead_only_for_much_and_one_batch_for_one_record(
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_leases_that_flow_are_read_ahead_of_and_retries_are_not(attempt: int) -> None:
+def test_reads_ahead_for_a_stream_of_leases_but_not_for_retries(attempt: int) -> None:
     world = World()
     world.want((0, 9, 1))
     world.take()

@@ -1,4 +1,4 @@
-"""What the application has yet to be told."""
+"""The queue of rebalance events for the application."""
 
 from ringlog.client.errors import GroupTaken
 from ringlog.client.group.rebalance_listener import Notice, Notices
@@ -7,7 +7,7 @@ from ringlog.storage.types import TopicPartition
 ZERO, ONE, TWO = (TopicPartition("t", number) for number in range(3))
 
 
-def test_assignments_in_a_row_are_one_and_none_passes_what_lies_between() -> None:
+def test_consecutive_assignments_merge_without_reordering_other_events() -> None:
     notices, between = Notices(), Notice([], [], GroupTaken("in use"))
     for notice in (Notice([ZERO], []), Notice([ONE], []), between, Notice([TWO], [])):
         notices.add(notice)

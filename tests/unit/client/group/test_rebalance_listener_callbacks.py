@@ -1,4 +1,4 @@
-"""The functions of a subscription are in force once the coordinator has taken it."""
+"""A subscription's callbacks become active once the coordinator accepts it."""
 
 from ringlog.client.group.rebalance_listener import Callbacks, Offers
 from ringlog.client.protocol.groups import Grant, GroupHeartbeatResponse, LedgerView
@@ -15,7 +15,7 @@ def subscribed() -> tuple[GroupWorld, Client, Offers]:
     return world, client, offers
 
 
-def test_those_of_a_refused_subscription_never_are() -> None:
+def test_callbacks_of_a_refused_subscription_never_become_active() -> None:
     world, client, offers = subscribed()
     refuse_other(world.coordinator)
     offers.offer(("t", OTHER), SECOND)
@@ -26,10 +26,10 @@ def test_those_of_a_refused_subscription_never_are() -> None:
     client.member.desert("nobody polls", "poll")
     world.run(100)
     client.member.join(["t"])
-    assert offers.in_force() == FIRST, "nor when it comes in anew"
+    assert offers.in_force() == FIRST, "not after a rejoin either"
 
 
-def test_those_of_one_that_is_taken_are_though_nobody_asked_before_the_next() -> None:
+def test_accepted_callbacks_become_active_even_if_unused_before_the_next_subscribe() -> None:
     world, client, offers = subscribed()
     offers.offer(("t", "u"), SECOND)
     client.join("t", "u")
@@ -40,7 +40,7 @@ def test_those_of_one_that_is_taken_are_though_nobody_asked_before_the_next() ->
     assert offers.in_force() == FIRST, "the same topics cannot be refused"
 
 
-def test_a_grant_that_overtakes_the_answer_is_told_to_the_new_ones() -> None:
+def test_grant_that_overtakes_the_response_goes_to_the_new_callbacks() -> None:
     world, client, offers = subscribed()
     member = client.member
     (waiting,) = member._sent

@@ -1,10 +1,10 @@
-"""A retry before the backlog, and the backlog's share of the time."""
+"""Retries overtake prefetched records, which still get a fair share of the time."""
 
 from ringlog.client.group.retry_priority import PATIENCE_MS, Precedence
 from tests.unit.client.group.group_world import ZERO, joined
 
 
-def test_quick_work_is_left_alone() -> None:
+def test_fast_work_is_not_interrupted_for_a_retry() -> None:
     precedence = Precedence()
     assert not precedence.is_due(1_000, waits=True, is_out=False)
     assert not precedence.is_due(1_100, waits=False, is_out=False)
@@ -13,7 +13,7 @@ def test_quick_work_is_left_alone() -> None:
     assert precedence.is_due(2_000 + PATIENCE_MS, waits=True, is_out=False)
 
 
-def test_the_others_get_as_much_time_as_the_retries_took() -> None:
+def test_other_records_get_as_much_time_as_the_retries_took() -> None:
     precedence = Precedence()
     times = range(1_000, 9_000, 500)
     due = [at for at in times if precedence.is_due(at, waits=True, is_out=at < 4_000)]
@@ -21,7 +21,7 @@ def test_the_others_get_as_much_time_as_the_retries_took() -> None:
 
 
 def slow_jobs(failing: set[int], count: int) -> list[int]:
-    """The first offsets that an iteration gets of a backlog; each job takes a second."""
+    """Iterate over a backlog at one second per record, and return the first offsets."""
     world, client = joined(100)
     came: list[int] = []
     while len(came) < count:
@@ -42,11 +42,11 @@ def test_a_retry_does_not_wait_for_the_backlog() -> None:
     assert slow_jobs({0}, 6) == [0, 1, 0, 2, 0, 3]
 
 
-def test_records_that_keep_failing_starve_nobody() -> None:
+def test_repeatedly_failing_records_do_not_starve_others() -> None:
     assert slow_jobs({0, 1}, 12) == [0, 1, 0, 1, 2, 3, 0, 1, 4, 5, 0, 1]
 
 
-def test_what_goes_back_for_a_retry_costs_its_partition_no_share() -> None:
+def test_records_taken_back_for_a_retry_do_not_reduce_their_partitions_share() -> None:
     _, client = joined(100)
     client.attend()
     client.fill()

@@ -1,4 +1,4 @@
-"""A member that is in subscribes to something else, and is refused."""
+"""A member changes its subscription, and the coordinator refuses the change."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,7 +21,7 @@ def refuse_other(coordinator: Coordinator) -> None:
     def heartbeat(body: GroupHeartbeatRequest) -> Message | BrokerError | None:
         return DeadLetterTopicTaken("taken") if OTHER in (body.topics or ()) else serve(body)
 
-    coordinator.heartbeat = heartbeat  # type: ignore[method-assign]  # of this one
+    coordinator.heartbeat = heartbeat  # type: ignore[method-assign]  # patch this instance
 
 
 def test_a_refused_subscribe_raises_and_changes_nothing(world: World) -> None:
@@ -38,7 +38,7 @@ def test_a_refused_subscribe_raises_and_changes_nothing(world: World) -> None:
     assert world.goodbye() == (LEAVING, {})
 
 
-def test_a_refusal_that_no_call_waits_for_is_told_once_and_not_asked_for_again() -> None:
+def test_refusal_without_a_waiting_call_is_reported_once_and_not_retried() -> None:
     world, client = joined(3)
     refuse_other(world.coordinator)
     client.attend()
@@ -50,14 +50,14 @@ def test_a_refusal_that_no_call_waits_for_is_told_once_and_not_asked_for_again()
     assert client.offsets() == [0, 1, 2]
 
 
-def test_a_subscription_that_cannot_be_prepared_is_no_failure_of_the_member() -> None:
+def test_failed_groups_topic_check_refuses_only_the_new_subscription() -> None:
     _, client = joined(3)
     client.core.join([OTHER], {})
     client.core._preparation.turn()[0][3](Answer(error=(error := NoBrokerReachable("cut"))), 0)
     assert (client.member.failure, client.member.refusal) == (None, error)
 
 
-def test_a_subscription_is_not_taken_before_the_coordinator_has_answered() -> None:
+def test_subscription_is_not_accepted_before_the_coordinator_responds() -> None:
     world, client = joined(3)
     client.lost = True
     client.member.join([OTHER])
@@ -68,7 +68,7 @@ def test_a_subscription_is_not_taken_before_the_coordinator_has_answered() -> No
     assert [*joins, client.core.is_joined] == [False, True]
 
 
-def test_of_two_calls_side_by_side_each_hears_its_own_answer(world: World) -> None:
+def test_concurrent_subscribe_calls_each_get_their_own_result(world: World) -> None:
     refuse_other(world.coordinator)
     with world.consumer() as consumer, ThreadPoolExecutor(2) as pool:
         consumer.subscribe("t")

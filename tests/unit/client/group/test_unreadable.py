@@ -1,4 +1,4 @@
-"""A partition that cannot be read, or settled, beside one that can: one whole client."""
+"""A partition that cannot be read or acknowledged must not block a healthy one."""
 
 from contextlib import suppress
 
@@ -10,7 +10,7 @@ from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
 
 
 def drain(client: Client, ms: int) -> list[tuple[int, int, int]]:
-    """(partition, offset, attempt) of what comes within that time; each is acknowledged."""
+    """Poll and ack for a while, and return the (partition, offset, attempt) of each record."""
     seen = []
     for _ in range(ms // 100):
         with suppress(PartitionDamaged):
@@ -23,7 +23,7 @@ def drain(client: Client, ms: int) -> list[tuple[int, int, int]]:
 
 @pytest.mark.parametrize("how", ["away", "silent"])
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_a_retry_that_cannot_be_read_holds_up_no_other_partition(mode: str, how: str) -> None:
+def test_unreadable_retry_does_not_block_other_partitions(mode: str, how: str) -> None:
     world = GroupWorld(2, group_mode=mode)
     for partition in (0, 1):
         world.append(5, partition)
@@ -40,7 +40,7 @@ def test_a_retry_that_cannot_be_read_holds_up_no_other_partition(mode: str, how:
     assert drain(client, 4_000) == [(0, 0, 2), *((0, offset, 1) for offset in range(1, 6))]
 
 
-def test_nor_does_a_lot_whose_rest_cannot_be_read() -> None:
+def test_partly_unreadable_isolation_batch_does_not_block_other_partitions() -> None:
     world = GroupWorld(2)
     world.append(2)
     world.append(5, 1)
@@ -56,7 +56,7 @@ def test_nor_does_a_lot_whose_rest_cannot_be_read() -> None:
 
 
 @pytest.mark.parametrize("retries", [{}, {0: 2}])
-def test_nor_do_verdicts_that_the_coordinator_refuses(retries: dict[int, int]) -> None:
+def test_refused_acks_do_not_block_other_partitions(retries: dict[int, int]) -> None:
     world = GroupWorld(2)
     world.append(3)
     ledgers = [world.coordinator.ledger(partition) for partition in (0, 1)]
@@ -74,7 +74,7 @@ def test_nor_do_verdicts_that_the_coordinator_refuses(retries: dict[int, int]) -
 
 
 def before_damage(mode: str, *, batches: int) -> tuple[GroupWorld, Client]:
-    """A member of a partition with batches of two records; the second is damaged."""
+    """Join a partition that has batches of two records, of which the second is damaged."""
     world = GroupWorld(group_mode=mode)
     for _ in range(batches):
         world.append(2)
@@ -84,7 +84,7 @@ def before_damage(mode: str, *, batches: int) -> tuple[GroupWorld, Client]:
     return world, client
 
 
-def test_damage_keeps_neither_retries_before_it_nor_what_a_reset_leads_to() -> None:
+def test_damage_blocks_neither_earlier_retries_nor_records_after_a_reset() -> None:
     world, client = before_damage("shared", batches=3)
     first, second = client.take()
     client.ack(second)
@@ -97,7 +97,9 @@ def test_damage_keeps_neither_retries_before_it_nor_what_a_reset_leads_to() -> N
 
 
 @pytest.mark.parametrize(("mode", "again"), [("ordered", 0), ("shared", 1)])
-def test_damage_is_raised_once_unless_leases_have_led_elsewhere(mode: str, again: int) -> None:
+def test_damage_is_raised_once_unless_leases_moved_the_reader_elsewhere(
+    mode: str, again: int
+) -> None:
     def raised() -> int:
         count = 0
         for _ in range(40):
@@ -109,12 +111,12 @@ def test_damage_is_raised_once_unless_leases_have_led_elsewhere(mode: str, again
     world, client = before_damage(mode, batches=2)
     first, second = client.take()
     client.ack(second)
-    assert raised() == 1, "however often it is tried"
+    assert raised() == 1, "however often it is retried"
     client.fail(first)
-    assert raised() == again, "the retry before it was read meanwhile"
+    assert raised() == again, "the earlier retry was read in between"
 
 
-def test_a_link_that_was_slow_keeps_its_leases_for_twice_as_long() -> None:
+def test_leases_are_kept_twice_as_long_after_a_slow_fetch() -> None:
     world = GroupWorld(2, group_mode="shared")
     client = world.client()
     client.join()

@@ -1,4 +1,4 @@
-"""A deserializer that does not end, and what goes on without it."""
+"""A hung deserializer, and the work that continues without it."""
 
 import contextlib
 from collections.abc import Callable
@@ -18,7 +18,7 @@ LOST_MS = 3 * LATE_MS
 
 
 class Hung:
-    """A member with six records, whose deserializer does not get on with one of them."""
+    """A member with six records, whose deserializer hangs on one of them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **settings: object) -> None:
         world, client = joined(6, 1, max_processing_ms=LATE_MS, max_attempts=3, **settings)
@@ -41,14 +41,14 @@ class Hung:
         monkeypatch.setattr(client, "turn", turn_both)
 
     def parse(self, value: bytes | None) -> bytes | None:
-        """What the test does meanwhile is what other threads do."""
+        """Run the test's steps inside the hung call, standing in for the other threads."""
         self.client.ahead.is_taking = True
         self.meanwhile.pop(value, lambda: None)()
         self.client.ahead.is_taking = False
         return value
 
     def rest(self) -> list[tuple[int, int]]:
-        """(offset, attempt) of all that comes, each acked."""
+        """Ack all remaining records and return their (offset, attempt) pairs."""
         found = []
         for _ in range(6):
             records = self.client.take()
@@ -65,7 +65,7 @@ class Hung:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_one_that_is_late_keeps_its_partition_and_costs_nothing_if_it_returns(
+def test_late_deserializer_keeps_its_partition_and_costs_no_attempt_if_it_returns(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, mode: str
 ) -> None:
     hung, said = Hung(monkeypatch, group_mode=mode), []
@@ -86,7 +86,7 @@ def test_one_that_is_late_keeps_its_partition_and_costs_nothing_if_it_returns(
 @pytest.mark.parametrize(
     "settings", [{}, {"retry_order": "key"}, {"retry_order": "block"}, {"group_mode": "shared"}]
 )
-def test_the_record_of_one_that_is_lost_is_parked_and_each_other_comes_once(
+def test_hung_record_is_dead_lettered_and_the_others_are_delivered_once(
     monkeypatch: pytest.MonkeyPatch, settings: dict[str, object], offset: int
 ) -> None:
     hung, said = Hung(monkeypatch, **settings), []
@@ -101,7 +101,7 @@ def test_the_record_of_one_that_is_lost_is_parked_and_each_other_comes_once(
     assert (hung.keeps, hung.ledger.committed) == (None, 6)
 
 
-def test_leases_that_its_poll_had_taken_out_go_back_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_taken_by_the_hung_poll_are_returned_too(monkeypatch: pytest.MonkeyPatch) -> None:
     hung, leased = Hung(monkeypatch, group_mode="shared"), []
     hung.client.attend()
     hung.client.core.held.listing = Listing(2**62, is_returned=False)
@@ -116,7 +116,7 @@ def test_leases_that_its_poll_had_taken_out_go_back_too(monkeypatch: pytest.Monk
     assert (leased, hung.ledger.parked) == ([{}], [3])
 
 
-def test_without_dead_letters_nothing_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_dead_letters_no_record_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     hung, said = Hung(monkeypatch, dead_letter_topic=""), []
 
     def wait() -> None:
@@ -130,7 +130,7 @@ def test_without_dead_letters_nothing_is_lost(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("is_list", [False, True])
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_what_the_application_has_collected_does_not_fail_meanwhile(
+def test_records_held_by_the_application_do_not_time_out_during_the_hang(
     monkeypatch: pytest.MonkeyPatch, mode: str, *, is_list: bool
 ) -> None:
     hung, said = Hung(monkeypatch, group_mode=mode, ack_timeout_ms=500), []
@@ -148,4 +148,4 @@ def test_what_the_application_has_collected_does_not_fail_meanwhile(
     hung.client.take()
     assert (said, hung.ledger.parked) == ([({}, {})], [3])
     hung.world.run(500)
-    assert mode == "shared" or 0 in hung.ledger.retries, "its time goes on"
+    assert mode == "shared" or 0 in hung.ledger.retries, "its timeout resumes"
