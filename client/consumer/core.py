@@ -752,11 +752,11 @@ class Reader(Uncopied):
     def _held(self, partitions: Sequence[TopicPartition]) -> list[TopicPartition]:
         """Check that the group assigned `partitions` and return them, or all if none are given."""
         assert self._group is not None, "only called for a group member"
-        held = self._group.core.holdings
+        assigned = self._group.core.holdings
         for partition in partitions:
-            if one_partition(partition) not in held:
+            if one_partition(partition) not in assigned:
                 raise self._not_assigned(*one_partition(partition))
-        return [one_partition(one) for one in partitions] or list(held)
+        return [one_partition(one) for one in partitions] or list(assigned)
 
     def _sought(self, slot: Slot) -> None:
         if self._group is not None:

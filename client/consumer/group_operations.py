@@ -252,9 +252,9 @@ class Group:
     def committed_here(self) -> Waits[dict[TopicPartition, int]]:
         """Fetch the committed offset of each assigned partition that has one."""
         with self._agent.changed:
-            held = self.core.assignment
-        found = yield from self.committed_in({one.topic for one in held})
-        return {one: offset for one, offset in found.items() if one in held}
+            assigned = self.core.assignment
+        found = yield from self.committed_in({one.topic for one in assigned})
+        return {one: offset for one, offset in found.items() if one in assigned}
 
     def committed_in(self, topics: Iterable[str]) -> Waits[dict[TopicPartition, int]]:
         """Fetch the committed offset of each partition of `topics` that has one."""

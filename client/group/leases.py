@@ -235,8 +235,8 @@ class Leases:
 
     def _ask(self, asks: list[Ask], holdings: Mapping[TopicPartition, Holding], most: int) -> None:
         hand = ((one.key, one.in_hand) for one in holdings.values())
-        held = [HeldRanges(*key, ranges) for key, ranges in hand if ranges]
-        if sum(map(size_of, held)) > PORTION_BYTES:
+        held_ranges = [HeldRanges(*key, ranges) for key, ranges in hand if ranges]
+        if sum(map(size_of, held_ranges)) > PORTION_BYTES:
             return
         self._under_way = self._has_asked = True
         member, life = self._line.member, self._life
@@ -246,7 +246,7 @@ class Leases:
             member.epoch,
             most,
             member.wait_ms,
-            held,
+            held_ranges,
             tuple(sorted(self._without)),
             member.handlers,
         )

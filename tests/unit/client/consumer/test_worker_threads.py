@@ -81,7 +81,7 @@ def test_handler_returning_a_coroutine_fails_its_record() -> None:
     ready = Ready(*map(record, range(3)))
     with pytest.raises(InvalidArgument, match="never awaited"):
         handle_all(ready, judge, lambda _one: asyncio.sleep(0))
-    assert judge.said == [("nack", 0, "the handler gave a coroutine")]
+    assert judge.said == [("nack", 0, "the handler returned a coroutine")]
     assert ready.left() == [1, 2]
 
 
@@ -89,7 +89,7 @@ def test_handler_returning_a_generator_fails_its_record() -> None:
     judge = Judge()
     with pytest.raises(InvalidArgument, match="never iterated"):
         handle_all(Ready(record(0)), judge, lambda one: (one for _ in range(1)))
-    assert judge.said == [("nack", 0, "the handler gave a generator")]
+    assert judge.said == [("nack", 0, "the handler returned a generator")]
 
 
 def test_records_of_a_key_stay_in_order() -> None:

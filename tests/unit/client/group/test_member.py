@@ -262,7 +262,7 @@ def test_revoked_partition_is_released_after_a_timeout_without_acks() -> None:
     assert second.core.assignment == {ONE}
     late = next(one for one in records if one.partition == 1)
     assert not first.core.held.ack(late)
-    with pytest.raises(FencedMember, match="t-1 is no longer assigned.*: the group reassigned"):
+    with pytest.raises(FencedMember, match=r"t-1 is no longer assigned.*: the group reassigned"):
         first.core.holding_of(ONE)
     with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
         first.core.holding_of(TopicPartition("t", 7))
