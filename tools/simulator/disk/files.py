@@ -54,7 +54,7 @@ class Call(enum.Enum):
     UNLINK = "removing"
     MAKE_DIRECTORY = "creating directory"
     REMOVE_DIRECTORY = "removing directory"
-    SYNC_DIRECTORY = "flushing names of"
+    SYNC_DIRECTORY = "flushing directory"
     READ = "reading"
 
 
@@ -322,7 +322,7 @@ class SimulatedFile(MemoryFile):
 
     def _check_not_failed(self) -> None:
         if self._file.failed:
-            raise LogDirFailed(f"{self.name} is not written any more, because a flush failed")
+            raise LogDirFailed(f"{self.name} is no longer writable because a flush failed")
 
 
 class SimulatedDirectory(MemoryDirectory):
