@@ -1,8 +1,8 @@
-"""Whole broker cores joined by a simulated mesh and one shared registry: no thread, no socket.
+"""Test harness that joins several broker cores with in-memory links and a model registry.
 
-`ClusterBench` runs what waits at any broker, in order or in an order drawn from `rng`, until
-nothing is left. Brokers can be killed, restarted on their disk, cut off the registry or one
-another.
+`ClusterBench` runs the brokers' queued work in a fixed order, or in a random order if `rng` is
+given. Tests can kill a broker, restart it on its old disk, and disconnect it from the registry or
+from other brokers. Messages arrive without delay, and no threads or sockets are used.
 """
 
 import random
@@ -20,7 +20,7 @@ from tests.unit.broker.core_bench import Bench
 
 
 class Links:
-    """`Links` of one broker in a `ClusterBench`: control and bulk live and die together."""
+    """One broker's in-memory peer links. Control and bulk links go up and down together."""
 
     def __init__(self, cluster: "ClusterBench", broker_id: int, life: int) -> None:
         self._cluster = cluster
@@ -40,13 +40,13 @@ class Links:
         self.dialled.discard(broker_id)
 
     def look(self, broker_id: int) -> None:
-        """A dialled broker may have come up."""
+        """Report both links to a broker as up if that broker is reachable."""
         if self._cluster.is_joined(self._broker_id, broker_id):
             self._cluster.post(self._broker_id, partial(self._events.on_up, broker_id))
             self._cluster.post(self._broker_id, partial(self._events.on_bulk_up, broker_id))
 
     def break_off(self, broker_id: int, reason: str) -> None:
-        """Both links to a broker have ended."""
+        """Report both links to a broker as down."""
         self._cluster.post(self._broker_id, partial(self._events.on_down, broker_id, reason))
         self._cluster.post(self._broker_id, partial(self._events.on_bulk_down, broker_id))
 
@@ -65,7 +65,7 @@ class Links:
 
 
 class ClusterBench:
-    """Brokers 1 to `count`."""
+    """A cluster of brokers with ids 1 to `count`."""
 
     def __init__(
         self,
@@ -88,12 +88,12 @@ class ClusterBench:
         self._disks = {number: SimulatedDisk() for number in range(1, count + 1)}
         for number in self._disks:
             self.start(number)
-        self.advance(1000)  # until everybody has heard everybody
+        self.advance(1000)  # let the brokers exchange their initial gossip
 
     # -- brokers ---------------------------------------------------------------------------
 
     def start(self, number: int) -> None:
-        """Start a broker on its disk and register it; `settle` runs its start."""
+        """Register a broker and begin its start-up. Call `settle` to complete the start-up."""
         life = self._lives[number] = self._lives.get(number, 0) + 1
         me = BrokerInfo(
             number,
@@ -123,51 +123,53 @@ class ClusterBench:
                 links.look(number)
 
     def directory_id(self, number: int) -> str:
-        """UUID of a broker's data directory; a new one after its disk was wiped."""
+        """Return the id of a broker's data directory, which changes when the disk is wiped."""
         wiped = self._wiped.get(number, 0)
         return f"directory-uuid-{number}" + (f"-{wiped}" if wiped else "")
 
     def wipe(self, number: int) -> None:
-        """A broker that is down gets an empty disk."""
+        """Replace the disk of a stopped broker with an empty one."""
         self._disks[number] = SimulatedDisk()
         self._wiped[number] = self._wiped.get(number, 0) + 1
 
     def kill(self, number: int, *, expired: bool = True) -> None:
-        """Kill a broker: its links break at once, its session ends now or by `expire`."""
-        bench = self.brokers.pop(number)
-        self._disks[number] = bench.disk.crash(random.Random(number), CrashMode.KILL)
-        self.registries.pop(number).close()
-        self.links.pop(number)
+        """Kill a broker and break its links. Also expire its registry session if `expired`."""
+        self._crash(number, CrashMode.KILL)
         for links in self.links.values():
             if number in links.dialled:
                 links.break_off(number, "killed")
         if expired:
             self.expire(number)
 
+    def _crash(self, number: int, mode: CrashMode) -> None:
+        self._disks[number] = self.brokers.pop(number).disk.crash(random.Random(number), mode)
+        self.registries.pop(number).close()
+        self.links.pop(number)
+
     def expire(self, number: int) -> None:
-        """Its session ends."""
+        """Expire a broker's registry session."""
         self.shared.expire(number)
         self._tell_registry()
 
     def elect(self, number: int) -> None:
-        """Make another broker the controller."""
+        """Make the given broker the controller."""
         self.shared.elect(number)
         self._tell_registry()
 
     def part(self, one: int, other: int) -> None:
-        """Cut the link between two brokers, both ways."""
+        """Disconnect two brokers from each other in both directions."""
         self.cut.add(frozenset((one, other)))
         for here, there in ((one, other), (other, one)):
             self.links[here].break_off(there, "cut")
 
     def join(self, one: int, other: int) -> None:
-        """Mend the link."""
+        """Restore the links between two brokers."""
         self.cut.discard(frozenset((one, other)))
         self.links[one].look(other)
         self.links[other].look(one)
 
     def is_joined(self, one: int, other: int) -> bool:
-        """Whether messages pass."""
+        """Return True if both brokers are running and the links between them are not cut."""
         both = one in self.brokers and other in self.brokers
         return both and frozenset((one, other)) not in self.cut
 
@@ -179,16 +181,16 @@ class ClusterBench:
     # -- running ---------------------------------------------------------------------------
 
     def post(self, number: int, call: Callable[[], object]) -> None:
-        """Run something on a broker's reactor; lost if it dies before."""
+        """Queue a callback on a broker. The callback is lost if the broker dies first."""
         self.brokers[number].calls.append(call)
 
     def settle(self) -> None:
-        """Run everything that waits, everywhere."""
+        """Run ready work on all brokers until none is left."""
         while self.step():
             pass
 
     def step(self) -> bool:
-        """Run one thing that waits at some broker; False: nothing does."""
+        """Run one piece of ready work on one broker. Return False if no broker has any."""
         ready = [bench for bench in self.brokers.values() if bench.waits]
         if not ready:
             return False
@@ -197,7 +199,7 @@ class ClusterBench:
         return True
 
     def advance(self, by_ms: int) -> None:
-        """Let time pass everywhere, in steps of a tenth of a second at most."""
+        """Advance the clocks of all brokers in steps of at most 100 ms."""
         while by_ms > 0:
             step_ms = min(by_ms, 100)
             for bench in list(self.brokers.values()):
@@ -205,17 +207,17 @@ class ClusterBench:
             self.settle()
             by_ms -= step_ms
 
-    # -- looking ---------------------------------------------------------------------------
+    # -- inspection ------------------------------------------------------------------------
 
     @property
     def controller(self) -> Bench:
-        """The broker that administers topics."""
+        """The broker that is currently the controller."""
         return self.brokers[self.shared.controller_id]
 
     def topic(self, name: str = "t") -> TopicInfo:
-        """A topic, as the shared registry holds it."""
+        """Return a topic's metadata from the shared registry."""
         return self.shared.state.topics[name]
 
     def owner(self, name: str = "t", partition: int = 0) -> int:
-        """The broker that holds a partition."""
+        """Return the id of the first broker in a partition's replica list."""
         return self.topic(name).partitions[partition].replicas[0]

@@ -1,12 +1,15 @@
-"""A whole broker core on a simulated disk, driven step by step: no thread, no clock, no socket.
+"""Test harness that runs one broker core on a simulated disk, without threads or sockets.
 
-`Bench` is shell and world in one: jobs wait in `flushes`, worker calls in `calls`, timers in a
-heap; `settle` runs all of it until nothing is left. Replies are collected.
+`Bench` is the core's runtime, and the test decides when work runs and when time passes. Flush jobs
+queue in `flushes`, worker jobs and posted callbacks in `calls`, and timers in `timers`. `settle`
+runs everything that is ready. Set `hold_flushes` or `hold_calls` to pause a queue. The simulator's
+runtime cannot be used here, because it schedules this work itself with random delays.
 """
 
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -30,6 +33,7 @@ from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId, Buffer, TopicPartition
+from ringlog.tools.simulator.cluster.virtual_runtime import run_worker_job
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 
@@ -39,7 +43,7 @@ NOW_MS = 1_700_000_000_000
 
 
 class FakeReply:
-    """Collects the one answer."""
+    """A `Reply` that records its response or error, and fails the test on a second one."""
 
     def __init__(self, sender: bytes = b"client") -> None:
         self.body: m.Message | None = None
@@ -54,17 +58,17 @@ class FakeReply:
         return self.body is not None or self.error is not None
 
     def send(self, body: m.Message, frames: Sequence[Buffer] = ()) -> None:
-        assert not self.done, "answered twice"
-        # Through the codec, so that a body that cannot travel is noticed.
+        assert not self.done, "the request already has a response"
+        # Encode and decode the body to catch responses that cannot be serialized.
         self.body = msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=type(body))
         self.frames = [bytes(frame) for frame in frames]
 
     def fail(self, error: BrokerError) -> None:
-        assert not self.done, "answered twice"
+        assert not self.done, "the request already has a response"
         self.error = error
 
     def result(self, kind: type[R]) -> R:
-        """The answer, or raises its error."""
+        """Return the response, or raise the error that the request failed with."""
         if self.error is not None:
             raise self.error
         assert isinstance(self.body, kind), f"no {kind.__name__} yet"
@@ -72,7 +76,7 @@ class FakeReply:
 
 
 class Bench:
-    """One life of a broker core on `disk`. `Shell` of that core."""
+    """A broker core on `disk` and its `Runtime`. Each restart creates a new `Bench`."""
 
     def __init__(
         self,
@@ -136,14 +140,14 @@ class Bench:
         self.settle()
 
     def begin(self) -> None:
-        """Start; nothing is run yet."""
+        """Begin starting the core without running the work that this queues."""
 
         def started(error: Exception | None) -> None:
             self.started, self.start_error = True, error
 
         self.core.start(started)
 
-    # -- Shell -----------------------------------------------------------------------------
+    # -- Runtime ---------------------------------------------------------------------------
 
     def now_ms(self) -> int:
         return self.wall_ms
@@ -170,18 +174,10 @@ class Bench:
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
-        def call() -> None:
-            try:
-                result = fn()
-            except Exception as error:  # noqa: BLE001  as a worker
-                on_done(None, error)
-            else:
-                on_done(result, None)
-
-        self.calls.append(call)
+        self.calls.append(partial(run_worker_job, (fn, on_done)))
 
     def behind_ms(self) -> int:
-        """As the test says."""
+        """Return the age of the request backlog that the test simulates, or 0 if there is none."""
         return 0 if self.behind_since_ms is None else self.monotonic_ms() - self.behind_since_ms
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
@@ -193,16 +189,16 @@ class Bench:
     def fatal(self, error: Exception) -> None:
         self.failure = self.failure or error
 
-    # -- driving ---------------------------------------------------------------------------
+    # -- running work and advancing time ---------------------------------------------------
 
     def settle(self) -> None:
-        """Run what waits, and what that brings, except what is held."""
+        """Run ready work, including any work that it queues, until none is left."""
         while self.waits:
             self.step()
 
     @property
     def waits(self) -> bool:
-        """Whether something is to be run that is not held."""
+        """Whether a timer is due or an unpaused queue has work."""
         calls = bool(self.calls) and not self.hold_calls
         return calls or self._is_due or (bool(self.flushes) and not self.hold_flushes)
 
@@ -212,7 +208,7 @@ class Bench:
         return due_ms is not None and due_ms <= self.clock_ms
 
     def step(self) -> None:
-        """Run the next thing that waits."""
+        """Run the next call, or else the due timers, or else the next flush job."""
         if self.calls and not self.hold_calls:
             self.calls.popleft()()
         elif self._is_due:
@@ -221,11 +217,11 @@ class Bench:
             self.flushes.popleft()()
 
     def flush_one(self) -> None:
-        """Run one job that is held."""
+        """Run the oldest flush job, even if flushes are paused."""
         self.flushes.popleft()()
 
     def advance(self, by_ms: int) -> None:
-        """Let time pass, timer by timer."""
+        """Advance both clocks, stopping at each timer to run it and the work that it queues."""
         end_ms = self.clock_ms + by_ms
         while (due_ms := self.timers.next_deadline_ms()) is not None and due_ms <= end_ms:
             self._move_to(max(due_ms, self.clock_ms))
@@ -244,7 +240,7 @@ class Bench:
         frames: Sequence[Buffer] = (),
         reply: FakeReply | None = None,
     ) -> FakeReply:
-        """Hand a request to its handler, as dispatch does; nothing is run yet."""
+        """Pass a request to its handler, as the dispatcher does, without running queued work."""
         reply = reply or FakeReply()
         try:
             self.handlers[key](body, [memoryview(f) for f in frames], reply, self.wall_ms)
@@ -257,13 +253,13 @@ class Bench:
     def ask(
         self, key: m.ApiKey, body: m.Message, kind: type[R], frames: Sequence[Buffer] = ()
     ) -> R:
-        """Send a request, settle, and return its answer."""
+        """Send a request, run all ready work and return the response."""
         reply = self.send(key, body, frames)
         self.settle()
         return reply.result(kind)
 
     def stop(self) -> None:
-        """Graceful stop."""
+        """Stop the core gracefully and flush the durable marks."""
         stopped: list[bool] = []
         self.core.stop(lambda: stopped.append(True))
         self.settle()
@@ -271,16 +267,16 @@ class Bench:
         self.marks.flush()
 
     def restarted(self) -> "Bench":
-        """The next life after a graceful stop."""
+        """Stop the broker gracefully and return the restarted broker."""
         self.stop()
         return self.next_life(self.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
 
     def crashed(self, mode: CrashMode = CrashMode.LOSE_ALL, seed: int = 0) -> "Bench":
-        """The next life after a crash at this moment."""
+        """Crash the broker now and return the restarted broker."""
         return self.next_life(self.disk.crash(random.Random(seed), mode))
 
     def next_life(self, disk: SimulatedDisk) -> "Bench":
-        """A start of the same broker on `disk`."""
+        """Start a new broker with the same settings on `disk`."""
         return Bench(disk, life=self.life + 1, **self.settings)
 
     # -- requests --------------------------------------------------------------------------
@@ -294,7 +290,7 @@ class Bench:
         replication_factor: int = -1,
         **config: str,
     ) -> bytes:
-        """Create a topic; settings with `_` for `.`."""
+        """Create a topic and return its UUID. Write `_` for `.` in topic setting names."""
         settings = {key.replace("_", "."): value for key, value in config.items()}
         body = m.CreateTopicRequest(
             name, partitions, replication_factor, settings, request_id, 10_000
@@ -326,7 +322,7 @@ class Bench:
         return self.send(m.ApiKey.PRODUCE, body, batches)
 
     def produce(self, *batches: bytes, **named: Any) -> list[int]:
-        """Produce to one partition; base offsets, or the first error."""
+        """Produce batches to one partition. Return their base offsets or raise the first error."""
         reply = self.send_produce(*batches, **named)
         self.settle()
         return [ok(r).base_offset for r in reply.result(m.ProduceResponse).results]
@@ -348,7 +344,7 @@ class Bench:
         return self.send(m.ApiKey.FETCH, body)
 
     def fetch(self, offset: int = 0, **named: Any) -> list[int]:
-        """Fetch one partition; base offsets of the batches, or the error."""
+        """Fetch one partition and return the batches' base offsets, or raise the fetch error."""
         reply = self.send_fetch(offset, **named)
         self.settle()
         return fetched(reply)
@@ -370,14 +366,14 @@ X = TypeVar("X", m.ProduceResult, m.FetchResult, m.ListOffsetsResult)
 
 
 def ok(result: X) -> X:
-    """The result, or raises its error."""
+    """Return a partition result, or raise the error that it contains."""
     if result.error is not None:
         raise error_from(result.error)
     return result
 
 
 def fetched(reply: FakeReply) -> list[int]:
-    """Base offsets of the batches in a fetch's only result."""
+    """Return the base offsets of the batches in a single-partition fetch response."""
     result = ok(reply.result(m.FetchResponse).results[0])
     if result.frame < 0:
         return []
@@ -385,12 +381,12 @@ def fetched(reply: FakeReply) -> list[int]:
 
 
 def batch(*values: bytes, at_ms: int = NOW_MS, **named: Any) -> bytes:
-    """A record batch as a producer sends it."""
+    """Encode the values as a record batch, as a producer would."""
     return encode_batch(values or (b"v",), timestamps=at_ms, **named)
 
 
 def sized(size_bytes: int, **named: Any) -> bytes:
-    """A batch of one record of about that size."""
+    """Encode a batch of one record whose value is `size_bytes` long."""
     return batch(bytes(size_bytes), **named)
 
 
@@ -401,11 +397,11 @@ def _run_job(job: FlushJob, *, sync: bool) -> Exception | None:
             for file in job.files_to_sync():
                 file.sync()
             job.mark()
-    except Exception as error:  # noqa: BLE001  as the flusher
+    except Exception as error:  # noqa: BLE001  passed to the job's callback
         return error
     return None
 
 
 def settings_of(bench: Bench) -> Mapping[str, str]:
-    """Settings in force of topic `t`."""
+    """Return the effective settings of topic `t`."""
     return bench.describe().config

@@ -1,7 +1,7 @@
-"""Meshes joined by a network of this process: virtual time, and every fault on command.
+"""Test harness that connects `Gossip` instances through a faulty network on virtual time.
 
-The network is worse than TCP: it loses, doubles and reorders messages on a connection that stays
-up, and delivers what was sent on one that is gone.
+The network gives fewer guarantees than TCP. It can drop, duplicate and reorder messages on an open
+connection, and it delivers messages that were sent on a connection that has since closed.
 """
 
 import random
@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from ringlog.broker.peers.gossip import REPLICA_MARK, Mesh, PeerIdentity
 from ringlog.broker.peers.messages import Message, decode
 from ringlog.broker.peers.replica_states import Holding, Key
-from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
+from tests.unit.broker.replica_bench import Clock
 
 CLUSTER_ID = "cluster"
 INTERVAL_MS = 1000
@@ -24,7 +24,7 @@ def topic(number: int) -> bytes:
 
 
 class Faults:
-    """What happens to messages, as chances from 0 to 1."""
+    """Probabilities that a message is dropped, duplicated, delayed or refused by a full queue."""
 
     def __init__(
         self, *, loss: float = 0, double: float = 0, delay: float = 0, full: float = 0
@@ -36,7 +36,7 @@ class Faults:
 
 
 class Heard:
-    """What replicas would hear (`broker.runtime.links.ReplicaEvents`), written down."""
+    """A `ReplicaEvents` implementation that records link events and received Raft frames."""
 
     def __init__(self) -> None:
         self.links: list[tuple[str, int]] = []
@@ -59,7 +59,7 @@ class Heard:
 
 
 class Node:
-    """One broker: its mesh, its links (`PeerLinks`), and what it holds in truth."""
+    """One broker's `Gossip`, its fake `PeerLinks` and the actual states of its replicas."""
 
     def __init__(self, world: "World", broker_id: int, boot: int) -> None:
         self._world = world
@@ -72,9 +72,9 @@ class Node:
         self.wished: list[str] = []
         self.dialled: dict[int, str] = {}
         self.connections: dict[int, bytes] = {}
-        """Links that are up: the connection's id at the other end."""
+        """The connection id that the receiver sees for each open control link, by broker id."""
         self.bulk: dict[int, bytes] = {}
-        """As `connections`, of bulk links."""
+        """The connection id that the receiver sees for each open bulk link, by broker id."""
         self.sent: list[tuple[int, Message]] = []
         self.heard = Heard()
         identity = PeerIdentity(
@@ -119,7 +119,7 @@ class Node:
         self.mesh.saw_version(version)
 
     def shown(self, broker_id: int) -> dict[Key, Holding]:
-        """What this broker shows of another one."""
+        """Return the replica states of another broker as known to this broker."""
         return dict(self.mesh._holdings.of(broker_id).rows)
 
     # PeerLinks
@@ -152,52 +152,32 @@ class Node:
         self.changes += 1
 
 
-class World:
-    """Nodes, their network, and the clock (`broker.peers.gossip.Clock`)."""
+class World(Clock):
+    """A set of nodes, the network between them and their shared virtual clock."""
 
     def __init__(self, size: int = 3, seed: int = 0) -> None:
+        super().__init__(now_ms=1_000_000)
         self.rng = random.Random(seed)
         self.faults = Faults()
-        self.now_ms = 1_000_000
-        self._timers = TimerHeap()
         self._boots = 0
         self._connections = 0
         self.believed: set[bytes] = set()
-        """Connections on which a message was taken: `peers.transport` ends all others in time."""
+        """Connections with an accepted message. The real transport times out all others."""
         self.history: dict[int, list[dict[Key, Holding]]] = {}
-        """Everything that was ever true of a broker."""
+        """Every set of replica states that each broker has had, oldest first, by broker id."""
         self.after_message: Callable[[Node], None] = lambda _node: None
         self.nodes: list[Node] = []
         for broker_id in range(size):
             self.nodes.append(self._boot(broker_id))
 
-    # Clock
-
-    def monotonic_ms(self) -> int:
-        return self.now_ms
-
-    def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
-        return self._timers.call_at(monotonic_ms, callback)
-
-    def advance(self, duration_ms: int) -> None:
-        """Let time pass; everything due happens in its order."""
-        end_ms = self.now_ms + duration_ms
-        while True:
-            due_ms = self._timers.next_deadline_ms()
-            if due_ms is None or due_ms > end_ms:
-                break
-            self.now_ms = max(self.now_ms, due_ms)
-            self._timers.run_due(self.now_ms)
-        self.now_ms = end_ms
-
     def settle(self) -> None:
-        """Let everything happen that is due now."""
+        """Run all timers and deliveries that are due now."""
         self.advance(0)
 
     # Registry
 
     def list_all(self) -> None:
-        """Everybody lists everybody, as they are now."""
+        """Give every node the current broker list, as the registry would."""
         for node in self.nodes:
             node.mesh.set_peers([other.info for other in self.nodes])
 
@@ -207,7 +187,7 @@ class World:
         return share > 0 and self.rng.random() < share
 
     def connect(self, one: int, other: int) -> None:
-        """The link that `one` dials to `other` comes up, if it is dialled and down."""
+        """Bring up the control link from `one` to `other` if `one` is trying to connect."""
         node = self.nodes[one]
         if other in node.dialled and other not in node.connections:
             self._connections += 1
@@ -215,13 +195,13 @@ class World:
             node.mesh.on_up(other)
 
     def cut(self, one: int, other: int) -> None:
-        """The link that `one` has dialled to `other` goes down."""
+        """Take down the control link from `one` to `other`."""
         node = self.nodes[one]
         if node.connections.pop(other, None) is not None:
             node.mesh.on_down(other, "cut")
 
     def connect_bulk(self, one: int, other: int) -> None:
-        """As `connect`, of the bulk link."""
+        """Bring up the bulk link from `one` to `other` if `one` is trying to connect."""
         node = self.nodes[one]
         if other in node.dialled and other not in node.bulk:
             self._connections += 1
@@ -229,7 +209,7 @@ class World:
             node.mesh.on_bulk_up(other)
 
     def cut_bulk(self, one: int, other: int) -> None:
-        """As `cut`, of the bulk link."""
+        """Take down the bulk link from `one` to `other`."""
         node = self.nodes[one]
         if node.bulk.pop(other, None) is not None:
             node.mesh.on_bulk_down(other)
@@ -246,7 +226,7 @@ class World:
                 self.cut(one, other)
 
     def carry(self, receiver: int, connection: bytes, frames: list[Buffer]) -> None:
-        """A message is on its way."""
+        """Schedule the delivery of a message, subject to the configured faults."""
         if self.chance(self.faults.loss):
             return
         for _ in range(2 if self.chance(self.faults.double) else 1):
@@ -255,7 +235,7 @@ class World:
                 delay_ms = self.rng.randrange(LONGEST_DELAY_MS)
 
             def arrive() -> None:
-                # Also at a broker that was started again since, which knows no such connection.
+                # Deliver even if the receiver has restarted and does not know this connection.
                 node = self.nodes[receiver]
                 if node.mesh.on_message(connection, frames):
                     self.believed.add(connection)
@@ -266,7 +246,7 @@ class World:
     # Brokers
 
     def restart(self, broker_id: int) -> Node:
-        """Kill a broker and start it anew, with the list of peers it had."""
+        """Kill a broker and restart it with its previous peer list."""
         before = self.nodes[broker_id]
         before.alive = False
         before.mesh.close()
@@ -287,7 +267,7 @@ class World:
 
 
 def joined(size: int = 3, seed: int = 0) -> World:
-    """Brokers that list each other, with all links up."""
+    """Return a world in which all brokers know each other and all control links are up."""
     world = World(size, seed)
     world.list_all()
     world.connect_all()

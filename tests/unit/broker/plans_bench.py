@@ -1,4 +1,4 @@
-"""Plans carried out by a cluster of cores: asked for, and what is there before and after."""
+"""Test helpers that create, apply and cancel reassignment plans and inspect the results."""
 
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
@@ -10,63 +10,63 @@ BALANCE_MS = 2_000
 
 
 def four() -> Replicated:
-    """The partition is on 1, 2 and 3, with two records; 4 is there for it."""
+    """Return four brokers: 1 to 3 replicate a partition with two records, and 4 is empty."""
     cluster = Replicated(spare=1, leader_balance_interval_ms=BALANCE_MS)
     cluster.produce(b"a", b"b")
     return cluster
 
 
 def plan(cluster: Replicated, kind: str, broker: int, by: int = -1) -> str:
-    """Make a plan; its id."""
+    """Create a reassignment plan and return its id."""
     body = c.MakePlanRequest(kind, broker, by, 0, 10_000)
     return cluster.controller.ask(m.ApiKey.MAKE_PLAN, body, c.PlanDescription).plan_id
 
 
 def send_apply(cluster: Replicated, plan_id: str, speed: int = 0) -> FakeReply:
-    """Ask the controller to carry a plan out."""
+    """Send an apply request to the controller without running the work that it queues."""
     return cluster.controller.send(m.ApiKey.APPLY_PLAN, c.ApplyPlanRequest(plan_id, speed, 10_000))
 
 
 def apply(cluster: Replicated, plan_id: str) -> None:
-    """Let a plan run."""
+    """Apply a plan and assert that it is running."""
     reply = send_apply(cluster, plan_id)
     cluster.settle()
     assert reply.result(c.PlanDescription).state == "running"
 
 
 def cancel(cluster: Replicated, plan_id: str) -> str:
-    """Cancel a plan; its state then."""
+    """Cancel a plan and return its resulting state."""
     reply = cluster.controller.send(m.ApiKey.CANCEL_PLAN, c.CancelPlanRequest(plan_id, 10_000))
     cluster.settle()
     return reply.result(c.PlanDescription).state
 
 
 def state(cluster: Replicated, plan_id: str) -> str:
-    """Where a plan is in its life, as it is kept."""
+    """Return a plan's state as stored in the registry."""
     (found,) = (one for one in cluster.shared.plans if one.plan_id == plan_id)
     return str(found.state)
 
 
 def row(cluster: Replicated) -> Assignment:
-    """The assignment of the partition."""
+    """Return the partition's replica assignment from the registry."""
     return cluster.topic().partitions[0]
 
 
 def voters(cluster: Replicated) -> tuple[str, ...]:
-    """Who votes, as the leader knows."""
+    """Return the voters in the leader's Raft configuration."""
     return cluster.part_of(cluster.leader).group.configuration.voters
 
 
 def held_by(cluster: Replicated) -> list[int]:
-    """Brokers with a directory of the partition."""
+    """Return the ids of the running brokers that have a directory for the partition."""
     return [n for n, b in cluster.brokers.items() if b.disk.directory().exists("t-0")]
 
 
 def directories(cluster: Replicated, *brokers: int) -> tuple[str, ...]:
-    """UUIDs of the data directories of brokers."""
+    """Return the data directory ids of the given brokers."""
     return tuple(map(cluster.directory_id, brokers))
 
 
 def is_done(cluster: Replicated, plan_id: str) -> bool:
-    """Whether a plan is done."""
+    """Return True if the plan has completed."""
     return state(cluster, plan_id) == "done"

@@ -1,4 +1,4 @@
-"""Brokers' `ReplicaLinks` joined by links of this process: virtual time, every fault on command."""
+"""Test doubles for `RaftTransport`: a virtual clock, fake links and a recording replica."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -10,14 +10,14 @@ from ringlog.replication.messages import BadMessage, Message, Payload
 from ringlog.storage.types import Buffer
 
 Heard = tuple[str, Message, tuple[bytes, ...]]
-"""Sender, message, payload."""
+"""A received message as (sender, message, payload frames)."""
 
 
 class Clock:
-    """Virtual time (`broker.runtime.links.Clock`)."""
+    """A manually advanced implementation of `broker.runtime.links.Clock`."""
 
-    def __init__(self) -> None:
-        self.now_ms = 1000
+    def __init__(self, now_ms: int = 1000) -> None:
+        self.now_ms = now_ms
         self._timers = TimerHeap()
 
     def monotonic_ms(self) -> int:
@@ -27,7 +27,7 @@ class Clock:
         return self._timers.call_at(monotonic_ms, callback)
 
     def advance(self, by_ms: int = 0) -> None:
-        """Make every call that is due until then, those that they ask for included."""
+        """Advance the clock and run due timers in order, including any that they schedule."""
         end_ms = self.now_ms + by_ms
         while (due_ms := self._timers.next_deadline_ms()) is not None and due_ms <= end_ms:
             self.now_ms = max(self.now_ms, due_ms)
@@ -36,7 +36,7 @@ class Clock:
 
 
 class RecordingReplica:
-    """Writes down what it hears (`broker.peers.raft_transport.Replica`)."""
+    """A `raft_transport.Replica` that records the messages and peer events it receives."""
 
     def __init__(self) -> None:
         self.heard: list[Heard] = []
@@ -47,7 +47,7 @@ class RecordingReplica:
     def on_message(self, sender: str, message: Message, payload: Payload) -> None:
         self.on_any()
         if self.refuses:
-            raise BadMessage("it does not fit")
+            raise BadMessage("rejected by the test replica")
         self.heard.append((sender, message, tuple(bytes(frame) for frame in payload)))
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
@@ -56,21 +56,21 @@ class RecordingReplica:
 
 
 class Wire:
-    """`broker.runtime.links.PeerLinks` that keeps what is sent, per broker."""
+    """A `PeerLinks` implementation that queues sent messages by destination broker."""
 
     def __init__(self) -> None:
         self.control: dict[int, deque[list[Buffer]]] = {}
         self.bulk: dict[int, deque[list[Buffer]]] = {}
         self.control_room = 1 << 30
-        """Messages that are still taken."""
+        """The number of further control messages to accept before `send` returns False."""
         self.bulk_room = 1 << 30
         self.attempts = 0
 
     def dial(self, broker_id: int, endpoint: str) -> None:
-        """The mesh does that."""
+        """Do nothing. `Gossip` opens connections, and the Raft transport only uses them."""
 
     def hang_up(self, broker_id: int) -> None:
-        """The mesh does that."""
+        """Do nothing. `Gossip` closes connections, and the Raft transport only uses them."""
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
         self.attempts += 1
@@ -98,7 +98,7 @@ def listed(*broker_ids: int) -> list[BrokerInfo]:
 
 
 class Side:
-    """One broker's end."""
+    """One broker's Raft transport and the fake links that it sends on."""
 
     def __init__(self, broker_id: int, clock: Clock) -> None:
         self.broker_id = broker_id
@@ -106,7 +106,7 @@ class Side:
         self.links = ReplicaLinks(broker_id, directory(broker_id), links=self.wire, shell=clock)
 
     def up(self, *broker_ids: int) -> None:
-        """Both links to these come up."""
+        """Report the control and bulk links to the given brokers as up."""
         for broker_id in broker_ids:
             self.links.on_up(broker_id)
             self.links.on_bulk_up(broker_id)

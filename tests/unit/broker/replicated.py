@@ -1,6 +1,5 @@
-"""A cluster of cores with one replicated topic, for tests of what replicas do together."""
+"""Test harness for replication: a cluster of broker cores with one replicated partition."""
 
-import random
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,7 @@ UUID = bytes(range(16))
 
 
 class Waiter:
-    """A wait, and how it ended."""
+    """Records the outcomes passed to a completion callback: an error, or None for success."""
 
     def __init__(self) -> None:
         self.ends: list[BrokerError | None] = []
@@ -28,11 +27,11 @@ class Waiter:
 
 
 class Replicated(ClusterBench):
-    """Brokers 1 to `count`, each with a replica of the one partition of topic `t`; 1 is preferred.
+    """A cluster in which brokers 1 to `count` replicate the single partition of topic `t`.
 
-    `spare` more hold nothing.
-
-    `leader_balance_interval_ms` is long unless a test sets it: leadership stays where it is.
+    Broker 1 is the preferred leader. `spare` adds brokers that have no replica.
+    `leader_balance_interval_ms` defaults to ten minutes, so that leader balancing does not move the
+    leadership during a test.
     """
 
     def __init__(
@@ -52,61 +51,58 @@ class Replicated(ClusterBench):
         self.advance(1000)
 
     def crash_all(self, mode: CrashMode) -> None:
-        """All brokers end at this moment."""
+        """Crash all brokers at the same instant."""
         for number in list(self.brokers):
-            bench = self.brokers.pop(number)
-            self._disks[number] = bench.disk.crash(random.Random(number), mode)
-            self.registries.pop(number).close()
-            self.links.pop(number)
+            self._crash(number, mode)
 
     def part_of(self, number: int) -> Partition:
-        """The partition at one broker, leader or not."""
+        """Return a broker's replica of the partition, whether it is a leader or a follower."""
         slot = self.brokers[number].core.partitions.topics["t"].slots[0]
         assert slot.partition is not None, slot.error
         return slot.partition
 
     def leaders(self) -> list[int]:
-        """Brokers that lead, each in a term of its own."""
+        """Return the ids of all brokers that consider themselves leader, including stale ones."""
         topics = {n: b.core.partitions.topics.get("t") for n, b in self.brokers.items()}
         slots = {n: topic.slots.get(0) for n, topic in topics.items() if topic is not None}
         return [n for n, s in slots.items() if s and s.partition and s.partition.is_leader]
 
     @property
     def leader(self) -> int:
-        """The only broker that leads."""
+        """The id of the leader. Raises ValueError unless there is exactly one."""
         (leader,) = self.leaders()
         return leader
 
     def until(self, condition: Callable[[], object], patience_ms: int = 20_000) -> None:
-        """Let time pass until something holds."""
+        """Advance time until `condition` is true, and fail the test on timeout."""
         self.settle()
         for _ in range(patience_ms // 100):
             if condition():
                 return
             self.advance(100)
-        raise AssertionError("waited in vain")
+        raise AssertionError("timed out waiting for the condition")
 
     def produce(self, *values: bytes, **named: Any) -> list[int]:
-        """One batch for each value to the leader, acknowledged."""
+        """Produce one batch per value to the leader and return the batches' base offsets."""
         reply = self.brokers[self.leader].send_produce(*(batch(v) for v in values), **named)
         self.until(lambda: reply.done)
-        return [row.base_offset for row in reply.body.results]  # type: ignore[union-attr]  # done
+        return [row.base_offset for row in reply.body.results]  # type: ignore[union-attr]  # the reply is done
 
     def refetch(self, number: int) -> None:
-        """Have a broker give its replica up and fetch it anew. Raises BrokerError."""
+        """Make a broker discard and re-replicate its log. Raise BrokerError on failure."""
         body = RefetchReplicaRequest("t", b"", 0, number, 10_000)
         reply = self.brokers[self.leader].send(m.ApiKey.REFETCH_REPLICA, body)
         self.until(lambda: reply.done)
         reply.result(m.Done)
 
     def row(self, seen_by: int, number: int) -> HoldingState:
-        """What a broker knows of another's replica."""
+        """Return the status of broker `number`'s replica as known to broker `seen_by`."""
         return self.row_of(seen_by, number).state
 
     def row_of(self, seen_by: int, number: int) -> Holding:
-        """The same, with all that was told."""
+        """Return the full state of broker `number`'s replica as known to broker `seen_by`."""
         return self.brokers[seen_by].core.cluster.mesh.rows_of(UUID)[0][number]
 
     def bench(self, number: int) -> Bench:
-        """One broker."""
+        """Return the harness of a running broker."""
         return self.brokers[number]

@@ -1,4 +1,4 @@
-"""What settings may be at most, for tests of those who have to take it."""
+"""Looks up the maximum values of settings, for tests that exercise those limits."""
 
 import dataclasses
 
@@ -7,7 +7,7 @@ from ringlog.broker.config.topic import SETTINGS
 
 
 def most_of(name: str) -> int:
-    """The upper limit of a setting of brokers or of topics."""
+    """Return the maximum allowed value of a broker or topic setting."""
     limits = {one.name: one.metadata["limits"] for one in dataclasses.fields(BrokerConfig)}
     limits |= {key: one.limits for key, one in SETTINGS.items()}
     return int(limits[name][1])

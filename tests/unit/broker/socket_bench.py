@@ -1,4 +1,4 @@
-"""A reactor on loopback that the test turns, with a clock that the test moves."""
+"""Test harness that runs a real reactor on loopback sockets, one iteration at a time."""
 
 import contextlib
 import select
@@ -16,25 +16,28 @@ from ringlog.broker.network.reactor import Reactor
 
 ANY_PORT = Endpoint("127.0.0.1", 0)
 PATIENCE_S = 20
-"""Used up only by a test that fails."""
+"""The real-time limit for each wait, in seconds. Only a failing test reaches it."""
 
 PATIENT: dict[str, Any] = {
     "handshake_timeout_ms": 30_000,
     "heartbeat_interval_ms": 20_000,
     "peer_heartbeat_interval_ms": 10_000,
 }
-"""ZeroMQ and the kernel go by the real clock: these times do not pass in a test."""
+"""Timeouts too long to expire in a test, because ZeroMQ and the kernel use the real clock."""
 
 
 def is_ended(connection: socket.socket) -> bool:
-    """Whether the other side has hung up by now."""
+    """Return True if the peer has closed the connection, without blocking."""
     poll = select.poll()
     poll.register(connection, select.POLLRDHUP)
     return bool(poll.poll(0))
 
 
 class SocketBench:
-    """See the module. What is on `stack` is closed before the reactor."""
+    """A reactor whose event loop and monotonic clock are driven by the test.
+
+    Resources that are added to `stack` are closed before the reactor.
+    """
 
     def __init__(self, stack: contextlib.ExitStack, config: BrokerConfig) -> None:
         self.stack = stack
@@ -42,7 +45,7 @@ class SocketBench:
         self.now_ms = 0
         self.reactor = Reactor(config)
         self.made: list[zmq.Socket[bytes]] = []
-        """What the reactor was asked for."""
+        """All sockets created through the reactor's `make_socket`."""
         stack.callback(self._close)
         stack.enter_context(mock.patch.object(self.reactor, "monotonic_ms", self._clock))
         stack.enter_context(mock.patch.object(self.reactor, "make_socket", self._make))
@@ -56,13 +59,13 @@ class SocketBench:
         return self.made[-1]
 
     def _close(self) -> None:
-        assert all(made.closed for made in self.made), "the reactor would wait for it for ever"
+        assert all(made.closed for made in self.made), "an open socket would block reactor.close()"
         assert not any(made in self.reactor._poller for made in self.made)
         assert not self.reactor._watched
         self.reactor.close()
 
     def turn(self, after_ms: int = 0) -> None:
-        """One turn that does not wait."""
+        """Advance the clock by `after_ms` and run one non-blocking event-loop iteration."""
         self.now_ms += after_ms
         self.reactor.post(lambda: None)
         self.reactor._turn()
@@ -70,12 +73,12 @@ class SocketBench:
     def until(self, condition: Callable[[], object], step_ms: int = 0) -> None:
         deadline_s = time.monotonic() + PATIENCE_S
         while not condition():
-            assert time.monotonic() < deadline_s, "it did not come about"
+            assert time.monotonic() < deadline_s, "timed out waiting for the condition"
             time.sleep(0.001)
             self.turn(step_ms)
 
     def outside(self, kind: int) -> "zmq.Socket[bytes]":
-        """A socket of somebody else's."""
+        """Create a ZeroMQ socket outside the reactor, to act as a client or peer."""
         made: zmq.Socket[bytes] = self.stack.enter_context(self._context.socket(kind))
         made.linger, made.reconnect_ivl = 0, -1
         made.rcvtimeo = made.sndtimeo = PATIENCE_S * 1000
@@ -90,7 +93,7 @@ class SocketBench:
         return self.stack.enter_context(socket.create_connection((endpoint.host, endpoint.port)))
 
     def deaf_port(self) -> Endpoint:
-        """Where nothing listens, nor will."""
+        """Reserve a loopback port that refuses connections for the rest of the test."""
         held = self.stack.enter_context(socket.socket())
         held.bind(("127.0.0.1", 0))
         return Endpoint(*held.getsockname())

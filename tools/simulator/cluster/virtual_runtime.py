@@ -52,6 +52,17 @@ class DiskSpeed:
         return 5 + int(self._random.random() * 2 * WRITE_US * self.slowness)
 
 
+def run_worker_job(call: tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]) -> None:
+    """Run the function of an `(fn, on_done)` pair and pass its result or error to `on_done`."""
+    fn, on_done = call
+    try:
+        result = fn()
+    except Exception as error:  # noqa: BLE001  real workers also pass on every exception
+        on_done(None, error)
+    else:
+        on_done(result, None)
+
+
 class _Job(NamedTuple):
     job: FlushJob
     on_done: Callable[[Any, Exception | None], None]
@@ -139,18 +150,7 @@ class VirtualShell:
     ) -> None:
         """Run `fn` after a disk delay, as a worker would, and pass its outcome to `on_done`."""
         delay_us = self._speed.flush_us()
-        self._process.later(delay_us, Kind.DISK, self._work, (fn, on_done))
-
-    def _work(
-        self, call: tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]
-    ) -> None:
-        fn, on_done = call
-        try:
-            result = fn()
-        except Exception as error:  # noqa: BLE001  real workers also pass on every exception
-            on_done(None, error)
-        else:
-            on_done(result, None)
+        self._process.later(delay_us, Kind.DISK, run_worker_job, (fn, on_done))
 
     # -- the flusher -------------------------------------------------------------------------
 
