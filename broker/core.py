@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
-from ringlog.broker.groups.service import GroupOffice
+from ringlog.broker.groups.service import GroupService
 from ringlog.broker.handlers.broker import BrokerHandlers
 from ringlog.broker.handlers.cluster import ClusterHandlers
 from ringlog.broker.handlers.fetch import FetchHandler
@@ -25,15 +25,15 @@ from ringlog.broker.handlers.produce import ProduceHandler
 from ringlog.broker.handlers.replica_recovery import replica_handlers
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
-from ringlog.broker.peers.raft_transport import ReplicaLinks
-from ringlog.broker.replicas.directories import Files
+from ringlog.broker.peers.raft_transport import RaftTransport
+from ringlog.broker.replicas.directories import PartitionDirectories
 from ringlog.broker.replicas.disk_space import DiskSpace
-from ringlog.broker.replicas.leadership import ReplicaCare
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.replicas.leadership import LeadershipManager
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.retention_clock import RetentionClock
 from ringlog.broker.replicas.scrubber import Scrubber
-from ringlog.broker.runtime.fair_queue import WorkerTurns
+from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Handler, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
@@ -52,16 +52,16 @@ class BrokerCore:
     """All partitions and request handlers of one broker. Reactor thread only."""
 
     def __init__(self, context: Context) -> None:
-        config, shell = context.config, context.shell
+        config, runtime = context.config, context.runtime
         self.metrics = CoreMetrics()
         self._context = context
-        self._shell = shell
+        self._runtime = runtime
         self._space = DiskSpace(config.disk_reserve_bytes)
-        links = ReplicaLinks(
-            context.broker_id, context.directory_id, links=context.links, shell=shell
+        links = RaftTransport(
+            context.broker_id, context.directory_id, links=context.links, shell=runtime
         )
-        self._care = ReplicaCare(
-            shell,
+        self._leadership = LeadershipManager(
+            runtime,
             links,
             context.rng,
             broker_id=context.broker_id,
@@ -69,56 +69,58 @@ class BrokerCore:
         )
         self.partitions = self._make_partitions(links)
         self.cluster = cluster = Cluster(context, self.partitions, links, self._on_cluster_change)
-        self._care.is_full = cluster.space.is_full
-        self._care.takes_no_commands = cluster.space.takes_no_commands
+        self._leadership.is_full = cluster.space.is_full
+        self._leadership.is_full_for_groups = cluster.space.is_full_for_groups
         self._produce = ProduceHandler(
-            shell,
+            runtime,
             self.partitions,
             max_unstored_bytes=config.max_unflushed_bytes,
             memory_bytes=config.max_memory_topic_bytes,
         )
-        self._turns = WorkerTurns(shell, threads=config.worker_threads)
+        self._fair_queue = FairQueue(runtime, threads=config.worker_threads)
         self._fetch = self._make_fetch()
-        self._list_offsets = ListOffsetsHandler(shell, self.partitions, self._turns)
-        self._delete_records = DeleteRecordsHandler(shell, self.partitions)
+        self._list_offsets = ListOffsetsHandler(runtime, self.partitions, self._fair_queue)
+        self._delete_records = DeleteRecordsHandler(runtime, self.partitions)
         self._transfer_leader = TransferLeaderHandler(
-            shell,
+            runtime,
             context.broker_id,
             self.partitions.find,
             topics=lambda: context.registry.view().topics,
             brokers=cluster.routing.brokers,
             full=cluster.space.full,
-            rows_of=cluster.mesh.rows_of,
+            states_of=cluster.gossip.states_of,
         )
         self._topic_handlers = TopicHandlers(
             context, self.partitions, cluster.controller, cluster.routing
         )
         auto_create = AutoCreate(
-            shell,
+            runtime,
             cluster.routing,
-            cluster.mesh,
+            cluster.gossip,
             self._topic_handlers.auto_create,
             allowed=config.auto_create_topics,
         )
-        cluster.on_wish = auto_create.on_wish
+        cluster.on_topics_requested = auto_create.on_topics_requested
         self._metadata = MetadataHandlers(context, self.partitions, cluster.routing, auto_create)
         self._cluster_handlers = ClusterHandlers(context, cluster)
         self._plan_handlers = PlanHandlers(context, cluster)
         self._scrubber = self._make_scrubber()
         self._broker_handlers = BrokerHandlers(context, self.partitions, self._scrubber)
-        self._retention_clock = RetentionClock(shell, context.directory)
-        self._groups = GroupOffice(context, self.partitions, cluster.routing, self._retention_clock)
+        self._retention_clock = RetentionClock(runtime, context.directory)
+        self._groups = GroupService(
+            context, self.partitions, cluster.routing, self._retention_clock
+        )
         self._timers: dict[str, Timer] = {}
         self._stopped = False
 
-    def _make_partitions(self, links: ReplicaLinks) -> Partitions:
+    def _make_partitions(self, links: RaftTransport) -> PartitionManager:
         context = self._context
         memory_bytes = context.config.max_memory_topic_bytes
-        return Partitions(
-            self._shell,
-            Files(context.directory, context.marks, memory_bytes=memory_bytes),
+        return PartitionManager(
+            self._runtime,
+            PartitionDirectories(context.directory, context.marks, memory_bytes=memory_bytes),
             links=links,
-            care=self._care,
+            leadership=self._leadership,
             voter=context.directory_id,
             rng=context.rng,
             config=context.config,
@@ -129,9 +131,9 @@ class BrokerCore:
     def _make_fetch(self) -> FetchHandler:
         config = self._context.config
         return FetchHandler(
-            self._shell,
+            self._runtime,
             self.partitions,
-            self._turns,
+            self._fair_queue,
             max_bytes=config.fetch_max_bytes,
             max_wait_ms=config.fetch_max_wait_ms,
             max_waiting=config.max_waiting_fetches,
@@ -140,7 +142,7 @@ class BrokerCore:
     def _make_scrubber(self) -> Scrubber:
         context = self._context
         return Scrubber(
-            self._shell,
+            self._runtime,
             context.directory,
             context.rng,
             self.metrics,
@@ -175,7 +177,7 @@ class BrokerCore:
             ApiKey.REPUBLISH: cluster.republish,
             ApiKey.TRANSFER_LEADER: self._transfer_leader.handle,
             ApiKey.PREPARE_GROUP: topics.prepare_group,
-            **replica_handlers(self._context, self.partitions, self.cluster, self._turns),
+            **replica_handlers(self._context, self.partitions, self.cluster, self._fair_queue),
             **self._groups.handlers(),
         }
 
@@ -187,19 +189,19 @@ class BrokerCore:
                 self.cluster.start(started)
 
         def started(error: Exception | None) -> None:
-            self.partitions.news.started()
+            self.partitions.event_logger.started()
             if error is None and not self._stopped:
                 self._schedule_space_check()
                 self._schedule_retention(list(self._open_partitions()))
                 self._scrubber.start()
             on_done(error)
 
-        self.partitions.damage_notes.start()
+        self.partitions.damage_history.start()
         self._retention_clock.start(lambda: self._measure_space(measured))
 
     def stop(self, on_done: Callable[[], None]) -> None:
         """Shut down cleanly: transfer leadership, flush, fail pending requests and close logs."""
-        self._end_periodic_work()
+        self._stop_periodic_work()
         stopping = BrokerStopping("the broker is shutting down", hint="try again in a moment")
         self._topic_handlers.abandon(
             RequestTimedOut(
@@ -210,20 +212,20 @@ class BrokerCore:
         self._groups.stop(stopping)
         # Let running topic operations finish before closing the partitions, or a topic could be
         # left half closed. The dispatcher already rejects new operations.
-        self.partitions.hand_over(
+        self.partitions.transfer_leaderships(
             lambda: self.cluster.stop(lambda: self.partitions.close_all(stopping, on_done))
         )
 
     def abandon(self, error: BrokerError) -> None:
         """Fail every pending request with `error` immediately, without flushing."""
-        self._end_periodic_work()
+        self._stop_periodic_work()
         self._groups.stop(error)
         self._topic_handlers.abandon(error)
         self.partitions.abandon(error)
 
-    def _end_periodic_work(self) -> None:
+    def _stop_periodic_work(self) -> None:
         self._stopped = True
-        self._care.stop()
+        self._leadership.stop()
         self._scrubber.stop()
         for timer in self._timers.values():
             timer.cancel()
@@ -238,8 +240,8 @@ class BrokerCore:
     def _schedule_space_check(self) -> None:
         if self._stopped:
             return
-        due_ms = self._shell.monotonic_ms() + self._context.config.disk_check_interval_ms
-        self._timers["space"] = self._shell.call_at(
+        due_ms = self._runtime.monotonic_ms() + self._context.config.disk_check_interval_ms
+        self._timers["space"] = self._runtime.call_at(
             due_ms, lambda: self._measure_space(self._schedule_space_check)
         )
 
@@ -253,11 +255,11 @@ class BrokerCore:
             else:
                 free_bytes, inodes = found
                 self._space.measured(free_bytes, token, inodes)
-            if not self._stopped and self.cluster.space.look():
-                self._care.make_way()
+            if not self._stopped and self.cluster.space.publish():
+                self._leadership.shed_leaderships()
             then()
 
-        self._shell.run(self.partitions.files.space, measured)
+        self._runtime.run(self.partitions.files.space, measured)
 
     # -- retention -------------------------------------------------------------------------
 
@@ -274,15 +276,15 @@ class BrokerCore:
             interval_ms = self._context.config.retention_check_interval_ms
             # Add jitter so that brokers started together do not all delete files at once.
             delay_ms = round(interval_ms * self._context.rng.uniform(0.8, 1.2))
-        self._timers["retention"] = self._shell.call_at(
-            self._shell.monotonic_ms() + delay_ms, lambda: self._retain(left)
+        self._timers["retention"] = self._runtime.call_at(
+            self._runtime.monotonic_ms() + delay_ms, lambda: self._apply_retention(left)
         )
 
-    def _retain(self, left: list[Partition]) -> None:
+    def _apply_retention(self, left: list[Partition]) -> None:
         left = left or self._open_partitions()
         now_ms = self._retention_clock.now_ms()
-        self._retention_clock.keep()
+        self._retention_clock.save()
         for partition in left[:RETENTION_SLICE]:
-            partition.retain(now_ms)
-            self.partitions.on_news(partition)
+            partition.apply_retention(now_ms)
+            self.partitions.on_state_change(partition)
         self._schedule_retention(left[RETENTION_SLICE:])

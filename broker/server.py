@@ -39,10 +39,10 @@ from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.handlers.broker import versions_handler
 from ringlog.broker.network.dispatch import Dispatcher
-from ringlog.broker.network.internal_client import ClientCourier, own_address
-from ringlog.broker.network.io_runtime import BrokerShell
+from ringlog.broker.network.internal_client import NetworkInternalClient, own_address
+from ringlog.broker.network.io_runtime import IoRuntime
 from ringlog.broker.network.reactor import Reactor
-from ringlog.broker.peers.transport import Peers
+from ringlog.broker.peers.transport import PeerTransport
 from ringlog.broker.runtime import stdio
 from ringlog.broker.runtime.error_codes import is_known
 from ringlog.broker.runtime.flusher import Flusher
@@ -50,8 +50,8 @@ from ringlog.broker.runtime.interface import Core
 from ringlog.broker.runtime.links import NoPeers
 from ringlog.broker.runtime.process_limits import (
     connection_cap,
-    end_process_in,
-    hear_signals,
+    force_exit_after,
+    handle_signals,
     limit_arenas,
     raise_file_limit,
 )
@@ -61,12 +61,12 @@ from ringlog.broker.runtime.workers import Workers
 from ringlog.client.errors import BrokerError, BrokerStopping, StorageFailed
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime.interpreter import check_runtime
-from ringlog.registry.errors import RegistryAway
+from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.interface import Registry
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.local import RealDirectory
-from ringlog.storage.state.data_directory import DataDirectory, draw_uuid
+from ringlog.storage.state.data_directory import DataDirectory, random_uuid
 from ringlog.storage.state.durable_marks import DurableMarks
 
 SWITCH_INTERVAL_S = 0.0005
@@ -117,19 +117,19 @@ class Server:
         self._build_core = build_core
         self._announce = announce
         self._give_up = give_up
-        self._ready_file = ReadyFile(config.ready_file, self._keep_trying)
+        self._ready_file = ReadyFile(config.ready_file, self._should_wait_for_descriptor)
         self._thread: threading.Thread | None = None
         self._ready = threading.Event()
         self._started = False
         self._stopping = False
         self._ended = False
-        self._stop_asked = threading.Event()
+        self._stop_requested = threading.Event()
         self._exit_code = EXIT_OK
-        self._expiry: HeapTimer | None = None
+        self._stop_timer: HeapTimer | None = None
         self._directory: RealDirectory | None = None
         self._data: DataDirectory | None = None
         self._registry: Registry | None = None
-        self._peers: Peers | None = None
+        self._peers: PeerTransport | None = None
         self._marks: DurableMarks | None = None
         self._flusher: Flusher | None = None
         self._core: Core | None = None
@@ -155,10 +155,10 @@ class Server:
             self._reactor.run()
         # Handle every failure the same way: release the resources and report one line.
         except Exception as error:  # noqa: BLE001
-            if not (self._stop_asked.is_set() and isinstance(error, RegistryAway)):
-                self._note_failure(error)
+            if not (self._stop_requested.is_set() and isinstance(error, RegistryUnreachable)):
+                self._record_failure(error)
         finally:
-            self._take_apart()
+            self._release_resources()
             if self.failure is None:
                 _log.info("stopped")  # the caller reports failures
             self._ready.set()
@@ -199,14 +199,14 @@ class Server:
 
     def request_stop(self) -> None:
         """Begin a clean shutdown without waiting for it. Thread-safe."""
-        self._arm_give_up()  # on the calling thread, because the reactor may be stuck
-        self._stop_asked.set()
+        self._arm_forced_exit()  # on the calling thread, because the reactor may be stuck
+        self._stop_requested.set()
         self._reactor.post(self._begin_stop)
 
     def fatal(self, error: Exception) -> None:
         """Stop the broker because of an unrecoverable error. Thread-safe."""
         self.first_fatal = self.first_fatal or error
-        self._arm_give_up()
+        self._arm_forced_exit()
         self._reactor.post(lambda: self._begin_fatal(error))
 
     # -- Startup -------------------------------------------------------------------------
@@ -216,19 +216,21 @@ class Server:
         self._reactor.on_broken = self._begin_fatal
         rng = random.SystemRandom()
         directory = RealDirectory(
-            config.data_dir, handle_limit=config.max_open_files, keep_trying=self._keep_trying
+            config.data_dir,
+            handle_limit=config.max_open_files,
+            keep_trying=self._should_wait_for_descriptor,
         )
         self._directory = directory
-        data = self._data = open_data(config, directory, rng, self._stop_asked.is_set)
-        self._ready_file.withdraw()
+        data = self._data = open_data(config, directory, rng, self._stop_requested.is_set)
+        self._ready_file.remove()
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
-        me = self._introduce(data, str(config.advertise_endpoint or bound), rng)
-        registry = self._registry = open_registry(config, data, me, rng, self._gives_up_waiting)
+        me = self._build_broker_info(data, str(config.advertise_endpoint or bound), rng)
+        registry = self._registry = open_registry(config, data, me, rng, self._should_abort_startup)
         # Open the marks after the registry. Marks without a registry mean that the registry was
         # lost, so a new directory must not get its marks first.
         self._marks = DurableMarks.open(directory)
-        shell = BrokerShell(self._reactor, self._workers, self.fatal)
+        runtime = IoRuntime(self._reactor, self._workers, self.fatal)
         self._flusher = Flusher(
             self._reactor.post,
             flush_marks=self._marks.flush,
@@ -236,10 +238,10 @@ class Server:
             sync_threads=config.sync_threads,
         )
         self._flusher.start()
-        shell.attach(self._flusher)
+        runtime.attach(self._flusher)
         context = Context(
             config=config,
-            shell=shell,
+            runtime=runtime,
             registry=registry,
             directory=directory,
             marks=self._marks,
@@ -252,45 +254,49 @@ class Server:
             rng=rng,
             boot_id=me.boot_id,
             links=self._peers or NoPeers(),
-            courier=ClientCourier(shell, lambda: [own_address(str(bound), me.endpoint)]),
+            internal_client=NetworkInternalClient(
+                runtime, lambda: [own_address(str(bound), me.endpoint)]
+            ),
         )
         self._core = self._build_core(context)
         self._dispatcher = self._make_dispatcher(context, self._core)
         self._core.start(self._core_started)
 
-    def _keep_trying(self) -> bool:
+    def _should_wait_for_descriptor(self) -> bool:
         """Return True if the caller should keep waiting for a free file descriptor.
 
         Called on any thread, including the reactor thread during startup.
         """
-        if self._ended or (self._stop_asked.is_set() and not self._started):
+        if self._ended or (self._stop_requested.is_set() and not self._started):
             return False
-        self._make_room()
+        self._close_excess_connections()
         return True
 
-    def _gives_up_waiting(self) -> bool:
+    def _should_abort_startup(self) -> bool:
         """Close excess connections, and return True if a shutdown was requested.
 
         Polled while startup waits for the registry, when both ports are already bound.
         """
-        self._make_room()
-        return self._stop_asked.is_set()
+        self._close_excess_connections()
+        return self._stop_requested.is_set()
 
-    def _make_room(self) -> None:
+    def _close_excess_connections(self) -> None:
         """Close connections over the limits if the waiting thread is the reactor thread."""
         if self._reactor.is_own_thread():
-            self._reactor.count_connections()
+            self._reactor.process_connection_events()
             # No requests are read during this wait, so no connection can identify itself.
-            self._reactor.connections.end_trials(self._reactor.monotonic_ms(), at_once=True)
+            self._reactor.connections.close_provisional(self._reactor.monotonic_ms(), at_once=True)
             if self._peers is not None:
-                self._peers.count_connections()
+                self._peers.process_connection_events()
 
-    def _introduce(self, data: DataDirectory, advertise: str, rng: random.Random) -> BrokerInfo:
+    def _build_broker_info(
+        self, data: DataDirectory, advertise: str, rng: random.Random
+    ) -> BrokerInfo:
         """Return this broker's registry entry. In a cluster, bind the peer listener first."""
         config = self._config
         peer_endpoint = ""
         if config.zookeeper:
-            self._peers = Peers(self._reactor, config)
+            self._peers = PeerTransport(self._reactor, config)
             peer_bound = self._peers.bind(config.peer_listen_endpoint)
             peer_endpoint = str(config.peer_endpoint(peer_bound))
         return BrokerInfo(
@@ -298,7 +304,7 @@ class Server:
             endpoint=advertise,
             rack=config.rack_on(socket.gethostname()),
             peer_endpoint=peer_endpoint,
-            boot_id=draw_uuid(rng),
+            boot_id=random_uuid(rng),
             directory_id=data.identity.directory_id,
             weight=config.weight,
             software_version=__version__,
@@ -341,8 +347,8 @@ class Server:
         self._stopping = True
         _log.info("stopping")
         deadline_ms = self._reactor.monotonic_ms() + self._config.stop_timeout_ms
-        self._expiry = self._reactor.call_at(deadline_ms, self._stop_expired)
-        self._ready_file.withdraw()
+        self._stop_timer = self._reactor.call_at(deadline_ms, self._stop_expired)
+        self._ready_file.remove()
         # The event loop only runs after `_open` has created both. The core may still be starting.
         assert self._dispatcher is not None
         assert self._core is not None
@@ -350,7 +356,7 @@ class Server:
         self._core.stop(self._send_last_replies)
 
     def _stop_expired(self) -> None:
-        self._note_failure(
+        self._record_failure(
             BrokerStopping(
                 f"the stop took longer than stop_timeout_ms = {self._config.stop_timeout_ms}",
                 hint="no acknowledged record is lost; the next start recovers the unflushed data",
@@ -363,7 +369,7 @@ class Server:
             # A second failure occurred while failing the pending requests, so stop right away.
             self._reactor.end()
             return
-        self._note_failure(error)
+        self._record_failure(error)
         if not is_known(error):
             _log.error(
                 "unexpected exception; this is a bug of the broker, please report it",
@@ -379,7 +385,7 @@ class Server:
 
     def _abandon(self, error: BrokerError) -> None:
         self._stopping = True
-        self._arm_give_up()
+        self._arm_forced_exit()
         self._reactor.stop_receiving()
         if self._core is not None and self._started:
             self._core.abandon(error)
@@ -387,35 +393,35 @@ class Server:
 
     def _send_last_replies(self) -> None:
         """Stop the event loop when all responses are sent, or after `LAST_REPLIES_MS`."""
-        if self._expiry is not None:
-            self._expiry.cancel()
-        give_up_ms = self._reactor.monotonic_ms() + LAST_REPLIES_MS
+        if self._stop_timer is not None:
+            self._stop_timer.cancel()
+        deadline_ms = self._reactor.monotonic_ms() + LAST_REPLIES_MS
 
         def look() -> None:
             now_ms = self._reactor.monotonic_ms()
-            if not self._reactor.sessions.unsettled or now_ms >= give_up_ms:
+            if not self._reactor.sessions.has_unsent_replies or now_ms >= deadline_ms:
                 self._reactor.end()
             else:
                 self._reactor.call_at(now_ms + 5, look)
 
         look()
 
-    def _arm_give_up(self) -> None:
+    def _arm_forced_exit(self) -> None:
         give_up, self._give_up = self._give_up, None
         if give_up is not None:
             give_up((self._config.stop_timeout_ms + 2 * LAST_REPLIES_MS) / 1000)
 
-    def _note_failure(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         if self.failure is None:
             self.failure = error
         self._exit_code = EXIT_FAILED
 
-    def _take_apart(self) -> None:
+    def _release_resources(self) -> None:
         """Release all resources in the reverse order of `_open`, the directory lock last."""
         self._ended = True
         if self._data is not None:  # without the lock, the file may belong to another broker
             with contextlib.suppress(StorageError):
-                self._ready_file.withdraw()
+                self._ready_file.remove()
         self._workers.close()
         if self._registry is not None:
             self._registry.close()
@@ -424,7 +430,7 @@ class Server:
         if self._flusher is not None:
             self._flusher.close()
             if self._flusher.failure is not None:
-                self._note_failure(self._flusher.failure)
+                self._record_failure(self._flusher.failure)
         self._reactor.close()
         if self._marks is not None:
             self._marks.close()
@@ -441,7 +447,7 @@ def run(config: BrokerConfig) -> int:
     immediately.
     """
     limit_arenas()
-    stdio.divert()
+    stdio.install()
     logging.basicConfig(
         level=config.log_level.upper(),
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
@@ -452,23 +458,23 @@ def run(config: BrokerConfig) -> int:
     gc.freeze()
 
     def give_up(wait_s: float) -> None:
-        end_process_in(wait_s, lambda: _tell(server.failure or server.first_fatal))
+        force_exit_after(wait_s, lambda: _print_failure(server.failure or server.first_fatal))
 
-    server = Server(config, announce=_say, give_up=give_up)
+    server = Server(config, announce=_print_line, give_up=give_up)
     numbers = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect `nohup`
         numbers.append(signal.SIGHUP)
     # Share one handler, so that a SIGINT after a SIGTERM counts as the second signal.
-    hear_signals(numbers, _signal_handler(server))
+    handle_signals(numbers, _signal_handler(server))
     code = server.serve()
-    _tell(server.failure)
+    _print_failure(server.failure)
     # Everything is closed. Skip the garbage collection at exit, which takes seconds with many
     # partitions.
     gc.freeze()
     return code
 
 
-def _tell(failure: Exception | None) -> None:
+def _print_failure(failure: Exception | None) -> None:
     if failure is not None:
         hint = getattr(failure, "hint", "")
         cause = getattr(failure, "cause", str(failure))
@@ -476,21 +482,21 @@ def _tell(failure: Exception | None) -> None:
 
 
 def _signal_handler(server: Server) -> Callable[[int], None]:
-    asked = False
+    stop_requested = False
 
     def on_signal(number: int) -> None:
-        nonlocal asked
+        nonlocal stop_requested
         # When a terminal closes, both the shell and the kernel send SIGHUP, so a repeated SIGHUP
         # must not force an exit.
-        if asked and number != signal.SIGHUP:
+        if stop_requested and number != signal.SIGHUP:
             # Exit without closing the logs. The next start runs recovery.
             stdio.drain(AT_ONCE_S)
             os._exit(128 + number)
-        asked = True
+        stop_requested = True
         server.request_stop()
 
     return on_signal
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     sys.stdout.write(f"{text}\n")

@@ -154,7 +154,7 @@ __all__ = [
 ]
 
 
-_HOMES = {
+_MODULES = {
     "Admin": "admin.sync",
     "AsyncAdmin": "aio.admin",
     "AsyncBatchProducer": "aio.producer",
@@ -178,7 +178,7 @@ def __getattr__(name: str) -> object:
         from ringlog.storage import types
 
         return types.TopicPartition
-    return getattr(importlib.import_module(f"{__name__}.{_HOMES.get(name, 'errors')}"), name)
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES.get(name, 'errors')}"), name)
 
 
 def __dir__() -> list[str]:

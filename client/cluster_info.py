@@ -132,7 +132,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, found: cluster.DescribeClusterResponse) -> Self:
         """Convert from the wire message."""
-        fields = {name: getattr(found, name) for name in _SAME}
+        fields = {name: getattr(found, name) for name in _COPIED_FIELDS}
         return cls(
             **fields,
             controller=found.controller_id,
@@ -150,7 +150,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
         )
 
 
-_SAME = set(ClusterStatus.__struct_fields__) - {
+_COPIED_FIELDS = set(ClusterStatus.__struct_fields__) - {
     "controller",
     "brokers",
     "troubles",

@@ -197,13 +197,13 @@ class DeadLetter(msgspec.Struct, frozen=True):
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
         """The headers of the original record."""
         own = self.record.headers
-        return own[: len(own) - len(_NAMES)]
+        return own[: len(own) - len(_HEADER_NAMES)]
 
     @classmethod
     def of(cls, record: Record) -> Self | None:
         """Parse a record of a dead-letter topic. Return None if no broker wrote it."""
-        added = record.headers[-len(_NAMES) :]
-        if tuple(name for name, _ in added) != _NAMES:
+        added = record.headers[-len(_HEADER_NAMES) :]
+        if tuple(name for name, _ in added) != _HEADER_NAMES:
             return None
         texts = [(value or b"").decode(errors="replace") for _, value in added]
         try:
@@ -242,7 +242,7 @@ class RedriveResult(msgspec.Struct, frozen=True):
     """The reason and a hint for the first record counted in `refused`."""
 
 
-_NAMES = tuple(
+_HEADER_NAMES = tuple(
     DEAD_LETTER_PREFIX + name
     for name in (
         *("topic", "partition", "offset", "timestamp_ms", "group"),

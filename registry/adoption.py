@@ -76,7 +76,7 @@ def adopt_topic(state: RegistryState, topic: TopicInfo, broker: BrokerInfo) -> R
     )
 
 
-_MOST_NAMED = 3
+_MAX_LISTED_TOPICS = 3
 """Maximum number of topics listed in an error message."""
 
 
@@ -96,7 +96,7 @@ def check_broker_id(brokers: Sequence[BrokerInfo], broker_id: int, directory_id:
 
 
 def topics_to_publish(
-    kept: RegistryState, there: RegistryState, broker_id: int, directory_id: str
+    local: RegistryState, cluster: RegistryState, broker_id: int, directory_id: str
 ) -> tuple[TopicInfo, ...]:
     """Return the local topics that the cluster lacks, sorted and assigned to this broker.
 
@@ -105,18 +105,18 @@ def topics_to_publish(
             was adopted under another broker id, or the cluster expects this broker to hold records
             that it lacks.
     """
-    _check_finished(kept)
-    _check_no_debt(kept, there, broker_id)
-    _check_names(kept, there)
-    _check_present(kept, there, broker_id)
+    _check_finished(local)
+    _check_no_missing_topics(local, cluster, broker_id)
+    _check_names(local, cluster)
+    _check_present(local, cluster, broker_id)
     return tuple(
-        _of_broker(topic, broker_id, directory_id)
-        for name, topic in sorted(kept.topics.items())
-        if name not in there.topics and topic.topic_uuid.hex() not in there.deleted
+        _assigned_to_broker(topic, broker_id, directory_id)
+        for name, topic in sorted(local.topics.items())
+        if name not in cluster.topics and topic.topic_uuid.hex() not in cluster.deleted
     )
 
 
-def check_adopted(kept: RegistryState, there: RegistryState, broker_id: int) -> None:
+def check_adopted(local: RegistryState, cluster: RegistryState, broker_id: int) -> None:
     """Check that the cluster has every local topic, with all partitions on this broker.
 
     Raises:
@@ -124,25 +124,27 @@ def check_adopted(kept: RegistryState, there: RegistryState, broker_id: int) -> 
     """
     missing = [
         name
-        for name, topic in kept.topics.items()
-        if topic.topic_uuid.hex() not in there.deleted
-        and (name not in there.topics or there.topics[name].topic_uuid != topic.topic_uuid)
+        for name, topic in local.topics.items()
+        if topic.topic_uuid.hex() not in cluster.deleted
+        and (name not in cluster.topics or cluster.topics[name].topic_uuid != topic.topic_uuid)
     ]
     if missing:
         raise RegistryRefused(
-            f"the cluster's registry is missing {_named(missing)} after publishing",
+            f"the cluster's registry is missing {_format_topics(missing)} after publishing",
             hint="no data was lost and the data directory is still standalone; start again "
             "with --adopt",
         )
-    _check_present(kept, there, broker_id)
+    _check_present(local, cluster, broker_id)
 
 
-def deleted_since(kept: RegistryState, there: RegistryState) -> list[str]:
+def deleted_since(local: RegistryState, cluster: RegistryState) -> list[str]:
     """Return the names of topics that an earlier attempt published and the cluster deleted."""
-    return [name for name, topic in kept.topics.items() if topic.topic_uuid.hex() in there.deleted]
+    return [
+        name for name, topic in local.topics.items() if topic.topic_uuid.hex() in cluster.deleted
+    ]
 
 
-def _of_broker(topic: TopicInfo, broker_id: int, directory_id: str) -> TopicInfo:
+def _assigned_to_broker(topic: TopicInfo, broker_id: int, directory_id: str) -> TopicInfo:
     partitions = tuple(
         Assignment((broker_id,), assignment.generation, directories=(directory_id,))
         for assignment in topic.partitions
@@ -150,50 +152,51 @@ def _of_broker(topic: TopicInfo, broker_id: int, directory_id: str) -> TopicInfo
     return msgspec.structs.replace(topic, partitions=partitions)
 
 
-def _check_finished(kept: RegistryState) -> None:
+def _check_finished(local: RegistryState) -> None:
     unfinished = [
         name
-        for name, topic in kept.topics.items()
+        for name, topic in local.topics.items()
         if topic.state is not TopicState.ONLINE
         or any(assignment.creating for assignment in topic.partitions)
     ]
     if unfinished:
         raise RegistryRefused(
-            f"{_named(unfinished)} was being created, extended or deleted when the broker stopped",
+            f"{_format_topics(unfinished)} was being created, extended or deleted "
+            "when the broker stopped",
             hint="start the broker once without --zookeeper and --adopt so that it can "
             "finish, then adopt it",
         )
 
 
-def _check_no_debt(kept: RegistryState, there: RegistryState, broker_id: int) -> None:
+def _check_no_missing_topics(local: RegistryState, cluster: RegistryState, broker_id: int) -> None:
     """Reject the broker id if the cluster expects it to hold topics that are not here."""
     foreign = [
         name
-        for name, topic in there.topics.items()
+        for name, topic in cluster.topics.items()
         if topic.state is not TopicState.CREATING  # any broker with this id can still create it
         and any(
             broker_id in assignment.replicas and not assignment.creating
             for assignment in topic.partitions
         )
-        and not _holds(kept, topic)
+        and not _holds(local, topic)
     ]
     if foreign:
         raise RegistryRefused(
-            f"the cluster expects broker {broker_id} to hold {_named(foreign)}, which "
+            f"the cluster expects broker {broker_id} to hold {_format_topics(foreign)}, which "
             "this data directory does not contain",
             hint="give this broker an unused id (--id N), or delete the lost topics from "
             "the cluster",
         )
 
 
-def _holds(kept: RegistryState, topic: TopicInfo) -> bool:
-    own = kept.topics.get(topic.name)
+def _holds(local: RegistryState, topic: TopicInfo) -> bool:
+    own = local.topics.get(topic.name)
     return own is not None and own.topic_uuid == topic.topic_uuid
 
 
-def _check_names(kept: RegistryState, there: RegistryState) -> None:
-    taken = {folded_name(topic.name): topic for topic in there.topics.values()}
-    for name, topic in kept.topics.items():
+def _check_names(local: RegistryState, cluster: RegistryState) -> None:
+    taken = {folded_name(topic.name): topic for topic in cluster.topics.values()}
+    for name, topic in local.topics.items():
         other = taken.get(folded_name(name))
         if other is not None and other.topic_uuid != topic.topic_uuid:
             has = (
@@ -208,10 +211,10 @@ def _check_names(kept: RegistryState, there: RegistryState) -> None:
             )
 
 
-def _check_present(kept: RegistryState, there: RegistryState, broker_id: int) -> None:
+def _check_present(local: RegistryState, cluster: RegistryState, broker_id: int) -> None:
     """Check that topics already in the cluster have every local partition on this broker."""
-    for name, topic in kept.topics.items():
-        present = there.topics.get(name)
+    for name, topic in local.topics.items():
+        present = cluster.topics.get(name)
         if present is None:
             continue
         if len(present.partitions) < len(topic.partitions):
@@ -235,8 +238,8 @@ def _check_present(kept: RegistryState, there: RegistryState, broker_id: int) ->
                 )
 
 
-def _named(names: Sequence[str]) -> str:
+def _format_topics(names: Sequence[str]) -> str:
     """Format names as `topic a`, `topics a, b` or `topics a, b, c and 4 more`."""
-    shown = ", ".join(sorted(names)[:_MOST_NAMED])
-    more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
+    shown = ", ".join(sorted(names)[:_MAX_LISTED_TOPICS])
+    more = f" and {len(names) - _MAX_LISTED_TOPICS} more" if len(names) > _MAX_LISTED_TOPICS else ""
     return f"topic{'s' if len(names) > 1 else ''} {shown}{more}"

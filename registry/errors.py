@@ -16,7 +16,7 @@ class TopicExists(RegistryError):
     """The topic name is taken. Names that differ only in case or in "." and "_" collide."""
 
 
-class TopicGoing(RegistryError):
+class TopicBeingDeleted(RegistryError):
     """A topic created by an earlier attempt of this request is still being deleted; retry."""
 
 
@@ -60,7 +60,7 @@ class NotController(RegistryError):
     """This broker is not the controller. Nothing was changed."""
 
 
-class RegistryAway(RegistryError):
+class RegistryUnreachable(RegistryError):
     """The registry is unreachable. Nothing was changed."""
 
 

@@ -19,7 +19,7 @@ import msgspec
 from ringlog.registry.model import Assignment, BrokerInfo, RegistryState, TopicInfo
 from ringlog.registry.plan import Plan
 
-NOBODY = -1
+NO_BROKER = -1
 
 
 class Membership(msgspec.Struct, frozen=True):
@@ -27,8 +27,8 @@ class Membership(msgspec.Struct, frozen=True):
 
     brokers: tuple[BrokerInfo, ...]
     """Registered brokers sorted by id, including this one once it has registered."""
-    controller_id: int = NOBODY
-    controller_epoch: int = NOBODY
+    controller_id: int = NO_BROKER
+    controller_epoch: int = NO_BROKER
     connected: bool = True
     """Whether the registry is reachable and belongs to this broker's cluster."""
     is_lost: bool = False
@@ -55,7 +55,7 @@ class Registry(Protocol):
     def membership(self) -> Membership:
         """Return the live brokers, the controller and the connection status."""
 
-    def look_at_brokers(self) -> None:
+    def refresh_brokers(self) -> None:
         """Reread the registered brokers, and block until `membership` reflects the result.
 
         Raises:

@@ -32,8 +32,8 @@ import msgspec
 from ringlog.registry.errors import (
     BadPartitionCount,
     BadTopicName,
+    TopicBeingDeleted,
     TopicExists,
-    TopicGoing,
     TopicMissing,
     TopicReplaced,
 )
@@ -212,7 +212,7 @@ def create_topic(state: RegistryState, topic: TopicInfo) -> RegistryState:
 
 def set_online(state: RegistryState, name: str, topic_uuid: bytes) -> RegistryState:
     """Mark a topic and all its partitions as online. May raise TopicMissing or TopicReplaced."""
-    topic = _living(state, name, topic_uuid)
+    topic = _require_live_topic(state, name, topic_uuid)
     partitions = tuple(
         msgspec.structs.replace(assignment, creating=False) for assignment in topic.partitions
     )
@@ -229,7 +229,7 @@ def alter_topic(
     Raises:
         TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
     """
-    topic = _living(state, name, topic_uuid)
+    topic = _require_live_topic(state, name, topic_uuid)
     config = {key: value for key, value in topic.config.items() if key not in changes}
     config.update((key, value) for key, value in changes.items() if value is not None)
     return _replaced(state, msgspec.structs.replace(topic, config=config))
@@ -245,7 +245,7 @@ def add_partitions(
         BadPartitionCount: `added` is empty, or the topic no longer has exactly `first` partitions
             because a concurrent request extended it.
     """
-    topic = _living(state, name, topic_uuid)
+    topic = _require_live_topic(state, name, topic_uuid)
     count = len(topic.partitions)
     if not added:
         raise BadPartitionCount(
@@ -276,7 +276,7 @@ def reassign(
     Raises:
         TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
     """
-    topic = _living(state, name, topic_uuid)
+    topic = _require_live_topic(state, name, topic_uuid)
     partitions = list(topic.partitions)
     for number, (before, after) in rows.items():
         assert after.generation >= before.generation, "the generation must not decrease"
@@ -295,7 +295,7 @@ def mark_deleting(state: RegistryState, name: str, topic_uuid: bytes) -> Registr
     Raises:
         TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
     """
-    topic = _present(state, name, topic_uuid)
+    topic = _require_topic(state, name, topic_uuid)
     return _replaced(state, msgspec.structs.replace(topic, state=TopicState.DELETING))
 
 
@@ -344,7 +344,7 @@ def _replaced(state: RegistryState, topic: TopicInfo) -> RegistryState:
 def _check_same_request(present: TopicInfo, asked: TopicInfo) -> None:
     is_same = bool(asked.request_id) and present.request_id == asked.request_id
     if present.state is TopicState.DELETING:
-        refused = TopicGoing if is_same else TopicExists
+        refused = TopicBeingDeleted if is_same else TopicExists
         raise refused(
             f"topic {present.name!r} is still being deleted", hint="try again in a moment"
         )
@@ -355,7 +355,7 @@ def _check_same_request(present: TopicInfo, asked: TopicInfo) -> None:
         )
 
 
-def _present(state: RegistryState, name: str, topic_uuid: bytes) -> TopicInfo:
+def _require_topic(state: RegistryState, name: str, topic_uuid: bytes) -> TopicInfo:
     topic = state.topics.get(name)
     if topic is None:
         raise TopicMissing(
@@ -369,8 +369,8 @@ def _present(state: RegistryState, name: str, topic_uuid: bytes) -> TopicInfo:
     return topic
 
 
-def _living(state: RegistryState, name: str, topic_uuid: bytes) -> TopicInfo:
-    topic = _present(state, name, topic_uuid)
+def _require_live_topic(state: RegistryState, name: str, topic_uuid: bytes) -> TopicInfo:
+    topic = _require_topic(state, name, topic_uuid)
     if topic.state is TopicState.DELETING:
         raise TopicMissing(f"topic {name!r} is being deleted")
     return topic

@@ -45,7 +45,7 @@ class PlanState(enum.StrEnum):
     CANCELLED = "cancelled"
 
 
-UNDER_WAY = frozenset({PlanState.RUNNING, PlanState.CANCELLING})
+IN_PROGRESS = frozenset({PlanState.RUNNING, PlanState.CANCELLING})
 """Plan states in which the controller still has moves to execute or roll back."""
 
 

@@ -62,7 +62,7 @@ class StandaloneRegistry(TopicChanges):
         """Return a membership in which this broker is the only broker and the controller."""
         return Membership((self._broker,), controller_id=self._broker.broker_id, controller_epoch=1)
 
-    def look_at_brokers(self) -> None:
+    def refresh_brokers(self) -> None:
         """Do nothing, because there are no other brokers."""
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
@@ -71,19 +71,19 @@ class StandaloneRegistry(TopicChanges):
 
     def store_plan(self, plan: Plan) -> None:
         """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
-        raise _alone(f"a {plan.kind} plan moves partitions between brokers")
+        raise _needs_cluster(f"a {plan.kind} plan moves partitions between brokers")
 
     def update_plan(self, plan: Plan) -> None:
         """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
-        raise _alone(f"a {plan.kind} plan moves partitions between brokers")
+        raise _needs_cluster(f"a {plan.kind} plan moves partitions between brokers")
 
     def plans(self) -> Sequence[Plan]:
         """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
-        raise _alone("plans move partitions between brokers")
+        raise _needs_cluster("plans move partitions between brokers")
 
     def republish(self) -> None:
         """Raise NeedsCluster, because there is no ZooKeeper to republish to."""
-        raise _alone("republishing restores a cluster's metadata in ZooKeeper")
+        raise _needs_cluster("republishing restores a cluster's metadata in ZooKeeper")
 
     def failure(self) -> Exception | None:
         """Return the write error that stopped the registry, or None if it is healthy."""
@@ -98,13 +98,13 @@ class StandaloneRegistry(TopicChanges):
                 raise LogDirFailed(f"the registry was closed after a write error: {self._failed}")
             state = change(self._state)
             if state is not self._state:
-                self._keep(state)
+                self._save(state)
                 self._state = state
         for on_change in self._subscribers:
             on_change()
         return state
 
-    def _keep(self, state: RegistryState) -> None:
+    def _save(self, state: RegistryState) -> None:
         try:
             write_state(self._directory, FILE_NAME, state, format=FORMAT)
         except DiskFull:
@@ -120,7 +120,7 @@ def open_registry_file(directory: Directory) -> RegistryState:
     Create the file if the directory is new. Raise the same errors as `StandaloneRegistry.open`.
     """
     if not directory.exists(FILE_NAME):
-        _refuse_loss(directory)
+        _require_new_directory(directory)
         write_state(directory, FILE_NAME, RegistryState(), format=FORMAT)
     loaded = load_state(directory, FILE_NAME, RegistryState, format=FORMAT)
     if loaded.damaged_copy:
@@ -128,13 +128,13 @@ def open_registry_file(directory: Directory) -> RegistryState:
     return loaded.value
 
 
-def _alone(what: str) -> NeedsCluster:
+def _needs_cluster(what: str) -> NeedsCluster:
     return NeedsCluster(
         f"{what}, but this broker is standalone", hint="start brokers with --zookeeper HOST:PORT"
     )
 
 
-def _refuse_loss(directory: Directory) -> None:
+def _require_new_directory(directory: Directory) -> None:
     made_before = NAMES_OF_A_NEW_DIRECTORY | {FILE_NAME + TEMPORARY_SUFFIX}
     others = [name for name in directory.names() if name not in made_before]
     if others:

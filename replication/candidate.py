@@ -41,13 +41,13 @@ def on_vote(replica: Replica, candidate: str, request: Vote) -> None:
     if request.is_trial:
         granted = (
             request.term > replica.term
-            and not _is_led(replica)
-            and replica.is_covered_by(request.last_term, request.end)
+            and not _has_live_leader(replica)
+            and replica.is_candidate_up_to_date(request.last_term, request.end)
         )
         term = request.term if granted else replica.term
         replica.send(candidate, VoteAnswer(term, is_trial=True, granted=granted))
         return
-    if _is_led(replica) and not request.by_transfer:
+    if _has_live_leader(replica) and not request.by_transfer:
         return
     if request.term > replica.term:
         replica.adopt(request.term)
@@ -55,7 +55,7 @@ def on_vote(replica: Replica, candidate: str, request: Vote) -> None:
         request.term == replica.term
         and replica.state.voted_for in {None, candidate}
         and replica.role_name is not RoleName.LEADER
-        and replica.is_covered_by(request.last_term, request.end)
+        and replica.is_candidate_up_to_date(request.last_term, request.end)
     )
     if granted and replica.state.voted_for is None:
         replica.save(msgspec.structs.replace(replica.state, voted_for=candidate))
@@ -69,8 +69,8 @@ def campaign(replica: Replica, name: RoleName) -> None:
         replica.become(name)
 
 
-def _is_led(replica: Replica) -> bool:
-    return replica.role_name is RoleName.LEADER or replica.is_sticky
+def _has_live_leader(replica: Replica) -> bool:
+    return replica.role_name is RoleName.LEADER or replica.has_recent_leader
 
 
 class Candidate(Role):
@@ -80,7 +80,7 @@ class Candidate(Role):
     that were cast when the partition was created.
     """
 
-    __slots__ = ("_by_transfer", "_granted", "_is_first", "_is_trial", "_replica")
+    __slots__ = ("_by_transfer", "_granted", "_is_first", "_is_pre_vote", "_replica")
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class Candidate(Role):
         by_transfer: bool = False,
     ) -> None:
         self._replica = replica
-        self._is_trial = is_trial
+        self._is_pre_vote = is_trial
         self._is_first = is_first
         self._by_transfer = by_transfer
         self._granted: set[str] = set()
@@ -102,25 +102,25 @@ class Candidate(Role):
         The term is incremented, except in a pre-vote or in the first election of a new partition.
         """
         replica = self._replica
-        replica.wait_for_election()
-        is_known = self._is_trial or self._is_first
+        replica.restart_election_timer()
+        is_known = self._is_pre_vote or self._is_first
         if not is_known:
             replica.enter(replica.term + 1, voted_for=replica.me)
         for voter in replica.others:
-            self._ask(voter)
+            self._request_vote(voter)
         if is_known:
-            self._count(replica.me)
+            self._count_vote(replica.me)
 
     def on_state_saved(self) -> None:
         """Count the candidate's own vote, which is now durable."""
-        if not self._is_trial:
-            self._count(self._replica.me)
+        if not self._is_pre_vote:
+            self._count_vote(self._replica.me)
 
     def on_vote_answer(self, voter: str, answer: VoteAnswer) -> None:
         """Count the vote if it was granted for the current election."""
-        term = self._replica.term + 1 if self._is_trial else self._replica.term
-        if answer.granted and answer.is_trial == self._is_trial and answer.term == term:
-            self._count(voter)
+        term = self._replica.term + 1 if self._is_pre_vote else self._replica.term
+        if answer.granted and answer.is_trial == self._is_pre_vote and answer.term == term:
+            self._count_vote(voter)
 
     def on_message(self, sender: str, message: Message, payload: Payload, /) -> None:
         """Become a follower if the sender leads this term, and ignore any other message."""
@@ -131,29 +131,29 @@ class Candidate(Role):
     def on_deadline(self) -> None:
         """Start a new pre-vote if the election has timed out."""
         if self._replica.election_is_due():
-            self._replica.wait_for_election()
+            self._replica.restart_election_timer()
             campaign(self._replica, RoleName.PRE_CANDIDATE)
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         """Resend the vote request to a voter that has become reachable."""
         if is_up and peer in self._replica.others and peer not in self._granted:
-            self._ask(peer)
+            self._request_vote(peer)
 
-    def _ask(self, voter: str) -> None:
+    def _request_vote(self, voter: str) -> None:
         replica = self._replica
-        term = LeaderEpoch(replica.term + self._is_trial)
+        term = LeaderEpoch(replica.term + self._is_pre_vote)
         last_term, end = replica.view.last_term, replica.view.end
         replica.send(
             voter,
-            Vote(term, last_term, end, is_trial=self._is_trial, by_transfer=self._by_transfer),
+            Vote(term, last_term, end, is_trial=self._is_pre_vote, by_transfer=self._by_transfer),
         )
 
-    def _count(self, voter: str) -> None:
+    def _count_vote(self, voter: str) -> None:
         replica = self._replica
         self._granted.add(voter)
         if not is_majority(self._granted, replica.history.current.voters):
             return
-        if self._is_trial:
+        if self._is_pre_vote:
             replica.become(RoleName.CANDIDATE)
         else:
             replica.become(RoleName.LEADER, replica.me)

@@ -92,7 +92,7 @@ class Configuration(msgspec.Struct, frozen=True):
         learners = tuple(other for other in self.learners if other != member)
         return msgspec.structs.replace(self, voters=voters, learners=learners)
 
-    def asked_for_by(self, generation: int) -> "Configuration":
+    def with_generation(self, generation: int) -> "Configuration":
         """Return a copy with the given generation. Raise ChangeRefused if that is lower."""
         if generation < self.generation:
             raise ChangeRefused(
@@ -102,46 +102,46 @@ class Configuration(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, generation=generation)
 
 
-class History:
+class ConfigurationHistory:
     """The last configuration known to be committed, and all later ones in the log.
 
     Each configuration is stored with the number of its control entry.
     """
 
-    __slots__ = ("_kept",)
+    __slots__ = ("_configurations",)
 
     def __init__(self, base: Configuration) -> None:
-        self._kept: list[tuple[int, Configuration]] = [(-1, base)]
+        self._configurations: list[tuple[int, Configuration]] = [(-1, base)]
 
     @property
     def current(self) -> Configuration:
         """The latest configuration, which is in effect even if it is uncommitted."""
-        return self._kept[-1][1]
+        return self._configurations[-1][1]
 
     @property
     def is_pending(self) -> bool:
         """Whether the current configuration is not yet known to be committed."""
-        return len(self._kept) > 1
+        return len(self._configurations) > 1
 
     def append(self, n: int, configuration: Configuration) -> None:
         """Record the configuration in the newly appended control entry number `n`."""
-        self._kept.append((n, configuration))
+        self._configurations.append((n, configuration))
 
     def truncate(self, end_own: int) -> None:
         """Drop the configurations of control entries numbered `end_own` or higher."""
-        while len(self._kept) > 1 and self._kept[-1][0] >= end_own:
-            self._kept.pop()
+        while len(self._configurations) > 1 and self._configurations[-1][0] >= end_own:
+            self._configurations.pop()
 
     def commit(self, end_own: int) -> None:
         """Mark control entries below `end_own` as committed, and drop older configurations."""
-        while len(self._kept) > 1 and self._kept[1][0] < end_own:
-            del self._kept[0]
+        while len(self._configurations) > 1 and self._configurations[1][0] < end_own:
+            del self._configurations[0]
 
-    def is_one_of_two(self, member: str) -> bool:
+    def is_one_of_two_voters(self, member: str) -> bool:
         """Return True if every stored configuration has two voters, including `member`."""
-        voters = [configuration.voters for _n, configuration in self._kept]
+        voters = [configuration.voters for _n, configuration in self._configurations]
         return all(len(two) == 2 and member in two for two in voters)
 
     def may_campaign(self, member: str) -> bool:
         """Return True if `member` is a voter in any stored configuration."""
-        return any(member in configuration.voters for _n, configuration in self._kept)
+        return any(member in configuration.voters for _n, configuration in self._configurations)

@@ -32,17 +32,17 @@ from collections.abc import Callable
 from typing import Protocol, assert_never
 
 from ringlog.replication.effects import (
+    AdvanceLogStart,
+    BatchReceived,
     Commit,
     Confirmed,
-    Cut,
     Effect,
     LeaderChanged,
-    LetGo,
     Read,
     Replicator,
     SaveState,
     Send,
-    Taken,
+    Truncated,
 )
 from ringlog.replication.entries import decode_log_start, encode_log_start
 from ringlog.replication.messages import Message, Payload
@@ -89,7 +89,7 @@ class Group(Protocol):
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
         """Handle a change of the known leader. `leader` is None if no leader is known."""
 
-    def on_cut(self, end: Position) -> None:
+    def on_truncated(self, end: Position) -> None:
         """Handle the removal of the uncommitted entries after `end` from the log."""
 
     def on_damaged(self, error: Exception) -> None:
@@ -105,7 +105,7 @@ class Group(Protocol):
 class Owner(Protocol):
     """Callbacks through which the driver reports progress to its partition."""
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_batch_received(self, size_bytes: int) -> None:
         """Account for the memory of a batch that was received from the leader and appended."""
 
     def on_stored(self, position: Position) -> None:
@@ -134,11 +134,33 @@ class Driver:
     """Executes the Raft effects of one partition. Only the partition's thread may call it."""
 
     __slots__ = (
-        "_applied_own", "_deadline_ms", "_disk", "_failed", "_group", "_held", "_idle",
-        "_in_flight_bytes", "_job", "_job_waits", "_log", "_move_in_flight", "_move_queued",
-        "_offered", "_owner", "_queued_bytes", "_replicator", "_reset_in_flight", "_reset_queued",
-        "_saves", "_saving", "_state", "_state_waits", "_sync_asked", "_sync_in_flight",
-        "committed", "flushed",
+        "_applied_control",
+        "_deadline_ms",
+        "_deferred_sends",
+        "_disk",
+        "_failed",
+        "_group",
+        "_idle",
+        "_in_flight_bytes",
+        "_job",
+        "_job_needs_space",
+        "_log",
+        "_move_in_flight",
+        "_move_queued",
+        "_owner",
+        "_queued_bytes",
+        "_replicated_end",
+        "_replicator",
+        "_reset_in_flight",
+        "_reset_queued",
+        "_saves",
+        "_saving",
+        "_state",
+        "_state_needs_space",
+        "_sync_in_flight",
+        "_sync_requested",
+        "committed",
+        "flushed",
     )  # fmt: skip
 
     def __init__(
@@ -167,11 +189,11 @@ class Driver:
         self.flushed = flushed
         self.committed = log.base
         # Control entries below the base were applied before they were deleted.
-        self._applied_own = log.base.own
+        self._applied_control = log.base.own
         self._job: LogJob | None = None
-        self._sync_asked = False
+        self._sync_requested = False
         self._sync_in_flight = False
-        self._job_waits = self._state_waits = False
+        self._job_needs_space = self._state_needs_space = False
         self._failed = False
         self._move_queued = False
         self._move_in_flight = False
@@ -182,12 +204,12 @@ class Driver:
         self._group = group
         self._deadline_ms: int | None = None
         # The log end at the last call to `replicator.replicate`.
-        self._offered = log.end
+        self._replicated_end = log.end
         # State saves are numbered. `_saves` is the last one requested, and `_saving` is the one in
         # flight, or 0.
         self._saves = self._saving = 0
         self._state: RaftState | None = None
-        self._held: deque[tuple[int, Send]] = deque()
+        self._deferred_sends: deque[tuple[int, Send]] = deque()
 
     @property
     def leads(self) -> bool:
@@ -248,10 +270,10 @@ class Driver:
 
         With `sync`, the next job flushes everything written so far, regardless of `flush.policy`.
         """
-        self._sync_asked |= sync
+        self._sync_requested |= sync
         end = self._log.end
-        if end is not self._offered and not self._failed:
-            self._offered = end
+        if end is not self._replicated_end and not self._failed:
+            self._replicated_end = end
             self._perform(self._replicator.replicate())
         deadline_ms = self._replicator.next_deadline_ms()
         if deadline_ms != self._deadline_ms:
@@ -259,27 +281,27 @@ class Driver:
             self._group.on_deadline(deadline_ms)
         if self._job is not None or self._failed:
             return
-        job = self._log.take_job(flush=self._sync_asked)
+        job = self._log.take_job(flush=self._sync_requested)
         if job is None:
-            self._sync_asked = False
-            self._tell_idle()
+            self._sync_requested = False
+            self._notify_idle()
             return
         self._job = job
         self._in_flight_bytes, self._queued_bytes = self._queued_bytes, 0
         self._move_in_flight, self._move_queued = self._move_queued, False
         self._reset_in_flight, self._reset_queued = self._reset_queued, False
         # Control entries are flushed under every flush policy.
-        self._sync_in_flight = self.flushed or self._sync_asked or job.has_own
-        self._sync_asked = False
+        self._sync_in_flight = self.flushed or self._sync_requested or job.has_control_entries
+        self._sync_requested = False
         self._disk.store(job, self._on_job_done, sync=self._sync_in_flight)
 
     def retry(self) -> None:
         """Retry the job and the state save that failed because the disk was full."""
-        if self._state_waits:
-            self._state_waits = False
+        if self._state_needs_space:
+            self._state_needs_space = False
             self._save_newest()
-        if self._job is not None and self._job_waits:
-            self._job_waits = False
+        if self._job is not None and self._job_needs_space:
+            self._job_needs_space = False
             self._disk.store(self._job, self._on_job_done, sync=self._sync_in_flight)
 
     def abandon(self) -> None:
@@ -288,18 +310,18 @@ class Driver:
         Used when the partition is removed, or when a shutdown must not wait for disk space.
         """
         self._failed = True
-        if self._state_waits:
-            self._state_waits, self._saving = False, 0
-        if self._job_waits:
-            self._job_waits, self._job = False, None
+        if self._state_needs_space:
+            self._state_needs_space, self._saving = False, 0
+        if self._job_needs_space:
+            self._job_needs_space, self._job = False, None
             self._release(self._in_flight_bytes)
         self._release_queued()
-        self._tell_idle()
+        self._notify_idle()
 
     @property
     def waits_for_space(self) -> bool:
         """Whether a job or a state save is waiting for free disk space."""
-        return self._job_waits or self._state_waits
+        return self._job_needs_space or self._state_needs_space
 
     def when_idle(self, callback: Callable[[], None]) -> None:
         """Call `callback` when no write is in flight or pending, possibly immediately.
@@ -310,7 +332,7 @@ class Driver:
         self._idle.append(callback)
         self.pump()
         if self._failed:
-            self._tell_idle()
+            self._notify_idle()
 
     def close_job(self) -> LogJob:
         """Return the final job, which closes the log and records a clean shutdown.
@@ -324,9 +346,9 @@ class Driver:
 
     def _on_job_done(self, job: LogJob, error: Exception | None) -> None:
         if isinstance(error, DiskFull) and not self._failed:
-            self._job_waits = True
-            if not self._state_waits:  # one `retry` call covers both
-                self._told_owner().on_disk_full(error)
+            self._job_needs_space = True
+            if not self._state_needs_space:  # one `retry` call covers both
+                self._require_owner().on_disk_full(error)
             return
         self._job = None
         if error is not None:
@@ -338,31 +360,31 @@ class Driver:
         self._release(self._in_flight_bytes)
         if not self._log.is_resetting:
             stored = self.stored
-            self._told_owner().on_stored(stored)
+            self._require_owner().on_stored(stored)
             self._perform(self._replicator.on_stored(stored))
         if moved or was_reset:
-            self._told_owner().on_log_start(self._log.log_start, by_reset=not moved)
+            self._require_owner().on_log_start(self._log.log_start, by_reset=not moved)
         if job.damage is not None:
             self._group.on_damaged(job.damage)
         self.pump()
         if self._failed:
-            self._tell_idle()
+            self._notify_idle()
 
     def _fail(self, error: Exception) -> None:
         self._failed = True
         self._release(self._in_flight_bytes)
         self._release_queued()
         if not isinstance(error, DiskFull):  # DiskFull only gets here after `abandon`
-            self._told_owner().on_storage_failed(error)
-        self._tell_idle()
+            self._require_owner().on_storage_failed(error)
+        self._notify_idle()
 
     def _release(self, size_bytes: int) -> None:
         self._in_flight_bytes = 0
-        self._told_owner().on_released(size_bytes)
+        self._require_owner().on_released(size_bytes)
 
     def _release_queued(self) -> None:
         size_bytes, self._queued_bytes = self._queued_bytes, 0
-        self._told_owner().on_released(size_bytes)
+        self._require_owner().on_released(size_bytes)
 
     def _perform(self, effects: list[Effect]) -> None:  # noqa: C901  one case per effect type
         for effect in effects:
@@ -375,14 +397,14 @@ class Driver:
                     self._save(effect.state)
                 case Read():
                     self._read(effect)
-                case Taken():
+                case BatchReceived():
                     self._queued_bytes += effect.size_bytes
-                    self._told_owner().on_taken(effect.size_bytes)
+                    self._require_owner().on_batch_received(effect.size_bytes)
                 case Confirmed():
                     self._group.on_confirmed(effect.ticket, ok=effect.ok)
-                case Cut():
-                    self._cut(effect)
-                case LetGo():
+                case Truncated():
+                    self._on_truncated(effect)
+                case AdvanceLogStart():
                     self._move_log_start(effect.log_start)
                     self._drop_deleted()
                 case LeaderChanged():
@@ -404,16 +426,16 @@ class Driver:
 
         def saved(error: Exception | None) -> None:
             if isinstance(error, DiskFull) and not self._failed:
-                self._state_waits = True
-                self._held.clear()
-                if not self._job_waits:
-                    self._told_owner().on_disk_full(error)
+                self._state_needs_space = True
+                self._deferred_sends.clear()
+                if not self._job_needs_space:
+                    self._require_owner().on_disk_full(error)
                 return
             number, self._saving = self._saving, 0
             if error is not None:
                 self._fail(error)
             elif self._failed:
-                self._tell_idle()
+                self._notify_idle()
             else:
                 self._on_saved(state, number)
 
@@ -422,14 +444,14 @@ class Driver:
     def _on_saved(self, state: RaftState, number: int) -> None:
         if number < self._saves:
             self._save_newest()
-        while self._held and self._held[0][0] <= number:
-            send = self._held.popleft()[1]
+        while self._deferred_sends and self._deferred_sends[0][0] <= number:
+            send = self._deferred_sends.popleft()[1]
             self._group.send(send.to, send.message, send.payload)
         self.perform(self._replicator.on_state_saved(state))
 
     def _send(self, send: Send) -> None:
         if self._saving:
-            self._held.append((self._saves, send))
+            self._deferred_sends.append((self._saves, send))
         elif not self._failed:
             self._group.send(send.to, send.message, send.payload)
 
@@ -450,27 +472,27 @@ class Driver:
         assert plan is not None, "unwritten batches must be served from the entry cache"
         self._disk.read(plan, done, is_filling=request.is_filling)
 
-    def _cut(self, cut: Cut) -> None:
+    def _on_truncated(self, cut: Truncated) -> None:
         if cut.is_reset:
-            self._applied_own = cut.end.own
+            self._applied_control = cut.end.own
             # A reset brings its own log start offset, which is reported when the reset is durable.
             self._reset_queued, self._move_queued = True, False
-        self._group.on_cut(cut.end)
+        self._group.on_truncated(cut.end)
 
     def _commit(self, position: Position) -> None:
         assert position > self.committed, f"commit {position} is not above {self.committed}"
         self.committed = position
-        if position.own > self._applied_own:
-            self._apply_own_entries(position.own)
-        self._told_owner().on_committed(position)
+        if position.own > self._applied_control:
+            self._apply_control_entries(position.own)
+        self._require_owner().on_committed(position)
 
-    def _apply_own_entries(self, end_own: int) -> None:
+    def _apply_control_entries(self, end_own: int) -> None:
         entries = self._log.raft_log.entries
         first = self._log.raft_log.base.own
-        for entry in entries[max(self._applied_own - first, 0) : end_own - first]:
+        for entry in entries[max(self._applied_control - first, 0) : end_own - first]:
             if entry.kind is EntryKind.LOG_START:
                 self._move_log_start(decode_log_start(entry.body))
-        self._applied_own = end_own
+        self._applied_control = end_own
         # A restart, reset or truncation can also leave segments of deleted records, and a control
         # entry commits after each of those, so check even if the log start did not move. Moves are
         # applied first because they may free the space needed to roll a segment.
@@ -486,12 +508,12 @@ class Driver:
         if self.committed.offset >= self._log.log_start:
             self._log.drop_deleted()
 
-    def _tell_idle(self) -> None:
+    def _notify_idle(self) -> None:
         if self._job is not None or self._saving:
             return
         while self._idle:
             self._idle.pop(0)()
 
-    def _told_owner(self) -> Owner:
+    def _require_owner(self) -> Owner:
         assert self._owner is not None, "attach() must be called before start()"
         return self._owner

@@ -49,20 +49,20 @@ class Read(msgspec.Struct, frozen=True):
     """Whether this is a low-priority read for a rebuilding replica that no commit depends on."""
 
 
-class Taken(msgspec.Struct, frozen=True):
+class BatchReceived(msgspec.Struct, frozen=True):
     """A batch of `size_bytes` from the leader was appended and has yet to be stored."""
 
     size_bytes: int
 
 
-class Cut(msgspec.Struct, frozen=True):
+class Truncated(msgspec.Struct, frozen=True):
     """Entries after `end` were removed. With `is_reset`, the entries before it were too."""
 
     end: Position
     is_reset: bool
 
 
-class LetGo(msgspec.Struct, frozen=True):
+class AdvanceLogStart(msgspec.Struct, frozen=True):
     """Move the log start offset before the control entry for that move has arrived.
 
     All records below `log_start` are committed on this replica and deleted on the leader.
@@ -87,7 +87,17 @@ class Confirmed(msgspec.Struct, frozen=True):
     """Whether this replica was still leader after the call, with a current commit position."""
 
 
-Effect = Confirmed | SaveState | Commit | Send | Read | Taken | Cut | LetGo | LeaderChanged
+Effect = (
+    Confirmed
+    | SaveState
+    | Commit
+    | Send
+    | Read
+    | BatchReceived
+    | Truncated
+    | AdvanceLogStart
+    | LeaderChanged
+)
 
 
 class Replicator(Protocol):

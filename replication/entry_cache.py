@@ -17,17 +17,17 @@ from ringlog.storage.types import LOG_BEGIN, Buffer, Offset
 LIMIT_BYTES: Final = 64 << 20
 
 
-class Holder(Protocol):
+class Evictable(Protocol):
     """A cache whose size `CacheBudget` can reduce."""
 
     size_bytes: int
     """Total size of the cached batches."""
 
-    def give_up(self, size_bytes: int) -> None:
+    def evict(self, size_bytes: int) -> None:
         """Evict at least `size_bytes` of written batches, oldest first, or all there are."""
 
 
-class TailBudget:
+class CacheBudget:
     """The memory limit shared by the entry caches of all partitions on a broker.
 
     Attributes:
@@ -35,56 +35,56 @@ class TailBudget:
             until the next eviction pass.
     """
 
-    __slots__ = ("_holders", "_limit_bytes", "_look_at_bytes", "used_bytes")
+    __slots__ = ("_caches", "_evict_at_bytes", "_limit_bytes", "used_bytes")
 
     def __init__(self, limit_bytes: int = LIMIT_BYTES) -> None:
-        self._limit_bytes = self._look_at_bytes = limit_bytes
-        self._holders: WeakSet[Holder] = WeakSet()
+        self._limit_bytes = self._evict_at_bytes = limit_bytes
+        self._caches: WeakSet[Evictable] = WeakSet()
         self.used_bytes = 0
 
-    def join(self, holder: Holder) -> None:
+    def register(self, cache: Evictable) -> None:
         """Start tracking an empty cache."""
-        self._holders.add(holder)
+        self._caches.add(cache)
 
     def grew(self, size_bytes: int) -> None:
         """Add `size_bytes` to the total, and evict batches if the limit is exceeded."""
         self.used_bytes += size_bytes
-        if self.used_bytes > self._look_at_bytes:
+        if self.used_bytes > self._evict_at_bytes:
             self._shrink()
 
     def shrank(self, size_bytes: int) -> None:
         """Subtract `size_bytes` from the total."""
         self.used_bytes -= size_bytes
         if self.used_bytes <= self._limit_bytes:
-            self._look_at_bytes = self._limit_bytes
+            self._evict_at_bytes = self._limit_bytes
 
     def _shrink(self) -> None:
-        holders = sorted(self._holders, key=lambda holder: holder.size_bytes, reverse=True)
-        self.used_bytes = sum(holder.size_bytes for holder in holders)
+        caches = sorted(self._caches, key=lambda cache: cache.size_bytes, reverse=True)
+        self.used_bytes = sum(cache.size_bytes for cache in caches)
         step_bytes = self._limit_bytes // 8
-        for holder in holders:
+        for cache in caches:
             if self.used_bytes <= self._limit_bytes - step_bytes:
                 break
-            holder.give_up(self.used_bytes - self._limit_bytes + step_bytes)
+            cache.evict(self.used_bytes - self._limit_bytes + step_bytes)
         # If too little could be evicted, let the total grow before trying again.
-        self._look_at_bytes = max(self._limit_bytes, self.used_bytes + step_bytes)
+        self._evict_at_bytes = max(self._limit_bytes, self.used_bytes + step_bytes)
 
 
-class Tail:
+class EntryCache:
     """The newest batches of one log. Batch i spans `_begins[i]` to `_ends[i]` (exclusive)."""
 
     __slots__ = (
         "__weakref__", "_batches", "_begins", "_budget", "_ends", "_written", "size_bytes",
     )  # fmt: skip
 
-    def __init__(self, budget: TailBudget) -> None:
+    def __init__(self, budget: CacheBudget) -> None:
         self._budget = budget
         self._written = LOG_BEGIN.offset
         self._begins: list[Offset] = []
         self._ends: list[Offset] = []
         self._batches: list[Buffer] = []
         self.size_bytes = 0
-        budget.join(self)
+        budget.register(self)
 
     def add(self, begin: Offset, end: Offset, batch: Buffer) -> None:
         """Append a batch that spans the offsets `begin` to `end` (exclusive)."""
@@ -97,14 +97,14 @@ class Tail:
         self.size_bytes += len(batch)
         self._budget.grew(len(batch))
 
-    def cut(self, offset: Offset) -> None:
+    def truncate(self, offset: Offset) -> None:
         """Drop all batches from `offset` onwards. `offset` must be a batch boundary."""
         self._written = min(self._written, offset)
         first = bisect_left(self._begins, offset)
         self._note_dropped(sum(map(len, self._batches[first:])))
         del self._begins[first:], self._ends[first:], self._batches[first:]
 
-    def forget(self, keep_from: Offset, *, written: Offset, cap_bytes: int) -> None:
+    def trim(self, keep_from: Offset, *, written: Offset, cap_bytes: int) -> None:
         """Evict written batches that end at or below `keep_from`, and more if over `cap_bytes`.
 
         `written` is the offset up to which the log has been written to its files.
@@ -112,7 +112,7 @@ class Tail:
         self._written = written
         self._drop_oldest(keep_from, cap_bytes)
 
-    def give_up(self, size_bytes: int) -> None:
+    def evict(self, size_bytes: int) -> None:
         """Evict at least `size_bytes` of written batches, oldest first, or all there are."""
         self._drop_oldest(LOG_BEGIN.offset, self.size_bytes - size_bytes)
 

@@ -35,19 +35,19 @@ from typing import NoReturn
 import msgspec
 
 from ringlog.replication.candidate import campaign
-from ringlog.replication.configuration import Configuration, History
-from ringlog.replication.effects import Cut, LetGo, Send, Taken
+from ringlog.replication.configuration import Configuration, ConfigurationHistory
+from ringlog.replication.effects import AdvanceLogStart, BatchReceived, Send, Truncated
 from ringlog.replication.entries import decode_log_start
 from ringlog.replication.messages import (
     Accepted,
     Append,
     BadMessage,
+    ControlRow,
     GiveUp,
     Heartbeat,
     HeartbeatAnswer,
     LifeKnown,
     Message,
-    OwnRow,
     Payload,
     Refused,
     Reset,
@@ -55,7 +55,7 @@ from ringlog.replication.messages import (
     decode_start,
 )
 from ringlog.replication.state import Replica, Role, RoleName
-from ringlog.storage.errors import CorruptBatch, GivenUp, WrongDirectory
+from ringlog.storage.errors import CorruptBatch, LogDiscarded, WrongDirectory
 from ringlog.storage.records.batch import MAX_BATCH_BYTES, BatchHeader, check_batch
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME, EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE
@@ -63,7 +63,7 @@ from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
 
 
-class Batch(msgspec.Struct, frozen=True):
+class ReceivedBatch(msgspec.Struct, frozen=True):
     """A record batch from an `Append`. The first 16 bytes of `data` are ignored."""
 
     begin: Position
@@ -73,20 +73,20 @@ class Batch(msgspec.Struct, frozen=True):
     header: BatchHeader
 
 
-class Own(msgspec.Struct, frozen=True):
+class ReceivedControlEntry(msgspec.Struct, frozen=True):
     """A control entry from an `Append`."""
 
     begin: Position
     end: Position
     term: LeaderEpoch
-    row: OwnRow
+    row: ControlRow
     configuration: Configuration | None
 
 
-Entry = Batch | Own
+Entry = ReceivedBatch | ReceivedControlEntry
 
 
-def entries_of(message: Append, payload: Payload) -> list[Entry]:
+def parse_entries(message: Append, payload: Payload) -> list[Entry]:
     """Validate an `Append` and return its entries in log order. Raise BadMessage if invalid."""
     entries: list[Entry] = []
     position, term = message.previous, LeaderEpoch(message.previous_term)
@@ -94,13 +94,13 @@ def entries_of(message: Append, payload: Payload) -> list[Entry]:
     row = next(rows, None)
     for data, header in _batches(payload):
         while row is not None and row.offset == position.offset:
-            entries.append(_own(row, position, term))
+            entries.append(_parse_control_entry(row, position, term))
             position, term, row = entries[-1].end, LeaderEpoch(row.term), next(rows, None)
         end = Position(Offset(position.offset + header.last_offset_delta + 1), position.own)
-        entries.append(Batch(position, end, term, data, header))
+        entries.append(ReceivedBatch(position, end, term, data, header))
         position = end
     while row is not None and row.offset == position.offset:
-        entries.append(_own(row, position, term))
+        entries.append(_parse_control_entry(row, position, term))
         position, term, row = entries[-1].end, LeaderEpoch(row.term), next(rows, None)
     if row is not None or position != message.end:
         raise BadMessage(
@@ -125,7 +125,9 @@ def _batches(payload: Payload) -> Iterator[tuple[Buffer, BatchHeader]]:
             at = end
 
 
-def _own(row: OwnRow, begin: Position, term_before: LeaderEpoch) -> Own:
+def _parse_control_entry(
+    row: ControlRow, begin: Position, term_before: LeaderEpoch
+) -> ReceivedControlEntry:
     if row.term < term_before:
         raise BadMessage("a control entry has a lower term than the previous entry")
     configuration = None
@@ -137,25 +139,32 @@ def _own(row: OwnRow, begin: Position, term_before: LeaderEpoch) -> Own:
     except WrongDirectory as error:
         raise BadMessage(f"cannot decode a control entry: {error}") from error
     end = Position(begin.offset, begin.own + 1)
-    return Own(begin, end, LeaderEpoch(row.term), row, configuration)
+    return ReceivedControlEntry(begin, end, LeaderEpoch(row.term), row, configuration)
 
 
 class Follower(Role):
     """The follower role. A replica also has this role while it knows no leader."""
 
-    __slots__ = ("_is_short", "_named", "_replica", "_reply", "_reply_to", "_told")
+    __slots__ = (
+        "_catch_up_target",
+        "_dropped_batches",
+        "_last_acked",
+        "_replica",
+        "_reply",
+        "_reply_to",
+    )
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._told: Position | None = LOG_BEGIN
+        self._last_acked: Position | None = LOG_BEGIN
         """Highest position acknowledged in this term. None after a reset, to force an ack."""
         # The last heartbeat response and its inputs, cached because they rarely change.
         self._reply: Send | None = None
         self._reply_to: tuple[Position, int, bool] | None = None
         # The commit position from `LifeKnown`, which a restricted replica has to reach.
-        self._named: Position | None = None
+        self._catch_up_target: Position | None = None
         # Whether batches have been dropped since disk space ran low.
-        self._is_short = False
+        self._dropped_batches = False
 
     # -- events
 
@@ -164,33 +173,33 @@ class Follower(Role):
 
         Raises:
             BadMessage: The message is invalid, or comes from a second leader in this term.
-            GivenUp: The local log must be discarded and re-replicated.
+            LogDiscarded: The local log must be discarded and re-replicated.
         """
         match message:
             case Heartbeat():
-                self._hear(sender)
+                self._accept_leader(sender)
                 self._on_heartbeat(sender, message)
             case Append():
-                entries = entries_of(message, payload)
-                self._hear(sender)
-                has_room = self._replica.has_room()
-                self._on_append(sender, message, entries, has_room=has_room)
-                if not has_room:
-                    self._let_go(Offset(message.log_start))
+                entries = parse_entries(message, payload)
+                self._accept_leader(sender)
+                has_space = self._replica.has_space()
+                self._on_append(sender, message, entries, has_space=has_space)
+                if not has_space:
+                    self._advance_log_start(Offset(message.log_start))
             case Reset():
                 start = decode_start(payload)
-                self._hear(sender)
+                self._accept_leader(sender)
                 self._on_reset(start)
             case LifeKnown():
-                self._hear(sender)
+                self._accept_leader(sender)
                 self._on_life_known(message)
             case GiveUp():
-                self._hear(sender)
+                self._accept_leader(sender)
                 if message.life == self._replica.state.life:
-                    raise GivenUp("the log is being discarded on request", path=RAFT_LOG_NAME)
+                    raise LogDiscarded("the log is being discarded on request", path=RAFT_LOG_NAME)
             case TimeoutNow():
                 if not self._replica.may_vote:
-                    self._answer(sender, 0)
+                    self._respond_to_heartbeat(sender, 0)
                 campaign(self._replica, RoleName.SUCCESSOR)
             case _:
                 # A late response to a request that this replica sent in an earlier role.
@@ -199,8 +208,8 @@ class Follower(Role):
     def on_stored(self) -> None:
         """Acknowledge the entries that have become durable."""
         self._ack(even_if_known=False)
-        self._replica.view.forget(self._replica.commit.offset)
-        self._lift_bar()
+        self._replica.view.trim_cache(self._replica.commit.offset)
+        self._lift_restriction()
 
     def on_deadline(self) -> None:
         """Start a pre-vote on election timeout, or forget the leader if unable to campaign."""
@@ -208,7 +217,7 @@ class Follower(Role):
         if not replica.election_is_due():
             return
         if replica.may_campaign:
-            replica.wait_for_election()
+            replica.restart_election_timer()
             campaign(replica, RoleName.PRE_CANDIDATE)
         else:
             replica.follow(None)
@@ -224,36 +233,36 @@ class Follower(Role):
         replica.leader_seen_ms = None
         others = [voter for voter in replica.history.current.voters if voter != peer]
         rank = others.index(replica.me) if replica.me in others else len(others)
-        replica.wait_for_election(rank * replica.settings.rank_step_ms)
+        replica.restart_election_timer(rank * replica.settings.rank_step_ms)
 
     # -- messages from the leader
 
-    def _hear(self, sender: str) -> None:
+    def _accept_leader(self, sender: str) -> None:
         replica = self._replica
         if replica.leader != sender and replica.leader is not None:
             raise BadMessage(f"received a message from a second leader in term {replica.term}")
-        replica.hear_leader(sender)
+        replica.record_leader_contact(sender)
 
     def _on_heartbeat(self, sender: str, message: Heartbeat) -> None:
         replica = self._replica
         if message.commit > replica.commit:
             self._note_commit(message.commit)
-        self._answer(sender, message.round)
+        self._respond_to_heartbeat(sender, message.round)
 
     def _on_append(
-        self, sender: str, message: Append, entries: list[Entry], *, has_room: bool
+        self, sender: str, message: Append, entries: list[Entry], *, has_space: bool
     ) -> None:
         replica = self._replica
         view = replica.view
         previous, previous_term = message.previous, LeaderEpoch(message.previous_term)
         if view.is_blank:
-            self._refuse(sender, previous)
+            self._reject(sender, previous)
             return
         base = view.base
-        if replica.doubted > view.end:
-            self._contradicted(base)
+        if replica.must_verify > view.end:
+            self._raise_conflict(base)
         if previous < base:
-            self._check_undoubted(base)
+            self._require_verified(base)
             # Entries below the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.end > base]
             if entries and entries[0].begin != base:
@@ -261,23 +270,23 @@ class Follower(Role):
             previous, previous_term = base, view.term_before(base)
         if not view.matches(previous, previous_term):
             if previous <= replica.commit:
-                self._contradicted(previous)
+                self._raise_conflict(previous)
             # Rejecting would only make the leader resend the dropped batches. It keeps probing.
-            if has_room or not self._is_short:
-                self._refuse(sender, previous)
+            if has_space or not self._dropped_batches:
+                self._reject(sender, previous)
             return
-        entries, end = list(dropwhile(self._is_held, entries)), message.end
-        if not has_room:
-            end = next((entry.begin for entry in entries if isinstance(entry, Batch)), end)
+        entries, end = list(dropwhile(self._has_entry, entries)), message.end
+        if not has_space:
+            end = next((entry.begin for entry in entries if isinstance(entry, ReceivedBatch)), end)
             entries = [entry for entry in entries if entry.end <= end]
-        self._is_short = not has_room and (self._is_short or end != message.end)
-        is_new = self._take(entries)
+        self._dropped_batches = not has_space and (self._dropped_batches or end != message.end)
+        is_new = self._append_entries(entries)
         replica.verified = max(replica.verified, previous, end)
         self._note_commit(message.commit)
         # New entries are acknowledged later, once they are stored.
         self._ack(even_if_known=not is_new)
 
-    def _let_go(self, log_start: Offset) -> None:
+    def _advance_log_start(self, log_start: Offset) -> None:
         """Adopt the leader's log start offset while batches are being dropped for lack of space.
 
         The offset is also capped at the verified position, because after an unsafe recovery locally
@@ -285,43 +294,45 @@ class Follower(Role):
         """
         replica = self._replica
         if not replica.view.is_blank:
-            replica.perform(LetGo(min(log_start, replica.commit.offset, replica.verified.offset)))
+            replica.perform(
+                AdvanceLogStart(min(log_start, replica.commit.offset, replica.verified.offset))
+            )
 
-    def _is_held(self, entry: Entry) -> bool:
+    def _has_entry(self, entry: Entry) -> bool:
         """Return True if the local log has an entry with the same position and term."""
         view = self._replica.view
         return entry.begin < view.end and view.term_of_entry(entry.begin) == entry.term
 
-    def _take(self, entries: list[Entry]) -> bool:
+    def _append_entries(self, entries: list[Entry]) -> bool:
         """Append new entries, truncating any conflicting suffix. Return True if there were any."""
         replica = self._replica
         if entries and (begin := entries[0].begin) < replica.view.end:
-            if begin < max(replica.commit, replica.verified, replica.doubted):
-                self._contradicted(begin)
+            if begin < max(replica.commit, replica.verified, replica.must_verify):
+                self._raise_conflict(begin)
             self._truncate(begin)
         for entry in entries:
             self._append(entry)
         return bool(entries)
 
-    def _check_undoubted(self, position: Position) -> None:
+    def _require_verified(self, position: Position) -> None:
         """Check that the log below `position` can be assumed to match the leader's.
 
         The check fails if that part includes unverified entries from before an unsafe recovery.
         """
         replica = self._replica
-        if replica.verified < min(position, replica.doubted):
-            self._contradicted(position)
+        if replica.verified < min(position, replica.must_verify):
+            self._raise_conflict(position)
 
-    def _contradicted(self, begin: Position) -> NoReturn:
+    def _raise_conflict(self, begin: Position) -> NoReturn:
         """Raise because committed or verified entries from `begin` on differ from the leader's.
 
         Raises:
-            GivenUp: This replica is restricted, so it may have missed an unsafe recovery.
+            LogDiscarded: This replica is restricted, so it may have missed an unsafe recovery.
             BadMessage: This replica is not restricted, so the leader has violated the protocol.
         """
         if self._replica.may_vote:
             raise BadMessage("the leader contradicts committed entries or its own earlier appends")
-        raise GivenUp(
+        raise LogDiscarded(
             "an unsafe recovery of the partition did not keep this replica's entries "
             f"from {begin} onwards",
             path=RAFT_LOG_NAME,
@@ -330,11 +341,11 @@ class Follower(Role):
     def _append(self, entry: Entry) -> None:
         replica = self._replica
         assert entry.begin == replica.view.end, f"{entry.begin} is not the log end"
-        if isinstance(entry, Batch):
+        if isinstance(entry, ReceivedBatch):
             replica.view.append_batch(entry.data, entry.header, entry.term)
-            replica.perform(Taken(len(entry.data)))
+            replica.perform(BatchReceived(len(entry.data)))
             return
-        replica.view.append_own(entry.row.kind, entry.term, entry.row.body)
+        replica.view.append_control(entry.row.kind, entry.term, entry.row.body)
         if entry.configuration is not None:
             replica.history.append(entry.begin.own, entry.configuration)
 
@@ -344,7 +355,7 @@ class Follower(Role):
         replica.history.truncate(position.own)
         if replica.stored is not None:
             replica.stored = min(replica.stored, position)
-        replica.perform(Cut(position, is_reset=False))
+        replica.perform(Truncated(position, is_reset=False))
 
     def _on_reset(self, start: StartState) -> None:
         replica = self._replica
@@ -354,21 +365,21 @@ class Follower(Role):
         )
         if held:
             if not view.matches(base, start.term_before):
-                self._check_undoubted(base)
+                self._require_verified(base)
             replica.verified = max(replica.verified, base)
             self._ack(even_if_known=True)
             return
         replica.note_reset(start.term_before)
         view.reset(start)
-        replica.history = History(Configuration.at_base(start))
-        replica.stored = self._told = None
+        replica.history = ConfigurationHistory(Configuration.at_base(start))
+        replica.stored = self._last_acked = None
         replica.verified = base
-        replica.perform(Cut(base, is_reset=True))
+        replica.perform(Truncated(base, is_reset=True))
         replica.commit_to(base)
 
     # -- responses
 
-    def _answer(self, leader: str, heartbeat_round: int) -> None:
+    def _respond_to_heartbeat(self, leader: str, heartbeat_round: int) -> None:
         replica = self._replica
         reply_to = self._ackable(), heartbeat_round, replica.may_vote
         if self._reply is None or reply_to != self._reply_to:
@@ -386,15 +397,17 @@ class Follower(Role):
 
     def _ack(self, *, even_if_known: bool) -> None:
         replica, position = self._replica, self._ackable()
-        is_news = replica.stored is not None and (self._told is None or position > self._told)
-        if replica.leader is None or not (even_if_known or is_news):
+        has_advanced = replica.stored is not None and (
+            self._last_acked is None or position > self._last_acked
+        )
+        if replica.leader is None or not (even_if_known or has_advanced):
             return
-        if is_news:
-            self._told = position
+        if has_advanced:
+            self._last_acked = position
         life, may_vote = replica.state.life, replica.may_vote
         replica.send(replica.leader, Accepted(replica.term, position, life, may_vote))
 
-    def _refuse(self, leader: str, previous: Position) -> None:
+    def _reject(self, leader: str, previous: Position) -> None:
         replica, view = self._replica, self._replica.view
         hint, hint_term = LOG_BEGIN, 0
         if not view.is_blank:
@@ -411,25 +424,25 @@ class Follower(Role):
     def _note_commit(self, commit: Position) -> None:
         replica = self._replica
         replica.commit_to(min(commit, replica.verified))
-        replica.view.forget(replica.commit.offset)
-        self._lift_bar()
+        replica.view.trim_cache(replica.commit.offset)
+        self._lift_restriction()
 
     def _on_life_known(self, message: LifeKnown) -> None:
         # Keep the first target. Under load, the replica might never reach a moving one.
-        if message.life == self._replica.state.life and self._named is None:
-            self._named = message.commit
-            self._lift_bar()
+        if message.life == self._replica.state.life and self._catch_up_target is None:
+            self._catch_up_target = message.commit
+            self._lift_restriction()
 
-    def _lift_bar(self) -> None:
+    def _lift_restriction(self) -> None:
         """End the voting restriction once the log is flushed up to the `LifeKnown` position."""
-        replica, named = self._replica, self._named
-        if named is None or replica.may_vote or replica.stored is None:
+        replica, target = self._replica, self._catch_up_target
+        if target is None or replica.may_vote or replica.stored is None:
             return
-        if self._ackable() < named:
+        if self._ackable() < target:
             return
-        self._named = None
+        self._catch_up_target = None
         # Entries below the base are committed and count as present.
-        if replica.view.term_before(max(named, replica.view.base)) == replica.term:
+        if replica.view.term_before(max(target, replica.view.base)) == replica.term:
             replica.save(
                 msgspec.structs.replace(replica.state, no_vote_up_to=MAY_VOTE, given_up_end=None)
             )

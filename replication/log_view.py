@@ -12,22 +12,22 @@ from typing import Final
 import msgspec
 
 from ringlog.replication.entries import decode_log_start
-from ringlog.replication.entry_cache import Tail, TailBudget
+from ringlog.replication.entry_cache import CacheBudget, EntryCache
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.records.batch import BatchHeader
-from ringlog.storage.state.raft_log import EntryKind, OwnEntry
+from ringlog.storage.state.raft_log import ControlEntry, EntryKind
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
 
-MAX_SLICE_OWN: Final = 1_000
-TAIL_CAP_BYTES: Final = 4 << 20
+MAX_SLICE_CONTROL_ENTRIES: Final = 1_000
+CACHE_CAP_BYTES: Final = 4 << 20
 """Size limit of one log's entry cache. Older batches are read from the log's files."""
 
 
 class Slice(msgspec.Struct, frozen=True):
     """A contiguous run of whole entries, in log order, to be sent in one append."""
 
-    own: Sequence[OwnEntry]
+    own: Sequence[ControlEntry]
     batches: list[Buffer]
     end: Position
     size_bytes: int
@@ -40,11 +40,11 @@ class RaftView:
         wall_ms: Wall-clock time of the current event, used to roll segments by age.
     """
 
-    __slots__ = ("_log", "_tail", "wall_ms")
+    __slots__ = ("_cache", "_log", "wall_ms")
 
-    def __init__(self, log: PartitionLog, budget: TailBudget) -> None:
+    def __init__(self, log: PartitionLog, budget: CacheBudget) -> None:
         self._log = log
-        self._tail = Tail(budget)
+        self._cache = EntryCache(budget)
         self.wall_ms = 0
 
     # -- positions and terms
@@ -79,7 +79,7 @@ class RaftView:
         """The term of the last entry."""
         return self._log.raft_log.last_term
 
-    def own_entries(self) -> Sequence[OwnEntry]:
+    def control_entries(self) -> Sequence[ControlEntry]:
         """Return the retained control entries."""
         return self._log.raft_log.entries
 
@@ -92,7 +92,7 @@ class RaftView:
         log_start = self._log.log_start
         if log_start == LOG_BEGIN.offset:
             return LOG_BEGIN
-        for entry in self.own_entries():
+        for entry in self.control_entries():
             if entry.kind is EntryKind.LOG_START and decode_log_start(entry.body) == log_start:
                 return Position(entry.offset, entry.n + 1)
         return Position(self.end.offset, self.end.own + 1)
@@ -100,7 +100,7 @@ class RaftView:
     def matches(self, position: Position, term: LeaderEpoch) -> bool:
         """Return True if the log contains `position` and the entry ending there has `term`."""
         raft_log = self._log.raft_log
-        return raft_log.holds(position, self._log.end) and raft_log.term_before(position) == term
+        return raft_log.contains(position, self._log.end) and raft_log.term_before(position) == term
 
     def term_before(self, position: Position) -> LeaderEpoch:
         """Return the term of the entry that ends at `position`, which must be in the log."""
@@ -129,7 +129,7 @@ class RaftView:
         own = min(position.own, raft_log.highest_at(position.offset).own)
         return raft_log.term_begin(Position(position.offset, max(own, raft_log.base.own)))
 
-    def edge_at_or_below(self, position: Position, term: LeaderEpoch) -> Position | None:
+    def boundary_at_or_below(self, position: Position, term: LeaderEpoch) -> Position | None:
         """Return the highest entry boundary up to `position` that is known without a disk read.
 
         This is `position` itself if the entry ending there has `term`. Otherwise it is the start of
@@ -151,35 +151,35 @@ class RaftView:
         """Lower the log start offset to the log end if it is beyond it."""
         self._log.cap_log_start()
 
-    def append_own(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
+    def append_control(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
         """Append a control entry and return its end position."""
         return self._log.append_own(kind, term, body)
 
     def append_batch(self, batch: Buffer, header: BatchHeader, term: LeaderEpoch) -> None:
         """Append a validated batch that was received from the leader."""
         offset = self._log.append(batch, header, leader_epoch=term, now_ms=self.wall_ms)
-        self.note_batch(batch, offset)
+        self.cache_batch(batch, offset)
 
-    def note_batch(self, batch: Buffer, begin: Offset) -> None:
+    def cache_batch(self, batch: Buffer, begin: Offset) -> None:
         """Cache the batch that was just appended to the log at offset `begin`."""
-        self._tail.add(begin, self._log.end.offset, batch)
+        self._cache.add(begin, self._log.end.offset, batch)
 
     def truncate(self, position: Position) -> None:
         """Truncate the log and the cache to `position`."""
         self._log.truncate(position)
-        self._tail.cut(position.offset)
+        self._cache.truncate(position.offset)
 
     def reset(self, start: StartState) -> None:
         """Drop all entries and restart the log at the base given in `start`."""
         self._log.reset(start, now_ms=self.wall_ms)
-        self._tail.cut(LOG_BEGIN.offset)
+        self._cache.truncate(LOG_BEGIN.offset)
 
     # -- entries for followers
 
     def slice(self, begin: Position, max_bytes: int) -> Slice | None:
         """Return the entries from the boundary `begin`, or None if they must be read from disk."""
-        own, limit = self._own_from(begin)
-        found = self._tail.batches(begin.offset, limit, max_bytes)
+        own, limit = self._control_entries_from(begin)
+        found = self._cache.batches(begin.offset, limit, max_bytes)
         if found is None:
             if begin.offset < self._log.end.offset:
                 return None
@@ -188,28 +188,28 @@ class RaftView:
 
     def slice_read(self, begin: Position, data: bytes, next_offset: Offset) -> Slice:
         """Build a slice from batches read from disk, which span `begin` to `next_offset`."""
-        own, _limit = self._own_from(begin)
+        own, _limit = self._control_entries_from(begin)
         return self._join(begin, own, next_offset, [data] if data else [])
 
     def read_limit(self, begin: Position) -> Offset:
         """Return the offset (exclusive) up to which batches may be read for `slice_read`."""
-        return self._own_from(begin)[1]
+        return self._control_entries_from(begin)[1]
 
-    def forget(self, keep_from: Offset) -> None:
+    def trim_cache(self, keep_from: Offset) -> None:
         """Evict cached batches below `keep_from`, which no up-to-date follower needs."""
         written = self._log.written.offset
-        self._tail.forget(keep_from, written=written, cap_bytes=TAIL_CAP_BYTES)
+        self._cache.trim(keep_from, written=written, cap_bytes=CACHE_CAP_BYTES)
 
-    def _own_from(self, begin: Position) -> tuple[Sequence[OwnEntry], Offset]:
+    def _control_entries_from(self, begin: Position) -> tuple[Sequence[ControlEntry], Offset]:
         """Return one slice's control entries from `begin`, and the offset limit for its batches."""
         entries = self._log.raft_log.entries
         first = begin.own - self._log.raft_log.base.own
-        last = first + MAX_SLICE_OWN
+        last = first + MAX_SLICE_CONTROL_ENTRIES
         limit = entries[last].offset if last < len(entries) else self._log.end.offset
         return entries[first:last], limit
 
     def _join(
-        self, begin: Position, own: Sequence[OwnEntry], end: Offset, batches: list[Buffer]
+        self, begin: Position, own: Sequence[ControlEntry], end: Offset, batches: list[Buffer]
     ) -> Slice:
         kept = [entry for entry in own if entry.offset <= end]
         size_bytes = sum(map(len, batches)) + sum(len(entry.body) for entry in kept)

@@ -48,7 +48,7 @@ from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import MAX_NUMBER, Buffer, Position
 
 FORMAT: Final = 3
-MAX_OWN_ENTRIES: Final = 1_000
+MAX_CONTROL_ENTRIES: Final = 1_000
 """Maximum number of control entries in one append."""
 MAX_BODY_BYTES: Final = 64 << 10
 """Maximum size of a control entry's body."""
@@ -56,7 +56,7 @@ MAX_FRAMES: Final = 10_000
 """Maximum number of payload frames per message, and of rows per frame."""
 
 Term = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
-Life = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+Incarnation = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
 class BadMessage(Exception):
@@ -66,7 +66,7 @@ class BadMessage(Exception):
     """
 
 
-class OwnRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ControlRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A control entry in an `Append`. Its number is implied by its place in the message."""
 
     offset: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
@@ -87,7 +87,7 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=0):
     end: Position
     """End position of the last entry, or `previous` if there are no entries."""
     commit: Position
-    own: Annotated[tuple[OwnRow, ...], Meta(max_length=MAX_OWN_ENTRIES)] = ()
+    own: Annotated[tuple[ControlRow, ...], Meta(max_length=MAX_CONTROL_ENTRIES)] = ()
     log_start: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
     """The leader's log start offset, for followers low on disk space. Set only in probes."""
 
@@ -97,7 +97,7 @@ class Accepted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 
     term: Term
     stored: Position
-    life: Life
+    life: Incarnation
     may_vote: bool = True
     """False while the follower is restricted because it has discarded its log."""
 
@@ -111,7 +111,7 @@ class Refused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     """Position from which the leader should retry."""
     hint_term: Term
     """Term of the follower's entry that ends at `hint`."""
-    life: Life
+    life: Incarnation
     is_blank: bool
     """Whether the follower has no log and needs a reset."""
     may_vote: bool
@@ -131,7 +131,7 @@ class HeartbeatAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
 
     term: Term
     stored: Position
-    life: Life
+    life: Incarnation
     round: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
     """The `round` of the heartbeat that this responds to."""
     may_vote: bool = True
@@ -179,14 +179,14 @@ class LifeKnown(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
 
     term: Term
     commit: Position
-    life: Life
+    life: Incarnation
 
 
 class GiveUp(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
     """An order to discard and re-replicate log incarnation `life`, whose acks no longer count."""
 
     term: Term
-    life: Life
+    life: Incarnation
 
 
 class Wanted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
@@ -209,11 +209,11 @@ class Held(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     offset: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
-Answer = HeartbeatAnswer | Accepted | Refused
+FollowerResponse = HeartbeatAnswer | Accepted | Refused
 FromLeader = Append | Heartbeat | Reset | TimeoutNow | LifeKnown | GiveUp
-AboutBatches = Wanted | Held
+RepairMessage = Wanted | Held
 """Repair messages. They bypass Raft, and their `term` is not interpreted as a Raft term."""
-Message = FromLeader | Answer | Vote | VoteAnswer | AboutBatches
+Message = FromLeader | FollowerResponse | Vote | VoteAnswer | RepairMessage
 Payload = tuple[Buffer, ...]
 
 
@@ -257,10 +257,10 @@ def encode(messages: Sequence[Addressed]) -> list[Buffer]:
 
 def encode_rows(rows: Sequence[Row], payloads: Sequence[Buffer] = ()) -> list[Buffer]:
     """Encode rows for one broker. `payloads` holds the payload frames of all rows in order."""
-    return sealed(_encoder.encode((FORMAT, rows)), payloads)
+    return with_checksum(_encoder.encode((FORMAT, rows)), payloads)
 
 
-def sealed(head: bytes | bytearray, payloads: Sequence[Buffer] = ()) -> list[Buffer]:
+def with_checksum(head: bytes | bytearray, payloads: Sequence[Buffer] = ()) -> list[Buffer]:
     """Return the frames to send, with the CRC of all frames appended to the first."""
     return [head + _crc_of(head, payloads), *payloads]
 

@@ -46,14 +46,14 @@ class Progress:
 
     __slots__ = (
         "_in_flight",
-        "_match_at_beat",
+        "_match_at_heartbeat",
         "heard_ms",
         "in_flight_bytes",
-        "is_given_up",
+        "is_discarding",
+        "is_low_priority",
         "life",
         "match",
         "may_vote",
-        "may_wait",
         "next",
         "reading",
         "round",
@@ -65,26 +65,26 @@ class Progress:
         """Start at `next_position`. Responses from incarnations below `life` are ignored."""
         self.life = life
         self.may_vote = life is None
-        self.is_given_up = False
+        self.is_discarding = False
         self.match = LOG_BEGIN
         self.next = next_position
         self.sending = Sending.PIPELINE
         self.heard_ms = now_ms
         self.sent_ms: int | None = None
         self.reading: Position | None = None
-        self.may_wait = False
+        self.is_low_priority = False
         self.round = 0
         self.in_flight_bytes = 0
         self._in_flight: deque[tuple[Position, int]] = deque()
-        self._match_at_beat: Position | None = None
+        self._match_at_heartbeat: Position | None = None
 
-    def hear(self, life: int, now_ms: int, *, may_vote: bool) -> bool:
+    def record_response(self, life: int, now_ms: int, *, may_vote: bool) -> bool:
         """Record a response, and return False if it is from an outdated log incarnation."""
         self.heard_ms = now_ms
         if self.life is None or life > self.life:
             if self.life is not None:
                 self.match = LOG_BEGIN
-                self._forget_flights()
+                self._clear_in_flight()
             self.life = life
             self.may_vote = may_vote
         elif life == self.life and may_vote:
@@ -93,14 +93,14 @@ class Progress:
             self.may_vote = True
         if life < self.life:
             return False
-        self.is_given_up = False
+        self.is_discarding = False
         return True
 
-    def give_up(self) -> None:
+    def start_discard(self) -> None:
         """Stop counting the follower's current log incarnation, which must be known."""
         assert self.life is not None
-        self.hear(self.life + 1, self.heard_ms, may_vote=False)
-        self.is_given_up = True
+        self.record_response(self.life + 1, self.heard_ms, may_vote=False)
+        self.is_discarding = True
 
     def sent(self, end: Position, size_bytes: int) -> None:
         """Record that entries up to `end` were sent and are in flight."""
@@ -133,19 +133,19 @@ class Progress:
         waiting = self.sending is not Sending.PIPELINE
         return previous <= self.match or (waiting and previous != self.next)
 
-    def back_to(self, edge: Position, *, reset: bool) -> None:
+    def rewind(self, edge: Position, *, reset: bool) -> None:
         """Forget the appends in flight, and continue from `edge` with a probe or a reset."""
-        self._forget_flights()
+        self._clear_in_flight()
         self.sending = Sending.RESET if reset else Sending.PROBE
         self.next = edge
 
     def is_stuck(self) -> bool:
         """Return True if `match` has not advanced since the previous call."""
-        stuck = self._match_at_beat == self.match
-        self._match_at_beat = self.match
+        stuck = self._match_at_heartbeat == self.match
+        self._match_at_heartbeat = self.match
         return stuck
 
-    def _forget_flights(self) -> None:
+    def _clear_in_flight(self) -> None:
         self._in_flight.clear()
         self.in_flight_bytes = 0
         self.reading = None

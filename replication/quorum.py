@@ -19,9 +19,9 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def is_majority(said_yes: Collection[str], voters: Collection[str]) -> bool:
+def is_majority(granted: Collection[str], voters: Collection[str]) -> bool:
     """Return True if `granted` includes a majority of `voters`."""
-    return sum(voter in said_yes for voter in voters) >= majority(len(voters))
+    return sum(voter in granted for voter in voters) >= majority(len(voters))
 
 
 def reached_by_majority(values: Iterable[_Value]) -> _Value:

@@ -22,7 +22,7 @@ from typing import Final
 from ringlog.replication.candidate import Candidate, campaign, on_vote
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
 from ringlog.replication.effects import Confirmed, Effect, Read
-from ringlog.replication.entry_cache import TailBudget
+from ringlog.replication.entry_cache import CacheBudget
 from ringlog.replication.follower import Follower
 from ringlog.replication.leader import Leader, Transfer
 from ringlog.replication.log_view import RaftView
@@ -66,7 +66,7 @@ class Raft:
         view: The replica's log.
     """
 
-    __slots__ = ("_is_untried", "_replica", "view")
+    __slots__ = ("_has_unused_first_vote", "_replica", "view")
 
     def __init__(
         self,
@@ -76,9 +76,9 @@ class Raft:
         me: str,
         rng: random.Random,
         settings: RaftSettings | None = None,
-        budget: TailBudget | None = None,
+        budget: CacheBudget | None = None,
         is_new: bool = False,
-        has_room: Callable[[], bool] | None = None,
+        has_space: Callable[[], bool] | None = None,
     ) -> None:
         """Create the state machine from a recovered log and its saved Raft state.
 
@@ -91,14 +91,14 @@ class Raft:
             budget: The broker's entry cache budget. By default the replica gets its own.
             is_new: Whether this process has just created the replica, so that its initial term 1
                 vote has not been used in a campaign yet.
-            has_room: Returns whether there is enough disk space to accept the leader's batches. By
+            has_space: Returns whether there is enough disk space to accept the leader's batches. By
                 default batches are always accepted.
         """
-        self.view = RaftView(log, budget or TailBudget())
+        self.view = RaftView(log, budget or CacheBudget())
         self._replica = Replica(me, self.view, state, rng, settings or RaftSettings(), ROLES)
-        if has_room is not None:
-            self._replica.has_room = has_room
-        self._is_untried = is_new
+        if has_space is not None:
+            self._replica.has_space = has_space
+        self._has_unused_first_vote = is_new
 
     # -- state
 
@@ -129,12 +129,12 @@ class Raft:
         return replica.leader, replica.state.term
 
     @property
-    def is_being_filled(self) -> bool:
+    def is_restricted(self) -> bool:
         """Whether this replica lost its log or missed an unsafe recovery, and has not caught up."""
         return not self._replica.may_vote
 
     @property
-    def gives_no_vote(self) -> bool:
+    def grants_no_votes(self) -> bool:
         """Whether this replica is restricted and cannot vote for any candidate.
 
         This is the case when the end position of its lost log is unknown.
@@ -149,19 +149,19 @@ class Raft:
         False during a leadership transfer and while the leader is isolated.
         """
         role = self._replica.role
-        return isinstance(role, Leader) and role.transfer is None and not role.is_lonely
+        return isinstance(role, Leader) and role.transfer is None and not role.is_isolated
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this replica is the leader and is transferring leadership."""
         role = self._replica.role
         return isinstance(role, Leader) and role.transfer is not None
 
     @property
-    def is_lonely(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether this replica leads a group of two voters and has lost contact with the other."""
         role = self._replica.role
-        return isinstance(role, Leader) and role.is_lonely
+        return isinstance(role, Leader) and role.is_isolated
 
     @property
     def is_changing(self) -> bool:
@@ -225,14 +225,14 @@ class Raft:
             case Vote():
                 on_vote(replica, sender, message)
             case VoteAnswer() if message.is_trial and message.granted:
-                self._count(sender, message)
+                self._count_vote(sender, message)
             case _ if message.term < replica.term:
-                self._answer_late(sender, message)
+                self._reject_stale_leader(sender, message)
             case _:
                 if message.term > replica.term:
                     replica.adopt(message.term)
                 if isinstance(message, VoteAnswer):
-                    self._count(sender, message)
+                    self._count_vote(sender, message)
                 else:
                     replica.role.on_message(sender, message, payload)
         return replica.take_effects()
@@ -274,7 +274,7 @@ class Raft:
             role.on_read(request, data, next_offset)
         return self._replica.take_effects()
 
-    def call_no_election(self) -> None:
+    def suspend_elections(self) -> None:
         """Stop the election timer while the partition's other replicas are being created.
 
         The timer restarts on `begin_elections`, or when another replica starts an election.
@@ -286,7 +286,7 @@ class Raft:
         """Start the election timer unless a leader is known. With `is_first`, campaign now."""
         replica = self._at(now_ms)
         if replica.role_name is RoleName.FOLLOWER and replica.leader is None:
-            replica.wait_for_election()
+            replica.restart_election_timer()
             if is_first:
                 self._campaign()
         return replica.take_effects()
@@ -300,7 +300,7 @@ class Raft:
         force(self._at(now_ms))
         return self._replica.take_effects()
 
-    def heir_match(self, voter: str) -> Position | None:
+    def successor_match(self, voter: str) -> Position | None:
         """Return the match position of a voter that could take over leadership.
 
         Return None if this replica is not the leader, or if `voter` is restricted or is not one of
@@ -322,7 +322,7 @@ class Raft:
             progress is not None
             and progress.may_vote
             and progress.sending is Sending.PIPELINE
-            and progress.match >= role.opening_end
+            and progress.match >= role.term_start_end
             and progress.next >= self.view.end
             and now_ms - progress.heard_ms <= self._replica.settings.election_min_ms
         )
@@ -350,11 +350,11 @@ class Raft:
         progress = role.progress.get(member) if isinstance(role, Leader) else None
         return LOG_BEGIN if progress is None else progress.match
 
-    def is_given_up(self, member: str) -> bool:
+    def is_discarding(self, member: str) -> bool:
         """Return True if this leader's order to discard `member`'s log is still outstanding."""
         role = self._replica.role
         progress = role.progress.get(member) if isinstance(role, Leader) else None
-        return progress is not None and progress.is_given_up
+        return progress is not None and progress.is_discarding
 
     def confirm(self, ticket: int, now_ms: int) -> list[Effect]:
         """Check that this replica is still the leader, for a linearizable read.
@@ -372,7 +372,7 @@ class Raft:
 
     def on_appended(self, batch: Buffer, begin: Offset) -> None:
         """Cache a batch that the driver appended at offset `begin` on the leader."""
-        self.view.note_batch(batch, begin)
+        self.view.cache_batch(batch, begin)
 
     def replicate(self) -> list[Effect]:
         """Send newly appended entries to the followers."""
@@ -393,13 +393,15 @@ class Raft:
         replica, leader = self._at(now_ms), self._leader()
         old = replica.history.current
         new = step(old)
-        if replica.commit < leader.opening_end:
+        if replica.commit < leader.term_start_end:
             raise ChangeRefused(
                 "the leader has not yet committed an entry in its term", hint="try again"
             )
         # With two voters, a pending change can only concern learners, which count for no majority.
         # It would stay pending forever if the other voter were lost, so allow removing that voter.
-        is_left_alone = new.voters == (replica.me,) and replica.history.is_one_of_two(replica.me)
+        is_left_alone = new.voters == (replica.me,) and replica.history.is_one_of_two_voters(
+            replica.me
+        )
         if replica.history.is_pending and not is_left_alone:
             raise ChangeRefused("another membership change is not committed yet", hint="try again")
         if leader.transfer is not None:
@@ -410,9 +412,9 @@ class Raft:
             if not self.may_promote(promoted, now_ms):
                 raise ChangeRefused(f"{promoted} has not caught up", hint="try again when it has")
         begin = self.view.end
-        self.view.append_own(EntryKind.CONFIGURATION, self.term, new.encode())
+        self.view.append_control(EntryKind.CONFIGURATION, self.term, new.encode())
         replica.history.append(begin.own, new)
-        leader.follow_members(begin)
+        leader.sync_members(begin)
         return self.replicate()
 
     def transfer(self, target: str, now_ms: int) -> list[Effect]:
@@ -434,10 +436,10 @@ class Raft:
                 hint="wait until it has caught up, or choose another replica",
             )
         leader.transfer = Transfer(target, now_ms + replica.settings.election_min_ms)
-        leader.hand_over()
+        leader.continue_transfer()
         return replica.take_effects()
 
-    def give_up(self, target: str, now_ms: int, *, asked_ms: int) -> list[Effect]:
+    def order_discard(self, target: str, now_ms: int, *, asked_ms: int) -> list[Effect]:
         """Order another voter to discard and re-replicate its log.
 
         `is_discarding(target)` is True until the voter has discarded it. Only replicas that have
@@ -464,16 +466,16 @@ class Raft:
                 "without this replica no majority is known to hold all acknowledged records",
                 hint="wait until the other replicas have caught up (see ringlog topic describe)",
             )
-        if not progress.is_given_up:
-            leader.give_up(target)
+        if not progress.is_discarding:
+            leader.order_discard(target)
         return replica.take_effects()
 
     # -- internals
 
     def _campaign(self) -> None:
         """Start a pre-vote, or collect the initial term 1 votes if the partition is new."""
-        replica, is_untried = self._replica, self._is_untried
-        self._is_untried = False
+        replica, is_untried = self._replica, self._has_unused_first_vote
+        self._has_unused_first_vote = False
         has_first_vote = replica.term == FIRST_TERM and replica.state.voted_for == replica.me
         is_first = is_untried and has_first_vote
         campaign(replica, RoleName.FIRST_CANDIDATE if is_first else RoleName.PRE_CANDIDATE)
@@ -488,12 +490,12 @@ class Raft:
             raise ChangeRefused("this replica is not the leader", hint="retry on the leader")
         return role
 
-    def _count(self, voter: str, answer: VoteAnswer) -> None:
+    def _count_vote(self, voter: str, answer: VoteAnswer) -> None:
         role = self._replica.role
         if isinstance(role, Candidate):
             role.on_vote_answer(voter, answer)
 
-    def _answer_late(self, sender: str, message: Message) -> None:
+    def _reject_stale_leader(self, sender: str, message: Message) -> None:
         """Reject a message from an earlier term's leader, so that it learns the current term."""
         if isinstance(message, Append | Heartbeat | Reset):
             replica = self._replica

@@ -28,34 +28,34 @@ from typing import NamedTuple, Protocol
 from ringlog.replication.configuration import Configuration
 
 
-class Deed(enum.Enum):
+class StepAction(enum.Enum):
     """The kind of a reconfiguration step. The values appear in log messages."""
 
     ADD = "is added as a learner"
     PROMOTE = "gets a vote"
     REMOVE = "is removed"
-    HAND_OVER = "hands leadership over"
+    TRANSFER_LEADERSHIP = "hands leadership over"
 
 
 class Step(NamedTuple):
     """One reconfiguration action and the member that it applies to."""
 
-    deed: Deed
+    action: StepAction
     member: str
     """Directory UUID of the member."""
 
     def apply(self, configuration: Configuration) -> Configuration:
         """Return the configuration after this step. Raise ChangeRefused if it is invalid."""
-        match self.deed:
-            case Deed.ADD:
+        match self.action:
+            case StepAction.ADD:
                 return configuration.with_learner(self.member)
-            case Deed.PROMOTE:
+            case StepAction.PROMOTE:
                 return configuration.promoted(self.member)
             case _:
                 return configuration.without(self.member)
 
 
-class Standing(Protocol):
+class LeaderView(Protocol):
     """The leader's knowledge of the other members."""
 
     @property
@@ -63,7 +63,7 @@ class Standing(Protocol):
         """The directory UUID of the leader."""
 
     @property
-    def is_lonely(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether the leader is one of two voters and has lost contact with the other."""
 
     def is_up(self, member: str) -> bool:
@@ -73,23 +73,23 @@ class Standing(Protocol):
         """Return True if the learner has caught up."""
 
 
-def next_step(now: Configuration, wanted: Collection[str], leader: Standing) -> Step | None:
+def next_step(now: Configuration, wanted: Collection[str], leader: LeaderView) -> Step | None:
     """Return the next step towards `wanted`, or None if none is needed or possible yet."""
-    parting = [voter for voter in now.voters if voter not in wanted and voter != leader.me]
-    if leader.is_lonely and len(now.voters) == 2 and parting:
-        return Step(Deed.REMOVE, parting[0])
+    leaving = [voter for voter in now.voters if voter not in wanted and voter != leader.me]
+    if leader.is_isolated and len(now.voters) == 2 and leaving:
+        return Step(StepAction.REMOVE, leaving[0])
     for learner in now.learners:
         if learner not in wanted:
-            return Step(Deed.REMOVE, learner)
+            return Step(StepAction.REMOVE, learner)
     for member in wanted:
         if member not in now.members and leader.is_up(member):
-            return Step(Deed.ADD, member)
+            return Step(StepAction.ADD, member)
     for learner in now.learners:
         if leader.may_promote(learner):
-            gone = [voter for voter in parting if not leader.is_up(voter)]
-            return Step(Deed.REMOVE, gone[0]) if gone else Step(Deed.PROMOTE, learner)
+            gone = [voter for voter in leaving if not leader.is_up(voter)]
+            return Step(StepAction.REMOVE, gone[0]) if gone else Step(StepAction.PROMOTE, learner)
     if any(member not in now.voters for member in wanted):
         return None
-    if parting:
-        return Step(Deed.REMOVE, parting[0])
-    return None if leader.me in wanted else Step(Deed.HAND_OVER, leader.me)
+    if leaving:
+        return Step(StepAction.REMOVE, leaving[0])
+    return None if leader.me in wanted else Step(StepAction.TRANSFER_LEADERSHIP, leader.me)

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from ringlog.replication.configuration import Configuration, History
+from ringlog.replication.configuration import Configuration, ConfigurationHistory
 from ringlog.replication.effects import Commit, Effect, LeaderChanged, SaveState, Send
 from ringlog.replication.log_view import RaftView
 from ringlog.replication.messages import Message, Payload
@@ -35,7 +35,7 @@ from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE, RaftState
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Position
 
-TERMS_AHEAD = 1_000
+RECOVERY_TERM_JUMP = 1_000
 """Minimum amount by which an unsafe recovery raises the term."""
 
 
@@ -115,9 +115,29 @@ class Replica:
     """
 
     __slots__ = (
-        "_contact_ms", "_effects", "_is_saved", "_late_ms", "_roles", "_timeout_ms", "commit",
-        "deadline_ms", "doubted", "has_room", "history", "leader", "leader_seen_ms", "me",
-        "now_ms", "rng", "role", "role_name", "settings", "state", "stored", "verified", "view",
+        "_contact_ms",
+        "_disk_wait_ms",
+        "_effects",
+        "_is_saved",
+        "_roles",
+        "_timeout_ms",
+        "commit",
+        "deadline_ms",
+        "has_space",
+        "history",
+        "leader",
+        "leader_seen_ms",
+        "me",
+        "must_verify",
+        "now_ms",
+        "rng",
+        "role",
+        "role_name",
+        "settings",
+        "state",
+        "stored",
+        "verified",
+        "view",
     )  # fmt: skip
 
     def __init__(
@@ -130,20 +150,20 @@ class Replica:
         roles: Mapping[RoleName, Callable[["Replica"], Role]],
     ) -> None:
         self.me = me
-        self.has_room: Callable[[], bool] = lambda: True
+        self.has_space: Callable[[], bool] = lambda: True
         self._roles = roles
         self.view = view
         self.rng = rng
         self.settings = settings
         self.state = state
-        self.history = History(Configuration.at_base(view.start_state))
-        for entry in view.own_entries():
+        self.history = ConfigurationHistory(Configuration.at_base(view.start_state))
+        for entry in view.control_entries():
             if entry.kind is EntryKind.CONFIGURATION:
                 self.history.append(entry.n, Configuration.decode(entry.body))
         self.commit = view.base
         self.stored: Position | None = None if view.is_blank else view.end
         self.verified = LOG_BEGIN
-        self.doubted = self._doubted()
+        self.must_verify = self._compute_must_verify()
         self.leader: str | None = None
         self.leader_seen_ms: int | None = None
         self.role_name = RoleName.FOLLOWER
@@ -152,7 +172,7 @@ class Replica:
         self.deadline_ms: int | None = None
         self._contact_ms = self._timeout_ms = 0
         self._is_saved = True
-        self._late_ms = 0
+        self._disk_wait_ms = 0
         """Total time for which elections have waited for the disk since there was a leader."""
         self._effects: list[Effect] = []
 
@@ -168,7 +188,7 @@ class Replica:
         """False while the replica is restricted after a lost log or a missed unsafe recovery."""
         return self.state.no_vote_up_to == MAY_VOTE
 
-    def is_covered_by(self, last_term: int, end: Position) -> bool:
+    def is_candidate_up_to_date(self, last_term: int, end: Position) -> bool:
         """Return True if a candidate whose log has this last term and end is up to date enough.
 
         Its log must be at least as up to date as the local log and any log discarded here.
@@ -186,7 +206,7 @@ class Replica:
         return self.may_vote and not self.view.is_blank and self.history.may_campaign(self.me)
 
     @property
-    def is_sticky(self) -> bool:
+    def has_recent_leader(self) -> bool:
         """Whether a leader was heard from within the minimum election timeout."""
         seen = self.leader_seen_ms
         return seen is not None and self.now_ms - seen < self.settings.election_min_ms
@@ -198,10 +218,10 @@ class Replica:
 
     def _ends_before_recovery(self, term: int) -> bool:
         # Use half the jump, since ordinary elections in the old group may have narrowed the gap.
-        return term - self.view.last_term >= TERMS_AHEAD // 2 and not self.view.is_blank
+        return term - self.view.last_term >= RECOVERY_TERM_JUMP // 2 and not self.view.is_blank
 
-    def _doubted(self) -> Position:
-        is_new = self.term - self.state.begun_in < TERMS_AHEAD // 2
+    def _compute_must_verify(self) -> Position:
+        is_new = self.term - self.state.begun_in < RECOVERY_TERM_JUMP // 2
         if self.may_vote or is_new or not self._ends_before_recovery(self.term):
             return LOG_BEGIN
         # A restart forgets the commit position, but a moved log start proves an earlier commit.
@@ -226,8 +246,8 @@ class Replica:
     def on_saved(self) -> None:
         """Note that the latest state is durable, and restart the election timer if it was late."""
         self._is_saved = True
-        if self._late_ms:
-            self.wait_for_election()
+        if self._disk_wait_ms:
+            self.restart_election_timer()
 
     def take_effects(self) -> list[Effect]:
         """Return and clear the effects of the current event."""
@@ -242,7 +262,7 @@ class Replica:
         term = LeaderEpoch(term)
         self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))
         self.verified = LOG_BEGIN
-        self.doubted = self._doubted()
+        self.must_verify = self._compute_must_verify()
 
     def adopt(self, term: int) -> None:
         """Adopt a higher term seen in a message, and become a follower with no known leader."""
@@ -255,49 +275,49 @@ class Replica:
 
     def note_reset(self, term_before: int) -> None:
         """Prepare for a log reset. `term_before` is the term of the entry before the new base."""
-        self.doubted = LOG_BEGIN
+        self.must_verify = LOG_BEGIN
         # Only save this for a blank log, because a crash could keep the state and undo the reset.
-        if self.view.is_blank and self.term - term_before >= TERMS_AHEAD // 2:
+        if self.view.is_blank and self.term - term_before >= RECOVERY_TERM_JUMP // 2:
             self.save(msgspec.structs.replace(self.state, begun_in=self.term))
 
     def follow(self, leader: str | None) -> None:
         """Become a follower of `leader`, which may be None, and restart the election timer."""
         self.become(RoleName.FOLLOWER, leader)
-        self.wait_for_election()
+        self.restart_election_timer()
 
     def become(self, name: RoleName, leader: str | None = None) -> None:
         """Switch to the given role and record the current leader."""
         self.role.end()
         self.role_name = name
-        self._name_leader(leader)
+        self._set_leader(leader)
         self.role = self._roles[name](self)
         self.role.begin()
 
-    def _name_leader(self, leader: str | None) -> None:
+    def _set_leader(self, leader: str | None) -> None:
         if leader is not None:
-            self._late_ms = 0
+            self._disk_wait_ms = 0
         if leader != self.leader:
             self.leader = leader
             self.perform(LeaderChanged(leader, self.term))
 
-    def wait_for_election(self, timeout_ms: int | None = None) -> None:
+    def restart_election_timer(self, timeout_ms: int | None = None) -> None:
         """Restart the election timer with `timeout_ms`, or with a random timeout by default."""
         if timeout_ms is None:
             settings = self.settings
             timeout_ms = self.rng.randint(settings.election_min_ms, settings.election_max_ms)
-            timeout_ms += min(2 * self._late_ms, settings.patience_max_ms)
+            timeout_ms += min(2 * self._disk_wait_ms, settings.patience_max_ms)
         self._timeout_ms = timeout_ms
         self._contact_ms = self.now_ms
         self.deadline_ms = self.now_ms + timeout_ms
 
-    def hear_leader(self, leader: str) -> None:
+    def record_leader_contact(self, leader: str) -> None:
         """Record contact with the leader, which postpones the next election.
 
         The deadline is usually left unchanged here and moved later by `election_is_due`.
         """
         if leader != self.leader or self.leader_seen_ms is None:
-            self._name_leader(leader)
-            self.wait_for_election()
+            self._set_leader(leader)
+            self.restart_election_timer()
         self.leader_seen_ms = self._contact_ms = self.now_ms
 
     def election_is_due(self) -> bool:
@@ -310,7 +330,7 @@ class Replica:
             return False
         if self._is_saved:
             return True
-        self._late_ms += self.settings.election_min_ms
+        self._disk_wait_ms += self.settings.election_min_ms
         self._contact_ms, self._timeout_ms = self.now_ms, self.settings.election_min_ms
         self.deadline_ms = self.now_ms + self._timeout_ms
         return False

@@ -17,12 +17,12 @@ import msgspec
 
 from ringlog.replication.candidate import campaign
 from ringlog.replication.configuration import ChangeRefused
-from ringlog.replication.state import TERMS_AHEAD, Replica, RoleName
+from ringlog.replication.state import RECOVERY_TERM_JUMP, Replica, RoleName
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch
 
-MOST_LEAPS = 1_000
+MAX_JUMP_FACTOR = 1_000
 """Largest random multiplier of `RECOVERY_TERM_JUMP`. Leader epochs must fit in 31 bits."""
 
 
@@ -38,7 +38,7 @@ def force(replica: Replica) -> None:
         raise ChangeRefused("this replica has no log", hint="choose a replica that has a log")
     view = replica.view
     # The jump is random so that two recoveries from the same term choose different terms.
-    term = LeaderEpoch(replica.term + TERMS_AHEAD * replica.rng.randint(1, MOST_LEAPS))
+    term = LeaderEpoch(replica.term + RECOVERY_TERM_JUMP * replica.rng.randint(1, MAX_JUMP_FACTOR))
     replica.save(
         msgspec.structs.replace(
             replica.state,
@@ -49,10 +49,10 @@ def force(replica: Replica) -> None:
         )
     )
     replica.verified = LOG_BEGIN
-    view.append_own(EntryKind.TERM_OPENING, term, b"")
+    view.append_control(EntryKind.TERM_OPENING, term, b"")
     begin = view.end
     alone = msgspec.structs.replace(replica.history.current, voters=(replica.me,), learners=())
-    view.append_own(EntryKind.CONFIGURATION, term, alone.encode())
+    view.append_control(EntryKind.CONFIGURATION, term, alone.encode())
     replica.history.append(begin.own, alone)
     replica.follow(None)
     campaign(replica, RoleName.PRE_CANDIDATE)

@@ -112,7 +112,7 @@ class UnprovenLog(DamagedLog):
     """A segment has lost its seal and index, so it cannot be verified as this partition's."""
 
 
-class UncutLog(DamagedLog):
+class UntruncatableLog(DamagedLog):
     """A truncation point lies in a damaged segment, whose base offset is `first_offset`.
 
     Other replicas cannot repair the segment, because its batches after the truncation point were
@@ -128,7 +128,7 @@ class DamagedState(StorageError):
         self.path = path
 
 
-class GivenUp(DamagedState):
+class LogDiscarded(DamagedState):
     """The log must be discarded and re-replicated from the leader. This is not a disk error."""
 
 

@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-from ringlog.tools.launch.ports import keep_to_share
-from ringlog.tools.launch.signals import ASKED_TO_END, children_tied
+from ringlog.tools.launch.ports import restrict_to_share
+from ringlog.tools.launch.signals import TERMINATION_SIGNALS, children_tied
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import Clients
 from tests.fixtures.registries import Registries
@@ -46,9 +46,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # 2/2 for the two halves of the cluster stage.
 if _named := os.environ.get("TEST_SHARE"):
     _number, _count = map(int, _named.split("/"))
-    keep_to_share(_number - 1, _count)
+    restrict_to_share(_number - 1, _count)
 elif _worker := os.environ.get("PYTEST_XDIST_WORKER"):  # gw0, gw1, ...
-    keep_to_share(int(_worker[2:]), int(os.environ["PYTEST_XDIST_WORKER_COUNT"]))
+    restrict_to_share(int(_worker[2:]), int(os.environ["PYTEST_XDIST_WORKER_COUNT"]))
 
 _CLUSTER = Path(__file__).parent / "cluster"
 
@@ -134,7 +134,7 @@ def no_ignored_signals() -> Iterator[None]:
 
     Under `nohup`, child processes would otherwise inherit an ignored SIGHUP.
     """
-    before = {number: signal.signal(number, signal.SIG_DFL) for number in ASKED_TO_END}
+    before = {number: signal.signal(number, signal.SIG_DFL) for number in TERMINATION_SIGNALS}
     yield
     for number, handler in before.items():
         signal.signal(number, handler)

@@ -12,16 +12,16 @@ def looped(test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, No
     """Run `test` in a new event loop. Fail if it leaks a task or the loop reports an error."""
 
     async def watched(*args: P.args, **kwargs: P.kwargs) -> None:
-        troubles: list[dict[str, object]] = []
+        errors: list[dict[str, object]] = []
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: troubles.append(context))
+        loop.set_exception_handler(lambda _, context: errors.append(context))
         await test(*args, **kwargs)
         for _ in range(3):
             # Cancelled tasks need a few iterations to finish.
             await asyncio.sleep(0)
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert not left, f"left behind: {left}"
-        assert not troubles, f"the loop reports {troubles}"
+        assert not errors, f"the loop reports {errors}"
 
     @functools.wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:

@@ -13,7 +13,7 @@ from ringlog.registry.placement.assign import place
 from ringlog.registry.placement.planner import make_plan
 from ringlog.registry.plan import Plan, PlanKind
 
-SCENES = (
+SCENARIOS = (
     (3, 0, 100, 12),
     (10, 0, 100, 12),
     (10, 0, 1000, 1),
@@ -34,7 +34,7 @@ def main() -> int:
         "leaders max / mean | time |"
     )
     print("|---|---|---|---|---|---|")
-    made = [(scene, *_placed(*scene)) for scene in SCENES]
+    made = [(scenario, *_placed(*scenario)) for scenario in SCENARIOS]
     for (count, racks, topics, partitions), state, seconds in made:
         row = _balance(_rows(state), count)
         print(f"| {count} | {racks or count} | {topics} x {partitions} | {row} | {seconds:.2f} s |")
@@ -42,9 +42,9 @@ def main() -> int:
     print("| brokers | racks | topics x partitions | plan | moves | moves / even share | "
           "replicas max / mean | leaders max / mean | time |")  # fmt: skip
     print("|---|---|---|---|---|---|---|---|---|")
-    for scene, state, _ in made:
+    for scenario, state, _ in made:
         for kind in (PlanKind.JOIN, PlanKind.DECOMMISSION):
-            print(_plan_row(kind, scene, state))
+            print(_plan_row(kind, scenario, state))
     return 0
 
 
@@ -72,9 +72,9 @@ def _placed(count: int, racks: int, topics: int, partitions: int) -> tuple[Regis
     return RegistryState(1, made), time.perf_counter() - started
 
 
-def _plan_row(kind: PlanKind, scene: tuple[int, int, int, int], state: RegistryState) -> str:
+def _plan_row(kind: PlanKind, scenario: tuple[int, int, int, int], state: RegistryState) -> str:
     """Return the table row for adding one broker or for decommissioning broker 1."""
-    before, racks, topics, partitions = scene
+    before, racks, topics, partitions = scenario
     head = f"| {before} | {racks or before} | {topics} x {partitions} | {kind} |"
     if kind is PlanKind.DECOMMISSION and before <= FACTOR:
         return f"{head} refused: three replicas need three brokers | | | | |"

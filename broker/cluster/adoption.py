@@ -27,7 +27,7 @@ from ringlog.registry.adoption import (
     deleted_since,
     topics_to_publish,
 )
-from ringlog.registry.errors import RegistryAway, RegistryRefused
+from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import RegistryState, TopicInfo
 from ringlog.registry.standalone import FILE_NAME, open_registry_file
@@ -66,7 +66,7 @@ class AdoptingRegistry(Protocol):
         """
 
 
-def forget_attempt(data: DataDirectory) -> None:
+def delete_stale_cache(data: DataDirectory) -> None:
     """Delete the registry cache that an interrupted adoption left in a standalone directory.
 
     Call this before opening the registry. Nothing was served from that cache, and the next attempt
@@ -100,44 +100,44 @@ def adopt(
         StorageError: The directory cannot be read or written.
     """
     if data.identity.registry is RegistryKind.ZOOKEEPER:
-        _put_away(data.directory)
+        _rename_registry_file(data.directory)
         _log.info("adopt: the data directory already belongs to the cluster, nothing to do")
         return
-    kept = open_registry_file(data.directory)
+    local_state = open_registry_file(data.directory)
     membership = registry.membership()
     if not membership.connected:
-        raise RegistryAway(
+        raise RegistryUnreachable(
             f"adoption needs the cluster's registry: {membership.trouble or 'it is unavailable'}",
             hint=membership.hint or "restart with --adopt once ZooKeeper is reachable",
         )
     check_broker_id(membership.brokers, broker_id, data.identity.directory_id)
-    topics = topics_to_publish(kept, registry.view(), broker_id, data.identity.directory_id)
-    _check_partitions(data.directory, kept)
+    topics = topics_to_publish(local_state, registry.view(), broker_id, data.identity.directory_id)
+    _check_partitions(data.directory, local_state)
     if topics:
         registry.adopt(topics)
-    there = registry.view()
-    check_adopted(kept, there, broker_id)
-    for name in deleted_since(kept, there):
+    cluster_state = registry.view()
+    check_adopted(local_state, cluster_state, broker_id)
+    for name in deleted_since(local_state, cluster_state):
         _log.warning(
             "adopt: the cluster has deleted topic %s since the last attempt; its local "
             "records will be deleted too",
             name,
         )
-    data.become(cluster_id, broker_id)
-    _put_away(data.directory)
-    partitions = sum(len(topic.partitions) for topic in kept.topics.values())
+    data.join_cluster(cluster_id, broker_id)
+    _rename_registry_file(data.directory)
+    partitions = sum(len(topic.partitions) for topic in local_state.topics.values())
     _log.info(
         "adopted %d topics with %d partitions into cluster %s as broker %d",
-        len(kept.topics),
+        len(local_state.topics),
         partitions,
         cluster_id,
         broker_id,
     )
 
 
-def _check_partitions(directory: Directory, kept: RegistryState) -> None:
+def _check_partitions(directory: Directory, local_state: RegistryState) -> None:
     """Raise RegistryRefused unless each on-disk partition has its own, matching directory."""
-    for topic in kept.topics.values():
+    for topic in local_state.topics.values():
         if topic.config.get("storage") == "memory":
             continue
         for number in range(len(topic.partitions)):
@@ -164,7 +164,7 @@ def _check_partition(directory: Directory, topic: TopicInfo, number: int) -> Non
         )
 
 
-def _put_away(directory: Directory) -> None:
+def _rename_registry_file(directory: Directory) -> None:
     if directory.exists(FILE_NAME):
         directory.rename(FILE_NAME, ADOPTED_NAME)
         directory.sync()

@@ -12,7 +12,7 @@ A standalone broker opens the directory and then `registry.json`. A cluster memb
 import random
 from collections.abc import Callable
 
-from ringlog.broker.cluster.adoption import adopt, forget_attempt
+from ringlog.broker.cluster.adoption import adopt, delete_stale_cache
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.credentials import check_key_file, read_credentials
 from ringlog.registry.interface import Registry
@@ -24,10 +24,10 @@ from ringlog.storage.fs.interface import Directory
 from ringlog.storage.state.data_directory import (
     DataDirectory,
     RegistryKind,
-    check_asked,
-    draw_uuid,
+    check_identity,
     open_data_directory,
     peek_identity,
+    random_uuid,
 )
 from ringlog.storage.types import BrokerId
 
@@ -48,7 +48,7 @@ def open_data(
     if not config.zookeeper:
         return open_data_directory(directory, cluster_id=None, broker_id=broker_id, rng=rng)
     found = peek_identity(directory)
-    check_asked(
+    check_identity(
         directory,
         found,
         cluster_id=None,
@@ -59,7 +59,7 @@ def open_data(
     cluster_id = found.cluster_id if found is not None else None
     if found is None:
         cluster_id = fetch_cluster_id(
-            zookeeper_settings(config), propose=draw_uuid(rng), stopping=stopping
+            zookeeper_settings(config), propose=random_uuid(rng), stopping=stopping
         )
     return open_data_directory(
         directory,
@@ -89,7 +89,7 @@ def open_registry(
     settings = zookeeper_settings(config)
     cluster_id = data.identity.cluster_id
     if data.identity.registry is RegistryKind.STANDALONE:
-        forget_attempt(data)
+        delete_stale_cache(data)
         # An empty ZooKeeper takes the standalone broker's cluster id.
         cluster_id = fetch_cluster_id(settings, propose=cluster_id, stopping=stopping)
     registry = ZooKeeperRegistry.open(
@@ -99,7 +99,7 @@ def open_registry(
         me,
         rng=rng,
         stopping=stopping,
-        has_bound=tells_what_it_binds(config),
+        has_bound=advertises_listen_addresses(config),
     )
     if config.adopt:
         try:
@@ -110,11 +110,11 @@ def open_registry(
     return registry
 
 
-def tells_what_it_binds(config: BrokerConfig) -> bool:
+def advertises_listen_addresses(config: BrokerConfig) -> bool:
     """Return True if the advertised client and peer addresses equal the listen addresses."""
     peers = config.peer_listen_endpoint
-    told = config.advertise_endpoint or config.listen_endpoint
-    return told == config.listen_endpoint and config.peer_endpoint(peers) == peers
+    advertised = config.advertise_endpoint or config.listen_endpoint
+    return advertised == config.listen_endpoint and config.peer_endpoint(peers) == peers
 
 
 def zookeeper_settings(config: BrokerConfig) -> ZooKeeperSettings:

@@ -4,8 +4,8 @@ import dataclasses
 import random
 
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.network.internal_client import Courier
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.network.internal_client import InternalClient
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.links import Links
 from ringlog.registry.interface import Registry
 from ringlog.storage.fs.interface import Directory
@@ -18,7 +18,7 @@ class Context:
     """A broker's configuration, identity and I/O services."""
 
     config: BrokerConfig
-    shell: Shell
+    runtime: Runtime
     registry: Registry
     directory: Directory
     """The data directory, locked by this process."""
@@ -38,5 +38,5 @@ class Context:
     """UUID of this run of the process."""
     links: Links
     """The transport to other brokers."""
-    courier: Courier
+    internal_client: InternalClient
     """The client that group coordinators use to send ordinary requests to brokers."""

@@ -25,12 +25,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
-from ringlog.broker.cluster.replication_factor import fragility
+from ringlog.broker.cluster.replication_factor import two_replica_warning
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
-from ringlog.broker.peers.gossip import Mesh
-from ringlog.broker.peers.replica_states import MADE, WHOLE_TOPIC, Holding, HoldingState
-from ringlog.broker.runtime.error_codes import once_begun
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.peers.replica_states import (
+    CREATED_STATUSES,
+    WHOLE_TOPIC,
+    ReplicaState,
+    ReplicaStatus,
+)
+from ringlog.broker.runtime.error_codes import broker_error_after_start
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.client.errors import (
     BrokerError,
     ErrorInfo,
@@ -39,17 +44,17 @@ from ringlog.client.errors import (
     UnknownTopic,
     error_from,
 )
-from ringlog.registry.errors import ChangeUnknown, RegistryAway
+from ringlog.registry.errors import ChangeUnknown, RegistryUnreachable
 from ringlog.registry.errors import NotController as Deposed
 from ringlog.registry.interface import Membership, Registry
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.storage.errors import DiskFull, StorageError
 
 R = TypeVar("R")
-Ended = Callable[[TopicInfo | None, Exception | None], None]
+OnComplete = Callable[[TopicInfo | None, Exception | None], None]
 """Completion callback of an operation. Receives the topic's current state or an error."""
 
-SEEN_GRACE_MS = 2000
+PROPAGATION_TIMEOUT_MS = 2000
 RETRY_MS = 1000
 
 _log = logging.getLogger(__name__)
@@ -65,23 +70,23 @@ class _Task:
         self.busy = False
         self.failure: Exception | None = None
         """The error that is causing the creation to be rolled back."""
-        self.creates: list[Ended] = []
-        self.grows: list[Ended] = []
-        self.deletes: list[Ended] = []
+        self.creates: list[OnComplete] = []
+        self.grows: list[OnComplete] = []
+        self.deletes: list[OnComplete] = []
 
 
 class _Waiter:
     """A response that is delayed until all reachable brokers have seen a registry version."""
 
-    __slots__ = ("answer", "due_ms", "topic", "version")
+    __slots__ = ("due_ms", "respond", "topic", "version")
 
     def __init__(
-        self, version: int, topic: TopicInfo, due_ms: int, answer: Callable[[], None]
+        self, version: int, topic: TopicInfo, due_ms: int, respond: Callable[[], None]
     ) -> None:
         self.version = version
         self.topic = topic
         self.due_ms = due_ms
-        self.answer = answer
+        self.respond = respond
 
 
 class Controller:
@@ -89,9 +94,9 @@ class Controller:
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         registry: Registry,
-        mesh: Mesh,
+        gossip: Gossip,
         broker_id: int,
         retry: Callable[[bytes], None],
     ) -> None:
@@ -100,9 +105,9 @@ class Controller:
         `retry` takes a topic UUID and makes this broker retry the replicas that it failed to
         create.
         """
-        self._shell = shell
+        self._runtime = shell
         self._registry = registry
-        self._mesh = mesh
+        self._gossip = gossip
         self._broker_id = broker_id
         self._retry = retry
         self._view = RegistryState()
@@ -131,14 +136,14 @@ class Controller:
             task = self._tasks.get(topic.topic_uuid)
             if task is not None:
                 task.topic = topic
-            elif _is_on_its_way(topic):
+            elif _is_in_progress(topic):
                 self._tasks[topic.topic_uuid] = _Task(topic)
         for topic_uuid in left:
             if not self._tasks[topic_uuid].busy:
-                self._forgotten(self._tasks[topic_uuid])
-        self.look()
+                self._on_removed(self._tasks[topic_uuid])
+        self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Advance all pending operations. Call this when gossiped replica states change."""
         if self._stopped:
             return
@@ -146,8 +151,8 @@ class Controller:
             for task in list(self._tasks.values()):
                 self._advance(task)
             for key in self._view.deleted:
-                self._confirm(bytes.fromhex(key))
-        self._answer_seen()
+                self._confirm_deletion(bytes.fromhex(key))
+        self._release_waiters()
 
     def stop(self) -> None:
         """Stop advancing operations."""
@@ -155,22 +160,22 @@ class Controller:
 
     # -- operations
 
-    def create(self, topic: TopicInfo, ended: Ended) -> None:
+    def create(self, topic: TopicInfo, ended: OnComplete) -> None:
         """Create a topic. A repeated request id returns the topic that it first created."""
 
-        def registered(made: TopicInfo | None, error: Exception | None) -> None:
-            if made is None:
+        def registered(created: TopicInfo | None, error: Exception | None) -> None:
+            if created is None:
                 ended(None, error)
-            elif _is_on_its_way(made):
-                task = self._task(made)
+            elif _is_in_progress(created):
+                task = self._task(created)
                 task.creates.append(ended)
                 self._advance(task)
             else:
-                self._end_seen(made, ended)
+                self._complete_when_seen(created, ended)
 
         self._change(lambda: self._registry.create_topic(topic), registered)
 
-    def delete(self, name: str, topic_uuid: bytes, ended: Ended) -> None:
+    def delete(self, name: str, topic_uuid: bytes, ended: OnComplete) -> None:
         """Delete a topic. It can no longer be read or written when `ended` is called."""
 
         def marked(topic: TopicInfo | None, error: Exception | None) -> None:
@@ -183,19 +188,19 @@ class Controller:
 
         self._change(lambda: self._registry.mark_deleting(name, topic_uuid), marked)
 
-    def alter(self, name: str, changes: Mapping[str, str | None], ended: Ended) -> None:
+    def alter(self, name: str, changes: Mapping[str, str | None], ended: OnComplete) -> None:
         """Apply setting changes, which the caller must have validated."""
 
         def altered(topic: TopicInfo | None, error: Exception | None) -> None:
             if topic is None:
                 ended(None, error)
             else:
-                self._end_seen(topic, ended)
+                self._complete_when_seen(topic, ended)
 
         self._change(lambda: self._registry.alter_topic(name, b"", changes), altered)
 
     def add_partitions(
-        self, name: str, added: Sequence[Assignment], first: int, ended: Ended
+        self, name: str, added: Sequence[Assignment], first: int, ended: OnComplete
     ) -> None:
         """Add partitions numbered from `first`. If `added` is empty, resume an earlier addition."""
 
@@ -233,33 +238,36 @@ class Controller:
         topic = task.topic
         if topic.state is TopicState.DELETING:
             self._advance_delete(task)
-        elif _is_on_its_way(topic):
+        elif _is_in_progress(topic):
             self._advance_create(task)
         else:
             self._finish(task)
 
     def _advance_create(self, task: _Task) -> None:
         topic = task.topic
-        failure = self._failure(topic) or self._absence(topic)
+        failure = self._failure(topic) or self._dead_broker_error(topic)
         if task.failure is not None:
-            self._take_back(task)
+            self._roll_back(task)
         elif failure is not None and topic.state is TopicState.CREATING:
             task.failure = failure
-            self._take_back(task)
+            self._roll_back(task)
         elif failure is not None:
             grows, task.grows = task.grows, []
             for ended in grows:
-                ended(None, once_begun(failure))
-        elif all(self._is_ready(topic, number, broker) for number, broker in _growing(topic)):
-            self._decide(task, lambda: self._registry.set_online(topic.name, topic.topic_uuid))
+                ended(None, broker_error_after_start(failure))
+        elif all(
+            self._is_ready(topic, number, broker)
+            for number, broker in _replicas_being_created(topic)
+        ):
+            self._write_step(task, lambda: self._registry.set_online(topic.name, topic.topic_uuid))
 
-    def _take_back(self, task: _Task) -> None:
+    def _roll_back(self, task: _Task) -> None:
         topic = task.topic
-        self._decide(task, lambda: self._registry.mark_deleting(topic.name, topic.topic_uuid))
+        self._write_step(task, lambda: self._registry.mark_deleting(topic.name, topic.topic_uuid))
 
     def _advance_delete(self, task: _Task) -> None:
         topic = task.topic
-        rows = self._mesh.rows_of(topic.topic_uuid).get(WHOLE_TOPIC, {})
+        rows = self._gossip.states_of(topic.topic_uuid).get(WHOLE_TOPIC, {})
         holders = {broker for row in topic.partitions for broker in row.holders}
         left = [broker for broker in sorted(holders) if not _is_gone(rows.get(broker))]
         for broker in left:
@@ -273,14 +281,14 @@ class Controller:
             self._registry.remove_topic(topic.name, topic.topic_uuid, left)
             return topic
 
-        self._decide(task, forget, lambda: self._forgotten(task))
+        self._write_step(task, forget, lambda: self._on_removed(task))
 
-    def _forgotten(self, task: _Task) -> None:
+    def _on_removed(self, task: _Task) -> None:
         """Complete a topic's requests after it has been removed from the registry."""
         topic = task.topic
         self._tasks.pop(topic.topic_uuid, None)
         for ended in task.deletes:
-            self._end_seen(topic, ended)
+            self._complete_when_seen(topic, ended)
         failure = task.failure or UnknownTopic(f"topic {topic.name!r} was deleted")
         for ended in [*task.creates, *task.grows]:
             ended(None, failure)
@@ -289,19 +297,19 @@ class Controller:
         """Fail the delete requests with a broker's error. That broker keeps retrying."""
         deletes, task.deletes = task.deletes, []
         for ended in deletes:
-            ended(None, once_begun(error_from(info)))
+            ended(None, broker_error_after_start(error_from(info)))
 
     def _finish(self, task: _Task) -> None:
         """Complete the requests for a topic whose partitions are all online."""
         self._tasks.pop(task.topic.topic_uuid, None)
         for ended in [*task.creates, *task.grows]:
-            self._end_seen(task.topic, ended)
+            self._complete_when_seen(task.topic, ended)
 
-    def _confirm(self, topic_uuid: bytes) -> None:
+    def _confirm_deletion(self, topic_uuid: bytes) -> None:
         row = self._view.deleted.get(topic_uuid.hex())
         if row is None or topic_uuid in self._confirming:
             return
-        rows = self._mesh.rows_of(topic_uuid).get(WHOLE_TOPIC, {})
+        rows = self._gossip.states_of(topic_uuid).get(WHOLE_TOPIC, {})
         gone = [broker for broker in row.pending if _is_gone(rows.get(broker))]
         if not gone:
             return
@@ -310,27 +318,27 @@ class Controller:
         def confirmed(_none: None, error: Exception | None) -> None:
             self._confirming.discard(topic_uuid)
             if error is not None:
-                self._later()
+                self._retry_later()
 
         self._change(lambda: self._registry.confirm_deleted(topic_uuid, gone), confirmed)
 
     # -- gossiped replica states
 
     def _is_ready(self, topic: TopicInfo, number: int, broker: int) -> bool:
-        row = self._mesh.rows_of(topic.topic_uuid).get(number, {}).get(broker)
-        return row is not None and row.state in MADE
+        row = self._gossip.states_of(topic.topic_uuid).get(number, {}).get(broker)
+        return row is not None and row.state in CREATED_STATUSES
 
     def _failure(self, topic: TopicInfo) -> BrokerError | None:
-        rows = self._mesh.rows_of(topic.topic_uuid)
-        for number, broker in _growing(topic):
+        rows = self._gossip.states_of(topic.topic_uuid)
+        for number, broker in _replicas_being_created(topic):
             row = rows.get(number, {}).get(broker)
-            if row is not None and row.state is HoldingState.FAILED and row.error is not None:
+            if row is not None and row.state is ReplicaStatus.FAILED and row.error is not None:
                 return error_from(row.error)
         return None
 
-    def _absence(self, topic: TopicInfo) -> BrokerError | None:
+    def _dead_broker_error(self, topic: TopicInfo) -> BrokerError | None:
         """Return an error if a broker died before it created an assigned replica, else None."""
-        for number, broker in _growing(topic):
+        for number, broker in _replicas_being_created(topic):
             if not self._is_ready(topic, number, broker) and not self._is_alive(broker):
                 # Added partitions stay in the registry, and are created when the broker returns.
                 kind = LeaderNotAvailable if topic.state is TopicState.CREATING else RequestTimedOut
@@ -343,11 +351,11 @@ class Controller:
 
     def _is_alive(self, broker: int) -> bool:
         registered = any(row.broker_id == broker for row in self._members.brokers)
-        return broker == self._broker_id or registered or self._mesh.is_connected(broker)
+        return broker == self._broker_id or registered or self._gossip.is_connected(broker)
 
     # -- registry changes
 
-    def _decide(
+    def _write_step(
         self,
         task: _Task,
         change: Callable[[], TopicInfo],
@@ -359,39 +367,39 @@ class Controller:
             task.busy = False
             if topic is None:
                 assert error is not None, "a change returns a topic or an error"
-                self._not_decided(task, error)
+                self._on_step_failed(task, error)
             elif then is not None:
                 then()
             else:
                 if task.topic.state is TopicState.CREATING and topic.state is TopicState.ONLINE:
-                    _note_created(topic)
+                    _log_created(topic)
                 task.topic = topic
                 self._advance(task)
 
         task.busy = True
         self._change(change, decided)
 
-    def _not_decided(self, task: _Task, error: Exception) -> None:
-        if isinstance(error, (RegistryAway, ChangeUnknown)):
-            self._later()  # if the change was applied after all, `follow` will see it
+    def _on_step_failed(self, task: _Task, error: Exception) -> None:
+        if isinstance(error, (RegistryUnreachable, ChangeUnknown)):
+            self._retry_later()  # if the change was applied after all, `follow` will see it
             return
         if isinstance(error, Deposed):
             return  # `follow` will be called with the new controller
         if task.failure is None and task.topic.state is TopicState.CREATING:
             task.failure = error
-            self._take_back(task)
+            self._roll_back(task)
             return
         _log.warning("topic %s is %s: %s", task.topic.name, task.topic.state, error)
         for ended in [*task.creates, *task.grows, *task.deletes]:
-            ended(None, task.failure or once_begun(error))
+            ended(None, task.failure or broker_error_after_start(error))
         task.creates, task.grows, task.deletes = [], [], []
         if isinstance(error, DiskFull):
-            self._later()
+            self._retry_later()
         else:
             self._tasks.pop(task.topic.topic_uuid, None)
 
-    def _later(self) -> None:
-        self._shell.call_at(self._shell.monotonic_ms() + RETRY_MS, self.look)
+    def _retry_later(self) -> None:
+        self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, self.poll)
 
     def _change(
         self, fn: Callable[[], R], on_done: Callable[[R | None, Exception | None], None]
@@ -400,10 +408,10 @@ class Controller:
 
         def changed(result: R | None, error: Exception | None) -> None:
             if isinstance(error, StorageError) and not isinstance(error, DiskFull):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
             on_done(result, error)
 
-        self._shell.run(fn, changed)
+        self._runtime.run(fn, changed)
 
     def _resign(self) -> None:
         """Fail all pending requests, because this broker is no longer the active controller."""
@@ -412,26 +420,26 @@ class Controller:
         for task in tasks.values():
             for ended in [*task.creates, *task.grows, *task.deletes]:
                 ended(None, error)
-        self._answer_seen()
+        self._release_waiters()
 
     # -- waiting for propagation
 
-    def _end_seen(self, topic: TopicInfo, ended: Ended) -> None:
+    def _complete_when_seen(self, topic: TopicInfo, ended: OnComplete) -> None:
         """Call `ended` once every reachable broker has seen the change, or after a timeout."""
         version = self._registry.view().version
-        due_ms = self._shell.monotonic_ms() + SEEN_GRACE_MS
+        due_ms = self._runtime.monotonic_ms() + PROPAGATION_TIMEOUT_MS
         waiter = _Waiter(version, topic, due_ms, partial(ended, topic, None))
         self._waiters.append(waiter)
-        self._answer_seen()
+        self._release_waiters()
         if waiter in self._waiters:
-            self._shell.call_at(due_ms, self._answer_seen)
+            self._runtime.call_at(due_ms, self._release_waiters)
 
-    def _answer_seen(self) -> None:
-        now_ms = self._shell.monotonic_ms()
+    def _release_waiters(self) -> None:
+        now_ms = self._runtime.monotonic_ms()
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             if now_ms >= waiter.due_ms or self._is_seen(waiter):
-                waiter.answer()
+                waiter.respond()
             else:
                 self._waiters.append(waiter)
 
@@ -440,9 +448,9 @@ class Controller:
             return False
         for row in self._members.brokers:
             broker = row.broker_id
-            if broker == self._broker_id or not self._mesh.is_connected(broker):
+            if broker == self._broker_id or not self._gossip.is_connected(broker):
                 continue
-            if self._mesh.version_seen(broker) < waiter.version:
+            if self._gossip.version_seen(broker) < waiter.version:
                 return False
         present = self._view.topics.get(waiter.topic.name)
         if present is None or present.topic_uuid != waiter.topic.topic_uuid:
@@ -450,24 +458,24 @@ class Controller:
         return all(self._is_served(present, number) for number in range(len(present.partitions)))
 
     def _is_served(self, topic: TopicInfo, number: int) -> bool:
-        rows = self._mesh.rows_of(topic.topic_uuid).get(number, {})
+        rows = self._gossip.states_of(topic.topic_uuid).get(number, {})
         return topic.partitions[number].creating or any(
-            row.state in {HoldingState.LEADING, HoldingState.DOWN} for row in rows.values()
+            row.state in {ReplicaStatus.LEADING, ReplicaStatus.DOWN} for row in rows.values()
         )
 
 
-def _note_created(topic: TopicInfo) -> None:
+def _log_created(topic: TopicInfo) -> None:
     count, factor = len(topic.partitions), replication_factor_of(topic)
     _log.info("topic %s created, partitions: %d, replication factor: %d", topic.name, count, factor)
-    if text := fragility(topic):
+    if text := two_replica_warning(topic):
         _log.warning("%s", text)
 
 
-def _is_on_its_way(topic: TopicInfo) -> bool:
+def _is_in_progress(topic: TopicInfo) -> bool:
     return topic.state is not TopicState.ONLINE or any(row.creating for row in topic.partitions)
 
 
-def _growing(topic: TopicInfo) -> Iterator[tuple[int, int]]:
+def _replicas_being_created(topic: TopicInfo) -> Iterator[tuple[int, int]]:
     """Yield (partition, broker id) for each replica that is being created."""
     for number, row in enumerate(topic.partitions):
         if row.creating or topic.state is TopicState.CREATING:
@@ -475,5 +483,5 @@ def _growing(topic: TopicInfo) -> Iterator[tuple[int, int]]:
                 yield number, broker
 
 
-def _is_gone(row: Holding | None) -> bool:
-    return row is not None and row.state is HoldingState.GONE
+def _is_gone(row: ReplicaState | None) -> bool:
+    return row is not None and row.state is ReplicaStatus.GONE

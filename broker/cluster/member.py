@@ -14,14 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from ringlog import __version__
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import Controller
-from ringlog.broker.cluster.reassignment import Mover
-from ringlog.broker.cluster.reassignment_status import MoveRoom, MovesUnderWay
+from ringlog.broker.cluster.reassignment import Reassigner
+from ringlog.broker.cluster.reassignment_status import MoveMonitor, MoveSpaceChecker
 from ringlog.broker.cluster.routing import Routing
-from ringlog.broker.cluster.topic_lifecycle import Hosting
-from ringlog.broker.peers.gossip import Mesh, PeerIdentity
-from ringlog.broker.peers.raft_transport import ReplicaLinks
-from ringlog.broker.replicas.disk_reports import SpaceNews
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.cluster.topic_lifecycle import TopicLifecycle
+from ringlog.broker.peers.gossip import Gossip, PeerIdentity
+from ringlog.broker.peers.raft_transport import RaftTransport
+from ringlog.broker.replicas.disk_reports import DiskReports
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState
 
@@ -32,51 +32,51 @@ class Cluster:
     def __init__(
         self,
         context: Context,
-        partitions: Partitions,
-        replica_links: ReplicaLinks,
+        partitions: PartitionManager,
+        replica_links: RaftTransport,
         on_change: Callable[[], None],
     ) -> None:
         """`on_change` is called when topics, leaders or brokers change, beginning with `start`."""
         self._registry = context.registry
-        self._shell = context.shell
+        self._runtime = context.runtime
         self._on_change = on_change
         self._replica_links = replica_links
-        self.mesh = self._make_mesh(context)
-        context.links.attach(self.mesh)
-        self.space = SpaceNews(self.mesh, partitions.space, context.broker_id)
-        self.room = MoveRoom(self.mesh, self.space)
-        self.routing = Routing(context.registry, self.mesh, context.broker_id)
+        self.gossip = self._make_gossip(context)
+        context.links.attach(self.gossip)
+        self.space = DiskReports(self.gossip, partitions.space, context.broker_id)
+        self.move_space = MoveSpaceChecker(self.gossip, self.space)
+        self.routing = Routing(context.registry, self.gossip, context.broker_id)
         self.routing.is_full = self.space.is_full
-        self.moves = MovesUnderWay(self.mesh, self.space, self.routing)
-        partitions.elsewhere = self.routing.elsewhere
-        partitions.damaged_logs.mender.is_replaced = self.routing.is_replaced
-        self._hosting = Hosting(
-            context.shell,
+        self.moves = MoveMonitor(self.gossip, self.space, self.routing)
+        partitions.routing_error = self.routing.routing_error
+        partitions.damage_handler.repairer.is_replaced = self.routing.is_replaced
+        self._lifecycle = TopicLifecycle(
+            context.runtime,
             partitions,
-            self.mesh,
+            self.gossip,
             broker_id=context.broker_id,
             voter=context.directory_id,
         )
-        self.routing.replicas_of = self._hosting.slots_of
+        self.routing.replicas_of = self._lifecycle.slots_of
         self.controller = Controller(
-            context.shell, context.registry, self.mesh, context.broker_id, self._hosting.retry
+            context.runtime, context.registry, self.gossip, context.broker_id, self._lifecycle.retry
         )
-        self.mover = Mover(
-            context.shell,
+        self.reassigner = Reassigner(
+            context.runtime,
             context.registry,
-            self.mesh,
-            self.room,
+            self.gossip,
+            self.move_space,
             context.broker_id,
             at_once=context.config.moves_at_once,
         )
-        self.on_wish: Callable[[Sequence[str]], None] = lambda _names: None
+        self.on_topics_requested: Callable[[Sequence[str]], None] = lambda _names: None
         """Called with the topic names that another broker asks this one to auto-create."""
         self._known: dict[int, BrokerInfo] = {}
         self._following = False
         self._stopped = False
 
-    def _make_mesh(self, context: Context) -> Mesh:
-        return Mesh(
+    def _make_gossip(self, context: Context) -> Gossip:
+        return Gossip(
             PeerIdentity(
                 context.cluster_id,
                 context.broker_id,
@@ -86,15 +86,15 @@ class Cluster:
             ),
             links=context.links,
             replicas=self._replica_links,
-            shell=context.shell,
+            shell=context.runtime,
             digest_interval_ms=context.config.digest_interval_ms,
-            on_change=self._look,
-            on_wish=self._wished,
+            on_change=self._on_gossip,
+            on_topics_requested=self._topics_requested,
         )
 
     def start(self, on_done: Callable[[Exception | None], None]) -> None:
         """Open the assigned partitions, then start following registry changes."""
-        self._hosting.start(self._registry.view(), on_done)
+        self._lifecycle.start(self._registry.view(), on_done)
         self._registry.subscribe(self._changed)
         self._changed()
 
@@ -102,12 +102,12 @@ class Cluster:
         """Stop following the registry. `on_idle` is called once no topic operation is running."""
         self._stopped = True
         self.controller.stop()
-        self.mover.stop()
-        self.mesh.close()
-        self._hosting.when_idle(on_idle)
+        self.reassigner.stop()
+        self.gossip.close()
+        self._lifecycle.when_idle(on_idle)
 
     @property
-    def acquaintances(self) -> Mapping[int, BrokerInfo]:
+    def known_brokers(self) -> Mapping[int, BrokerInfo]:
         """The brokers that are registered, or once were and still have replicas, by id."""
         return self._known
 
@@ -115,7 +115,7 @@ class Cluster:
         """Schedule `_follow` after a registry change. May be called from any thread."""
         if not self._following:
             self._following = True
-            self._shell.post(self._follow)
+            self._runtime.post(self._follow)
 
     def _follow(self) -> None:
         self._following = False  # reset before reading, so that a later change posts again
@@ -123,34 +123,34 @@ class Cluster:
             return
         failure = self._registry.failure()
         if failure is not None:
-            self._shell.fatal(failure)
+            self._runtime.fatal(failure)
             return
         view, members = self._registry.view(), self._registry.membership()
-        self._meet(view, members)
-        acquaintances = list(self._known.values())
-        self._replica_links.set_brokers(acquaintances)
-        self.mesh.set_peers(acquaintances)
-        self.routing.acquaintances = self._known
-        self._hosting.follow(view)
-        self.mesh.saw_version(view.version)
+        self._update_known_brokers(view, members)
+        known_brokers = list(self._known.values())
+        self._replica_links.set_brokers(known_brokers)
+        self.gossip.set_peers(known_brokers)
+        self.routing.known_brokers = self._known
+        self._lifecycle.follow(view)
+        self.gossip.set_registry_version(view.version)
         self.controller.follow(view, members)
-        self.mover.follow(view, members)
+        self.reassigner.follow(view, members)
         self._on_change()
 
-    def _look(self) -> None:
+    def _on_gossip(self) -> None:
         """Advance the controller and reassignments after gossiped state has changed."""
         if not self._stopped:
-            self.controller.look()
-            self.mover.look()
+            self.controller.poll()
+            self.reassigner.poll()
             self._on_change()
 
-    def _wished(self, names: Sequence[str]) -> None:
-        self.on_wish(names)
+    def _topics_requested(self, names: Sequence[str]) -> None:
+        self.on_topics_requested(names)
 
-    def _meet(self, view: RegistryState, members: Membership) -> None:
+    def _update_known_brokers(self, view: RegistryState, members: Membership) -> None:
         """Add newly registered brokers, and forget unregistered ones that have no replicas."""
         known = self._known
         known.update((broker.broker_id, broker) for broker in members.brokers)
-        strangers = known.keys() - {broker.broker_id for broker in members.brokers}
-        for broker_id in strangers - view.holders() if strangers else ():
+        unregistered = known.keys() - {broker.broker_id for broker in members.brokers}
+        for broker_id in unregistered - view.holders() if unregistered else ():
             del known[broker_id]

@@ -25,17 +25,17 @@ from typing import TypeVar
 
 import msgspec
 
-from ringlog.broker.cluster.reassignment_status import MoveRoom, Progress
+from ringlog.broker.cluster.reassignment_status import MoveSpaceChecker, Progress
 from ringlog.broker.cluster.topic_lifecycle import settings_of
-from ringlog.broker.peers.gossip import Mesh
-from ringlog.broker.peers.replica_states import HoldingState, Key
-from ringlog.broker.runtime.interface import Shell, Timer
+from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.peers.replica_states import Key, ReplicaStatus
+from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.registry.errors import NeedsCluster, PlanRefused
 from ringlog.registry.interface import Membership, Registry
 from ringlog.registry.model import Assignment, Moving, RegistryState, TopicInfo, TopicState
 from ringlog.registry.placement.planner import check_fits
 from ringlog.registry.plan import (
-    UNDER_WAY,
+    IN_PROGRESS,
     Move,
     MoveState,
     Plan,
@@ -46,12 +46,12 @@ from ringlog.registry.plan import (
 from ringlog.storage.errors import DiskFull, StorageError
 
 R = TypeVar("R")
-Rows = dict[int, tuple[Assignment, Assignment]]
+AssignmentChanges = dict[int, tuple[Assignment, Assignment]]
 """The old and new assignment, by partition number."""
 
 RETRY_MS = 1000
 
-ROOM_HINT = (
+DISK_SPACE_HINT = (
     "free some space on that broker, lower retention.ms or retention.bytes, enlarge "
     "its disk, or choose another broker"
 )
@@ -59,7 +59,7 @@ ROOM_HINT = (
 _log = logging.getLogger(__name__)
 
 
-_SOONER = {
+_BLOCKED_HINTS = {
     PlanState.RUNNING: "wait for it to finish, or cancel it: ringlog cluster cancel {}",
     PlanState.CANCELLING: "wait for the rollback, or speed it up: ringlog cluster apply {} "
     "--max-bytes-per-second N",
@@ -67,24 +67,24 @@ _SOONER = {
 """Hints for a plan that is blocked by another, keyed by the other plan's state."""
 
 
-class Mover:
+class Reassigner:
     """Executes plans while this broker is the controller. Runs on the reactor thread."""
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         registry: Registry,
-        mesh: Mesh,
-        room: MoveRoom,
+        gossip: Gossip,
+        move_space: MoveSpaceChecker,
         broker_id: int,
         *,
         at_once: int,
     ) -> None:
         """`at_once` limits the number of concurrent moves. Nothing moves before `follow`."""
-        self._shell = shell
+        self._runtime = shell
         self._registry = registry
-        self._mesh = mesh
-        self._room = room
+        self._gossip = gossip
+        self._move_space = move_space
         self._broker_id = broker_id
         self._at_once = at_once
         self._view = RegistryState()
@@ -109,15 +109,15 @@ class Mover:
     def follow(self, view: RegistryState, members: Membership) -> None:
         """Continue after a change of the registry or its broker list."""
         self._view, self._members = view, members
-        self.look()
+        self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Record completed moves and start new ones, if this broker is the controller."""
         if self._busy or not self._is_active:
             return
         if self._epoch != self._members.controller_epoch:
             self._read_plans()
-        elif not self._settle() and self._plan is not None:
+        elif not self._record_memberships() and self._plan is not None:
             self._advance(self._plan)
 
     def stop(self) -> None:
@@ -129,7 +129,7 @@ class Mover:
     # -- requests, run on a worker
 
     def apply(
-        self, plan_id: str, max_bytes_per_second: int, under_way: Mapping[Key, Progress]
+        self, plan_id: str, max_bytes_per_second: int, active_moves: Mapping[Key, Progress]
     ) -> Plan:
         """Start a plan, or change the copy rate of an active one. Blocks on the registry.
 
@@ -143,18 +143,18 @@ class Mover:
                 lacks disk space, or a topic cannot be moved.
         """
         registry = self._registry
-        plan = self._kept(plan_id)
-        if plan.state is not PlanState.MADE and plan.state not in UNDER_WAY:
+        plan = self._stored_plan(plan_id)
+        if plan.state is not PlanState.MADE and plan.state not in IN_PROGRESS:
             raise PlanRefused(f"plan {plan_id} is {plan.state}", hint="create a new plan")
         if plan.state is PlanState.MADE:
             for other in registry.plans():
-                if other.state in UNDER_WAY:
-                    raise self._in_the_way(other, under_way)
+                if other.state in IN_PROGRESS:
+                    raise self._blocked_error(other, active_moves)
             check_fits(plan, registry.view())
             _check_topics(plan, registry.view())
-            _check_takers(plan, registry.membership())
-            check_room(plan, self._room)
-        state = plan.state if plan.state in UNDER_WAY else PlanState.RUNNING
+            _check_targets_are_up(plan, registry.membership())
+            check_disk_space(plan, self._move_space)
+        state = plan.state if plan.state in IN_PROGRESS else PlanState.RUNNING
         running = msgspec.structs.replace(
             plan, state=state, max_bytes_per_second=max_bytes_per_second
         )
@@ -168,7 +168,7 @@ class Mover:
             PlanMissing: The plan does not exist.
             PlanRefused: The plan is already done.
         """
-        plan = self._kept(plan_id)
+        plan = self._stored_plan(plan_id)
         if plan.state is PlanState.DONE:
             raise PlanRefused(
                 f"plan {plan_id} is done",
@@ -183,27 +183,27 @@ class Mover:
     def reread(self) -> None:
         """Reload the plans after one was applied or cancelled."""
         self._epoch = -1
-        self.look()
+        self.poll()
 
-    def _in_the_way(self, plan: Plan, under_way: Mapping[Key, Progress]) -> PlanRefused:
+    def _blocked_error(self, plan: Plan, active_moves: Mapping[Key, Progress]) -> PlanRefused:
         """Return the error for starting another plan while `plan` is active."""
         cause = f"plan {plan.plan_id} is {plan.state}, and only one plan can run at a time"
-        hint = _SOONER[plan.state].format(plan.plan_id)
+        hint = _BLOCKED_HINTS[plan.state].format(plan.plan_id)
         view = self._registry.view()
         moves = by_state(plan.moves, view)
         for move in moves[MoveState.MOVING]:
-            progress = under_way.get((move.topic_uuid, move.partition))
+            progress = active_moves.get((move.topic_uuid, move.partition))
             if progress is not None and progress.obstacle is not None:
-                obstacle = progress.obstacle.of_plan(plan.plan_id)
-                held = f"its move of {move.topic}-{move.partition} is stuck"
-                return PlanRefused(f"{cause}; {held}: {obstacle.cause}", hint=obstacle.hint)
+                obstacle = progress.obstacle.for_plan(plan.plan_id)
+                stuck = f"its move of {move.topic}-{move.partition} is stuck"
+                return PlanRefused(f"{cause}; {stuck}: {obstacle.cause}", hint=obstacle.hint)
         if plan.state is PlanState.RUNNING:
-            waits_because = next_moves(moves, view, self._room, self._at_once)[1]
+            waits_because = next_moves(moves, view, self._move_space, self._at_once)[1]
             if waits_because:
                 cause = f"{cause}; its next move is waiting: {waits_because}"
         return PlanRefused(cause, hint=hint)
 
-    def _kept(self, plan_id: str) -> Plan:
+    def _stored_plan(self, plan_id: str) -> Plan:
         for plan in self._registry.plans():
             if plan.plan_id == plan_id:
                 return plan
@@ -211,42 +211,44 @@ class Mover:
 
     # -- membership reports from leaders
 
-    def _settle(self) -> bool:
+    def _record_memberships(self) -> bool:
         """Write newly committed memberships to the registry. Return False if there are none."""
-        news = self._mesh.news()
-        if not news:
+        report = self._gossip.reconfiguring_partitions()
+        if not report:
             return False
         topics = {topic.topic_uuid: topic for topic in self._view.topics.values()}
-        found: dict[bytes, Rows] = {}
-        for topic_uuid, number in news:
+        found: dict[bytes, AssignmentChanges] = {}
+        for topic_uuid, number in report:
             topic = topics.get(topic_uuid)
             if topic is None or number >= len(topic.partitions):
                 continue
             before = topic.partitions[number]
-            after = self._settled(topic, number)
+            after = self._committed_assignment(topic, number)
             if after is not None and after != before:
                 found.setdefault(topic_uuid, {})[number] = before, after
         if not found:
             return False
-        topic_uuid, rows = next(iter(found.items()))  # one topic per write; the rest follow later
-        self._reassign(topics[topic_uuid], rows)
+        topic_uuid, changes = next(
+            iter(found.items())
+        )  # one topic per write; the rest follow later
+        self._reassign(topics[topic_uuid], changes)
         return True
 
-    def _settled(self, topic: TopicInfo, number: int) -> Assignment | None:
+    def _committed_assignment(self, topic: TopicInfo, number: int) -> Assignment | None:
         """Return the assignment that the leader reports as committed, or None."""
         if topic.state is not TopicState.ONLINE:
             return None
         leading = [
             row
-            for row in self._mesh.rows_of(topic.topic_uuid).get(number, {}).values()
-            if row.state is HoldingState.LEADING
+            for row in self._gossip.states_of(topic.topic_uuid).get(number, {}).values()
+            if row.state is ReplicaStatus.LEADING
         ]
         newest = max(leading, key=lambda row: row.leader_epoch, default=None)
-        news, before = None if newest is None else newest.news, topic.partitions[number]
-        if news is None or not news.replicas or news.generation != before.generation:
+        report, before = None if newest is None else newest.news, topic.partitions[number]
+        if report is None or not report.replicas or report.generation != before.generation:
             return None
         generation = before.generation + (before.moving is not None)
-        return Assignment(news.replicas, generation, directories=news.directories)
+        return Assignment(report.replicas, generation, directories=report.directories)
 
     # -- the active plan
 
@@ -257,38 +259,38 @@ class Mover:
             return
         self._advanced = view.version, plan
         moves = by_state(plan.moves, view)
-        aim = Moving((), plan.max_bytes_per_second, plan.state is PlanState.CANCELLING)
-        if aim.is_cancelled:
+        desired = Moving((), plan.max_bytes_per_second, plan.state is PlanState.CANCELLING)
+        if desired.is_cancelled:
             moves[MoveState.WAITING] = []
-        changed = [move for move in moves[MoveState.MOVING] if self._is_other(move, aim)]
-        begun, why_not = next_moves(moves, view, self._room, self._at_once)
+        changed = [move for move in moves[MoveState.MOVING] if self._needs_update(move, desired)]
+        begun, why_not = next_moves(moves, view, self._move_space, self._at_once)
         if why_not:
             self._advanced = None  # disk space changes by gossip, without a new registry version
         if changed or begun:
-            self._move(changed or begun, aim)
+            self._move(changed or begun, desired)
         elif not moves[MoveState.MOVING] and not moves[MoveState.WAITING]:
-            ended = PlanState.CANCELLED if aim.is_cancelled else PlanState.DONE
+            ended = PlanState.CANCELLED if desired.is_cancelled else PlanState.DONE
             self._end(msgspec.structs.replace(plan, state=ended))
 
-    def _is_other(self, move: Move, aim: Moving) -> bool:
+    def _needs_update(self, move: Move, desired: Moving) -> bool:
         moving = self._view.topics[move.topic].partitions[move.partition].moving
         assert moving is not None, "the partition is being moved"
-        return msgspec.structs.replace(aim, target=moving.target) != moving
+        return msgspec.structs.replace(desired, target=moving.target) != moving
 
-    def _move(self, moves: Sequence[Move], aim: Moving) -> None:
+    def _move(self, moves: Sequence[Move], desired: Moving) -> None:
         """Write the targets of those `moves` that belong to the first move's topic."""
         topic = self._view.topics[moves[0].topic]
-        rows: Rows = {}
+        changes: AssignmentChanges = {}
         for move in moves:
             if move.topic == topic.name:
                 before = topic.partitions[move.partition]
                 after = msgspec.structs.replace(
                     before,
                     generation=before.generation + 1,
-                    moving=msgspec.structs.replace(aim, target=move.after),
+                    moving=msgspec.structs.replace(desired, target=move.after),
                 )
-                rows[move.partition] = before, after
-        self._reassign(topic, rows)
+                changes[move.partition] = before, after
+        self._reassign(topic, changes)
 
     def _end(self, plan: Plan) -> None:
         def ended(_none: None, error: Exception | None) -> None:
@@ -303,13 +305,13 @@ class Mover:
     def _read_plans(self) -> None:
         def read(plans: Sequence[Plan] | None, _error: Exception | None) -> None:
             if plans is not None:
-                self._plan = next((plan for plan in plans if plan.state in UNDER_WAY), None)
+                self._plan = next((plan for plan in plans if plan.state in IN_PROGRESS), None)
                 self._advanced = None
 
         self._epoch = self._members.controller_epoch
         self._change(self._registry.plans, read)
 
-    def _reassign(self, topic: TopicInfo, rows: Rows) -> None:
+    def _reassign(self, topic: TopicInfo, changes: AssignmentChanges) -> None:
         def reassigned(_topic: TopicInfo | None, error: Exception | None) -> None:
             if error is None:
                 self._view = self._registry.view()
@@ -317,7 +319,7 @@ class Mover:
                 self._advanced = None
 
         self._change(
-            lambda: self._registry.reassign(topic.name, topic.topic_uuid, rows), reassigned
+            lambda: self._registry.reassign(topic.name, topic.topic_uuid, changes), reassigned
         )
 
     def _change(
@@ -328,52 +330,57 @@ class Mover:
         def done(result: R | None, error: Exception | None) -> None:
             self._busy = False
             if isinstance(error, StorageError) and not isinstance(error, DiskFull):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
                 return
             on_done(result, error)
             if error is None:
-                self.look()
+                self.poll()
             elif not isinstance(error, NeedsCluster):  # a standalone broker has no plans
                 _log.debug("registry call failed, retrying: %s", error)
-                self._look_later()
+                self._retry_later()
 
         self._busy = True
-        self._shell.run(fn, done)
+        self._runtime.run(fn, done)
 
-    def _look_later(self) -> None:
+    def _retry_later(self) -> None:
         def look() -> None:
             self._retry = None
             self._epoch = -1  # reload the plans, since the failed write may have been applied
-            self.look()
+            self.poll()
 
         if self._retry is None and not self._stopped:
-            self._retry = self._shell.call_at(self._shell.monotonic_ms() + RETRY_MS, look)
+            self._retry = self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, look)
 
 
 def next_moves(
-    moves: Mapping[MoveState, Sequence[Move]], view: RegistryState, room: MoveRoom, at_once: int
+    moves: Mapping[MoveState, Sequence[Move]],
+    view: RegistryState,
+    move_space: MoveSpaceChecker,
+    at_once: int,
 ) -> tuple[Sequence[Move], str]:
     """Return the moves that may start now, and the reason why the next one may not.
 
     The reason is empty if only the `at_once` limit holds that move back.
     """
-    begun, shortage = room.next_moves(moves, at_once)
+    begun, shortage = move_space.next_moves(moves, at_once)
     for count, move in enumerate(begun):
-        refusal = _refusal(view.topics[move.topic])  # settings may have changed since the start
+        refusal = _unmovable_error(
+            view.topics[move.topic]
+        )  # settings may have changed since the start
         if refusal is not None:
             return begun[:count], f"{refusal}; {refusal.hint}"
-    return begun, "" if shortage is None else f"{shortage}; {ROOM_HINT}"
+    return begun, "" if shortage is None else f"{shortage}; {DISK_SPACE_HINT}"
 
 
 def _check_topics(plan: Plan, view: RegistryState) -> None:
     """Raise PlanRefused if the plan moves a topic that can lose acknowledged records."""
     for name in sorted({move.topic for move in plan.moves}):
-        refusal = _refusal(view.topics[name])
+        refusal = _unmovable_error(view.topics[name])
         if refusal is not None:
             raise refusal
 
 
-def _refusal(topic: TopicInfo) -> PlanRefused | None:
+def _unmovable_error(topic: TopicInfo) -> PlanRefused | None:
     """Return the reason why the topic's settings forbid a move, or None."""
     settings = settings_of(topic)
     if settings.in_memory:
@@ -381,7 +388,7 @@ def _refusal(topic: TopicInfo) -> PlanRefused | None:
             f"topic {topic.name} has storage=memory, and in-memory topics cannot be moved",
             hint="delete it, and create it again when the plan is done",
         )
-    if settings.is_weak:
+    if settings.can_lose_records:
         policy = settings.log.flush_policy
         return PlanRefused(
             f"topic {topic.name} has flush.policy={policy}: a power loss during the "
@@ -391,20 +398,20 @@ def _refusal(topic: TopicInfo) -> PlanRefused | None:
     return None
 
 
-def _check_takers(plan: Plan, members: Membership) -> None:
+def _check_targets_are_up(plan: Plan, members: Membership) -> None:
     """Raise PlanRefused if the plan moves replicas to a broker that is not registered."""
-    there = {broker.broker_id for broker in members.brokers}
-    takers = {broker for move in plan.moves for broker in set(move.after) - set(move.before)}
-    if away := sorted(takers - there):
-        names = ", ".join(map(str, away))
+    registered = {broker.broker_id for broker in members.brokers}
+    targets = {broker for move in plan.moves for broker in set(move.after) - set(move.before)}
+    if offline := sorted(targets - registered):
+        names = ", ".join(map(str, offline))
         raise PlanRefused(
             f"plan {plan.plan_id} moves replicas to broker {names}, which is down",
             hint="start that broker, or create another plan",
         )
 
 
-def check_room(plan: Plan, room: MoveRoom) -> None:
+def check_disk_space(plan: Plan, move_space: MoveSpaceChecker) -> None:
     """Raise PlanRefused if a target broker lacks the disk space for its new replicas."""
-    shortage = room.shortage(plan.moves)
+    shortage = move_space.shortage(plan.moves)
     if shortage is not None:
-        raise PlanRefused(f"not enough disk space for the plan: {shortage}", hint=ROOM_HINT)
+        raise PlanRefused(f"not enough disk space for the plan: {shortage}", hint=DISK_SPACE_HINT)

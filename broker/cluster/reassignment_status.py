@@ -25,8 +25,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from ringlog.broker.cluster.routing import Leader, Routing
-from ringlog.broker.peers.gossip import Mesh
-from ringlog.broker.peers.replica_states import Holding, Key
+from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.peers.replica_states import Key, ReplicaState
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
 from ringlog.client.errors import ErrorInfo
 from ringlog.registry.interface import Membership
@@ -40,7 +40,7 @@ class Space(Protocol):
     def full(self) -> Mapping[int, ErrorInfo]:
         """Return the reported error of each full broker, by broker id."""
 
-    def room_bytes(self, broker_id: int) -> int | None:
+    def available_bytes(self, broker_id: int) -> int | None:
         """Return a broker's free bytes above its reserve, or None if not reported."""
 
 
@@ -53,7 +53,7 @@ class Obstacle(NamedTuple):
     def __str__(self) -> str:
         return f"{self.cause}; {self.hint}"
 
-    def of_plan(self, plan_id: str) -> "Obstacle":
+    def for_plan(self, plan_id: str) -> "Obstacle":
         """Return a copy with the plan id substituted into the hint's commands."""
         return self._replace(
             hint=re.sub(r"(cluster (?:apply|cancel)) PLAN", rf"\1 {plan_id}", self.hint)
@@ -68,26 +68,26 @@ class Progress(NamedTuple):
     obstacle: Obstacle | None
 
 
-class MovesUnderWay:
+class MoveMonitor:
     """Derives the progress of active moves from gossip. Runs on the reactor thread."""
 
-    def __init__(self, mesh: Mesh, space: Space, routing: Routing) -> None:
-        self._mesh = mesh
+    def __init__(self, gossip: Gossip, space: Space, routing: Routing) -> None:
+        self._gossip = gossip
         self._space = space
         self._routing = routing
 
-    def look(self, view: RegistryState, members: Membership) -> dict[Key, Progress]:
+    def progress(self, view: RegistryState, members: Membership) -> dict[Key, Progress]:
         """Return the progress of each active move, by (topic UUID, partition)."""
         found: dict[Key, Progress] = {}
         for topic in view.topics.values():
             moving = [n for n, row in enumerate(topic.partitions) if row.moving is not None]
             if not moving:
                 continue
-            leaders, rows = self._routing.leaders(topic), self._mesh.rows_of(topic.topic_uuid)
+            leaders, rows = self._routing.leaders(topic), self._gossip.states_of(topic.topic_uuid)
             for number in moving:
-                here = rows.get(number, {})
-                obstacle = self._obstacle(topic, number, leaders[number], here, members)
-                found[topic.topic_uuid, number] = Progress(_percent(here), obstacle)
+                states = rows.get(number, {})
+                obstacle = self._obstacle(topic, number, leaders[number], states, members)
+                found[topic.topic_uuid, number] = Progress(_percent(states), obstacle)
         return found
 
     def _obstacle(
@@ -95,19 +95,19 @@ class MovesUnderWay:
         topic: TopicInfo,
         number: int,
         leader: Leader,
-        rows: Mapping[int, Holding],
+        rows: Mapping[int, ReplicaState],
         members: Membership,
     ) -> Obstacle | None:
         row = topic.partitions[number]
         assert row.moving is not None, "the partition is being moved"
         if leader.error is not None:
-            away = [one for one in row.holders if not self._routing.is_alive(one, members)]
-            way_out = _start_or_recover(topic, row, away) if away else leader.error.hint
-            return Obstacle(leader.error.cause, way_out)
-        word = rows.get(leader.broker_id)
-        news = None if word is None else word.news
-        if news is not None and news.missing:
-            missing = _brokers(news.missing)
+            offline = [one for one in row.holders if not self._routing.is_alive(one, members)]
+            hint = _start_or_recover(topic, row, offline) if offline else leader.error.hint
+            return Obstacle(leader.error.cause, hint)
+        leader_state = rows.get(leader.broker_id)
+        report = None if leader_state is None else leader_state.news
+        if report is not None and report.missing:
+            missing = _brokers(report.missing)
             # A cancelled move that still needs this broker cannot roll back, because an old replica
             # has already left.
             cancel = (
@@ -121,18 +121,18 @@ class MovesUnderWay:
             )
         full = self._space.full()
         for broker in row.holders[len(row.replicas) :]:
-            there = rows.get(broker)
-            error = (there and there.error) or full.get(broker)
+            state = rows.get(broker)
+            error = (state and state.error) or full.get(broker)
             if error is not None and broker != leader.broker_id:
                 cause = f"the new replica on broker {broker} cannot copy the log: {error.cause}"
                 return Obstacle(cause, error.hint)
-        if word is None or news is None or not news.is_still:
+        if leader_state is None or report is None or not report.is_still:
             return None
-        if word.error is not None:
+        if leader_state.error is not None:
             return Obstacle(
                 f"its leader, broker {leader.broker_id}, cannot read the data to copy: "
-                f"{word.error.cause}",
-                word.error.hint,
+                f"{leader_state.error.cause}",
+                leader_state.error.hint,
             )
         return Obstacle(
             "no progress for a minute: producers write faster than the log is copied, "
@@ -143,21 +143,21 @@ class MovesUnderWay:
         )
 
 
-def _start_or_recover(topic: TopicInfo, row: Assignment, away: list[int]) -> str:
+def _start_or_recover(topic: TopicInfo, row: Assignment, offline: list[int]) -> str:
     """Return the hint for a partition that has no leader because brokers are down."""
     lost = f"ringlog cluster recover {topic.name} continues from the remaining replicas"
     if len(row.replicas) == 1:
         lost += f"; if there are none, ringlog topic delete {topic.name} ends the move"
-    return f"start {_brokers(away)}; if that data is permanently lost, {lost}"
+    return f"start {_brokers(offline)}; if that data is permanently lost, {lost}"
 
 
 def _brokers(ids: list[int] | tuple[int, ...]) -> str:
     return f"broker{'s' if len(ids) > 1 else ''} {', '.join(map(str, ids))}"
 
 
-def _percent(rows: Mapping[int, Holding]) -> int:
-    told = [row.news.percent for row in rows.values() if row.news is not None]
-    return min(99, max(told, default=0))
+def _percent(rows: Mapping[int, ReplicaState]) -> int:
+    percents = [row.news.percent for row in rows.values() if row.news is not None]
+    return min(99, max(percents, default=0))
 
 
 class Shortage(NamedTuple):
@@ -174,11 +174,11 @@ class Shortage(NamedTuple):
         )
 
 
-class MoveRoom:
+class MoveSpaceChecker:
     """Checks disk space for moves. Safe on any thread, because it only does single lookups."""
 
-    def __init__(self, mesh: Mesh, space: Space) -> None:
-        self._mesh = mesh
+    def __init__(self, gossip: Gossip, space: Space) -> None:
+        self._gossip = gossip
         self._space = space
 
     def shortage(self, moves: Iterable[Move]) -> Shortage | None:
@@ -188,7 +188,7 @@ class MoveRoom:
             for broker_id in set(move.after).difference(move.before):
                 needed[broker_id] += self._size_bytes(move) + NEW_PARTITION_BYTES
         for broker_id, needed_bytes in sorted(needed.items()):
-            free_bytes = self._space.room_bytes(broker_id)
+            free_bytes = self._space.available_bytes(broker_id)
             if free_bytes is not None and free_bytes < needed_bytes:
                 return Shortage(broker_id, needed_bytes, free_bytes)
         return None
@@ -210,5 +210,5 @@ class MoveRoom:
 
     def _size_bytes(self, move: Move) -> int:
         """Return the log size that the partition's leader reported, or 0 if it has no leader."""
-        rows = self._mesh.rows_of(move.topic_uuid).get(move.partition, {})
+        rows = self._gossip.states_of(move.topic_uuid).get(move.partition, {})
         return max((row.size_bytes for row in list(rows.values())), default=0)

@@ -20,11 +20,11 @@ the same topic and the computation takes about 5 microseconds per partition.
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from ringlog.broker.peers.gossip import Mesh
-from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
 from ringlog.broker.replicas.disk_reports import no_space_on
 from ringlog.broker.replicas.manager import unknown_topic
-from ringlog.broker.runtime.memo import Kept
+from ringlog.broker.runtime.memo import Memo
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -39,7 +39,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, NOT_THERE
-from ringlog.registry.interface import NOBODY, Membership, Registry
+from ringlog.registry.interface import NO_BROKER, Membership, Registry
 from ringlog.registry.model import BrokerInfo, TopicInfo, TopicState
 from ringlog.storage.types import TopicPartition
 
@@ -70,15 +70,15 @@ class Replica(Protocol):
         """The leader's directory UUID (or None) and epoch. None if the replica is not open."""
 
 
-class Grounds(NamedTuple):
+class LeaderInputs(NamedTuple):
     """Everything that determines a topic's leaders. Used to validate the cached result."""
 
     topic: TopicInfo
     members: Membership
-    acquaintances: tuple[BrokerInfo, ...]
-    linked: tuple[bool, ...]
+    known_brokers: tuple[BrokerInfo, ...]
+    connected: tuple[bool, ...]
     """Whether each known broker, and then each registered broker, is connected."""
-    rows_version: int
+    states_version: int
     replicas: tuple[tuple[str | None, int] | None, ...]
     """The leader and epoch according to each local replica."""
 
@@ -86,18 +86,18 @@ class Grounds(NamedTuple):
 class Routing:
     """This broker's view of the leaders and the controller. Runs on the reactor thread."""
 
-    def __init__(self, registry: Registry, mesh: Mesh, broker_id: int) -> None:
+    def __init__(self, registry: Registry, gossip: Gossip, broker_id: int) -> None:
         self._registry = registry
-        self._mesh = mesh
+        self._gossip = gossip
         self._broker_id = broker_id
         self.is_full: Callable[[int], bool] = lambda _: False
         """Returns True if the given broker reports a full disk. Set by `Cluster`."""
-        self.acquaintances: Mapping[int, BrokerInfo] = {}
+        self.known_brokers: Mapping[int, BrokerInfo] = {}
         """The brokers that are registered, or once were and still have replicas. Set by `Cluster`.
         """
         self.replicas_of: Callable[[bytes], Mapping[int, Replica]] = lambda _topic_uuid: {}
         """Returns the local replicas of a topic UUID, by partition. Set by `Cluster`."""
-        self._judged: Kept[Grounds, Sequence[Leader]] = Kept()
+        self._leader_cache: Memo[LeaderInputs, Sequence[Leader]] = Memo()
 
     def brokers(self) -> list[BrokerInfo]:
         """Return the brokers that clients may use: those that are registered or connected."""
@@ -107,44 +107,46 @@ class Routing:
         listed = {broker.broker_id: broker for broker in members.brokers}
         reached = {
             broker_id: broker
-            for broker_id, broker in self.acquaintances.items()
-            if broker_id not in listed and self._mesh.is_connected(broker_id)
+            for broker_id, broker in self.known_brokers.items()
+            if broker_id not in listed and self._gossip.is_connected(broker_id)
         }
         return [broker for _, broker in sorted({**listed, **reached}.items())]
 
     def leaders(self, topic: TopicInfo) -> Sequence[Leader]:
         """Return the leader of each partition, in order, except those still being created."""
         members = self._registry.membership()
-        grounds = self._grounds(topic, members)
-        return self._judged.get(topic.name, grounds, lambda: self._judge(topic, members))
+        inputs = self._leader_inputs(topic, members)
+        return self._leader_cache.get(
+            topic.name, inputs, lambda: self._compute_leaders(topic, members)
+        )
 
-    def _grounds(self, topic: TopicInfo, members: Membership) -> Grounds:
-        acquaintances = tuple(self.acquaintances.values())
-        brokers = (*acquaintances, *members.brokers)
-        return Grounds(
+    def _leader_inputs(self, topic: TopicInfo, members: Membership) -> LeaderInputs:
+        known_brokers = tuple(self.known_brokers.values())
+        brokers = (*known_brokers, *members.brokers)
+        return LeaderInputs(
             topic,
             members,
-            acquaintances,
-            tuple(self.is_linked(broker.broker_id) for broker in brokers),
-            self._mesh.rows_version,
+            known_brokers,
+            tuple(self.is_connected(broker.broker_id) for broker in brokers),
+            self._gossip.states_version,
             tuple(slot.known_leader for slot in self.replicas_of(topic.topic_uuid).values()),
         )
 
-    def _judge(self, topic: TopicInfo, members: Membership) -> Sequence[Leader]:
-        rows = self._mesh.rows_of(topic.topic_uuid)
+    def _compute_leaders(self, topic: TopicInfo, members: Membership) -> Sequence[Leader]:
+        states = self._gossip.states_of(topic.topic_uuid)
         replicas = self.replicas_of(topic.topic_uuid)
         return [
-            self._leader(topic, number, rows.get(number, {}), replicas.get(number), members)
+            self._leader(topic, number, states.get(number, {}), replicas.get(number), members)
             for number, assignment in enumerate(topic.partitions)
             if not assignment.creating
         ]
 
     def conditions(self, topic: TopicInfo, number: int, leader: int) -> tuple[str, ...]:
         """Return the condition label of each replica of a partition led by broker `leader`."""
-        rows = self._mesh.rows_of(topic.topic_uuid).get(number, {})
+        states = self._gossip.states_of(topic.topic_uuid).get(number, {})
         members = self._registry.membership()
         return tuple(
-            self._condition(topic, number, broker, rows.get(broker), leader, members)
+            self._condition(topic, number, broker, states.get(broker), leader, members)
             for broker in topic.partitions[number].replicas
         )
 
@@ -170,11 +172,11 @@ class Routing:
         broker = None if owner is None else self._known(self._registry.membership()).get(owner)
         return broker is not None and broker.directory_id not in {"", directory}
 
-    def elsewhere(self, name: str, topic_uuid: bytes, partition: int) -> BrokerError:
+    def routing_error(self, name: str, topic_uuid: bytes, partition: int) -> BrokerError:
         """Return the error, possibly a redirect, for a partition that this broker does not lead."""
         topic = self._registry.view().topics.get(name)
         if topic is None or topic.state is not TopicState.ONLINE:
-            return self.unknown(name)
+            return self.unknown_topic_error(name)
         if topic_uuid and topic_uuid != topic.topic_uuid:
             return StaleTopic(
                 f"topic {name!r} was deleted and recreated", hint="refresh the topic's metadata"
@@ -185,10 +187,10 @@ class Routing:
                 f"topic {name!r} has partitions 0 to {count - 1}, not {partition}",
                 hint="refresh the topic's metadata",
             )
-        rows = self._mesh.rows_of(topic.topic_uuid).get(partition, {})
+        states = self._gossip.states_of(topic.topic_uuid).get(partition, {})
         members = self._registry.membership()
         replica = self.replicas_of(topic.topic_uuid).get(partition)
-        leader = self._leader(topic, partition, rows, replica, members)
+        leader = self._leader(topic, partition, states, replica, members)
         if leader.error is not None:
             return leader.error
         if leader.broker_id == self._broker_id:
@@ -204,7 +206,7 @@ class Routing:
             leader_epoch=leader.leader_epoch,
         )
 
-    def unknown(self, name: str) -> BrokerError:
+    def unknown_topic_error(self, name: str) -> BrokerError:
         """Return the error for a topic that is not online, as far as this broker knows."""
         members = self._registry.membership()
         if members.connected:
@@ -225,7 +227,7 @@ class Routing:
             hint=members.hint,
         )
 
-    def administration(self) -> BrokerError | None:
+    def controller_error(self) -> BrokerError | None:
         """Return the reason why this broker cannot act as controller, or None if it can."""
         members = self._registry.membership()
         if not members.connected:
@@ -234,7 +236,7 @@ class Routing:
         if members.controller_id == self._broker_id:
             return None
         endpoint = self._endpoint(members.controller_id, members)
-        if members.controller_id == NOBODY:
+        if members.controller_id == NO_BROKER:
             return NotController(
                 "the cluster currently has no controller", hint="try again in a moment"
             )
@@ -245,13 +247,13 @@ class Routing:
             endpoint=endpoint,
         )
 
-    def is_linked(self, broker_id: int) -> bool:
+    def is_connected(self, broker_id: int) -> bool:
         """Return True for this broker and for brokers with a gossip connection to it."""
-        return broker_id == self._broker_id or self._mesh.is_connected(broker_id)
+        return broker_id == self._broker_id or self._gossip.is_connected(broker_id)
 
     def is_alive(self, broker_id: int, members: Membership) -> bool:
         """Return True if the broker is connected, or is listed by an available registry."""
-        if self.is_linked(broker_id):
+        if self.is_connected(broker_id):
             return True
         return members.connected and any(row.broker_id == broker_id for row in members.brokers)
 
@@ -259,75 +261,77 @@ class Routing:
         self,
         topic: TopicInfo,
         number: int,
-        rows: Mapping[int, Holding],
+        states: Mapping[int, ReplicaState],
         replica: Replica | None,
         members: Membership,
     ) -> Leader:
         replicas = topic.partitions[number].replicas
-        last_epoch = max((row.leader_epoch for row in rows.values()), default=NO_EPOCH)
+        last_epoch = max((row.leader_epoch for row in states.values()), default=NO_EPOCH)
         leading = [
             (row.leader_epoch, broker)
-            for broker, row in rows.items()
-            if row.state is HoldingState.LEADING and self.is_alive(broker, members)
+            for broker, row in states.items()
+            if row.state is ReplicaStatus.LEADING and self.is_alive(broker, members)
         ]
-        epoch, broker = max(leading, default=(NO_EPOCH, NOBODY))
+        epoch, broker = max(leading, default=(NO_EPOCH, NO_BROKER))
         known = None if replica is None else replica.known_leader
         if known is not None and known[1] > epoch:
             broker, epoch = self._broker_of(topic, number, known[0], members), known[1]
             last_epoch = max(last_epoch, epoch)
-        if broker != NOBODY:
+        if broker != NO_BROKER:
             return Leader(broker, epoch)
-        words = [rows.get(replica) for replica in replicas if self.is_alive(replica, members)]
+        live_states = [
+            states.get(replica) for replica in replicas if self.is_alive(replica, members)
+        ]
         errors = [
-            word.error
-            for word in words
-            if word is not None
-            and word.error is not None
-            and word.state is not HoldingState.FOLLOWING
+            state.error
+            for state in live_states
+            if state is not None
+            and state.error is not None
+            and state.state is not ReplicaStatus.FOLLOWING
         ]
         if len(errors) == len(replicas):
-            return Leader(NOBODY, last_epoch, error_from(errors[0]))
-        if len(replicas) == 1 and words and _is_coming(words[0]):
+            return Leader(NO_BROKER, last_epoch, error_from(errors[0]))
+        if len(replicas) == 1 and live_states and _is_about_to_lead(live_states[0]):
             # A sole replica is about to lead, even though its gossip does not say so yet.
             return Leader(replicas[0], last_epoch)
-        return Leader(NOBODY, last_epoch, self._nobody_leads(topic, number, rows, members))
+        return Leader(NO_BROKER, last_epoch, self._no_leader_error(topic, number, states, members))
 
     def _broker_of(
         self, topic: TopicInfo, number: int, directory: str | None, members: Membership
     ) -> int:
         """Return the id of the live broker with this directory UUID, or NOBODY."""
         if not directory:
-            return NOBODY
+            return NO_BROKER
         row = topic.partitions[number]
         assigned = dict(zip(row.directories, row.replicas, strict=False))
         registered = {row.directory_id: number for number, row in self._known(members).items()}
-        broker = registered.get(directory, assigned.get(directory, NOBODY))
-        return broker if self.is_alive(broker, members) else NOBODY
+        broker = registered.get(directory, assigned.get(directory, NO_BROKER))
+        return broker if self.is_alive(broker, members) else NO_BROKER
 
     def _known(self, members: Membership) -> dict[int, BrokerInfo]:
         """Return the brokers that are registered, or once were and still have replicas, by id."""
         listed = {broker.broker_id: broker for broker in members.brokers}
-        return {**self.acquaintances, **listed}
+        return {**self.known_brokers, **listed}
 
-    def _nobody_leads(
-        self, topic: TopicInfo, number: int, rows: Mapping[int, Holding], members: Membership
+    def _no_leader_error(
+        self, topic: TopicInfo, number: int, states: Mapping[int, ReplicaState], members: Membership
     ) -> LeaderNotAvailable:
         replicas = topic.partitions[number].replicas
         conditions = [
-            self._condition(topic, number, broker, rows.get(broker), NOBODY, members)
+            self._condition(topic, number, broker, states.get(broker), NO_BROKER, members)
             for broker in replicas
         ]
-        told = ", ".join(
+        listed = ", ".join(
             f"broker {broker} ({condition})"
             for broker, condition in zip(replicas, conditions, strict=True)
         )
-        if full := [one for one in replicas if self.is_linked(one) and self.is_full(one)]:
-            told += f"; {no_space_on(full)}"  # voting needs disk space
+        if full := [one for one in replicas if self.is_connected(one) and self.is_full(one)]:
+            listed += f"; {no_space_on(full)}"  # voting needs disk space
         back = (
             "that broker is back" if len(replicas) == 1 else "a majority of the replicas can vote"
         )
         return LeaderNotAvailable(
-            f"partition {topic.name}-{number} has no leader; its replicas are on {told}",
+            f"partition {topic.name}-{number} has no leader; its replicas are on {listed}",
             hint=f"it is available again when {back}; see ringlog cluster status",
         )
 
@@ -336,33 +340,33 @@ class Routing:
         topic: TopicInfo,
         number: int,
         broker: int,
-        row: Holding | None,
+        row: ReplicaState | None,
         leader: int,
         members: Membership,
     ) -> str:
         if not self.is_alive(broker, members):
             return NOT_THERE
-        if not self.is_linked(broker):
+        if not self.is_connected(broker):
             heard = row is not None or broker == leader
             endpoint = self._endpoint(broker, members)
             return NO_LINK if heard else f"not heard of; registered at {endpoint}"
         if broker == leader:
             return LEADING
         if row is not None and row.error is not None:
-            is_open = row.state is HoldingState.FOLLOWING
+            is_open = row.state is ReplicaStatus.FOLLOWING
             return row.error.cause if is_open else f"does not serve: {row.error.cause}"
-        if row is None or row.state not in {HoldingState.FOLLOWING, HoldingState.LEADING}:
+        if row is None or row.state not in {ReplicaStatus.FOLLOWING, ReplicaStatus.LEADING}:
             return "starting"
         if not self._has_vote(topic, number, broker, members):
             return NO_VOTE
         is_full = self.is_full(broker) and not topic.is_internal
         led = FETCHED_ANEW if row.is_being_filled else NO_SPACE if is_full else FOLLOWING
-        return WAITING if leader == NOBODY else led
+        return WAITING if leader == NO_BROKER else led
 
     def _endpoint(self, broker_id: int, members: Membership) -> str:
         brokers = self._reachable(members)
         return next((row.endpoint for row in brokers if row.broker_id == broker_id), "")
 
 
-def _is_coming(word: Holding | None) -> bool:
-    return word is None or word.state in {HoldingState.READY, HoldingState.FOLLOWING}
+def _is_about_to_lead(state: ReplicaState | None) -> bool:
+    return state is None or state.state in {ReplicaStatus.READY, ReplicaStatus.FOLLOWING}

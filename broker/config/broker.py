@@ -68,15 +68,16 @@ def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
     # Compare exact types: bool is a subclass of int, but `max_topics = true` is a mistake.
     if type(value) is not expected:
         raise ConfigError(
-            f"{field.name} = {value!r} is {_kind(type(value))}; it must be {_kind(expected)}",
+            f"{field.name} = {value!r} is {_describe_type(type(value))}; it "
+            f"must be {_describe_type(expected)}",
             hint=f"the default is {field.default!r}",
         )
     limits = field.metadata["limits"]
     if limits is not None and isinstance(value, int) and not limits[0] <= value <= limits[1]:
         text = f"{field.name} = {value} is outside the range {limits[0]} to {limits[1]}"
         hint = f"the default is {field.default!r}"
-        if value < limits[0] and (why := field.metadata["too_low"]):
-            text, hint = f"{text}: {why}", f"use a higher value; {hint}"
+        if value < limits[0] and (reason := field.metadata["too_low"]):
+            text, hint = f"{text}: {reason}", f"use a higher value; {hint}"
         raise ConfigError(text, hint=hint)
     longest = field.metadata["longest"]
     if longest is not None and isinstance(value, str):
@@ -92,7 +93,7 @@ def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
         raise ConfigError(f"unknown {field.name} {value!r}; valid values: {', '.join(choices)}")
 
 
-def _kind(kind: type) -> str:
+def _describe_type(kind: type) -> str:
     names = {bool: "true or false", int: "an integer", str: "a string"}
     return names.get(kind, f"of type {kind.__name__}")
 
@@ -426,10 +427,10 @@ class BrokerConfig:
             )
         self._check_listener()
         self._check_cluster()
-        for name, other, why in _AT_LEAST:
-            if (value := getattr(self, name)) < (least := getattr(self, other)):
+        for name, other, reason in _AT_LEAST:
+            if (value := getattr(self, name)) < (minimum := getattr(self, other)):
                 raise ConfigError(
-                    f"{name} = {value} is below {other} = {least}: {why}",
+                    f"{name} = {value} is below {other} = {minimum}: {reason}",
                     hint=f"raise {name} or lower {other}",
                 )
 
@@ -468,10 +469,10 @@ class BrokerConfig:
         return self.rack or (host_name if self.zookeeper else "")
 
     def _check_listener(self) -> None:
-        listen = _parsed("listen", self.listen, listener=True)
-        advertise = _parsed("advertise", self.advertise or "unset:1", listener=False)
+        listen = _parse_address("listen", self.listen, listener=True)
+        advertise = _parse_address("advertise", self.advertise or "unset:1", listener=False)
         if not listen.is_loopback and not self.insecure:
-            raise _unguarded("listen", str(listen))
+            raise _insecure_listener_error("listen", str(listen))
         if listen.is_wildcard and not self.advertise:
             raise ConfigError(
                 f"listen = {self.listen} is a wildcard address, which clients cannot connect to",
@@ -493,9 +494,9 @@ class BrokerConfig:
                 f"zookeeper: {error}", hint="for example zk1:2181,zk2:2181,zk3:2181/chroot"
             ) from error
         if self.peer_listen:
-            _parsed("peer_listen", self.peer_listen, listener=True)
+            _parse_address("peer_listen", self.peer_listen, listener=True)
         if self.peer_advertise:
-            _parsed("peer_advertise", self.peer_advertise, listener=False)
+            _parse_address("peer_advertise", self.peer_advertise, listener=False)
         self._check_zookeeper_tls()
         if address is not None:
             if not self.broker_id:
@@ -523,7 +524,7 @@ class BrokerConfig:
 
     def _check_peer_listener(self) -> None:
         peer_listen, listen = self.peer_listen_endpoint, self.listen_endpoint
-        told = self.peer_endpoint(peer_listen)
+        advertised = self.peer_endpoint(peer_listen)
         if peer_listen.port > 65_535:
             raise ConfigError(
                 f"listen = {self.listen} uses the highest port, so peer_listen cannot "
@@ -536,12 +537,13 @@ class BrokerConfig:
                 hint="use a different port for peer_listen",
             )
         if not peer_listen.is_loopback and not self.insecure:
-            raise _unguarded("peer_listen", str(peer_listen))
-        if told.is_wildcard:
+            raise _insecure_listener_error("peer_listen", str(peer_listen))
+        if advertised.is_wildcard:
             raise ConfigError(
-                f"the peer address {told} is a wildcard address, which other brokers "
+                f"the peer address {advertised} is a wildcard address, which other brokers "
                 "cannot connect to",
-                hint=f"set peer_advertise (--peer-advertise HOST:{told.port}) to this machine's "
+                hint=f"set peer_advertise (--peer-advertise HOST:{advertised.port}) "
+                "to this machine's "
                 f"name",
             )
 
@@ -569,7 +571,7 @@ class BrokerConfig:
             )
 
 
-def _parsed(name: str, text: str, *, listener: bool) -> Endpoint:
+def _parse_address(name: str, text: str, *, listener: bool) -> Endpoint:
     try:
         return parse_endpoint(text, listener=listener)
     except ValueError as error:
@@ -577,7 +579,7 @@ def _parsed(name: str, text: str, *, listener: bool) -> Endpoint:
         raise ConfigError(f"{name}: {error}", hint=f"for example {example}") from error
 
 
-def _unguarded(name: str, address: str) -> ConfigError:
+def _insecure_listener_error(name: str, address: str) -> ConfigError:
     return ConfigError(
         f"{name} = {address} can be reached by other machines, and ringlog has no authentication",
         hint=f"set {name} to 127.0.0.1:PORT, or insecure (--insecure) if the network is trusted",

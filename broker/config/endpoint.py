@@ -16,7 +16,7 @@ from typing import NamedTuple
 from ringlog.client.errors import RinglogError
 from ringlog.client.runtime.config import lacks_interface
 
-LONGEST_HOST = 253
+MAX_HOST_LENGTH = 253
 """Maximum length of a DNS name, in characters (RFC 1035)."""
 
 
@@ -84,8 +84,10 @@ def parse_endpoint(text: str, *, listener: bool) -> Endpoint:
             ) from error
     elif not host.isprintable() or any(character.isspace() for character in host):
         raise ValueError(f"{text!r}: the host name contains whitespace or unprintable characters")
-    elif len(host) > LONGEST_HOST:
-        raise ValueError(f"the host name has {len(host)} characters; the maximum is {LONGEST_HOST}")
+    elif len(host) > MAX_HOST_LENGTH:
+        raise ValueError(
+            f"the host name has {len(host)} characters; the maximum is {MAX_HOST_LENGTH}"
+        )
     return endpoint
 
 

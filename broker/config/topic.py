@@ -113,7 +113,7 @@ class TopicSettings:
     in_memory: bool
 
     @property
-    def is_weak(self) -> bool:
+    def can_lose_records(self) -> bool:
         """True if a power loss on one machine can lose acknowledged records."""
         return self.in_memory or self.log.flush_policy != "majority"
 
@@ -125,7 +125,7 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
         InvalidConfig: A name is unknown, a value is invalid, or the storage or flush policy is not
             allowed with this replication factor.
     """
-    refuse_unknown(overrides.keys() - {DEAD_LETTER_OF})
+    reject_unknown(overrides.keys() - {DEAD_LETTER_OF})
     values = {
         name: _canonical(name, setting, overrides.get(name, setting.default))
         for name, setting in SETTINGS.items()
@@ -133,7 +133,7 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
     if DEAD_LETTER_OF in overrides:
         values[DEAD_LETTER_OF] = overrides[DEAD_LETTER_OF]
     settings = TopicSettings(values, _log_config(values), values["storage"] == "memory")
-    if settings.is_weak and replication_factor != 1:
+    if settings.can_lose_records and replication_factor != 1:
         name = "storage" if settings.in_memory else "flush.policy"
         raise InvalidConfig(
             f"{name}={values[name]} needs replication factor 1, but the topic has "
@@ -143,7 +143,7 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
     return settings
 
 
-def refuse_unknown(names: Iterable[str]) -> None:
+def reject_unknown(names: Iterable[str]) -> None:
     """Raise InvalidConfig if any name is not a setting that users can set."""
     for name in names:
         if name not in SETTINGS:
@@ -151,7 +151,7 @@ def refuse_unknown(names: Iterable[str]) -> None:
 
 
 def check_alteration(
-    present: Mapping[str, str], changes: Mapping[str, str | None], *, replication_factor: int
+    current: Mapping[str, str], changes: Mapping[str, str | None], *, replication_factor: int
 ) -> TopicSettings:
     """Validate `changes` and return the resulting settings. None resets a setting to its default.
 
@@ -159,10 +159,10 @@ def check_alteration(
         InvalidConfig: `parse_settings` rejects the result, or a change affects a setting that is
             fixed at creation.
     """
-    refuse_unknown(changes)
-    merged = {name: value for name, value in present.items() if name not in changes}
+    reject_unknown(changes)
+    merged = {name: value for name, value in current.items() if name not in changes}
     merged.update((name, value) for name, value in changes.items() if value is not None)
-    before = parse_settings(present, replication_factor=replication_factor)
+    before = parse_settings(current, replication_factor=replication_factor)
     after = parse_settings(merged, replication_factor=replication_factor)
     for name in sorted(FIXED_AT_CREATION & changes.keys()):
         if changes[name] is None or before.values[name] != after.values[name]:
@@ -174,7 +174,7 @@ def check_alteration(
     return after
 
 
-def weakness(name: str, settings: TopicSettings) -> str:
+def durability_warning(name: str, settings: TopicSettings) -> str:
     """Return a warning about the records that the topic can lose, or "" if it is durable."""
     if settings.in_memory:
         return f"topic {name}: storage=memory; all its records are lost when this broker stops"

@@ -17,21 +17,25 @@ from contextlib import suppress
 
 import msgspec
 
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.heartbeats import Attendance
-from ringlog.broker.groups.lease_handler import Lending, isolating
-from ringlog.broker.groups.state.acks import Judge, not_held, settle, verdicts_end
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
+from ringlog.broker.groups.lease_handler import LeaseHandler, isolating_ledgers
+from ringlog.broker.groups.state.acks import AckContext, acknowledged_end, first_unleased, settle
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import Command, ParkingStarted
-from ringlog.broker.groups.state.lease_policy import end_care, held_alone, hold_alone
+from ringlog.broker.groups.state.lease_policy import (
+    abandon_isolation,
+    isolation_batch,
+    start_isolation_batch,
+)
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.state.poison_isolation import Lots
-from ringlog.broker.groups.truncation import Rewinds
+from ringlog.broker.groups.state.poison_isolation import IsolationBatchSizer
+from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
 from ringlog.client.protocol.groups import (
-    NO_CARE,
-    NO_LOT,
+    END_ISOLATION,
+    END_ISOLATION_BATCH,
     NO_OFFSET,
     AcquireRequest,
     Retry,
@@ -41,14 +45,14 @@ from ringlog.client.protocol.groups import (
     SettleResult,
 )
 
-ENDS_PATIENCE_MS = 500
+HIGH_WATERMARK_WAIT_MS = 500
 """Maximum time that acknowledgements wait for the partition leader to report its high watermark.
 
 This must be less than a client's shortest request timeout, so that the client receives the error.
 """
 
 
-class _Early(msgspec.Struct):
+class _PendingAck(msgspec.Struct):
     """A Settle request that is waiting for a higher high watermark."""
 
     request: SettleRequest
@@ -57,73 +61,78 @@ class _Early(msgspec.Struct):
     timer: Timer | None = None
 
 
-class Deliveries:
+class AckHandler:
     """Validates and applies the acknowledgements and lease requests of one group."""
 
     def __init__(
         self,
-        desk: Desk,
-        attendance: Attendance,
-        rewinds: Rewinds,
-        park: Callable[[PartitionKey], None],
+        context: CoordinatorContext,
+        heartbeats: HeartbeatHandler,
+        truncation: TruncationHandler,
+        start_dead_letters: Callable[[PartitionKey], None],
     ) -> None:
         """Resume from the group's ledgers.
 
         `start_dead_letters` is called for each partition that has pending dead letters.
         """
-        self._desk = desk
-        self._attendance = attendance
-        self._park = park
-        self._rewinds = rewinds
-        self.group_id = attendance.group_id
-        self.group = attendance.group
-        self._early: list[_Early] = []
-        self._lots = Lots()
-        self._lending = Lending(desk, attendance, self._lots)
+        self._context = context
+        self._heartbeats = heartbeats
+        self._start_dead_letters = start_dead_letters
+        self._truncation = truncation
+        self.group_id = heartbeats.group_id
+        self.group = heartbeats.group
+        self._pending: list[_PendingAck] = []
+        self._batch_sizer = IsolationBatchSizer()
+        self._leases = LeaseHandler(context, heartbeats, self._batch_sizer)
         self.on_topics_changed()
 
     # -- acknowledgements ------------------------------------------------------------------
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
         """Apply a member's acknowledgements once their records are known to exist."""
-        self._attendance.check(request.member_id, request.member_epoch)
-        due_ms = self._desk.shell.monotonic_ms() + ENDS_PATIENCE_MS
-        self._settle_or_wait(_Early(request, reply, due_ms))
+        self._heartbeats.check(request.member_id, request.member_epoch)
+        due_ms = self._context.runtime.monotonic_ms() + HIGH_WATERMARK_WAIT_MS
+        self._settle_or_wait(_PendingAck(request, reply, due_ms))
 
-    def _settle_or_wait(self, early: _Early) -> None:
-        shell, request = self._desk.shell, early.request
-        if any(map(self._is_early, request.partitions)) and shell.monotonic_ms() < early.due_ms:
-            self._early.append(early)
-            if early.timer is None:
-                early.timer = shell.call_at(early.due_ms, self._look_at_early)
+    def _settle_or_wait(self, pending: _PendingAck) -> None:
+        runtime, request = self._context.runtime, pending.request
+        if (
+            any(map(self._is_beyond_known_end, request.partitions))
+            and runtime.monotonic_ms() < pending.due_ms
+        ):
+            self._pending.append(pending)
+            if pending.timer is None:
+                pending.timer = runtime.call_at(pending.due_ms, self._retry_pending)
             return
-        if early.timer is not None:
-            early.timer.cancel()
+        if pending.timer is not None:
+            pending.timer.cancel()
         try:
-            self._rewinds.hear(request.member_id, request.member_epoch, request.partitions)
-            self._attendance.check(request.member_id, request.member_epoch)
+            self._truncation.fence_stale_reader(
+                request.member_id, request.member_epoch, request.partitions
+            )
+            self._heartbeats.check(request.member_id, request.member_epoch)
             results = [self._settle_one(request, row) for row in request.partitions]
-            self._desk.answer(early.reply, SettleResponse(results))
+            self._context.reply_after_commit(pending.reply, SettleResponse(results))
         except BrokerError as error:
-            early.reply.fail(error)
-        self._lending.feed()
+            pending.reply.fail(error)
+        self._leases.serve_waiting()
 
-    def _is_early(self, row: SettlePartition) -> bool:
+    def _is_beyond_known_end(self, row: SettlePartition) -> bool:
         ledger = self.group.ledger((row.topic_uuid, row.partition))
-        return self._desk.sure_end(ledger) < _end_of(row)
+        return self._context.known_end_offset(ledger) < _end_of(row)
 
-    def _look_at_early(self) -> None:
-        early, self._early = self._early, []
-        for each in early:
+    def _retry_pending(self) -> None:
+        pending, self._pending = self._pending, []
+        for each in pending:
             self._settle_or_wait(each)
 
     def _settle_one(self, request: SettleRequest, row: SettlePartition) -> SettleResult:
         key = (row.topic_uuid, row.partition)
         ledger = self.group.ledger(key)
         try:
-            self._refuse_stranger(request.member_id, request.member_epoch, ledger, row)
-            end = self._desk.sure_end(ledger)
-            self._attendance.note_handed(request.member_id, key, row.handed_end)
+            self._check_holder(request.member_id, request.member_epoch, ledger, row)
+            end = self._context.known_end_offset(ledger)
+            self._heartbeats.note_delivered(request.member_id, key, row.handed_end)
             if row.acked or row.failed:
                 settlement = settle(
                     ledger,
@@ -131,7 +140,7 @@ class Deliveries:
                     row.failed,
                     member_id=request.member_id,
                     high_watermark=end,
-                    judge=self._judge(),
+                    ack_context=self._ack_context(),
                 )
                 # Apply the accepted part before rejecting the rest, because it shrinks a full
                 # ledger.
@@ -143,14 +152,14 @@ class Deliveries:
                         "limit",
                         hint=f"ack, nack or reject the record at offset {ledger.committed}",
                     )
-            self._name_lot(ledger, request, row.alone, end)
+            self._update_isolation(ledger, request, row.alone, end)
             if end < _end_of(row):
                 # For example, the leader died and the new one has not reported its end offset yet.
-                trouble = self._desk.ends.trouble(key)
+                failure = self._context.ends.error(key)
                 raise Busy(
                     f"{self.group.name_of(key)}: acknowledgements reach offset "
                     f"{_end_of(row)}, but the partition leader has not confirmed that "
-                    "its log is that long" + (f": {trouble.cause}" if trouble else ""),
+                    "its log is that long" + (f": {failure.cause}" if failure else ""),
                     hint="the client retries automatically; check the partition with "
                     "ringlog cluster status",
                 )
@@ -158,28 +167,30 @@ class Deliveries:
             return SettleResult(ledger.committed, [], [], ledger.is_full(), error.info())
         return self._result(ledger, request.member_id, row)
 
-    def _name_lot(
+    def _update_isolation(
         self, ledger: Ledger, request: SettleRequest, offset: int, high_watermark: int
     ) -> None:
         """Start or end an isolation batch, or end isolation, as `SettlePartition.alone` asks."""
         member_id, key = request.member_id, (ledger.topic_uuid, ledger.partition)
-        if offset == NO_LOT:
-            self._change(ledger.let_go(member_id))
-        elif offset == NO_CARE:
-            ledgers = isolating(self.group, member_id)
-            if ledgers and self._lots.waive(key, ledger.committed):
+        if offset == END_ISOLATION_BATCH:
+            self._change(ledger.release_leases(member_id))
+        elif offset == END_ISOLATION:
+            ledgers = isolating_ledgers(self.group, member_id)
+            if ledgers and self._batch_sizer.waive(key, ledger.committed):
                 for each in ledgers:
-                    self._change(end_care(each, member_id, is_shared=self._is_shared))
+                    self._change(abandon_isolation(each, member_id, is_shared=self._is_shared))
         elif offset != NO_OFFSET:
-            now_ms = self._desk.shell.monotonic_ms()
-            most = self._lots.size(key, now_ms, request.handlers)
-            hold = hold_alone(ledger, member_id, offset, high_watermark=high_watermark, most=most)
+            now_ms = self._context.runtime.monotonic_ms()
+            most = self._batch_sizer.size(key, now_ms, request.handlers)
+            hold = start_isolation_batch(
+                ledger, member_id, offset, high_watermark=high_watermark, most=most
+            )
             if hold:
-                self._lots.given(key, now_ms, member_id)
+                self._batch_sizer.note_delivered(key, now_ms, member_id)
                 self._change(hold)
 
     def _result(self, ledger: Ledger, member_id: str, row: SettlePartition) -> SettleResult:
-        now_ms = self._desk.log.now_ms()
+        now_ms = self._context.log.now_ms()
         retries: list[Retry] = []
         parking: list[int] = []
         for failure in row.failed:
@@ -189,14 +200,14 @@ class Deliveries:
             )
             for start, end, _ in ledger.parking.within(failure.start, failure.end):
                 parking += (start, end)
-        lots = held_alone(ledger, member_id) if row.alone != NO_OFFSET else []
-        alone_end = lots[-1][1] if lots and lots[0][0] == row.alone else NO_OFFSET
-        keeps_care = row.alone == NO_CARE and bool(isolating(self.group, member_id))
+        ranges = isolation_batch(ledger, member_id) if row.alone != NO_OFFSET else []
+        alone_end = ranges[-1][1] if ranges and ranges[0][0] == row.alone else NO_OFFSET
+        keeps_care = row.alone == END_ISOLATION and bool(isolating_ledgers(self.group, member_id))
         return SettleResult(
             ledger.committed, retries, parking, ledger.is_full(), None, alone_end, keeps_care
         )
 
-    def _refuse_stranger(
+    def _check_holder(
         self, member_id: str, epoch: int, ledger: Ledger, row: SettlePartition
     ) -> None:
         if not self._is_shared:
@@ -204,7 +215,7 @@ class Deliveries:
             name = self.group.name_of(key)
             self.group.membership.check_owner(member_id, epoch, key, name=name)
             return
-        missing = not_held(ledger, member_id, row.acked, row.failed)
+        missing = first_unleased(ledger, member_id, row.acked, row.failed)
         if missing is not None:
             start, end = missing
             raise FencedMember(
@@ -217,8 +228,8 @@ class Deliveries:
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member, waiting if none are available."""
         for key in self.group.ledgers:
-            self._rewinds.follow(key)
-        self._attendance.check(request.member_id, request.member_epoch)
+            self._truncation.follow_epoch(key)
+        self._heartbeats.check(request.member_id, request.member_epoch)
         if not self._is_shared:
             raise InvalidRequest(
                 f"group {self.group_id!r} is in {self.group.settings.group_mode} mode, "
@@ -226,54 +237,54 @@ class Deliveries:
             )
         if request.max_records < 1:
             raise InvalidRequest("max_records must be at least 1")
-        self._lending.acquire(request, reply)
+        self._leases.acquire(request, reply)
 
     # -- events ----------------------------------------------------------------------------
 
     def on_ends(self, key: PartitionKey) -> None:
         """Handle a new log start offset or high watermark reported by a partition leader."""
-        self._pass_gone(key)
-        self._look_at_early()
-        self._lending.feed_soon()  # one response may report many partitions
+        self._skip_expired(key)
+        self._retry_pending()
+        self._leases.serve_waiting_soon()  # one response may report many partitions
 
-    def _pass_gone(self, key: PartitionKey) -> None:
+    def _skip_expired(self, key: PartitionKey) -> None:
         """Move the committed offset past records that retention has deleted."""
         ledger = self.group.ledger(key)
-        ends = self._desk.ends_for(ledger)
+        ends = self._context.ends_for(ledger)
         # Wait until an owner has been sent the old offset, so that it notices the gap when it
         # fetches.
-        is_met = self._is_shared or self._attendance.is_told(key)
-        if ends is None or not is_met:
+        is_noticed = self._is_shared or self._heartbeats.is_owner_notified(key)
+        if ends is None or not is_noticed:
             return
-        gone = ledger.gone(ends.log_start)
+        gone = ledger.skip_expired(ends.log_start)
         missed = ledger.unsettled(0, ends.log_start) if gone and self._is_shared else ()
         gaps = [gap for start, end in missed for gap in ledger.leases.gaps(start, end)]
         with suppress(BrokerError):  # if the append fails, a later call tries again
             self._change(gone)
             for gap in gaps:
-                self._lending.tell_gap(key, *gap)
+                self._leases.report_gap(key, *gap)
 
     def on_topics_changed(self) -> None:
         """Resume pending dead letters, whose source topic may have become visible again."""
         for key, ledger in self.group.ledgers.items():
             if ledger.parking:
-                self._park(key)
+                self._start_dead_letters(key)
 
-    def on_settled(self) -> None:
+    def on_dead_letter_finished(self) -> None:
         """Serve waiting lease requests after a stored dead letter has freed ledger space."""
-        self._lending.feed()
+        self._leases.serve_waiting()
 
-    def on_moved(self, keys: Iterable[PartitionKey]) -> None:
+    def on_offsets_moved(self, keys: Iterable[PartitionKey]) -> None:
         """Handle moved committed offsets, which may now be below the log start offset."""
         for key in keys:
-            self._pass_gone(key)
-        self._lending.feed()
+            self._skip_expired(key)
+        self._leases.serve_waiting()
 
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting requests with `error` and cancel all timers."""
-        self._lending.drop(error)
-        early, self._early = self._early, []
-        for each in early:
+        self._leases.drop(error)
+        pending, self._pending = self._pending, []
+        for each in pending:
             if each.timer is not None:
                 each.timer.cancel()
             each.reply.fail(error)
@@ -284,17 +295,17 @@ class Deliveries:
     def _is_shared(self) -> bool:
         return self.group.settings.group_mode == "shared"
 
-    def _judge(self) -> Judge:
-        return Judge(self.group.settings, self._desk.log.now_ms(), self._desk.rng)
+    def _ack_context(self) -> AckContext:
+        return AckContext(self.group.settings, self._context.log.now_ms(), self._context.rng)
 
     def _change(self, commands: Iterable[Command]) -> None:
         rows = list(commands)
-        self._desk.change(self.group_id, rows)
+        self._context.change(self.group_id, rows)
         for row in rows:
             if isinstance(row, ParkingStarted):
-                self._park((row.topic_uuid, row.partition))
+                self._start_dead_letters((row.topic_uuid, row.partition))
 
 
 def _end_of(row: SettlePartition) -> int:
     """Return the exclusive end of the offsets that `row` refers to, or 0 if there are none."""
-    return max(verdicts_end(row.acked, row.failed), row.alone + 1)
+    return max(acknowledged_end(row.acked, row.failed), row.alone + 1)

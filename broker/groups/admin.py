@@ -13,9 +13,9 @@ These functions read the group state and return a response or commands. They sen
 
 from collections.abc import Callable, Sequence
 
-from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import Health
-from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import Command, GroupAltered
 from ringlog.broker.groups.state.group import Group, Groups
@@ -41,22 +41,22 @@ from ringlog.client.protocol.groups import (
     PartitionSet,
 )
 
-AttendanceOf = Callable[[str], Attendance | None]
+HeartbeatsOf = Callable[[str], HeartbeatHandler | None]
 
 
 def committed_offsets(
-    desk: Desk, group: Group | None, request: FetchCommittedRequest
+    context: CoordinatorContext, group: Group | None, request: FetchCommittedRequest
 ) -> FetchCommittedResponse:
     """Return the committed offsets for the requested topics, or for all topics."""
     if group is None:
         return FetchCommittedResponse([])
-    topics = desk.topics()
+    topics = context.topics()
     found = []
     for key, ledger in sorted(group.ledgers.items()):
         name = group.topics.get(key[0], "")
         if name in topics and topics[name].topic_uuid != key[0]:
             continue
-        if ledger.has_begun and (request.topics is None or name in request.topics):
+        if ledger.has_offset and (request.topics is None or name in request.topics):
             settled = tuple(ledger.settled.flat()) if request.with_settled else ()
             found.append(
                 CommittedPartition(
@@ -66,14 +66,14 @@ def committed_offsets(
     return FetchCommittedResponse(found)
 
 
-def list_groups(groups: Groups, attendance_of: AttendanceOf) -> ListGroupsResponse:
+def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsResponse:
     """Return a summary of each group."""
     rows = []
     for group_id in groups:
         group = groups.get(group_id)
         if group is not None:
-            attendance = attendance_of(group_id)
-            state = "empty" if attendance is None else attendance.reconciler.state
+            heartbeats = heartbeats_of(group_id)
+            state = "empty" if heartbeats is None else heartbeats.reconciler.state
             rows.append(
                 GroupRow(
                     group_id,
@@ -87,47 +87,47 @@ def list_groups(groups: Groups, attendance_of: AttendanceOf) -> ListGroupsRespon
 
 
 def describe(
-    desk: Desk, group_id: str, group: Group, attendance: Attendance
+    context: CoordinatorContext, group_id: str, group: Group, heartbeats: HeartbeatHandler
 ) -> DescribeGroupResponse:
     """Return a group's settings, members, partitions and health."""
-    health = attendance.health()
+    health = heartbeats.health()
     if health.state == "ok":
-        health = _hanging(group, attendance) or health
-    topics = desk.topics()
+        health = _hung_handler_health(group, heartbeats) or health
+    topics = context.topics()
     rows = [
-        _partition(desk, group_id, group, (topics[name].topic_uuid, number))
-        for name in {*group.met, *group.topic_names()} & topics.keys()
+        _partition(context, group_id, group, (topics[name].topic_uuid, number))
+        for name in {*group.first_seen, *group.topic_names()} & topics.keys()
         for number in range(topics[name].partitions)
     ]
     rows.sort(key=lambda row: (row.topic, row.partition))
     if health.state != "stuck":
-        health = _damage(desk, rows) or health
+        health = _damage_health(context, rows) or health
     return DescribeGroupResponse(
         group_id,
-        attendance.reconciler.state,
+        heartbeats.reconciler.state,
         group.settings.wire(),
         [
-            _member(desk, group, member_id, member, attendance.idle_ms(member_id))
+            _member(context, group, member_id, member, heartbeats.idle_ms(member_id))
             for member_id, member in sorted(group.membership.members.items())
         ],
         rows,
-        desk.broker_id,
+        context.broker_id,
         health.state,
         health.why,
         for_group(health.hint, group_id),
     )
 
 
-def _damage(desk: Desk, rows: Sequence[GroupPartition]) -> Health | None:
+def _damage_health(context: CoordinatorContext, rows: Sequence[GroupPartition]) -> Health | None:
     """Return `stuck` if damage blocks a partition. Members learn of damage from its leader."""
-    found = (desk.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
+    found = (context.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
     return next((Health("stuck", one.cause, one.hint) for one in found if one is not None), None)
 
 
-def _hanging(group: Group, attendance: Attendance) -> Health | None:
+def _hung_handler_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     """Return the health implied by hung handlers, if any. Heartbeat responses omit this."""
     members = group.membership.members
-    hanging = sorted(attendance.reconciler.hanging.items())
+    hanging = sorted(heartbeats.reconciler.hanging.items())
     if not hanging:
         return None
     member_id, first = hanging[0]
@@ -138,13 +138,13 @@ def _hanging(group: Group, attendance: Attendance) -> Health | None:
 
 
 def _member(
-    desk: Desk, group: Group, member_id: str, member: Member, idle_ms: int
+    context: CoordinatorContext, group: Group, member_id: str, member: Member, idle_ms: int
 ) -> MemberDescription:
     owned: dict[bytes, list[int]] = {}
     for topic_uuid, number in sorted(member.owned):
         owned.setdefault(topic_uuid, []).append(number)
     sets = [
-        PartitionSet(_name_of(desk, group, topic_uuid), topic_uuid, numbers)
+        PartitionSet(_name_of(context, group, topic_uuid), topic_uuid, numbers)
         for topic_uuid, numbers in owned.items()
     ]
     return MemberDescription(
@@ -152,16 +152,18 @@ def _member(
     )
 
 
-def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> GroupPartition:
+def _partition(
+    context: CoordinatorContext, group_id: str, group: Group, key: PartitionKey
+) -> GroupPartition:
     ledger = group.ledger(key)
-    ends = desk.ends_for(ledger)
-    trouble, hint = _trouble(desk, group_id, key, ledger)
-    name = _name_of(desk, group, key[0])
+    ends = context.ends_for(ledger)
+    failure, hint = _partition_problem(context, group_id, key, ledger)
+    name = _name_of(context, group, key[0])
     return GroupPartition(
         name,
         *key,
         owner=group.membership.owners.get(key, ""),
-        committed=max(0, ledger.committed) if group.came_later(name, key) else ledger.committed,
+        committed=max(0, ledger.committed) if group.is_added_later(name, key) else ledger.committed,
         leader_epoch=ledger.leader_epoch,
         metadata=ledger.metadata,
         log_start=NO_OFFSET if ends is None else ends.log_start,
@@ -171,27 +173,29 @@ def _partition(desk: Desk, group_id: str, group: Group, key: PartitionKey) -> Gr
         parking=ledger.parking.record_count,
         parked=ledger.parked,
         lost=ledger.lost,
-        trouble=trouble,
+        trouble=failure,
         hint=for_group(hint, group_id),
         rejected=ledger.rejected,
         rewound=ledger.rewound,
     )
 
 
-def _name_of(desk: Desk, group: Group, topic_uuid: bytes) -> str:
+def _name_of(context: CoordinatorContext, group: Group, topic_uuid: bytes) -> str:
     name = group.topics.get(topic_uuid)
     if name is not None:
         return name
-    shapes = desk.topics().items()
+    shapes = context.topics().items()
     return next((name for name, shape in shapes if shape.topic_uuid == topic_uuid), "")
 
 
-def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tuple[str, str]:
+def _partition_problem(
+    context: CoordinatorContext, group_id: str, key: PartitionKey, ledger: Ledger
+) -> tuple[str, str]:
     """Return (cause, hint) if the partition cannot make progress, or two empty strings."""
-    failure = desk.parker.trouble(group_id, *key)
+    failure = context.dead_letter_writer.failure(group_id, *key)
     if failure is not None:
         return f"records cannot be dead-lettered: {failure.cause}", failure.hint
-    damage = desk.ends.damage_at(key, ledger.committed)
+    damage = context.ends.damage_at(key, ledger.committed)
     if damage is not None:
         return damage.cause, damage.hint
     if ledger.is_full():
@@ -200,7 +204,9 @@ def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tu
             f"record at offset {ledger.committed}"
         )
         return cause, f"ack, nack or reject the record at offset {ledger.committed}"
-    unknown = desk.ends.lasting_trouble(key) if desk.ends.known(key) else desk.ends.trouble(key)
+    unknown = (
+        context.ends.persistent_error(key) if context.ends.known(key) else context.ends.error(key)
+    )
     if unknown is not None:
         return (
             f"the partition's end offset is unknown: {unknown.cause}",
@@ -209,7 +215,7 @@ def _trouble(desk: Desk, group_id: str, key: PartitionKey, ledger: Ledger) -> tu
     return "", ""
 
 
-def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]:
+def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group) -> list[Command]:
     """Return the commands that change a group's settings.
 
     Raises:
@@ -219,14 +225,19 @@ def alter(desk: Desk, request: AlterGroupRequest, group: Group) -> list[Command]
     """
     settings = altered(group.settings, request.settings)
     if settings.dead_letter_topic != group.settings.dead_letter_topic:
-        desk.check_letters(request.group_id, settings.dead_letter_topic, group.topic_names())
+        context.check_dead_letter_topics(
+            request.group_id, settings.dead_letter_topic, group.topic_names()
+        )
     if settings.group_mode != group.settings.group_mode:
-        refuse_members(request.group_id, group, "change its mode")
+        check_empty(request.group_id, group, "change its mode")
     return [] if settings == group.settings else [GroupAltered(settings)]
 
 
 def reset(
-    desk: Desk, request: ResetGroupRequest, group: Group, epoch_of: Callable[[PartitionKey], int]
+    context: CoordinatorContext,
+    request: ResetGroupRequest,
+    group: Group,
+    epoch_of: Callable[[PartitionKey], int],
 ) -> tuple[list[Command], Sequence[PartitionKey]]:
     """Return the commands that reset offsets in a topic, and the affected partitions.
 
@@ -239,14 +250,14 @@ def reset(
         InvalidRequest: A partition is listed twice, or an offset is invalid.
     """
     if not request.force:
-        refuse_members(request.group_id, group, "be reset without force (--force)")
-    shape = desk.topics().get(request.topic)
+        check_empty(request.group_id, group, "be reset without force (--force)")
+    shape = context.topics().get(request.topic)
     if shape is None or shape.topic_uuid != request.topic_uuid:
         raise StaleTopic(
             f"topic {request.topic!r} was deleted or recreated",
             hint="refresh the topic's metadata and retry",
         )
-    commands = group.meet(request.topic, shape)
+    commands = group.register_topic(request.topic, shape)
     keys: dict[PartitionKey, None] = {}
     for row in request.partitions:
         if not 0 <= row.partition < shape.partitions:
@@ -262,7 +273,7 @@ def reset(
     return commands, list(keys)
 
 
-def refuse_members(group_id: str, group: Group, what: str) -> None:
+def check_empty(group_id: str, group: Group, what: str) -> None:
     """Raise GroupNotEmpty if the group has members."""
     count = len(group.membership)
     if count:

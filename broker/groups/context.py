@@ -16,20 +16,20 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from ringlog.broker.groups.dead_letter_writer import Parker
+from ringlog.broker.groups.dead_letter_writer import DeadLetterWriter
 from ringlog.broker.groups.log import GroupLog
-from ringlog.broker.groups.log_ends import Ends, EndsBook
+from ringlog.broker.groups.log_ends import Ends, LogEndTracker
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.commands import Command
 from ringlog.broker.groups.state.group import Groups
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.runtime.interface import Reply, Shell
+from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.struct import Message
 
 
-class TopicBook(Protocol):
+class TopicCatalog(Protocol):
     """A coordinator's view of topic metadata. No method blocks."""
 
     def topics(self) -> Mapping[str, TopicShape]:
@@ -38,10 +38,10 @@ class TopicBook(Protocol):
     def is_deleted(self, topic_uuid: bytes) -> bool:
         """Return True if the topic is known to be deleted."""
 
-    def has_letters(self, name: str, key: PartitionKey, group_id: str) -> bool:
+    def has_dead_letter_topic(self, name: str, key: PartitionKey, group_id: str) -> bool:
         """Return True if topic `name` can take this group's dead letters for partition `key`."""
 
-    def check_letters(self, group_id: str, setting: str, names: Iterable[str]) -> None:
+    def check_dead_letter_topics(self, group_id: str, setting: str, names: Iterable[str]) -> None:
         """Check that a dead-letter topic can be created for each of these topics.
 
         Raises:
@@ -50,18 +50,18 @@ class TopicBook(Protocol):
         """
 
 
-class Desk:
+class CoordinatorContext:
     """The log, state and services shared by a coordinator's handlers. Reactor thread only."""
 
     def __init__(
         self,
         log: GroupLog,
         groups: Groups,
-        shell: Shell,
+        shell: Runtime,
         *,
-        book: TopicBook,
-        ends: EndsBook,
-        parker: Parker,
+        catalog: TopicCatalog,
+        ends: LogEndTracker,
+        parker: DeadLetterWriter,
         rng: random.Random,
         broker_id: int,
     ) -> None:
@@ -71,7 +71,7 @@ class Desk:
             log: The log of the `__groups` partition, already replayed.
             groups: The state built by the replay.
             shell: Clocks and timers.
-            book: Topic metadata.
+            catalog: Topic metadata.
             ends: Tracks the start and end offsets of the partitions that groups read.
             parker: Writes dead letters.
             rng: Source of backoff jitter and producer ids.
@@ -79,13 +79,13 @@ class Desk:
         """
         self.log = log
         self.groups = groups
-        self.shell = shell
-        self.topics = book.topics
-        self.is_deleted = book.is_deleted
-        self.has_letters = book.has_letters
-        self.check_letters = book.check_letters
+        self.runtime = shell
+        self.topics = catalog.topics
+        self.is_deleted = catalog.is_deleted
+        self.has_dead_letter_topic = catalog.has_dead_letter_topic
+        self.check_dead_letter_topics = catalog.check_dead_letter_topics
         self.ends = ends
-        self.parker = parker
+        self.dead_letter_writer = parker
         self.rng = rng
         self.broker_id = broker_id
         self.is_dropped = False
@@ -102,7 +102,7 @@ class Desk:
             return None
         return self.ends.known(key)
 
-    def sure_end(self, ledger: Ledger) -> int:
+    def known_end_offset(self, ledger: Ledger) -> int:
         """Return the offset below which records are known to exist.
 
         Leases and suspect records count, because a leader confirmed them when they were delivered.
@@ -123,7 +123,7 @@ class Desk:
         for command in commands:
             self.groups.apply(group_id, command)
 
-    def answer(self, reply: Reply, body: Message) -> None:
+    def reply_after_commit(self, reply: Reply, body: Message) -> None:
         """Send `body` once everything appended so far has committed."""
 
         def committed(error: BrokerError | None) -> None:
@@ -134,20 +134,20 @@ class Desk:
 
         self.log.before_reply(self.log.end, committed)
 
-    def answer_read(self, reply: Reply, make: Callable[[], Message]) -> None:
+    def reply_to_read(self, reply: Reply, make: Callable[[], Message]) -> None:
         """Reply to a read-only request after confirming that this broker is still the leader."""
 
         def confirmed(error: BrokerError | None) -> None:
             if error is None:
-                self.answer_with(reply, make)
+                self.reply_with(reply, make)
             else:
                 reply.fail(error)
 
         self.log.confirm(confirmed)
 
-    def answer_with(self, reply: Reply, make: Callable[[], Message]) -> None:
+    def reply_with(self, reply: Reply, make: Callable[[], Message]) -> None:
         """Reply with the result of `make()` after commit, or fail at once if it raises."""
         try:
-            self.answer(reply, make())
+            self.reply_after_commit(reply, make())
         except BrokerError as refusal:
             reply.fail(refusal)

@@ -13,24 +13,24 @@ After `drop`, the coordinator makes no more changes and no request is left waiti
 import logging
 from collections.abc import Iterator
 
-from ringlog.broker.groups.ack_handler import Deliveries
+from ringlog.broker.groups.ack_handler import AckHandler
 from ringlog.broker.groups.admin import (
     alter,
+    check_empty,
     committed_offsets,
     describe,
     list_groups,
-    refuse_members,
 )
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.dead_letter_handler import Letters
-from ringlog.broker.groups.dead_letter_writer import Letter
-from ringlog.broker.groups.heartbeats import AGAIN_MS, Attendance
-from ringlog.broker.groups.offset_commits import Commits
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.dead_letter_handler import DeadLetterHandler
+from ringlog.broker.groups.dead_letter_writer import DeadLetter
+from ringlog.broker.groups.heartbeats import RETRY_MS, HeartbeatHandler
+from ringlog.broker.groups.offset_commits import OffsetCommitHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import GroupDeleted, GroupMade, TopicForgotten
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.settings import AUTO, OFF, Settings, altered
-from ringlog.broker.groups.truncation import Rewinds
+from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.replicas.retention_clock import RetentionClock
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
@@ -60,191 +60,216 @@ _log = logging.getLogger(__name__)
 MAX_GROUPS = 10_000
 """Maximum number of groups in one partition of `__groups`."""
 
-EXPIRY_EVERY_MS = 600_000
+EXPIRY_INTERVAL_MS = 600_000
 
 
-class _Seat:
+class _GroupHandlers:
     """The request handlers of one group. Their state is not persisted."""
 
-    __slots__ = ("_is_dropped", "attendance", "commits", "deliveries", "rewinds")
+    __slots__ = ("_is_dropped", "acks", "commits", "heartbeats", "truncation")
 
     def __init__(self, coordinator: "GroupCoordinator", group_id: str, group: Group) -> None:
-        desk = coordinator.desk
+        context = coordinator.context
 
         def on_ends(key: PartitionKey) -> None:
             if self._is_dropped:
                 return
             try:
-                self.rewinds.follow(key)
+                self.truncation.follow_epoch(key)
             except BrokerError:
                 # The append failed because of uncommitted backlog or lost leadership. Retry later.
-                desk.shell.call_at(desk.shell.monotonic_ms() + AGAIN_MS, lambda: on_ends(key))
+                context.runtime.call_at(
+                    context.runtime.monotonic_ms() + RETRY_MS, lambda: on_ends(key)
+                )
             else:
-                self.deliveries.on_ends(key)
+                self.acks.on_ends(key)
 
         def park(key: PartitionKey) -> None:
-            desk.parker.look(coordinator.letters, group_id, *key)
+            context.dead_letter_writer.start(coordinator.dead_letters, group_id, *key)
 
         self._is_dropped = False
-        self.attendance = Attendance(desk, group_id, group, on_ends, park)
-        self.rewinds = Rewinds(desk, self.attendance, park)
-        self.deliveries = Deliveries(desk, self.attendance, self.rewinds, park)
-        self.commits = Commits(desk, self.attendance, self.rewinds, self.deliveries.on_moved)
+        self.heartbeats = HeartbeatHandler(context, group_id, group, on_ends, park)
+        self.truncation = TruncationHandler(context, self.heartbeats, park)
+        self.acks = AckHandler(context, self.heartbeats, self.truncation, park)
+        self.commits = OffsetCommitHandler(
+            context, self.heartbeats, self.truncation, self.acks.on_offsets_moved
+        )
 
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting requests with `error`."""
         self._is_dropped = True
-        self.attendance.drop(error)
-        self.deliveries.drop(error)
+        self.heartbeats.drop(error)
+        self.acks.drop(error)
         self.commits.drop(error)
-        self.rewinds.drop(error)
+        self.truncation.drop(error)
 
 
 class GroupCoordinator:
     """Serves the groups of one `__groups` partition. Implements `shards.Coordinator`."""
 
     def __init__(
-        self, desk: Desk, retention_clock: RetentionClock, *, offsets_retention_ms: int
+        self,
+        context: CoordinatorContext,
+        retention_clock: RetentionClock,
+        *,
+        offsets_retention_ms: int,
     ) -> None:
         """Resume from the replayed state in `context`."""
-        self.desk = desk
+        self.context = context
         self._retention_clock = retention_clock
-        self.letters = Letters(desk, self._on_settled, self._on_trouble, self._on_unread)
+        self.dead_letters = DeadLetterHandler(
+            context,
+            self._on_dead_letter_finished,
+            self._on_dead_letter_failure,
+            self._on_read_failed,
+        )
         self._offsets_retention_ms = offsets_retention_ms
-        self._seats: dict[str, _Seat] = {}
+        self._handlers: dict[str, _GroupHandlers] = {}
         self._expiry: Timer | None = None
-        for group_id in desk.groups:
-            group = desk.groups.get(group_id)
+        for group_id in context.groups:
+            group = context.groups.get(group_id)
             assert group is not None
             if group.membership.members or any(each.parking for each in group.ledgers.values()):
-                self._seat(group_id).attendance.step_later()
+                self._handlers_for(group_id).heartbeats.step_later()
         self._expire_later()
 
     # -- members ---------------------------------------------------------------------------
 
     def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
         """Handle a heartbeat, which joins, renews or leaves a membership."""
-        group = self.desk.groups.get(request.group_id)
+        group = self.context.groups.get(request.group_id)
         is_leaving = request.member_epoch in {LEAVING, FAILING}
         if is_leaving and group is None:
-            self.desk.answer(reply, GroupHeartbeatResponse(LEAVING, 0, Settings().wire(), []))
+            self.context.reply_after_commit(
+                reply, GroupHeartbeatResponse(LEAVING, 0, Settings().wire(), [])
+            )
             return
         if request.topics:
-            self._check_letters(request, group)
+            self._check_dead_letter_topics(request, group)
         if request.member_epoch == JOINING:
             if group is None:
-                self._make(request)
-            self._seat(request.group_id).attendance.join(request, reply)
+                self._create_group(request)
+            self._handlers_for(request.group_id).heartbeats.join(request, reply)
             return
-        seat = self._member_seat(request.group_id, request.member_id)
+        handlers = self._handlers_for_member(request.group_id, request.member_id)
         if is_leaving:
-            seat.attendance.leave(request, reply)
+            handlers.heartbeats.leave(request, reply)
         else:
-            seat.attendance.heartbeat(request, reply)
+            handlers.heartbeats.heartbeat(request, reply)
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
         """Handle a member's acks, nacks and rejects."""
-        self._member_seat(request.group_id, request.member_id).deliveries.settle(request, reply)
+        self._handlers_for_member(request.group_id, request.member_id).acks.settle(request, reply)
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member of a shared-mode group."""
-        self._member_seat(request.group_id, request.member_id).deliveries.acquire(request, reply)
+        self._handlers_for_member(request.group_id, request.member_id).acks.acquire(request, reply)
 
     def commit_offsets(self, request: CommitOffsetsRequest, reply: Reply) -> None:
         """Commit a member's offsets."""
-        self._member_seat(request.group_id, request.member_id).commits.commit(request, reply)
+        self._handlers_for_member(request.group_id, request.member_id).commits.commit(
+            request, reply
+        )
 
     # -- administration --------------------------------------------------------------------
 
     def fetch_committed(self, request: FetchCommittedRequest, reply: Reply) -> None:
         """Reply with a group's committed offsets. An unknown group has none."""
-        desk, group_id = self.desk, request.group_id
-        teller = desk if desk.groups.get(group_id) is None else self._seat(group_id).rewinds
-        teller.answer_read(
-            reply, lambda: committed_offsets(desk, desk.groups.get(group_id), request)
+        context, group_id = self.context, request.group_id
+        responder = (
+            context
+            if context.groups.get(group_id) is None
+            else self._handlers_for(group_id).truncation
+        )
+        responder.reply_to_read(
+            reply, lambda: committed_offsets(context, context.groups.get(group_id), request)
         )
 
     def list_groups(self, request: ListGroupsRequest, reply: Reply) -> None:
         """List the groups in this partition of `__groups`."""
         del request
-        self.desk.answer_read(reply, lambda: list_groups(self.desk.groups, self._attendance))
+        self.context.reply_to_read(
+            reply, lambda: list_groups(self.context.groups, self._heartbeats_of)
+        )
 
     def describe(self, request: DescribeGroupRequest, reply: Reply) -> None:
         """Describe one group."""
 
         def make() -> Message:
             group = self._group(request.group_id)
-            seat = self._seat(request.group_id)
-            return describe(self.desk, request.group_id, group, seat.attendance)
+            handlers = self._handlers_for(request.group_id)
+            return describe(self.context, request.group_id, group, handlers.heartbeats)
 
-        self._seat(request.group_id).rewinds.answer_read(reply, make)
+        self._handlers_for(request.group_id).truncation.reply_to_read(reply, make)
 
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
         """Change a group's settings."""
         group = self._group(request.group_id)
-        self.desk.change(request.group_id, alter(self.desk, request, group))
-        self._seat(request.group_id).attendance.on_altered()
-        self.desk.answer(reply, Done())
+        self.context.change(request.group_id, alter(self.context, request, group))
+        self._handlers_for(request.group_id).heartbeats.on_altered()
+        self.context.reply_after_commit(reply, Done())
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """Reset a group's offsets in one topic and notify the affected members."""
-        self._seat(request.group_id).commits.reset(request, reply)
+        self._handlers_for(request.group_id).commits.reset(request, reply)
 
     def delete(self, request: DeleteGroupRequest, reply: Reply) -> None:
         """Delete an empty group."""
         group = self._group(request.group_id)
-        refuse_members(request.group_id, group, "be deleted")
-        self._forget(request.group_id)
-        self.desk.answer(reply, Done())
+        check_empty(request.group_id, group, "be deleted")
+        self._delete_group(request.group_id)
+        self.context.reply_after_commit(reply, Done())
 
     # -- events ----------------------------------------------------------------------------
 
     def on_topics_changed(self) -> None:
         """Notify all groups that topics were created, deleted, altered or given more partitions."""
-        for seat in self._seats.values():
-            seat.attendance.on_topics_changed()
-            seat.deliveries.on_topics_changed()
+        for handlers in self._handlers.values():
+            handlers.heartbeats.on_topics_changed()
+            handlers.acks.on_topics_changed()
 
     def drop(self, error: BrokerError) -> None:
         """Stop coordinating and fail all waiting requests with `error`."""
-        self.desk.is_dropped = True
-        self.desk.parker.drop()
+        self.context.is_dropped = True
+        self.context.dead_letter_writer.drop()
         if self._expiry is not None:
             self._expiry.cancel()
-        seats, self._seats = self._seats, {}
-        for seat in seats.values():
-            seat.drop(error)
+        all_handlers, self._handlers = self._handlers, {}
+        for handlers in all_handlers.values():
+            handlers.drop(error)
 
-    def _on_settled(self, group_id: str) -> None:
+    def _on_dead_letter_finished(self, group_id: str) -> None:
         """Handle a dead letter that was stored or whose record expired, freeing ledger space."""
-        seat = self._seats.get(group_id)
-        if seat is not None:
-            seat.deliveries.on_settled()
+        handlers = self._handlers.get(group_id)
+        if handlers is not None:
+            handlers.acks.on_dead_letter_finished()
 
-    def _on_trouble(self, group_id: str) -> None:
+    def _on_dead_letter_failure(self, group_id: str) -> None:
         """Notify a group's members that its dead letters cannot be written."""
-        seat = self._seats.get(group_id)
-        if seat is not None:
-            seat.attendance.tell_health()
+        handlers = self._handlers.get(group_id)
+        if handlers is not None:
+            handlers.heartbeats.notify_health()
 
-    def _on_unread(self, letter: Letter) -> None:
+    def _on_read_failed(self, dead_letter: DeadLetter) -> None:
         """Check for log truncation, because the record to dead-letter could not be read."""
-        seat = self._seats.get(letter.group_id)
-        if seat is not None:
-            seat.rewinds.catch_up([(letter.topic_uuid, letter.partition)])
+        handlers = self._handlers.get(dead_letter.group_id)
+        if handlers is not None:
+            handlers.truncation.catch_up([(dead_letter.topic_uuid, dead_letter.partition)])
 
     # -- groups ----------------------------------------------------------------------------
 
-    def _make(self, request: GroupHeartbeatRequest) -> None:
-        if len(self.desk.groups) >= MAX_GROUPS:
+    def _create_group(self, request: GroupHeartbeatRequest) -> None:
+        if len(self.context.groups) >= MAX_GROUPS:
             raise LimitExceeded(
                 f"this coordinator has reached the limit of {MAX_GROUPS} groups",
                 hint="delete unused groups with ringlog group list and ringlog group delete",
             )
         settings = altered(Settings(), request.settings)
-        self.desk.change(request.group_id, [GroupMade(settings)])
+        self.context.change(request.group_id, [GroupMade(settings)])
 
-    def _check_letters(self, request: GroupHeartbeatRequest, group: Group | None) -> None:
+    def _check_dead_letter_topics(
+        self, request: GroupHeartbeatRequest, group: Group | None
+    ) -> None:
         """Reject a new subscription if its dead-letter topics could not be created.
 
         Topics that the group already reads are always accepted. Conflicts that have appeared since
@@ -258,55 +283,57 @@ class GroupCoordinator:
         else:
             settings = group.settings
             if settings.dead_letter_topic not in {AUTO, OFF}:  # an explicit name serves one topic
-                topics |= group.membership.subscribed(but=request.member_id)
-        self.desk.check_letters(request.group_id, settings.dead_letter_topic, topics)
+                topics |= group.membership.subscribed(excluding=request.member_id)
+        self.context.check_dead_letter_topics(request.group_id, settings.dead_letter_topic, topics)
 
     def _group(self, group_id: str) -> Group:
-        group = self.desk.groups.get(group_id)
+        group = self.context.groups.get(group_id)
         if group is None:
             raise UnknownGroup(
                 f"group {group_id!r} does not exist", hint="list the groups with ringlog group list"
             )
         return group
 
-    def _member_seat(self, group_id: str, member_id: str) -> _Seat:
-        if self.desk.groups.get(group_id) is None:
+    def _handlers_for_member(self, group_id: str, member_id: str) -> _GroupHandlers:
+        if self.context.groups.get(group_id) is None:
             raise UnknownMember(
                 f"group {group_id!r} does not exist, so member {member_id} is unknown",
                 hint="join again as a new member",
             )
-        return self._seat(group_id)
+        return self._handlers_for(group_id)
 
-    def _seat(self, group_id: str) -> _Seat:
-        seat = self._seats.get(group_id)
-        if seat is None:
-            seat = self._seats[group_id] = _Seat(self, group_id, self._group(group_id))
-        return seat
+    def _handlers_for(self, group_id: str) -> _GroupHandlers:
+        handlers = self._handlers.get(group_id)
+        if handlers is None:
+            handlers = self._handlers[group_id] = _GroupHandlers(
+                self, group_id, self._group(group_id)
+            )
+        return handlers
 
-    def _attendance(self, group_id: str) -> Attendance | None:
-        seat = self._seats.get(group_id)
-        return seat.attendance if seat is not None else None
+    def _heartbeats_of(self, group_id: str) -> HeartbeatHandler | None:
+        handlers = self._handlers.get(group_id)
+        return handlers.heartbeats if handlers is not None else None
 
-    def _forget(self, group_id: str) -> None:
-        self.desk.change(group_id, [GroupDeleted()])
-        self.desk.parker.forget(group_id)
-        seat = self._seats.pop(group_id, None)
-        if seat is not None:
-            seat.drop(UnknownGroup(f"group {group_id!r} was deleted"))
+    def _delete_group(self, group_id: str) -> None:
+        self.context.change(group_id, [GroupDeleted()])
+        self.context.dead_letter_writer.forget(group_id)
+        handlers = self._handlers.pop(group_id, None)
+        if handlers is not None:
+            handlers.drop(UnknownGroup(f"group {group_id!r} was deleted"))
 
     # -- expiry ----------------------------------------------------------------------------
 
     def _expire_later(self) -> None:
-        shell = self.desk.shell
-        self._expiry = shell.call_at(shell.monotonic_ms() + EXPIRY_EVERY_MS, self._expire)
+        runtime = self.context.runtime
+        self._expiry = runtime.call_at(runtime.monotonic_ms() + EXPIRY_INTERVAL_MS, self._expire)
 
     def _expire(self) -> None:
         try:
             for group_id in list(self._expired()):
-                self._forget(group_id)
-            for group_id in self.desk.groups:
-                left = self._group(group_id).left_of(self.desk.is_deleted)
-                self.desk.change(group_id, [TopicForgotten(topic_uuid) for topic_uuid in left])
+                self._delete_group(group_id)
+            for group_id in self.context.groups:
+                left = self._group(group_id).deleted_topics(self.context.is_deleted)
+                self.context.change(group_id, [TopicForgotten(topic_uuid) for topic_uuid in left])
         except BrokerError as error:
             # Leadership was lost or the log is busy. The next expiry check tries again.
             _log.debug("postponing group expiry: %s", error)
@@ -314,8 +341,8 @@ class GroupCoordinator:
 
     def _expired(self) -> Iterator[str]:
         oldest_ms = self._retention_clock.now_ms() - self._offsets_retention_ms
-        for group_id in self.desk.groups:
-            group = self.desk.groups.get(group_id)
+        for group_id in self.context.groups:
+            group = self.context.groups.get(group_id)
             if group is None or group.empty_since_ms is None or group.empty_since_ms >= oldest_ms:
                 continue
             is_parking = any(ledger.parking for ledger in group.ledgers.values())

@@ -11,105 +11,116 @@ finished when the copy is stored. `broker.groups.dead_letter_writer` makes the c
 
 from collections.abc import Callable, Sequence
 
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.dead_letter_writer import Letter, Numbers
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.dead_letter_writer import DeadLetter, ProducerSequence
 from ringlog.broker.groups.state.commands import Command
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.client.admin.dead_letter_topic import box_name
+from ringlog.client.admin.dead_letter_topic import dead_letter_topic_name
 from ringlog.client.errors import BrokerError, RinglogError
 
 OnGroup = Callable[[str], None]
 """Callback that receives a group id."""
 
 
-class Letters:
+class DeadLetterHandler:
     """Implements `dead_letter_writer.DeadLetterSource` for one coordinator."""
 
     def __init__(
         self,
-        desk: Desk,
+        context: CoordinatorContext,
         on_settled: OnGroup,
-        on_trouble: OnGroup,
-        on_unread: Callable[[Letter], None],
+        on_failure: OnGroup,
+        on_read_failed: Callable[[DeadLetter], None],
     ) -> None:
         """Create the handler.
 
         Args:
-            desk: The coordinator's shared context.
+            context: The coordinator's shared context.
             on_settled: Called when a group's pending dead letter is finished.
-            on_trouble: Called when a group's dead letters start failing.
-            on_unread: Called when the record to copy cannot be read.
+            on_failure: Called when a group's dead letters start failing.
+            on_read_failed: Called when the record to copy cannot be read.
         """
-        self._desk = desk
-        self._on_settled = on_settled
-        self.troubled = on_trouble
-        self.unread = on_unread
+        self._context = context
+        self._on_finished = on_settled
+        self.on_failure = on_failure
+        self.on_read_failed = on_read_failed
 
-    def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
+    def next_dead_letter(
+        self, group_id: str, topic_uuid: bytes, partition: int
+    ) -> DeadLetter | None:
         """Return the next record of a partition to dead-letter, or None."""
-        group = self._desk.groups.get(group_id)
+        group = self._context.groups.get(group_id)
         ledger = group.ledgers.get((topic_uuid, partition)) if group is not None else None
-        if group is None or ledger is None or self._desk.is_deleted(topic_uuid):
+        if group is None or ledger is None or self._context.is_deleted(topic_uuid):
             return None
-        for copy in ledger.to_copy(1):
+        for copy in ledger.pending_dead_letters(1):
             topic = group.topics[topic_uuid]
-            letters = box_name(group.settings.dead_letter_topic, topic, group_id)
+            dead_letter_topic = dead_letter_topic_name(
+                group.settings.dead_letter_topic, topic, group_id
+            )
             numbers = copy.numbers
-            return Letter(
+            return DeadLetter(
                 topic,
                 topic_uuid,
                 partition,
                 copy.offset,
                 group_id,
-                letters,
+                dead_letter_topic,
                 copy.why.attempts,
                 copy.why.reason,
                 copy.why.member_id,
                 copy.why.started_ms,
                 None
                 if numbers is None
-                else Numbers(numbers.producer_id, numbers.producer_epoch, numbers.sequence),
-                has_topic=self._desk.has_letters(letters, (topic_uuid, partition), group_id),
+                else ProducerSequence(
+                    numbers.producer_id, numbers.producer_epoch, numbers.sequence
+                ),
+                has_topic=self._context.has_dead_letter_topic(
+                    dead_letter_topic, (topic_uuid, partition), group_id
+                ),
                 log_epoch=ledger.log_epoch,
             )
         return None
 
-    def number_copy(
-        self, letter: Letter, numbers: Numbers, on_done: Callable[[RinglogError | None], None]
+    def log_sequence(
+        self,
+        dead_letter: DeadLetter,
+        numbers: ProducerSequence,
+        on_done: Callable[[RinglogError | None], None],
     ) -> None:
         """Log a copy's producer sequence, and call `on_done` when it commits or fails."""
-        ledger = self._ledger(letter)
+        ledger = self._ledger(dead_letter)
         if ledger is None:
-            gone = RinglogError(f"the group no longer reads topic {letter.topic!r}")
-            self._desk.shell.post(lambda: on_done(gone))
+            gone = RinglogError(f"the group no longer reads topic {dead_letter.topic!r}")
+            self._context.runtime.post(lambda: on_done(gone))
             return
         try:
-            commands = ledger.number_copy(letter.offset, *numbers)
-            self._desk.change(letter.group_id, commands)
+            commands = ledger.set_copy_sequence(dead_letter.offset, *numbers)
+            self._context.change(dead_letter.group_id, commands)
         except BrokerError as error:
             failure = error
-            self._desk.shell.post(lambda: on_done(failure))
+            self._context.runtime.post(lambda: on_done(failure))
             return
-        self._desk.log.when_committed(self._desk.log.end, on_done)
+        self._context.log.when_committed(self._context.log.end, on_done)
 
-    def parked(self, letter: Letter) -> None:
+    def on_stored(self, dead_letter: DeadLetter) -> None:
         """Mark a record finished because its copy is stored. Raises BrokerError if not logged."""
-        ledger = self._ledger(letter)
+        ledger = self._ledger(dead_letter)
         if ledger is not None:
-            self._log(letter, ledger.copied(letter.offset))
+            self._log(dead_letter, ledger.finish_copy(dead_letter.offset))
 
-    def gone(self, letter: Letter, log_start: int) -> None:
+    def on_expired(self, dead_letter: DeadLetter, log_start: int) -> None:
         """Skip a record that retention deleted. Raises BrokerError if this cannot be logged."""
-        ledger = self._ledger(letter)
+        ledger = self._ledger(dead_letter)
         if ledger is not None:
-            self._log(letter, ledger.gone(log_start))
+            self._log(dead_letter, ledger.skip_expired(log_start))
 
-    def _log(self, letter: Letter, commands: Sequence[Command]) -> None:
-        self._desk.change(letter.group_id, commands)
-        self._on_settled(letter.group_id)
+    def _log(self, dead_letter: DeadLetter, commands: Sequence[Command]) -> None:
+        self._context.change(dead_letter.group_id, commands)
+        self._on_finished(dead_letter.group_id)
 
-    def _ledger(self, letter: Letter) -> Ledger | None:
-        group = self._desk.groups.get(letter.group_id)
-        if group is None or self._desk.is_dropped:
+    def _ledger(self, dead_letter: DeadLetter) -> Ledger | None:
+        group = self._context.groups.get(dead_letter.group_id)
+        if group is None or self._context.is_dropped:
             return None
-        return group.ledgers.get((letter.topic_uuid, letter.partition))
+        return group.ledgers.get((dead_letter.topic_uuid, dead_letter.partition))

@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar, cast
 
-from ringlog.broker.network.internal_client import Courier
+from ringlog.broker.network.internal_client import InternalClient
 from ringlog.broker.runtime.interface import Timer
 from ringlog.client.errors import (
     BatchTooLarge,
@@ -39,7 +39,7 @@ from ringlog.client.errors import (
     error_from,
     reworded,
 )
-from ringlog.client.network.requests import AT_CONTROLLER, Answer, AtLeader, Route
+from ringlog.client.network.requests import AT_CONTROLLER, AtLeader, Response, Route
 from ringlog.client.protocol.groups import PrepareGroupRequest
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import (
@@ -59,17 +59,17 @@ from ringlog.storage.types import NO_TIMESTAMP, Buffer
 
 PREFIX = "ringlog.dlq."
 STEP_TIMEOUT_MS = 30_000
-SILENCE_MS = 3_000
+SLOW_RESPONSE_MS = 3_000
 """Time after which an unanswered request is reported as a failure, although it keeps waiting."""
-FIRST_PAUSE_MS = 100
-LONGEST_PAUSE_MS = 5_000
+INITIAL_BACKOFF_MS = 100
+MAX_BACKOFF_MS = 5_000
 COUNTER_BITS = 20
 RANDOM_BITS = 43
 
 T = TypeVar("T")
 
 
-class Numbers(NamedTuple):
+class ProducerSequence(NamedTuple):
     """The idempotent-producer fields that let the leader deduplicate a retried copy."""
 
     producer_id: int
@@ -77,7 +77,7 @@ class Numbers(NamedTuple):
     sequence: int
 
 
-class Letter(NamedTuple):
+class DeadLetter(NamedTuple):
     """A record that is waiting to be copied to a dead-letter topic."""
 
     topic: str
@@ -90,7 +90,7 @@ class Letter(NamedTuple):
     reason: str
     member_id: str
     parked_ms: int
-    numbers: Numbers | None
+    numbers: ProducerSequence | None
     """The producer sequence logged for the copy, or None if none has been assigned."""
     has_topic: bool = True
     """Whether the dead-letter topic exists, has this partition and belongs to the group."""
@@ -98,27 +98,32 @@ class Letter(NamedTuple):
     """The ledger's leader epoch. The failed record was written in this epoch or an earlier one."""
 
 
-class Owner(Protocol):
+class DeadLetterSource(Protocol):
     """The coordinator operations that the dead-letter writer needs."""
 
-    def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
+    def next_dead_letter(
+        self, group_id: str, topic_uuid: bytes, partition: int
+    ) -> DeadLetter | None:
         """Return the next record of a partition to dead-letter, or None."""
 
-    def number_copy(
-        self, letter: Letter, numbers: Numbers, on_done: Callable[[RinglogError | None], None]
+    def log_sequence(
+        self,
+        dead_letter: DeadLetter,
+        numbers: ProducerSequence,
+        on_done: Callable[[RinglogError | None], None],
     ) -> None:
         """Log a copy's producer sequence, and call `on_done` when it commits or fails."""
 
-    def parked(self, letter: Letter) -> None:
+    def on_stored(self, dead_letter: DeadLetter) -> None:
         """Record that the copy is stored. Raises BrokerError if this cannot be logged now."""
 
-    def gone(self, letter: Letter, log_start: int) -> None:
+    def on_expired(self, dead_letter: DeadLetter, log_start: int) -> None:
         """Record that retention deleted the record. Raises BrokerError if not logged."""
 
-    def unread(self, letter: Letter) -> None:
+    def on_read_failed(self, dead_letter: DeadLetter) -> None:
         """Report that the record could not be read. The writer retries unless it is stopped."""
 
-    def troubled(self, group_id: str) -> None:
+    def on_failure(self, group_id: str) -> None:
         """Report that a group's dead letters have started failing."""
 
 
@@ -135,7 +140,7 @@ class Clock(Protocol):
         """Schedule `callback` for the given monotonic time."""
 
 
-class Turns(Protocol):
+class TopicWorkers(Protocol):
     """Runs tasks on worker threads, taking turns between topics."""
 
     def run(
@@ -144,29 +149,33 @@ class Turns(Protocol):
         """Run `fn` on a worker thread, then pass its result or exception to `on_done`."""
 
 
-class Parker:
+class DeadLetterWriter:
     """Writes the dead letters of one coordinator, for one leadership term."""
 
-    def __init__(self, clock: Clock, courier: Courier, turns: Turns, rng: random.Random) -> None:
+    def __init__(
+        self, clock: Clock, client: InternalClient, workers: TopicWorkers, rng: random.Random
+    ) -> None:
         self.clock = clock
-        self.courier = courier
-        self.turns = turns
+        self.client = client
+        self.workers = workers
         self.is_dropped = False
         self._rng = rng
         self._copiers: dict[tuple[str, bytes, int], _Copier] = {}
 
-    def look(self, owner: Owner, group_id: str, topic_uuid: bytes, partition: int) -> None:
+    def start(
+        self, source: DeadLetterSource, group_id: str, topic_uuid: bytes, partition: int
+    ) -> None:
         """Start copying a partition's pending dead letters, unless that is already in progress."""
         key = (group_id, topic_uuid, partition)
         if self.is_dropped or key in self._copiers:
             return
-        copier = self._copiers[key] = _Copier(self, owner, key)
-        copier.go_on()
+        copier = self._copiers[key] = _Copier(self, source, key)
+        copier.copy_next()
 
-    def trouble(self, group_id: str, topic_uuid: bytes, partition: int) -> RinglogError | None:
+    def failure(self, group_id: str, topic_uuid: bytes, partition: int) -> RinglogError | None:
         """Return the error that is blocking a partition's dead letters, or None."""
         copier = self._copiers.get((group_id, topic_uuid, partition))
-        return copier.trouble if copier is not None else None
+        return copier.failure if copier is not None else None
 
     def drop(self) -> None:
         """Stop all copying permanently. The next coordinator resumes it."""
@@ -186,7 +195,7 @@ class Parker:
         if copier is not None:
             copier.stop()
 
-    def ended(self, key: tuple[str, bytes, int]) -> None:
+    def remove_copier(self, key: tuple[str, bytes, int]) -> None:
         """Remove the copier of a partition that has no more pending dead letters."""
         self._copiers.pop(key, None)
 
@@ -199,35 +208,46 @@ class _Copier:
     """Copies the pending dead letters of one group and partition, one at a time."""
 
     __slots__ = (
-        "_is_packed", "_is_stopped", "_is_timeless", "_key", "_owner", "_parker", "_pause_ms",
-        "_producer_id", "_sequence", "_timer", "trouble",
+        "_backoff_ms",
+        "_compress",
+        "_is_stopped",
+        "_key",
+        "_omit_timestamp",
+        "_producer_id",
+        "_sequence",
+        "_source",
+        "_timer",
+        "_writer",
+        "failure",
     )  # fmt: skip
 
-    def __init__(self, parker: Parker, owner: Owner, key: tuple[str, bytes, int]) -> None:
-        self.trouble: RinglogError | None = None
-        self._parker = parker
-        self._owner = owner
+    def __init__(
+        self, parker: DeadLetterWriter, owner: DeadLetterSource, key: tuple[str, bytes, int]
+    ) -> None:
+        self.failure: RinglogError | None = None
+        self._writer = parker
+        self._source = owner
         self._key = key
-        self._pause_ms = FIRST_PAUSE_MS
+        self._backoff_ms = INITIAL_BACKOFF_MS
         self._producer_id = parker.new_producer_id()
         self._sequence = 0
         self._is_stopped = False
-        self._is_timeless = False
-        self._is_packed = False
+        self._omit_timestamp = False
+        self._compress = False
         """Whether to compress copies. Set once an uncompressed copy has been too large."""
         self._timer: Timer | None = None
 
-    def go_on(self) -> None:
+    def copy_next(self) -> None:
         """Start copying the next pending record, if there is one."""
         self._timer = None
-        letter = self._owner.next_letter(*self._key)
-        if letter is None:
-            self._parker.ended(self._key)
+        dead_letter = self._source.next_dead_letter(*self._key)
+        if dead_letter is None:
+            self._writer.remove_copier(self._key)
             return
-        if letter.has_topic:
-            self._read(letter)
+        if dead_letter.has_topic:
+            self._read(dead_letter)
         else:
-            self._prepare(letter)
+            self._prepare(dead_letter)
 
     def stop(self) -> None:
         """Stop copying and ignore any outstanding responses."""
@@ -235,104 +255,119 @@ class _Copier:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _prepare(self, letter: Letter) -> None:
+    def _prepare(self, dead_letter: DeadLetter) -> None:
         """Ask the controller to create or grow the dead-letter topic, then read the record."""
         body = PrepareGroupRequest(
-            letter.group_id, [letter.topic], letter.dead_letter_topic, STEP_TIMEOUT_MS
+            dead_letter.group_id,
+            [dead_letter.topic],
+            dead_letter.dead_letter_topic,
+            STEP_TIMEOUT_MS,
         )
 
-        def prepared(answer: Answer) -> None:
+        def prepared(answer: Response) -> None:
             if answer.error is None:
-                self._read(letter)
+                self._read(dead_letter)
             else:
-                name = letter.dead_letter_topic
+                name = dead_letter.dead_letter_topic
                 about = f"cannot create or grow dead-letter topic {name!r}"
-                self._failed(letter, reworded(answer.error, about=about))
+                self._failed(dead_letter, reworded(answer.error, about=about))
 
-        self._ask(AT_CONTROLLER, body, (), prepared)
+        self._request(AT_CONTROLLER, body, (), prepared)
 
-    def _read(self, letter: Letter) -> None:
+    def _read(self, dead_letter: DeadLetter) -> None:
         target = FetchPartition(
-            letter.topic, letter.topic_uuid, letter.partition, letter.offset, max_bytes=1
+            dead_letter.topic,
+            dead_letter.topic_uuid,
+            dead_letter.partition,
+            dead_letter.offset,
+            max_bytes=1,
         )
-        self._ask(
-            AtLeader(letter.topic, letter.partition),
+        self._request(
+            AtLeader(dead_letter.topic, dead_letter.partition),
             FetchRequest(0, 0, 1, [target]),
             (),
-            partial(self._on_read, letter),
+            partial(self._on_read, dead_letter),
         )
 
-    def _on_read(self, letter: Letter, answer: Answer) -> None:
+    def _on_read(self, dead_letter: DeadLetter, answer: Response) -> None:
         try:
             result = answer.expect(FetchResponse).results[0]
-            if result.error is not None and letter.offset >= result.log_start:
+            if result.error is not None and dead_letter.offset >= result.log_start:
                 raise error_from(result.error)
             frame = answer.frames[result.frame] if result.frame >= 0 else b""
-            _refuse_another(letter, frame)
+            _check_not_replaced(dead_letter, frame)
         except RinglogError as error:
-            self._unread(letter, error)
+            self._read_failed(dead_letter, error)
             return
         except StorageError as error:
-            self._failed(letter, _cannot_be("read", error))
+            self._failed(dead_letter, _step_error("read", error))
             return
-        find = partial(_record_at, letter.offset, frame)
-        self._work(letter, "read", find, partial(self._on_found, letter, result.log_start))
+        find = partial(_record_at, dead_letter.offset, frame)
+        self._run_on_worker(
+            dead_letter, "read", find, partial(self._on_found, dead_letter, result.log_start)
+        )
 
-    def _on_found(self, letter: Letter, log_start: int, record: Record | None) -> None:
-        if record is None and letter.offset < log_start:
-            if letter.numbers is not None:
+    def _on_found(self, dead_letter: DeadLetter, log_start: int, record: Record | None) -> None:
+        if record is None and dead_letter.offset < log_start:
+            if dead_letter.numbers is not None:
                 self._take_new_producer()
-            self._settle(partial(self._owner.gone, letter, letter.offset + 1))
+            self._finish(partial(self._source.on_expired, dead_letter, dead_letter.offset + 1))
         elif record is None:
             # The record was compacted away, or the leader does not know its high watermark yet.
-            self._unread(letter, RinglogError(f"offset {letter.offset} could not be read"))
-        elif letter.numbers is None:
-            self._number(letter, record)
+            self._read_failed(
+                dead_letter, RinglogError(f"offset {dead_letter.offset} could not be read")
+            )
+        elif dead_letter.numbers is None:
+            self._assign_sequence(dead_letter, record)
         else:
-            self._write(letter, record, letter.numbers)
+            self._write(dead_letter, record, dead_letter.numbers)
 
-    def _unread(self, letter: Letter, error: RinglogError) -> None:
-        self._failed(letter, error)
-        self._owner.unread(letter)
+    def _read_failed(self, dead_letter: DeadLetter, error: RinglogError) -> None:
+        self._failed(dead_letter, error)
+        self._source.on_read_failed(dead_letter)
 
-    def _number(self, letter: Letter, record: Record) -> None:
-        numbers = Numbers(self._producer_id, 0, self._sequence)
-        self._owner.number_copy(
-            letter, numbers, partial(self._on_numbered, letter, record, numbers)
+    def _assign_sequence(self, dead_letter: DeadLetter, record: Record) -> None:
+        numbers = ProducerSequence(self._producer_id, 0, self._sequence)
+        self._source.log_sequence(
+            dead_letter, numbers, partial(self._on_sequence_logged, dead_letter, record, numbers)
         )
 
     def _take_new_producer(self) -> None:
         """Switch to a new producer id, after a sequence was skipped or the leader forgot it."""
-        self._producer_id = self._parker.new_producer_id()
+        self._producer_id = self._writer.new_producer_id()
         self._sequence = 0
 
-    def _on_numbered(
-        self, letter: Letter, record: Record, numbers: Numbers, error: RinglogError | None
+    def _on_sequence_logged(
+        self,
+        dead_letter: DeadLetter,
+        record: Record,
+        numbers: ProducerSequence,
+        error: RinglogError | None,
     ) -> None:
         if self._is_stopped:
             return
         if error is not None:
-            self._failed(letter, error)
+            self._failed(dead_letter, error)
             return
         self._sequence = numbers.sequence + 1
-        self._write(letter, record, numbers)
+        self._write(dead_letter, record, numbers)
 
-    def _write(self, letter: Letter, record: Record, numbers: Numbers) -> None:
-        now_ms = NO_TIMESTAMP if self._is_timeless else self._parker.clock.now_ms()
-        compression = "lz4" if self._is_packed else None
-        make = partial(copy_of, record, letter, numbers, now_ms, compression)
-        self._work(letter, "copied", make, partial(self._send, letter, record))
+    def _write(self, dead_letter: DeadLetter, record: Record, numbers: ProducerSequence) -> None:
+        now_ms = NO_TIMESTAMP if self._omit_timestamp else self._writer.clock.now_ms()
+        compression = "lz4" if self._compress else None
+        make = partial(encode_dead_letter, record, dead_letter, numbers, now_ms, compression)
+        self._run_on_worker(dead_letter, "copied", make, partial(self._send, dead_letter, record))
 
-    def _send(self, letter: Letter, record: Record, batch: bytes) -> None:
-        target = ProducePartition(letter.dead_letter_topic, b"", letter.partition)
-        self._ask(
-            AtLeader(letter.dead_letter_topic, letter.partition),
+    def _send(self, dead_letter: DeadLetter, record: Record, batch: bytes) -> None:
+        target = ProducePartition(dead_letter.dead_letter_topic, b"", dead_letter.partition)
+        self._request(
+            AtLeader(dead_letter.dead_letter_topic, dead_letter.partition),
             ProduceRequest(ACKS_ALL, STEP_TIMEOUT_MS, [target]),
             (batch,),
-            partial(self._on_written, letter, record),
+            partial(self._on_written, dead_letter, record),
         )
 
-    def _on_written(self, letter: Letter, record: Record, answer: Answer) -> None:
+    def _on_written(self, dead_letter: DeadLetter, record: Record, answer: Response) -> None:
         try:
             error = answer.expect(ProduceResponse).results[0].error
             if error is not None:
@@ -341,55 +376,55 @@ class _Copier:
             # The dead-letter topic was recreated or has forgotten this producer. There is no
             # evidence that it holds the copy, so write it again under a new producer id.
             self._take_new_producer()
-            self._number(letter, record)
+            self._assign_sequence(dead_letter, record)
         except InvalidTimestamp as failure:
             # The brokers' clocks are far apart. Retry without a timestamp; the `parked_ms` header
             # still gives the time.
-            self._is_timeless = True
-            self._failed(letter, failure)
+            self._omit_timestamp = True
+            self._failed(dead_letter, failure)
         except BatchTooLarge as failure:
             # The original was compressed, or the source topic's size limit has been raised.
-            name = letter.dead_letter_topic
+            name = dead_letter.dead_letter_topic
             hint = f"ringlog topic alter {name} --config max.message.bytes=MORE"
-            self._is_packed = True
-            self._failed(letter, BatchTooLarge(failure.cause, hint=hint))
+            self._compress = True
+            self._failed(dead_letter, BatchTooLarge(failure.cause, hint=hint))
         except RinglogError as failure:
-            self._failed(letter, failure)
+            self._failed(dead_letter, failure)
         else:
-            self._settle(partial(self._owner.parked, letter))
+            self._finish(partial(self._source.on_stored, dead_letter))
 
-    def _settle(self, log_it: Callable[[], None]) -> None:
+    def _finish(self, log_it: Callable[[], None]) -> None:
         try:
             log_it()
         except BrokerError as error:
             # Retry only the log append. A busy group log is no reason to write the copy again.
-            self._tell(error)
-            self._pause(partial(self._settle, log_it))
+            self._report_failure(error)
+            self._back_off(partial(self._finish, log_it))
             return
-        self.trouble = None
-        self._pause_ms = FIRST_PAUSE_MS
-        self.go_on()
+        self.failure = None
+        self._backoff_ms = INITIAL_BACKOFF_MS
+        self.copy_next()
 
-    def _failed(self, letter: Letter, error: RinglogError) -> None:
-        self._tell(error)
+    def _failed(self, dead_letter: DeadLetter, error: RinglogError) -> None:
+        self._report_failure(error)
         if isinstance(error, BrokerError) and error.refresh_metadata:
             # The client refreshes metadata for request errors, but not for partition errors.
-            self._parker.courier.refresh([letter.topic, letter.dead_letter_topic])
-        self._pause(self.go_on)
+            self._writer.client.refresh([dead_letter.topic, dead_letter.dead_letter_topic])
+        self._back_off(self.copy_next)
 
-    def _pause(self, then: Callable[[], None]) -> None:
-        due_ms = self._parker.clock.monotonic_ms() + self._pause_ms
-        self._pause_ms = min(2 * self._pause_ms, LONGEST_PAUSE_MS)
-        self._timer = self._parker.clock.call_at(due_ms, then)
+    def _back_off(self, then: Callable[[], None]) -> None:
+        due_ms = self._writer.clock.monotonic_ms() + self._backoff_ms
+        self._backoff_ms = min(2 * self._backoff_ms, MAX_BACKOFF_MS)
+        self._timer = self._writer.clock.call_at(due_ms, then)
 
-    def _tell(self, trouble: RinglogError) -> None:
-        is_news = self.trouble is None
-        self.trouble = trouble
-        if is_news:
-            self._owner.troubled(self._key[0])
+    def _report_failure(self, failure: RinglogError) -> None:
+        is_new = self.failure is None
+        self.failure = failure
+        if is_new:
+            self._source.on_failure(self._key[0])
 
-    def _work(
-        self, letter: Letter, what: str, fn: Callable[[], T], then: Callable[[T], None]
+    def _run_on_worker(
+        self, dead_letter: DeadLetter, what: str, fn: Callable[[], T], then: Callable[[T], None]
     ) -> None:
         """Run `fn` on a worker thread and pass its result to `then`, or retry if it raises."""
 
@@ -399,51 +434,54 @@ class _Copier:
             if error is None:
                 then(cast("T", result))
             else:
-                self._failed(letter, _cannot_be(what, error))
+                self._failed(dead_letter, _step_error(what, error))
 
-        self._parker.turns.run(letter.topic, fn, done)
+        self._writer.workers.run(dead_letter.topic, fn, done)
 
-    def _ask(
+    def _request(
         self,
         route: Route,
         body: Message,
         frames: Sequence[Buffer],
-        then: Callable[[Answer], None],
+        then: Callable[[Response], None],
     ) -> None:
-        def answered(answer: Answer) -> None:
-            patience.cancel()
+        def answered(answer: Response) -> None:
+            slow_timer.cancel()
             if not self._is_stopped:
                 then(answer)
 
-        clock = self._parker.clock
-        self._timer = patience = clock.call_at(
-            clock.monotonic_ms() + SILENCE_MS, partial(self._tell, _silence(route))
+        clock = self._writer.clock
+        self._timer = slow_timer = clock.call_at(
+            clock.monotonic_ms() + SLOW_RESPONSE_MS,
+            partial(self._report_failure, _slow_response_error(route)),
         )
-        self._parker.courier.ask(route, body, frames, timeout_ms=STEP_TIMEOUT_MS, on_done=answered)
+        self._writer.client.request(
+            route, body, frames, timeout_ms=STEP_TIMEOUT_MS, on_done=answered
+        )
 
 
-def _silence(route: Route) -> RinglogError:
+def _slow_response_error(route: Route) -> RinglogError:
     who = (
         f"leader of {route.topic}-{route.partition}"
         if isinstance(route, AtLeader)
         else "controller"
     )
     return RinglogError(
-        f"the {who} has not responded for {SILENCE_MS // 1_000} s",
+        f"the {who} has not responded for {SLOW_RESPONSE_MS // 1_000} s",
         hint="see ringlog cluster status",
     )
 
 
-def _cannot_be(what: str, error: Exception) -> RinglogError:
+def _step_error(what: str, error: Exception) -> RinglogError:
     hint = error.hint if isinstance(error, StorageError) else ""
     return RinglogError(f"the record cannot be {what}: {error}", hint=hint)
 
 
-def _refuse_another(letter: Letter, frame: Buffer) -> None:
+def _check_not_replaced(dead_letter: DeadLetter, frame: Buffer) -> None:
     """Raise RinglogError if the log was truncated and a newer record now has the offset."""
-    if len(frame) and NO_EPOCH < letter.log_epoch < read_header(frame).leader_epoch:
+    if len(frame) and NO_EPOCH < dead_letter.log_epoch < read_header(frame).leader_epoch:
         raise RinglogError(
-            f"the log has lost the record at offset {letter.offset}",
+            f"the log has lost the record at offset {dead_letter.offset}",
             hint="the group rewinds automatically once the leader reports where its log was "
             "truncated",
         )
@@ -455,8 +493,12 @@ def _record_at(offset: int, frame: Buffer) -> Record | None:
     return records[0] if records and records[0].offset == offset else None
 
 
-def copy_of(
-    record: Record, letter: Letter, numbers: Numbers, now_ms: int, compression: str | None = None
+def encode_dead_letter(
+    record: Record,
+    dead_letter: DeadLetter,
+    numbers: ProducerSequence,
+    now_ms: int,
+    compression: str | None = None,
 ) -> bytes:
     """Encode the single-record batch to write to the dead-letter topic.
 
@@ -464,15 +506,15 @@ def copy_of(
     partition leaders accept.
     """
     added = {
-        "topic": letter.topic,
-        "partition": letter.partition,
-        "offset": letter.offset,
+        "topic": dead_letter.topic,
+        "partition": dead_letter.partition,
+        "offset": dead_letter.offset,
         "timestamp_ms": record.timestamp,
-        "group": letter.group_id,
-        "member": letter.member_id,
-        "attempts": letter.attempts,
-        "reason": letter.reason,
-        "parked_ms": letter.parked_ms,
+        "group": dead_letter.group_id,
+        "member": dead_letter.member_id,
+        "attempts": dead_letter.attempts,
+        "reason": dead_letter.reason,
+        "parked_ms": dead_letter.parked_ms,
     }
     headers = [
         *record.headers,

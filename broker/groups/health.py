@@ -8,7 +8,7 @@ import datetime
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client.errors import BrokerStopping, Busy, NotLeader, error_from
@@ -26,35 +26,39 @@ class Health(NamedTuple):
 HEALTHY = Health("ok", "", "")
 
 
-def condition_of(group_id: str, group: Group, desk: Desk, subscribed: Iterable[str]) -> Health:
+def group_health(
+    group_id: str, group: Group, context: CoordinatorContext, subscribed: Iterable[str]
+) -> Health:
     """Return the group's most severe problem, given the topics its members subscribe to."""
-    if (full := desk.log.lack_of_room()) is not None:
+    if (full := context.log.disk_space_error()) is not None:
         return Health("stuck", full.cause, full.hint)
     waits = HEALTHY
     for key, ledger in group.ledgers.items():
         name = group.name_of(key)
-        trouble = desk.parker.trouble(group_id, *key)
-        if trouble is not None:
+        failure = context.dead_letter_writer.failure(group_id, *key)
+        if failure is not None:
             count = ledger.parking.record_count
-            letters = "1 record" if count == 1 else f"{count} records"
-            why = f"{letters} of {name} cannot be dead-lettered: {trouble.cause}"
-            if not isinstance(trouble, Busy | NotLeader | BrokerStopping):
-                return Health("stuck", why, trouble.hint)
+            records = "1 record" if count == 1 else f"{count} records"
+            why = f"{records} of {name} cannot be dead-lettered: {failure.cause}"
+            if not isinstance(failure, Busy | NotLeader | BrokerStopping):
+                return Health("stuck", why, failure.hint)
             waits = Health("waiting", why, "the broker retries within seconds")
-        end = desk.ends.end_below(key, ledger.committed) if desk.ends_for(ledger) else None
+        end = context.ends.end_below(key, ledger.committed) if context.ends_for(ledger) else None
         if end is not None:
             topic = group.topics.get(key[0], "")
             return Health("stuck", *behind_end(group_id, topic, key[1], ledger.committed, end))
         if ledger.is_full():
-            pause = _pause_of(name, ledger, desk.log.now_ms(), group.settings.ack_timeout_ms)
+            pause = _paused_health(
+                name, ledger, context.log.now_ms(), group.settings.ack_timeout_ms
+            )
             if pause.state == "stuck":
                 return pause
             waits = pause
-    return _condition_of_topics(desk, sorted(set(subscribed))) or waits
+    return _topic_health(context, sorted(set(subscribed))) or waits
 
 
-def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
-    topics = desk.topics()
+def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | None:
+    topics = context.topics()
     for name in names:
         if name not in topics:
             why = f"subscribed topic {name!r} does not exist"
@@ -62,7 +66,7 @@ def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
     waits = None
     for name in names:
         for number in range(topics[name].partitions):
-            error = desk.ends.lasting_trouble((topics[name].topic_uuid, number))
+            error = context.ends.persistent_error((topics[name].topic_uuid, number))
             if error is None:
                 continue
             why = f"{name}-{number} cannot be read: {error.cause}"
@@ -73,7 +77,7 @@ def _condition_of_topics(desk: Desk, names: list[str]) -> Health | None:
     return waits
 
 
-def _pause_of(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) -> Health:
+def _paused_health(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) -> Health:
     """Explain why a partition that tracks too many offset ranges is paused."""
     oldest = ledger.committed
     why = (

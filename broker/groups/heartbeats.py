@@ -19,11 +19,11 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.health import Health, condition_of
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.health import Health, group_health
 from ringlog.broker.groups.log_ends import OnEnds
 from ringlog.broker.groups.reconciler import Reconciler
-from ringlog.broker.groups.state.acks import Judge
+from ringlog.broker.groups.state.acks import AckContext
 from ringlog.broker.groups.state.assignors import PartitionKey, Topics
 from ringlog.broker.groups.state.commands import (
     FAILED,
@@ -38,8 +38,8 @@ from ringlog.broker.groups.state.commands import (
 )
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.membership import by_topic, keys_of, reported
-from ringlog.broker.groups.state.poison_isolation import Held, lose
-from ringlog.broker.groups.state.settings import Settings, refuse_other
+from ringlog.broker.groups.state.poison_isolation import HeldPartition, handle_crash
+from ringlog.broker.groups.state.settings import Settings, check_same_settings
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest, LimitExceeded, UnknownMember
 from ringlog.client.protocol.groups import (
@@ -129,18 +129,18 @@ class Sessions:
 MAX_MEMBERS = 10_000
 MAX_HEARTBEAT_MS = 5_000
 HEARTBEATS_PER_SESSION = 3
-LATE_MS = 500
+STALL_MS = 500
 """A timer that fires later than this indicates that the broker stalled."""
 
-UNKNOWN_HAND = 500
+ASSUMED_IN_FLIGHT = 500
 """Records assumed in flight (one poll's worth) if a member has not reported its position."""
 
 HEALTH_AGE_MS = 1_000
-AGAIN_MS = 100
+RETRY_MS = 100
 """Delay before retrying a failed append or a postponed session expiry."""
 
 
-class _Waiting(msgspec.Struct):
+class _WaitingHeartbeat(msgspec.Struct):
     """A heartbeat whose response is being delayed."""
 
     reply: Reply
@@ -148,16 +148,16 @@ class _Waiting(msgspec.Struct):
     timer: Timer
 
 
-class Attendance:
+class HeartbeatHandler:
     """Tracks the members of one group and sends them their assignments."""
 
     def __init__(
         self,
-        desk: Desk,
+        context: CoordinatorContext,
         group_id: str,
         group: Group,
         on_ends: OnEnds,
-        park: Callable[[PartitionKey], None],
+        start_dead_letters: Callable[[PartitionKey], None],
     ) -> None:
         """Start a full session for each existing member.
 
@@ -167,24 +167,24 @@ class Attendance:
         self.group_id = group_id
         self.group = group
         self.reconciler = Reconciler(group.membership)
-        self.handed: dict[tuple[str, PartitionKey], int] = {}
+        self.delivered_ends: dict[tuple[str, PartitionKey], int] = {}
         """Exclusive end of the delivered offsets that members report, by (member, partition)."""
-        self._desk = desk
+        self._context = context
         self._sessions = Sessions()
-        self._waiting: dict[str, _Waiting] = {}
+        self._waiting: dict[str, _WaitingHeartbeat] = {}
         self._on_ends = on_ends
-        self._park = park
+        self._start_dead_letters = start_dead_letters
         self._watched: set[PartitionKey] = set()
         self._watched_topics: Topics = {}
         self._health: tuple[int, Health] | None = None
         """The cached health, with the monotonic time at which it was computed."""
-        self._telling: Timer | None = None
+        self._health_timer: Timer | None = None
         self._is_changed = False
         self._timer: Timer | None = None
         self._timer_ms = 0
-        self._judged_ms = 0
+        self._checked_ms = 0
         """Time of the last expiry check. Sessions already overdue then were given more time."""
-        now_ms = desk.shell.monotonic_ms()
+        now_ms = context.runtime.monotonic_ms()
         for member_id in group.membership.members:
             self._touch(member_id, now_ms)
         if group.membership.members:
@@ -194,11 +194,11 @@ class Attendance:
 
     def join(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
         """Add a member and reply with its epoch. Its assignment may follow in a later reply."""
-        group, now_ms = self.group, self._desk.shell.monotonic_ms()
+        group, now_ms = self.group, self._context.runtime.monotonic_ms()
         member_id = request.member_id
         if not request.topics:
             raise InvalidRequest("a join request must list the topics to subscribe to")
-        refuse_other(self.group_id, group.settings, request.settings)
+        check_same_settings(self.group_id, group.settings, request.settings)
         if len(group.membership) >= MAX_MEMBERS and member_id not in group.membership:
             raise LimitExceeded(
                 f"group {self.group_id!r} has reached the limit of {MAX_MEMBERS} members",
@@ -208,49 +208,53 @@ class Attendance:
         commands = group.membership.join(
             member_id, request.client_id, request.topics, exclusive=is_exclusive
         )
-        self._desk.change(self.group_id, commands)
+        self._context.change(self.group_id, commands)
         self._touch(member_id, now_ms)
         if commands:
             self._note_change(now_ms)
         self._note_extents(member_id, request.extents)
         self.step()
-        self._answer_or_wait(request, reply, wait_ms=0)
+        self._reply_or_wait(request, reply, wait_ms=0)
 
     def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
         """Process a heartbeat, and reply when the assignment changes or the wait ends."""
-        group, now_ms = self.group, self._desk.shell.monotonic_ms()
+        group, now_ms = self.group, self._context.runtime.monotonic_ms()
         member_id, epoch = request.member_id, request.member_epoch
         group.membership.check(member_id, epoch)
         self._touch(member_id, now_ms)
         self._note_extents(member_id, request.extents)
         if request.topics is not None:
             commands = group.membership.subscribe(member_id, request.topics)
-            self._desk.change(self.group_id, commands)
+            self._context.change(self.group_id, commands)
             if commands:
                 self._note_change(now_ms)
         if self.reconciler.note_hanging(member_id, request.hanging):
             self._note_change(now_ms)
         owned = None if request.owned is None else reported(request.owned)
         if owned is not None:
-            self._take_back(member_id, epoch, owned)
-        self.reconciler.note_heard(member_id, epoch, owned)
+            self._release_unlisted(member_id, epoch, owned)
+        self.reconciler.note_heartbeat(member_id, epoch, owned)
         self.step()
-        self._answer_or_wait(request, reply, wait_ms=request.wait_ms)
+        self._reply_or_wait(request, reply, wait_ms=request.wait_ms)
 
     def leave(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
         """Remove a member. The request also succeeds if the member has already left."""
         member_id = request.member_id
         if member_id in self.group.membership and request.member_epoch == FAILING:
-            self._lose(member_id, FAILED)
+            self._handle_crash(member_id, FAILED)
             self.step()
         elif member_id in self.group.membership:
-            self.dismiss(member_id)
-        self._desk.answer(reply, GroupHeartbeatResponse(LEAVING, 0, self.group.settings.wire(), []))
+            self.remove_member(member_id)
+        self._context.reply_after_commit(
+            reply, GroupHeartbeatResponse(LEAVING, 0, self.group.settings.wire(), [])
+        )
 
-    def dismiss(self, member_id: str) -> None:
+    def remove_member(self, member_id: str) -> None:
         """Remove a current member without charging an attempt to any of its records."""
         ledgers = self.group.ledgers.values()
-        self._put_out(member_id, [one for each in ledgers for one in each.let_go(member_id)], LEFT)
+        self._remove(
+            member_id, [one for each in ledgers for one in each.release_leases(member_id)], LEFT
+        )
         self.step()
 
     def check(self, member_id: str, epoch: int) -> None:
@@ -261,22 +265,22 @@ class Attendance:
             FencedMember: The epoch is invalid.
         """
         self.group.membership.check(member_id, epoch)
-        self._touch(member_id, self._desk.shell.monotonic_ms())
+        self._touch(member_id, self._context.runtime.monotonic_ms())
 
     def idle_ms(self, member_id: str) -> int:
         """Return the time since the member's last request."""
-        return self._sessions.idle_ms(member_id, self._desk.shell.monotonic_ms())
+        return self._sessions.idle_ms(member_id, self._context.runtime.monotonic_ms())
 
     # -- events ----------------------------------------------------------------------------
 
     def step(self) -> None:
         """Advance the rebalance and notify the affected members. Call after every event."""
-        desk, reconciler = self._desk, self.reconciler
-        now_ms = desk.shell.monotonic_ms()
-        reconciler.on_deadline(desk.topics(), self.group.settings, now_ms)
-        desk.change(self.group_id, reconciler.reconcile())
-        for member_id in sorted(reconciler.take_news()):
-            self._answer_waiting(member_id)
+        context, reconciler = self._context, self.reconciler
+        now_ms = context.runtime.monotonic_ms()
+        reconciler.on_deadline(context.topics(), self.group.settings, now_ms)
+        context.change(self.group_id, reconciler.reconcile())
+        for member_id in sorted(reconciler.take_changed()):
+            self._reply_to_waiting(member_id)
         if self._is_changed:
             self._is_changed = False
             self._watch()
@@ -285,18 +289,18 @@ class Attendance:
     def on_topics_changed(self) -> None:
         """Schedule a rebalance after topics were created, deleted or given more partitions."""
         if self.group.membership.members:
-            self._note_change(self._desk.shell.monotonic_ms())
+            self._note_change(self._context.runtime.monotonic_ms())
             self._set_timer()
 
     def on_altered(self) -> None:
         """Rebalance after the group's settings changed."""
-        self._note_change(self._desk.shell.monotonic_ms())
+        self._note_change(self._context.runtime.monotonic_ms())
         self.step()
 
     def step_later(self) -> None:
         """Schedule the first `step` for a later event-loop iteration."""
-        self._timer_ms = self._desk.shell.monotonic_ms()
-        self._timer = self._desk.shell.call_at(self._timer_ms, self._due)
+        self._timer_ms = self._context.runtime.monotonic_ms()
+        self._timer = self._context.runtime.call_at(self._timer_ms, self._on_timer)
 
     def change_ledgers(self, commands: Sequence[Command], keys: Sequence[PartitionKey]) -> None:
         """Apply commands and release the given partitions, in one log entry.
@@ -311,86 +315,92 @@ class Attendance:
         released = [
             PartitionsReleased(owners[key], by_topic([key])) for key in keys if key in owners
         ]
-        self._desk.change(self.group_id, [*commands, *released])
+        self._context.change(self.group_id, [*commands, *released])
         if released:
             self.step()
 
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting heartbeats with `error` and cancel all timers."""
-        for timer in (self._timer, self._telling):
+        for timer in (self._timer, self._health_timer):
             if timer is not None:
                 timer.cancel()
         left, self._waiting = self._waiting, {}
         for waiting in left.values():
             waiting.timer.cancel()
             waiting.reply.fail(error)
-        self._desk.ends.forget(self._watched, self._on_ends)
+        self._context.ends.forget(self._watched, self._on_ends)
         self._watched = set()
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         """Expel expired and overdue members, and compute a new target assignment if due."""
         self._timer = None
-        now_ms = self._judged_ms = self._desk.shell.monotonic_ms()
+        now_ms = self._checked_ms = self._context.runtime.monotonic_ms()
         late_ms = now_ms - self._timer_ms
-        if late_ms > LATE_MS:
+        if late_ms > STALL_MS:
             # The broker stalled, so heartbeats sent during the stall may still be unread.
             for member_id in self.group.membership.members:
                 self._touch(member_id, now_ms)
         try:
-            for member_id in self._sessions.expired(self._heard_until_ms(now_ms)):
-                self._lose(member_id, SESSION_ENDED)
+            for member_id in self._sessions.expired(self._expiry_cutoff_ms(now_ms)):
+                self._handle_crash(member_id, SESSION_ENDED)
             for member_id in self.reconciler.overdue(now_ms):
-                self._lose(member_id, REVOCATION_OVERDUE)
+                self._handle_crash(member_id, REVOCATION_OVERDUE)
             self.step()
         except BrokerError:
             # The append failed because of uncommitted backlog or lost leadership. Retry later.
-            self._set_timer(at_least_ms=now_ms + AGAIN_MS)
+            self._set_timer(at_least_ms=now_ms + RETRY_MS)
 
-    def _heard_until_ms(self, now_ms: int) -> int:
+    def _expiry_cutoff_ms(self, now_ms: int) -> int:
         """Return the time to compare session deadlines with, allowing for unread requests."""
-        return now_ms - min(self._desk.shell.behind_ms(), self.group.settings.session_timeout_ms)
+        return now_ms - min(
+            self._context.runtime.backlog_age_ms(), self.group.settings.session_timeout_ms
+        )
 
-    def _lose(self, member_id: str, reason: int) -> None:
+    def _handle_crash(self, member_id: str, reason: int) -> None:
         group = self.group
-        judge = Judge(group.settings, self._desk.log.now_ms(), self._desk.rng)
+        ack_context = AckContext(group.settings, self._context.log.now_ms(), self._context.rng)
         held = [
-            Held(ledger, None if self._is_shared else self._handed_end(member_id, key))
+            HeldPartition(ledger, None if self._is_shared else self._delivered_end(member_id, key))
             for key, ledger in group.ledgers.items()
-            if ledger.has_begun and self._may_hold(member_id, key)
+            if ledger.has_offset and self._may_hold(member_id, key)
         ]
-        commands = lose(held, member_id, judge)
-        self._put_out(member_id, commands, reason)
+        commands = handle_crash(held, member_id, ack_context)
+        self._remove(member_id, commands, reason)
         for row in commands:
             if isinstance(row, ParkingStarted):
-                self._park((row.topic_uuid, row.partition))
+                self._start_dead_letters((row.topic_uuid, row.partition))
 
     def _may_hold(self, member_id: str, key: PartitionKey) -> bool:
         return self._is_shared or self.group.membership.owners.get(key) == member_id
 
-    def _handed_end(self, member_id: str, key: PartitionKey) -> int:
+    def _delivered_end(self, member_id: str, key: PartitionKey) -> int:
         ledger = self.group.ledger(key)
-        ends = self._desk.ends_for(ledger)
+        ends = self._context.ends_for(ledger)
         if ends is None:
             return 0  # without a known leader, assume that nothing was delivered
         # Estimate for a member that has not reported its position. If the poison record lies beyond
         # the estimate, finding it takes one more crash.
-        unknown = ledger.careful_until or ledger.committed + UNKNOWN_HAND
-        handed = self.handed.get((member_id, key), unknown)
+        unknown = ledger.careful_until or ledger.committed + ASSUMED_IN_FLIGHT
+        handed = self.delivered_ends.get((member_id, key), unknown)
         return min(handed, ends.high_watermark)
 
-    def _put_out(self, member_id: str, first: Sequence[Command], reason: int) -> None:
+    def _remove(self, member_id: str, first: Sequence[Command], reason: int) -> None:
         membership = self.group.membership
         commands: list[Command] = [*first, *membership.leave(member_id, reason)]
         if len(membership) == 1:
-            commands.append(GroupEmptied(self._desk.log.now_ms()))
-        self._desk.change(self.group_id, commands)
+            commands.append(GroupEmptied(self._context.log.now_ms()))
+        self._context.change(self.group_id, commands)
         for row in first:
             if self._is_shared and isinstance(row, LetGo):
-                self._tell_ends((row.topic_uuid, row.partition))  # other members may be waiting
+                self._schedule_on_ends(
+                    (row.topic_uuid, row.partition)
+                )  # other members may be waiting
         self._sessions.forget(member_id)
         self.reconciler.forget(member_id)
-        self.handed = {key: end for key, end in self.handed.items() if key[0] != member_id}
-        self._note_change(self._desk.shell.monotonic_ms())
+        self.delivered_ends = {
+            key: end for key, end in self.delivered_ends.items() if key[0] != member_id
+        }
+        self._note_change(self._context.runtime.monotonic_ms())
         waiting = self._waiting.pop(member_id, None)
         if waiting is not None:
             waiting.timer.cancel()
@@ -398,9 +408,9 @@ class Attendance:
                 UnknownMember(f"member {member_id} left the group", hint="join again")
             )
 
-    def _take_back(self, member_id: str, epoch: int, owned: set[PartitionKey]) -> None:
+    def _release_unlisted(self, member_id: str, epoch: int, owned: set[PartitionKey]) -> None:
         group = self.group
-        released = group.membership.returned(member_id, epoch, owned)
+        released = group.membership.release_missing(member_id, epoch, owned)
         keys = [
             key
             for row in released
@@ -409,19 +419,19 @@ class Attendance:
         ]
         if self._is_shared:
             # Keep leases in subscribed topics: the member may not know of the partition yet.
-            topics, names = self._desk.topics(), group.membership.members[member_id].topics
+            topics, names = self._context.topics(), group.membership.members[member_id].topics
             wanted = {topics[name].topic_uuid for name in names if name in topics}
             keys = [key for key in group.ledgers if key not in owned and key[0] not in wanted]
-        let_go = [command for key in keys for command in group.ledger(key).let_go(member_id)]
-        self._desk.change(self.group_id, [*let_go, *released])
+        let_go = [
+            command for key in keys for command in group.ledger(key).release_leases(member_id)
+        ]
+        self._context.change(self.group_id, [*let_go, *released])
 
     # -- responses -------------------------------------------------------------------------
 
-    def _answer_or_wait(
-        self, request: GroupHeartbeatRequest, reply: Reply, *, wait_ms: int
-    ) -> None:
+    def _reply_or_wait(self, request: GroupHeartbeatRequest, reply: Reply, *, wait_ms: int) -> None:
         member_id = request.member_id
-        self._answer_waiting(member_id)
+        self._reply_to_waiting(member_id)
         if member_id not in self.group.membership:
             # Processing this very request removed the member.
             reply.fail(
@@ -429,33 +439,33 @@ class Attendance:
             )
             return
         wait_ms = min(max(wait_ms, 0), MAX_HEARTBEAT_MS)
-        if wait_ms == 0 or self.reconciler.is_news(member_id):
-            self._desk.answer(reply, self._body(member_id, request.member_epoch))
+        if wait_ms == 0 or self.reconciler.has_unsent_assignment(member_id):
+            self._context.reply_after_commit(reply, self._body(member_id, request.member_epoch))
             return
-        due_ms = self._desk.shell.monotonic_ms() + wait_ms
-        timer = self._desk.shell.call_at(due_ms, lambda: self._answer_waiting(member_id))
-        self._waiting[member_id] = _Waiting(reply, request.member_epoch, timer)
+        due_ms = self._context.runtime.monotonic_ms() + wait_ms
+        timer = self._context.runtime.call_at(due_ms, lambda: self._reply_to_waiting(member_id))
+        self._waiting[member_id] = _WaitingHeartbeat(reply, request.member_epoch, timer)
 
-    def _answer_waiting(self, member_id: str) -> None:
+    def _reply_to_waiting(self, member_id: str) -> None:
         waiting = self._waiting.pop(member_id, None)
         if waiting is not None:
             waiting.timer.cancel()
-            self._desk.answer(waiting.reply, self._body(member_id, waiting.epoch))
+            self._context.reply_after_commit(waiting.reply, self._body(member_id, waiting.epoch))
 
     def _body(self, member_id: str, epoch: int) -> GroupHeartbeatResponse:
         group, reconciler = self.group, self.reconciler
         assignment: list[Grant] | None = None
-        if reconciler.is_news(member_id) or not reconciler.is_confirmed(member_id):
+        if reconciler.has_unsent_assignment(member_id) or not reconciler.is_confirmed(member_id):
             assignment = reconciler.assignment(member_id)
         if assignment is not None:
-            now_ms = self._desk.log.now_ms()
+            now_ms = self._context.log.now_ms()
             for grant in assignment:
                 key = (grant.topic_uuid, grant.partition)
                 if grant.epoch > epoch or self._is_shared:
                     grant.ledger = group.ledger(key).view(now_ms)
-                    grant.from_start = group.came_later(grant.topic, key)
-                self._look_at_ends(key)
-            reconciler.note_told(member_id)
+                    grant.from_start = group.is_added_later(grant.topic, key)
+                self._check_retention(key)
+            reconciler.note_sent(member_id)
         return GroupHeartbeatResponse(
             group.membership.members[member_id].epoch,
             interval_ms(group.settings),
@@ -464,40 +474,44 @@ class Attendance:
             *self.health(),
         )
 
-    def is_told(self, key: PartitionKey) -> bool:
+    def is_owner_notified(self, key: PartitionKey) -> bool:
         """Return True if the partition has an owner that has been sent its current assignment."""
         owner = self.group.membership.owners.get(key)
-        return owner is not None and not self.reconciler.is_news(owner)
+        return owner is not None and not self.reconciler.has_unsent_assignment(owner)
 
-    def _look_at_ends(self, key: PartitionKey) -> None:
+    def _check_retention(self, key: PartitionKey) -> None:
         """Account for records that retention deleted while the partition had no owner."""
-        ends = self._desk.ends.known(key)
-        if ends is not None and self.group.ledger(key).gone(ends.log_start):
-            self._tell_ends(key)
+        ends = self._context.ends.known(key)
+        if ends is not None and self.group.ledger(key).skip_expired(ends.log_start):
+            self._schedule_on_ends(key)
 
-    def _tell_ends(self, key: PartitionKey) -> None:
+    def _schedule_on_ends(self, key: PartitionKey) -> None:
         """Schedule the `on_ends` callback for a partition, although its offsets are unchanged."""
-        self._desk.shell.call_at(self._desk.shell.monotonic_ms(), lambda: self._on_ends(key))
+        self._context.runtime.call_at(
+            self._context.runtime.monotonic_ms(), lambda: self._on_ends(key)
+        )
 
     def health(self) -> Health:
         """Return the group's health, recomputed at most once a second."""
-        now_ms = self._desk.shell.monotonic_ms()
+        now_ms = self._context.runtime.monotonic_ms()
         if self._health is None or now_ms - self._health[0] >= HEALTH_AGE_MS:
-            condition = condition_of(self.group_id, self.group, self._desk, self._subscribed())
+            condition = group_health(self.group_id, self.group, self._context, self._subscribed())
             self._health = (now_ms, condition)
         return self._health[1]
 
-    def tell_health(self) -> None:
+    def notify_health(self) -> None:
         """Answer waiting heartbeats as soon as the cached health expires, to report a problem."""
-        if self._telling is None:
-            now_ms = self._desk.shell.monotonic_ms()
+        if self._health_timer is None:
+            now_ms = self._context.runtime.monotonic_ms()
             due_ms = now_ms if self._health is None else self._health[0] + HEALTH_AGE_MS
-            self._telling = self._desk.shell.call_at(max(now_ms, due_ms), self._tell_all)
+            self._health_timer = self._context.runtime.call_at(
+                max(now_ms, due_ms), self._reply_to_all
+            )
 
-    def _tell_all(self) -> None:
-        self._telling = None
+    def _reply_to_all(self) -> None:
+        self._health_timer = None
         for member_id in list(self._waiting):
-            self._answer_waiting(member_id)
+            self._reply_to_waiting(member_id)
 
     # -- helpers ---------------------------------------------------------------------------
 
@@ -514,16 +528,16 @@ class Attendance:
 
     def _note_extents(self, member_id: str, extents: Sequence[Extent] | None) -> None:
         for extent in extents or ():
-            self.note_handed(member_id, (extent.topic_uuid, extent.partition), extent.end)
+            self.note_delivered(member_id, (extent.topic_uuid, extent.partition), extent.end)
 
-    def note_handed(self, member_id: str, key: PartitionKey, end: int) -> None:
+    def note_delivered(self, member_id: str, key: PartitionKey, end: int) -> None:
         """Record how far a member may have delivered a partition's records to the application."""
         if key in self.group.membership.members[member_id].owned:
-            self.handed[member_id, key] = end
+            self.delivered_ends[member_id, key] = end
 
     def _watch(self) -> None:
         """Track the end offsets of every topic that members subscribe to, own or lease from."""
-        topics, group = self._desk.topics(), self.group
+        topics, group = self._context.topics(), self.group
         names = self._subscribed()
         held = {key[0] for key in group.membership.owners}
         held.update(key[0] for key, ledger in group.ledgers.items() if len(ledger.leases))
@@ -537,15 +551,15 @@ class Attendance:
             for name, shape in read.items()
             for number in range(shape.partitions)
         }
-        self._desk.ends.forget(self._watched - wanted.keys(), self._on_ends)
+        self._context.ends.forget(self._watched - wanted.keys(), self._on_ends)
         for key, name in wanted.items():
             if key not in self._watched:
-                self._desk.ends.watch(name, *key, self._on_ends)
+                self._context.ends.watch(name, *key, self._on_ends)
                 # Another group may already track the partition, at an epoch that is new to this
                 # group.
-                ledger, epoch = group.ledgers.get(key), self._desk.ends.epoch(key)
+                ledger, epoch = group.ledgers.get(key), self._context.ends.epoch(key)
                 if ledger is not None and epoch not in {None, ledger.log_epoch}:
-                    self._tell_ends(key)
+                    self._schedule_on_ends(key)
         self._watched, self._watched_topics = set(wanted), read
 
     def _subscribed(self) -> set[str]:
@@ -554,8 +568,8 @@ class Attendance:
 
     def _set_timer(self, at_least_ms: int = 0) -> None:
         ends_ms = self._sessions.next_deadline_ms()
-        if ends_ms is not None and ends_ms <= self._judged_ms:
-            ends_ms = self._judged_ms + AGAIN_MS
+        if ends_ms is not None and ends_ms <= self._checked_ms:
+            ends_ms = self._checked_ms + RETRY_MS
         times = [self.reconciler.next_deadline_ms(), ends_ms]
         due_ms = min((time for time in times if time is not None), default=None)
         if due_ms is not None:
@@ -567,7 +581,7 @@ class Attendance:
             self._timer = None
         if due_ms is not None:
             self._timer_ms = due_ms
-            self._timer = self._desk.shell.call_at(due_ms, self._due)
+            self._timer = self._context.runtime.call_at(due_ms, self._on_timer)
 
 
 def interval_ms(settings: Settings) -> int:

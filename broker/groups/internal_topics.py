@@ -16,9 +16,13 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
-from ringlog.broker.groups.state.settings import OFF, check_letters_name
+from ringlog.broker.groups.state.settings import OFF, check_dead_letter_topic_name
 from ringlog.broker.replicas.manager import unknown_topic
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DEAD_LETTER_SUFFIX, box_name
+from ringlog.client.admin.dead_letter_topic import (
+    DEAD_LETTER_OF,
+    DEAD_LETTER_SUFFIX,
+    dead_letter_topic_name,
+)
 from ringlog.client.errors import DeadLetterTopicTaken, InvalidGroup, InvalidTopicName, StaleTopic
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.registry.errors import BadTopicName
@@ -31,7 +35,7 @@ from ringlog.registry.model import (
 )
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
-HEADERS_ROOM_BYTES = 64 << 10
+HEADER_ALLOWANCE_BYTES = 64 << 10
 """Extra batch size allowed in a dead-letter topic, for the headers added to each record."""
 
 MAX_TOPICS = 1_000
@@ -41,7 +45,7 @@ GROUPS_REQUEST_ID = b"ringlog __groups"
 GROUPS_CONFIG = {"retention.ms": "-1", "retention.bytes": "-1", "segment.bytes": str(16 << 20)}
 
 
-class Wanted(NamedTuple):
+class TopicSpec(NamedTuple):
     """The specification of a topic that must exist."""
 
     name: str
@@ -58,7 +62,7 @@ class Wanted(NamedTuple):
         return self.config.get(DEAD_LETTER_OF, "")
 
 
-def refuse_internal(name: str) -> None:
+def reject_internal_name(name: str) -> None:
     """Raise InvalidTopicName if `name` is reserved for internal topics."""
     if name.startswith(INTERNAL_PREFIX):
         raise InvalidTopicName(
@@ -68,7 +72,7 @@ def refuse_internal(name: str) -> None:
         )
 
 
-def is_made_on_demand(name: str) -> bool:
+def can_auto_create(name: str) -> bool:
     """Return True if a topic with this name may be auto-created.
 
     Names with the dead-letter suffix are excluded, because they could block a real dead-letter
@@ -101,7 +105,7 @@ def dead_letter_name(setting: str, topic: str, group_id: str) -> str:
     """
     if setting == OFF:
         return ""
-    name = box_name(setting, topic, group_id)
+    name = dead_letter_topic_name(setting, topic, group_id)
     if name == topic:
         raise InvalidGroup(
             f"{name!r} cannot be the dead-letter topic of topic {topic!r}",
@@ -113,13 +117,13 @@ def dead_letter_name(setting: str, topic: str, group_id: str) -> str:
             f"but the limit is {MAX_TOPIC_NAME_LENGTH}",
             hint="set dead_letter_topic to a shorter name, or use a shorter group_id",
         )
-    check_letters_name(name)
+    check_dead_letter_topic_name(name)
     return name
 
 
-def wanted(
+def required_topics(
     request: PrepareGroupRequest, topics: Mapping[str, TopicInfo], *, max_batch_bytes: int
-) -> tuple[list[Wanted], list[str]]:
+) -> tuple[list[TopicSpec], list[str]]:
     """Return the topics that a group needs, and each requested topic's dead-letter topic name.
 
     Args:
@@ -139,15 +143,17 @@ def wanted(
             f"the request lists {len(request.topics)} topics, but the limit is {MAX_TOPICS}",
             hint="use several groups",
         )
-    needs = [Wanted(GROUPS_TOPIC, GROUP_PARTITIONS, -1, GROUPS_CONFIG, GROUPS_REQUEST_ID)]
+    needs = [TopicSpec(GROUPS_TOPIC, GROUP_PARTITIONS, -1, GROUPS_CONFIG, GROUPS_REQUEST_ID)]
     names = []
     for name in request.topics:
         topic = _source(name, topics)
-        letters = dead_letter_name(request.dead_letter_topic, name, request.group_id)
-        names.append(letters)
-        if letters:
-            needs.append(_dead_letters(letters, topic, request.group_id, max_batch_bytes))
-    _check_apart(request, needs)
+        dead_letter_topic = dead_letter_name(request.dead_letter_topic, name, request.group_id)
+        names.append(dead_letter_topic)
+        if dead_letter_topic:
+            needs.append(
+                _dead_letter_spec(dead_letter_topic, topic, request.group_id, max_batch_bytes)
+            )
+    _check_distinct(request, needs)
     there = {folded_name(name): topic for name, topic in topics.items()}
     for need in needs:
         _check_owner(need, there.get(folded_name(need.name)), topics)
@@ -165,7 +171,9 @@ def _source(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
     return topic
 
 
-def _dead_letters(name: str, topic: TopicInfo, group_id: str, max_batch_bytes: int) -> Wanted:
+def _dead_letter_spec(
+    name: str, topic: TopicInfo, group_id: str, max_batch_bytes: int
+) -> TopicSpec:
     if DEAD_LETTER_OF in topic.config:
         raise InvalidGroup(
             f"topic {topic.name!r} is a dead-letter topic and cannot have one of its own",
@@ -173,7 +181,7 @@ def _dead_letters(name: str, topic: TopicInfo, group_id: str, max_batch_bytes: i
             "then retried forever",
         )
     owner = dead_letter_owner(topic.topic_uuid, group_id)
-    largest = min(settings_of(topic).log.max_batch_bytes + HEADERS_ROOM_BYTES, max_batch_bytes)
+    largest = min(settings_of(topic).log.max_batch_bytes + HEADER_ALLOWANCE_BYTES, max_batch_bytes)
     config = {
         "retention.ms": "-1",
         "retention.bytes": "-1",
@@ -182,10 +190,10 @@ def _dead_letters(name: str, topic: TopicInfo, group_id: str, max_batch_bytes: i
     }
     request_id = hashlib.blake2b(owner.encode(), digest_size=16).digest()
     count = sum(not row.creating for row in topic.partitions)
-    return Wanted(name, count, replication_factor_of(topic), config, request_id)
+    return TopicSpec(name, count, replication_factor_of(topic), config, request_id)
 
 
-def _check_apart(request: PrepareGroupRequest, needs: list[Wanted]) -> None:
+def _check_distinct(request: PrepareGroupRequest, needs: list[TopicSpec]) -> None:
     owners: dict[str, str] = {}
     for need in needs:
         if owners.setdefault(folded_name(need.name), need.owner) != need.owner:
@@ -196,7 +204,7 @@ def _check_apart(request: PrepareGroupRequest, needs: list[Wanted]) -> None:
             )
 
 
-def _check_owner(need: Wanted, topic: TopicInfo | None, topics: Mapping[str, TopicInfo]) -> None:
+def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, TopicInfo]) -> None:
     """Check that `topic`, an existing topic with the same or a colliding name, may be used.
 
     Raises:
@@ -210,19 +218,19 @@ def _check_owner(need: Wanted, topic: TopicInfo | None, topics: Mapping[str, Top
     owner = owner_of(topic)
     if topic.name != need.name or owner != need.owner:
         whose = (
-            f"holds the dead letters of {_named(owner, topics)}"
+            f"holds the dead letters of {_format_owner(owner, topics)}"
             if owner
             else "is not a dead-letter topic"
         )
         raise DeadLetterTopicTaken(
-            f"dead letters of {_named(need.owner, topics)} would go to {need.name!r}, "
+            f"dead letters of {_format_owner(need.owner, topics)} would go to {need.name!r}, "
             f"but topic {topic.name!r} {whose}",
             hint="set dead_letter_topic to another name or, if the existing topic is no "
             f"longer needed, run ringlog topic delete {topic.name}",
         )
 
 
-def _named(owner: str, topics: Mapping[str, TopicInfo]) -> str:
+def _format_owner(owner: str, topics: Mapping[str, TopicInfo]) -> str:
     """Format a dead-letter topic's owner for an error message."""
     topic_uuid, _, group_id = owner.partition(":")
     names = (name for name, topic in topics.items() if topic.topic_uuid.hex() == topic_uuid)

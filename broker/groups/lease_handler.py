@@ -18,42 +18,42 @@ from typing import Literal
 
 import msgspec
 
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.lease_policy import (
     acquire,
-    first_careful,
-    held_alone,
-    to_give,
-    untold,
+    count_available,
+    first_suspect,
+    isolation_batch,
+    unreported_leases,
 )
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.state.poison_isolation import Lots
+from ringlog.broker.groups.state.poison_isolation import IsolationBatchSizer
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import NO_OFFSET, Acquired, AcquireRequest, AcquireResponse, Gap
 
-TURN_MS = 1_000
+TIME_SLICE_MS = 1_000
 MAX_WIDTH = 8
 """Maximum partitions that a member works on at once.
 
 A member's lease buffer holds two fetch responses for each.
 """
 
-FEW = 10
+SMALL_BACKLOG = 10
 
-Waiting = Mapping[PartitionKey, tuple[int, int]]
+Backlogs = Mapping[PartitionKey, tuple[int, int]]
 """Maps each partition with available records to (due retries, new records)."""
 
-Give = Callable[[PartitionKey, int], int]
+LeaseFn = Callable[[PartitionKey, int], int]
 """Leases up to the given number of records from a partition and returns the quota used."""
 
 
 @dataclass
-class _Seat:
+class _MemberState:
     """The scheduling state of one member."""
 
     until_ms: dict[PartitionKey, int] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class _Seat:
     leases: int = 0
 
 
-class Rota:
+class LeaseScheduler:
     """Chooses the partitions for each member's next lease. Times are monotonic milliseconds.
 
     A member fetches whole batches and can buffer those of only a few partitions. It therefore stays
@@ -87,46 +87,48 @@ class Rota:
     """
 
     def __init__(self) -> None:
-        self._seats: dict[str, _Seat] = {}
+        self._members: dict[str, _MemberState] = {}
         self._served: dict[PartitionKey, int] = {}
         """A sequence number per partition, renewed each time it is served and not emptied."""
         self._serial = 0
 
-    def keep(self, members: Collection[str]) -> None:
+    def prune(self, members: Collection[str]) -> None:
         """Drop the state of departed members once there are more entries than members."""
-        if len(self._seats) > len(members):
-            self._seats = {name: seat for name, seat in self._seats.items() if name in members}
+        if len(self._members) > len(members):
+            self._members = {
+                name: state for name, state in self._members.items() if name in members
+            }
 
-    def deal(
-        self, request: AcquireRequest, waiting: Waiting, most: int, now_ms: int, give: Give
+    def schedule(
+        self, request: AcquireRequest, waiting: Backlogs, most: int, now_ms: int, give: LeaseFn
     ) -> None:
         """Lease up to `most` records by calling `give`. Ties follow the order of `waiting`."""
-        seat = self._seats.setdefault(request.member_id, _Seat())
-        before, seat.paused = seat.paused, frozenset(request.paused)
+        state = self._members.setdefault(request.member_id, _MemberState())
+        before, state.paused = state.paused, frozenset(request.paused)
         if not waiting:
             return
-        if seat.paused - before:
+        if state.paused - before:
             spread(list(waiting), most, give)
             return
         # A busy member's next request arrives shortly after its slice ends, so allow a grace
         # period.
         taken = {
             key
-            for other in self._seats.values()
+            for other in self._members.values()
             for key, until_ms in other.until_ms.items()
-            if other is not seat and now_ms < until_ms + TURN_MS
+            if other is not state and now_ms < until_ms + TIME_SLICE_MS
         }
-        seat.leases += 1
-        half = (most + seat.leases % 2) // 2  # round up every other time, for 1-record leases
+        state.leases += 1
+        half = (most + state.leases % 2) // 2  # round up every other time, for 1-record leases
         if len(waiting) > 1:  # with one partition, prioritizing would only split the lease
-            most -= _give_pressing(waiting, taken, half, give)
+            most -= _lease_priority_records(waiting, taken, half, give)
         width = min(max(request.handlers, 1), MAX_WIDTH)
-        turns = seat.until_ms | dict.fromkeys(seat.new, now_ms + width * TURN_MS)
-        own = seat.until_ms = {
+        turns = state.until_ms | dict.fromkeys(state.new, now_ms + width * TIME_SLICE_MS)
+        own = state.until_ms = {
             key: at_ms for key, at_ms in turns.items() if now_ms < at_ms and key in waiting
         }
         before_own = set(own)
-        line = self._line(seat, waiting, taken, now_ms)
+        line = self._preference_order(state, waiting, taken, now_ms)
         line[:width] = sorted(line[:width], key=self._rank)
 
         def give_turn(key: PartitionKey, count: int) -> int:
@@ -134,25 +136,25 @@ class Rota:
             if used < count:
                 own.pop(key, None)  # emptied, so it keeps its rank and delays no others
             else:
-                own.setdefault(key, now_ms + width * TURN_MS)
-                seat.left_ms.pop(key, None)
+                own.setdefault(key, now_ms + width * TIME_SLICE_MS)
+                state.left_ms.pop(key, None)
                 self._served[key] = self._serial = self._serial + 1
             return used
 
         spread(line, most, give_turn, width)
-        seat.new = own.keys() - before_own
+        state.new = own.keys() - before_own
 
-    def _line(
-        self, seat: _Seat, waiting: Waiting, taken: Container[PartitionKey], now_ms: int
+    def _preference_order(
+        self, state: _MemberState, waiting: Backlogs, taken: Container[PartitionKey], now_ms: int
     ) -> list[PartitionKey]:
         """Return the partitions in preference order, starting with the member's current ones."""
-        own, before = seat.until_ms, seat.left_ms
-        left = seat.left_ms = {
+        own, before = state.until_ms, state.left_ms
+        left = state.left_ms = {
             key: before.get(key, now_ms)
             for key in waiting
             if key not in own and (key in taken or key in before)
         }
-        long_ago_ms = now_ms - 2 * len(waiting) * TURN_MS
+        long_ago_ms = now_ms - 2 * len(waiting) * TIME_SLICE_MS
 
         def place(key: PartitionKey) -> tuple[int, int]:
             if key in own:
@@ -167,7 +169,7 @@ class Rota:
         return self._served.get(key, 0)
 
 
-def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> None:
+def spread(keys: list[PartitionKey], most: int, give: LeaseFn, width: int = 0) -> None:
     """Lease `most` records in equal shares, then fill any remainder from all partitions.
 
     The shares go to the first `width` partitions that have records, or to all if `width` is 0.
@@ -180,14 +182,16 @@ def spread(keys: list[PartitionKey], most: int, give: Give, width: int = 0) -> N
             most -= give(key, min(portion, most))
 
 
-def _give_pressing(waiting: Waiting, taken: Container[PartitionKey], most: int, give: Give) -> int:
+def _lease_priority_records(
+    waiting: Backlogs, taken: Container[PartitionKey], most: int, give: LeaseFn
+) -> int:
     """Lease due retries, then small backlogs, and return the quota used."""
     left = most
     for key, (due, _) in waiting.items():
         if due and left > 0:
             left -= give(key, min(due, left))
     for key, (_, fresh) in waiting.items():
-        if left > 0 and 0 < fresh <= (FEW if key in taken else max(left, FEW)):
+        if left > 0 and 0 < fresh <= (SMALL_BACKLOG if key in taken else max(left, SMALL_BACKLOG)):
             left -= give(key, min(fresh, left))
     return most - left
 
@@ -198,7 +202,7 @@ MAX_ACQUIRED = 10_000
 _Holds = Literal["leases", "lot"]
 
 
-class _Hungry(msgspec.Struct):
+class _WaitingAcquire(msgspec.Struct):
     """An Acquire request that is waiting for records."""
 
     request: AcquireRequest
@@ -206,14 +210,19 @@ class _Hungry(msgspec.Struct):
     timer: Timer
 
 
-class Lending:
+class LeaseHandler:
     """Serves the Acquire requests of one shared-mode group."""
 
-    def __init__(self, desk: Desk, attendance: Attendance, lots: Lots) -> None:
-        self._desk = desk
-        self._group_id, self._group = attendance.group_id, attendance.group
-        self._lots, self._rota = lots, Rota()
-        self._hungry: dict[str, _Hungry] = {}
+    def __init__(
+        self,
+        context: CoordinatorContext,
+        heartbeats: HeartbeatHandler,
+        batch_sizer: IsolationBatchSizer,
+    ) -> None:
+        self._context = context
+        self._group_id, self._group = heartbeats.group_id, heartbeats.group
+        self._batch_sizer, self._scheduler = batch_sizer, LeaseScheduler()
+        self._waiting: dict[str, _WaitingAcquire] = {}
         self._gaps: dict[tuple[str, int], RangeSet] = {}
         """Retention gaps that have not been reported yet, by topic and partition."""
         self._timer: Timer | None = None
@@ -223,41 +232,45 @@ class Lending:
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member, waiting if none are available."""
         self._stop_waiting(request.member_id)
-        member_id, shell = request.member_id, self._desk.shell
-        ranges = self._untold(request) or self._lease(request, self._holders().get(member_id))
-        body = self._offer(member_id, ranges)
+        member_id, runtime = request.member_id, self._context.runtime
+        ranges = self._unreported_leases(request) or self._lease(
+            request, self._holders().get(member_id)
+        )
+        body = self._response(member_id, ranges)
         wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
         if body.ranges or body.gaps or wait_ms == 0:
-            self._answer(member_id, reply, body)
+            self._reply(member_id, reply, body)
             return
-        timer = shell.call_at(shell.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id))
-        self._hungry[member_id] = _Hungry(request, reply, timer)
+        timer = runtime.call_at(
+            runtime.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id)
+        )
+        self._waiting[member_id] = _WaitingAcquire(request, reply, timer)
         self._await_retries()
 
-    def feed(self) -> None:
+    def serve_waiting(self) -> None:
         """Lease any available records to the waiting requests."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if not self._hungry:
+        if not self._waiting:
             return
         members, holders = self._group.membership.members, self._holders()
-        in_vain: set[object] = set()
-        for member_id, hungry in list(self._hungry.items()):
+        unserved: set[object] = set()
+        for member_id, waiter in list(self._waiting.items()):
             if member_id not in members:
                 self._stop_waiting(member_id)
                 continue
             holds = holders.get(member_id)
-            wish = members[member_id].topics, hungry.request.paused, holds
-            if wish not in in_vain and not self._serve(hungry, holds):
-                in_vain.add(wish)  # skip the search for equivalent requests
+            request_key = members[member_id].topics, waiter.request.paused, holds
+            if request_key not in unserved and not self._serve(waiter, holds):
+                unserved.add(request_key)  # skip the search for equivalent requests
         self._await_retries()
 
-    def feed_soon(self) -> None:
+    def serve_waiting_soon(self) -> None:
         """Schedule `serve_waiting`, so that several events share one call."""
-        self._feed_within(0)
+        self._serve_within(0)
 
-    def tell_gap(self, key: PartitionKey, start: int, end: int) -> None:
+    def report_gap(self, key: PartitionKey, start: int, end: int) -> None:
         """Queue a report that retention deleted the unleased records [start, end)."""
         self._gaps.setdefault((self._group.topics[key[0]], key[1]), RangeSet()).add(start, end)
 
@@ -265,36 +278,36 @@ class Lending:
         """Fail all waiting requests with `error` and cancel all timers."""
         if self._timer is not None:
             self._timer.cancel()
-        waiting, self._hungry = self._hungry, {}
+        waiting, self._waiting = self._waiting, {}
         for each in waiting.values():
             each.timer.cancel()
             each.reply.fail(error)
 
-    def _serve(self, hungry: _Hungry, holds: _Holds | None) -> bool:
+    def _serve(self, waiter: _WaitingAcquire, holds: _Holds | None) -> bool:
         """Try to answer a waiting request. Return False if it has to keep waiting."""
-        member_id = hungry.request.member_id
+        member_id = waiter.request.member_id
         try:
-            body = self._offer(member_id, self._lease(hungry.request, holds))
+            body = self._response(member_id, self._lease(waiter.request, holds))
         except BrokerError as error:
-            self._hungry.pop(member_id).timer.cancel()
-            hungry.reply.fail(error)
+            self._waiting.pop(member_id).timer.cancel()
+            waiter.reply.fail(error)
             return True
         if not (body.ranges or body.gaps):
             return False
-        self._hungry.pop(member_id).timer.cancel()
-        self._answer(member_id, hungry.reply, body)
+        self._waiting.pop(member_id).timer.cancel()
+        self._reply(member_id, waiter.reply, body)
         return True
 
-    def _offer(self, member_id: str, ranges: list[Acquired]) -> AcquireResponse:
+    def _response(self, member_id: str, ranges: list[Acquired]) -> AcquireResponse:
         """Build a response with `ranges` and the member's gaps, which then count as reported."""
         topics = self._group.membership.members[member_id].topics
         places = [place for place in self._gaps if place[0] in topics]
         gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
         return AcquireResponse(ranges, gaps)
 
-    def _answer(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
-        body.is_isolating = bool(isolating(self._group, member_id))
-        self._desk.answer(reply, body)
+    def _reply(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
+        body.is_isolating = bool(isolating_ledgers(self._group, member_id))
+        self._context.reply_after_commit(reply, body)
 
     def _holders(self) -> dict[str, _Holds]:
         """Map each member with leases to "lot" if it holds an isolation batch, else "leases"."""
@@ -312,11 +325,11 @@ class Lending:
         if holds == "lot":
             return []
         member_id, group, is_idle = request.member_id, self._group, holds is None
-        most, now_ms = min(request.max_records, MAX_ACQUIRED), self._desk.shell.monotonic_ms()
+        most, now_ms = min(request.max_records, MAX_ACQUIRED), self._context.runtime.monotonic_ms()
         found: list[Acquired] = []
 
         def give(key: PartitionKey, count: int) -> int:
-            lot = self._lots.size(key, now_ms, request.handlers)
+            batch_size = self._batch_sizer.size(key, now_ms, request.handlers)
             leased = acquire(
                 group.ledger(key),
                 member_id,
@@ -324,51 +337,58 @@ class Lending:
                 is_idle=is_idle and not found,
                 high_watermark=self._end(key),
                 settings=group.settings,
-                now_ms=self._desk.log.now_ms(),
-                most_alone=min(lot, max(count, request.handlers)),
+                now_ms=self._context.log.now_ms(),
+                most_alone=min(batch_size, max(count, request.handlers)),
             )
-            self._desk.change(self._group_id, leased)
+            self._context.change(self._group_id, leased)
             name = group.topics.get(key[0], "")
             found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
             if not any(row.is_alone for row in leased):
                 return sum(row.end - row.start for row in leased)
-            self._lots.given(key, now_ms, member_id)
-            self.feed_soon()  # other members no longer have to wait
+            self._batch_sizer.note_delivered(key, now_ms, member_id)
+            self.serve_waiting_soon()  # other members no longer have to wait
             return most  # an isolation batch uses the whole quota
 
-        keys, wall_ms = self._open_to(request, is_idle=is_idle), self._desk.log.now_ms()
-        if is_idle and keys and self._has_lot(keys[0]):
+        keys, wall_ms = (
+            self._eligible_partitions(request, is_idle=is_idle),
+            self._context.log.now_ms(),
+        )
+        if is_idle and keys and self._has_suspect(keys[0]):
             spread(keys, most, give)
             return found
-        counts = ((key, to_give(group.ledger(key), self._end(key), wall_ms, most)) for key in keys)
-        self._rota.keep(group.membership.members)
-        self._rota.deal(request, {key: n for key, n in counts if any(n)}, most, now_ms, give)
+        counts = (
+            (key, count_available(group.ledger(key), self._end(key), wall_ms, most)) for key in keys
+        )
+        self._scheduler.prune(group.membership.members)
+        self._scheduler.schedule(
+            request, {key: n for key, n in counts if any(n)}, most, now_ms, give
+        )
         return found
 
     def _end(self, key: PartitionKey) -> int:
         """Return the partition's high watermark, or NO_OFFSET if it is unknown."""
-        ends = self._desk.ends_for(self._group.ledger(key))
+        ends = self._context.ends_for(self._group.ledger(key))
         return NO_OFFSET if ends is None else ends.high_watermark
 
-    def _open_to(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
+    def _eligible_partitions(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
         """Return the partitions that a member may lease from. Isolation batches come first."""
         paused = set(request.paused)
         keys = [key for key in self._keys_of(request.member_id) if key not in paused]
-        careful = [key for key in keys if self._has_lot(key)]
-        if is_idle or not careful:
-            return careful or keys
+        with_suspects = [key for key in keys if self._has_suspect(key)]
+        if is_idle or not with_suspects:
+            return with_suspects or keys
         # Busy members get nothing until an isolation batch is in flight. Otherwise no member might
         # ever become idle and take one.
-        leases = (lease for key in careful for *_, lease in self._group.ledger(key).leases)
+        leases = (lease for key in with_suspects for *_, lease in self._group.ledger(key).leases)
         return keys if any(lease.is_alone for lease in leases) else []
 
-    def _has_lot(self, key: PartitionKey) -> bool:
+    def _has_suspect(self, key: PartitionKey) -> bool:
         """Return True if the partition has a suspected poison record ready for delivery."""
         ledger = self._group.ledger(key)
-        now_ms = self._desk.log.now_ms()
-        return ledger.has_begun and first_careful(ledger, self._end(key), now_ms) is not None
+        now_ms = self._context.log.now_ms()
+        return ledger.has_offset and first_suspect(ledger, self._end(key), now_ms) is not None
 
-    def _untold(self, request: AcquireRequest) -> list[Acquired]:
+    def _unreported_leases(self, request: AcquireRequest) -> list[Acquired]:
         """Return the leases that the member does not know it holds, after a lost response."""
         if request.held is None:
             return []
@@ -380,12 +400,12 @@ class Lending:
         return [
             Acquired(self._group.topics.get(key[0], ""), *key, row.start, row.end, row.attempt)
             for key, ledger in self._group.ledgers.items()
-            for row in untold(ledger, request.member_id, held.get(key, RangeSet()))
+            for row in unreported_leases(ledger, request.member_id, held.get(key, RangeSet()))
         ]
 
     def _keys_of(self, member_id: str) -> list[PartitionKey]:
         """Return the member's subscribed partitions, starting at a random one."""
-        topics = self._desk.topics()
+        topics = self._context.topics()
         shapes = [
             topics[name]
             for name in self._group.membership.members[member_id].topics
@@ -394,34 +414,34 @@ class Lending:
         keys = [
             (shape.topic_uuid, number) for shape in shapes for number in range(shape.partitions)
         ]
-        turn = self._desk.rng.randrange(len(keys)) if keys else 0
+        turn = self._context.rng.randrange(len(keys)) if keys else 0
         return keys[turn:] + keys[:turn]
 
     def _stop_waiting(self, member_id: str) -> None:
-        hungry = self._hungry.pop(member_id, None)
-        if hungry is not None:
-            hungry.timer.cancel()
-            self._answer(member_id, hungry.reply, AcquireResponse([]))
+        waiter = self._waiting.pop(member_id, None)
+        if waiter is not None:
+            waiter.timer.cancel()
+            self._reply(member_id, waiter.reply, AcquireResponse([]))
 
     def _await_retries(self) -> None:
         """Schedule `serve_waiting` for the time of the next retry."""
-        now_ms = self._desk.log.now_ms()
+        now_ms = self._context.log.now_ms()
         times = (ledger.due.next_ms(now_ms) for ledger in self._group.ledgers.values())
         due_ms = min((time for time in times if time is not None), default=None)
         if due_ms is not None:
-            self._feed_within(due_ms - now_ms)
+            self._serve_within(due_ms - now_ms)
 
-    def _feed_within(self, wait_ms: int) -> None:
-        shell = self._desk.shell
-        due_ms = shell.monotonic_ms() + wait_ms
-        if not self._hungry or (self._timer is not None and self._due_ms <= due_ms):
+    def _serve_within(self, wait_ms: int) -> None:
+        runtime = self._context.runtime
+        due_ms = runtime.monotonic_ms() + wait_ms
+        if not self._waiting or (self._timer is not None and self._due_ms <= due_ms):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._due_ms, self._timer = due_ms, shell.call_at(due_ms, self.feed)
+        self._due_ms, self._timer = due_ms, runtime.call_at(due_ms, self.serve_waiting)
 
 
-def isolating(group: Group, member_id: str) -> list[Ledger]:
+def isolating_ledgers(group: Group, member_id: str) -> list[Ledger]:
     """Return the ledgers in which poison-record isolation may withhold records from a member.
 
     The member must acknowledge its in-flight records to get more. This applies in every group mode.
@@ -437,5 +457,5 @@ def isolating(group: Group, member_id: str) -> list[Ledger]:
     return [
         ledger
         for key, ledger in group.ledgers.items()
-        if (ledger.careful_until and is_read(key)) or held_alone(ledger, member_id)
+        if (ledger.careful_until and is_read(key)) or isolation_batch(ledger, member_id)
     ]

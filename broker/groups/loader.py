@@ -37,7 +37,7 @@ from ringlog.broker.groups.state.commands import (
 )
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.client.errors import BrokerError, InternalError, PartitionDamaged
 from ringlog.storage.errors import OffsetOutOfRange, StorageError
 from ringlog.storage.log.read import ReadPlan
@@ -124,7 +124,7 @@ def _entry(record: Record, size_bytes: int) -> Entry:
 
 SLICE_BYTES = 64 << 10
 
-MENDING_MS = 200
+REPAIR_POLL_MS = 200
 """Interval between read attempts while damaged records are repaired from another replica."""
 
 
@@ -134,7 +134,7 @@ class GroupState(Protocol):
     def apply(self, group_id: str, command: Command) -> None:
         """Apply a command. The same commands in the same order must give the same state."""
 
-    def images(self) -> Iterable[tuple[str, Sequence[Command]]]:
+    def snapshot_parts(self) -> Iterable[tuple[str, Sequence[Command]]]:
         """Yield (group id, commands) pairs of at most about 1 MiB that rebuild this state."""
 
     def clear(self) -> None:
@@ -153,7 +153,7 @@ class Replay:
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         partition: Partition,
         state: GroupState,
         on_done: Callable[[BrokerError | None], None],
@@ -168,7 +168,7 @@ class Replay:
         """
         self.commands = self.size_bytes = self.snapshot_bytes = 0
         self.latest_ms = 0
-        self._shell = shell
+        self._runtime = shell
         self._partition = partition
         self._state = state
         self._on_done = on_done
@@ -215,9 +215,9 @@ class Replay:
             )
             return
         offset = self._offset
-        self._shell.run(lambda: _read_slice(plan, offset), self._have_read)
+        self._runtime.run(lambda: _read_slice(plan, offset), self._on_read)
 
-    def _have_read(self, entries: list[Entry] | None, error: Exception | None) -> None:
+    def _on_read(self, entries: list[Entry] | None, error: Exception | None) -> None:
         if self._is_cancelled:
             return
         if error is not None:
@@ -226,7 +226,7 @@ class Replay:
             self._read()  # the log changed after the read was planned
         else:
             try:
-                self._take(entries)
+                self._apply_entries(entries)
             except UnreadableCommands as unreadable:
                 self._failed(unreadable)
                 return
@@ -237,7 +237,7 @@ class Replay:
                 return
             self._read()
 
-    def _take(self, entries: list[Entry]) -> None:
+    def _apply_entries(self, entries: list[Entry]) -> None:
         if self._offset == self._begin > 0 and entries[0].mark != BEGIN:
             raise UnreadableCommands(f"the log starts at offset {self._begin} without a snapshot")
         for entry in entries:
@@ -284,7 +284,7 @@ class Replay:
         if isinstance(error, DAMAGE) and partition.closed_by is None:
             answer = partition.on_damaged(error)
             if answer.retriable and partition.closed_by is None:
-                self._shell.call_at(self._shell.monotonic_ms() + MENDING_MS, self._read)
+                self._runtime.call_at(self._runtime.monotonic_ms() + REPAIR_POLL_MS, self._read)
                 return
         self._done(partition.closed_by or answer)
 

@@ -24,7 +24,7 @@ from ringlog.broker.groups.loader import GroupState, Replay, commands_batch, sna
 from ringlog.broker.groups.state.commands import Command
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.broker.runtime.interface import Shell, Timer
+from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -41,10 +41,10 @@ SNAPSHOT_COMMANDS = 10_000
 MAX_UNCOMMITTED_BYTES = 8 << 20
 """Appends are rejected while at least this many bytes are uncommitted."""
 
-ROOM_LOOK_MS = 500
+SPACE_CHECK_MS = 500
 """Interval between disk space checks while replies wait. Less than a client's shortest timeout."""
 
-Ended = Callable[[BrokerError | None], None]
+OnDone = Callable[[BrokerError | None], None]
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 class Space(Protocol):
     """The disk space accounting that the group log needs from the partition manager."""
 
-    def why_no_commands(self) -> BrokerError | None:
+    def group_log_error(self) -> BrokerError | None:
         """Return an error if there is too little disk space for group commands, else None."""
 
     def note_appended(self, partition: Partition, size_bytes: int) -> None:
@@ -75,7 +75,7 @@ class GroupLog:
     def __init__(
         self,
         partition: Partition,
-        shell: Shell,
+        shell: Runtime,
         state: GroupState,
         space: Space,
         limits: Limits = DEFAULT_LIMITS,
@@ -90,7 +90,7 @@ class GroupLog:
             limits: Snapshot thresholds.
         """
         self._partition = partition
-        self._shell = shell
+        self._runtime = shell
         self._state = state
         self._space = space
         self._limits = limits
@@ -101,15 +101,15 @@ class GroupLog:
         self._uncommitted_bytes = 0
         self._snapshot_posted = False
         self._set_clock(0)
-        self._ended: list[tuple[Ended, BrokerError | None]] = []
-        self._replies: dict[object, Ended] = {}
-        self._room_look: Timer | None = None
+        self._callbacks: list[tuple[OnDone, BrokerError | None]] = []
+        self._replies: dict[object, OnDone] = {}
+        self._space_timer: Timer | None = None
         self._overdue = 0
         """Number of commit waits whose replies have already failed for lack of disk space."""
 
     # -- replay ----------------------------------------------------------------------------
 
-    def replay(self, on_done: Ended) -> None:
+    def replay(self, on_done: OnDone) -> None:
         """Wait for this term's first entry to commit, then rebuild the state from the log."""
 
         def done(error: BrokerError | None) -> None:
@@ -123,7 +123,7 @@ class GroupLog:
         # The last entry is the one that opened this term, and committing it commits all earlier
         # ones.
         end = self._partition.log.end
-        replay = self._replay = Replay(self._shell, self._partition, self._state, done)
+        replay = self._replay = Replay(self._runtime, self._partition, self._state, done)
 
         def committed(error: BrokerError | None) -> None:
             if self._is_closed:
@@ -151,13 +151,13 @@ class GroupLog:
 
         The log stores future retry times, which a clock that was set back would postpone.
         """
-        since_ms = self._shell.monotonic_ms() - self._anchor_monotonic_ms
+        since_ms = self._runtime.monotonic_ms() - self._anchor_monotonic_ms
         self._set_clock(self._anchor_ms + since_ms)
         return self._anchor_ms
 
     def _set_clock(self, at_least_ms: int) -> None:
-        self._anchor_ms = max(self._shell.now_ms(), at_least_ms)
-        self._anchor_monotonic_ms = self._shell.monotonic_ms()
+        self._anchor_ms = max(self._runtime.now_ms(), at_least_ms)
+        self._anchor_monotonic_ms = self._runtime.monotonic_ms()
 
     # -- writing ---------------------------------------------------------------------------
 
@@ -166,15 +166,15 @@ class GroupLog:
         """The position after the last appended entry. Replies wait for it to commit."""
         return self._partition.log.end
 
-    def lack_of_room(self) -> BrokerError | None:
+    def disk_space_error(self) -> BrokerError | None:
         """Return an error if this broker or a majority lacks disk space for commands, or None."""
         partition = self._partition
-        if partition.closed_by is None and (lack := partition.group.lack_of_room()):
+        if partition.closed_by is None and (lack := partition.group.majority_space_problem()):
             return DiskFull(
                 f"partition {partition.key} {lack}",
                 hint="groups resume automatically once space is available",
             )
-        full = self._space.why_no_commands()
+        full = self._space.group_log_error()
         if full is None and partition.waits_for_space:
             cause = f"the broker's disk has no space for partition {partition.key}"
             return DiskFull(cause, hint="free some disk space; groups then resume automatically")
@@ -198,20 +198,20 @@ class GroupLog:
                 "of uncommitted group changes",
                 hint="retry in a moment; if this persists, check for slow brokers or disks",
             )
-        if (full := self.lack_of_room()) is not None:
+        if (full := self.disk_space_error()) is not None:
             raise full
         now_ms = self.now_ms()
         end = self._append(commands_batch(group_id, commands, now_ms), now_ms)
         self._commands += len(commands)
         if self._is_snapshot_due() and not self._snapshot_posted:
             self._snapshot_posted = True
-            self._shell.post(self._snapshot)
+            self._runtime.post(self._snapshot)
         self._partition.pump()
         return end
 
     def _append(self, batch: bytes, now_ms: int) -> Position:
         partition = self._partition
-        gone = self._gone()
+        gone = self._term_error()
         if gone is not None:
             raise gone
         try:
@@ -225,7 +225,7 @@ class GroupLog:
         partition.await_commit(end, _Release(self, size_bytes))
         return end
 
-    def _gone(self) -> BrokerError | None:
+    def _term_error(self) -> BrokerError | None:
         """Return an error if this log's leadership term has ended, otherwise None."""
         partition = self._partition
         if partition.closed_by is not None:
@@ -243,33 +243,33 @@ class GroupLog:
 
     # -- waiting ---------------------------------------------------------------------------
 
-    def when_committed(self, position: Position, callback: Ended) -> None:
+    def when_committed(self, position: Position, callback: OnDone) -> None:
         """Call `callback` from the event loop once `position` commits or the wait fails.
 
         Callbacks run in position order. An error means that the outcome is unknown, because another
         replica may have the entry and become the leader.
         """
-        gone = self._gone()
+        gone = self._term_error()
         if gone is not None:
-            self.ended(callback, gone)
+            self.queue_callback(callback, gone)
             return
 
         def told(error: BrokerError | None) -> None:
-            callback(error if error is None else _unknown(error))
+            callback(error if error is None else _unknown_outcome(error))
 
         self._partition.await_commit(position, _Wait(self, told))
 
-    def before_reply(self, position: Position, callback: Ended) -> None:
+    def before_reply(self, position: Position, callback: OnDone) -> None:
         """Wait like `when_committed`, but fail early if full disks are blocking the commit."""
-        if self._overdue and (full := self.lack_of_room()) is not None:
+        if self._overdue and (full := self.disk_space_error()) is not None:
             # Fail at once. Clients keep retrying, and their waits would pile up until space is
             # freed.
-            self.ended(callback, _unknown(full))
+            self.queue_callback(callback, _unknown_outcome(full))
             return
         key = object()
         self._replies[key] = callback
-        if self._room_look is None:
-            self._look_later()
+        if self._space_timer is None:
+            self._schedule_space_check()
 
         def told(error: BrokerError | None) -> None:
             if self._replies.pop(key, None) is None:
@@ -279,31 +279,31 @@ class GroupLog:
 
         self.when_committed(position, told)
 
-    def _look_later(self) -> None:
-        due_ms = self._shell.monotonic_ms() + ROOM_LOOK_MS
-        self._room_look = self._shell.call_at(due_ms, self._look_at_room)
+    def _schedule_space_check(self) -> None:
+        due_ms = self._runtime.monotonic_ms() + SPACE_CHECK_MS
+        self._space_timer = self._runtime.call_at(due_ms, self._check_space)
 
-    def _look_at_room(self) -> None:
-        self._room_look = None
+    def _check_space(self) -> None:
+        self._space_timer = None
         if not self._replies:
             return
-        if (full := self.lack_of_room()) is None:
-            self._look_later()
+        if (full := self.disk_space_error()) is None:
+            self._schedule_space_check()
             return
         replies, self._replies = self._replies, {}
         self._overdue += len(replies)
         for callback in replies.values():
-            callback(_unknown(full))
+            callback(_unknown_outcome(full))
 
-    def confirm(self, callback: Ended) -> None:
+    def confirm(self, callback: OnDone) -> None:
         """Call `callback` once leadership is confirmed and all appended entries have committed.
 
         This makes reads linearizable. If a majority is unreachable, the error may take as long as
         an election to arrive.
         """
-        gone = self._gone()
+        gone = self._term_error()
         if gone is not None:
-            self.ended(callback, gone)
+            self.queue_callback(callback, gone)
             return
         end = self.end
 
@@ -316,24 +316,24 @@ class GroupLog:
         try:
             self._partition.confirm(_Wait(self, led))
         except BrokerError as error:
-            self.ended(callback, error)
+            self.queue_callback(callback, error)
 
-    def ended(self, callback: Ended, error: BrokerError | None) -> None:
+    def queue_callback(self, callback: OnDone, error: BrokerError | None) -> None:
         """Queue a callback to run from the event loop, not from inside the partition's code."""
-        self._ended.append((callback, error))
-        if len(self._ended) == 1:
-            self._shell.post(self._call_back)
+        self._callbacks.append((callback, error))
+        if len(self._callbacks) == 1:
+            self._runtime.post(self._call_back)
 
     def _call_back(self) -> None:
-        ended, self._ended = self._ended, []
+        ended, self._callbacks = self._callbacks, []
         for callback, error in ended:
             callback(error)
 
     def close(self) -> None:
         """Stop appending and replaying. Outstanding commit waits still complete."""
         self._is_closed = True
-        if self._room_look is not None:
-            self._room_look.cancel()
+        if self._space_timer is not None:
+            self._space_timer.cancel()
         if self._replay is not None:
             self._replay.cancel()
             self._replay = None
@@ -356,7 +356,7 @@ class GroupLog:
         now_ms = self.now_ms()
         self._size_bytes = 0
         try:
-            for batch in snapshot_batches(self._state.images(), now_ms):
+            for batch in snapshot_batches(self._state.snapshot_parts(), now_ms):
                 end = self._append(batch, now_ms)
         except BrokerError as error:
             # No state is lost. Schedule the next snapshot as if this one had succeeded.
@@ -371,7 +371,7 @@ class GroupLog:
         if error is not None or self._is_closed:
             return  # the next leader takes its own snapshot
         try:
-            self._partition.delete_records(begin, _Wait(self, _pass_over))
+            self._partition.delete_records(begin, _Wait(self, _ignore_result))
         except (BrokerError, StorageError) as refusal:
             _log.debug(
                 "partition %s: could not advance the log start offset: %s",
@@ -385,13 +385,13 @@ class _Wait:
 
     __slots__ = ("_callback", "_log")
 
-    def __init__(self, log: GroupLog, callback: Ended) -> None:
+    def __init__(self, log: GroupLog, callback: OnDone) -> None:
         self._log = log
         self._callback = callback
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Queue the callback with the result of the wait."""
-        self._log.ended(self._callback, error)
+        self._log.queue_callback(self._callback, error)
 
 
 class _Release:
@@ -403,18 +403,18 @@ class _Release:
         self._log = log
         self._size_bytes = size_bytes
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Release the batch's bytes, whether it committed or the wait failed."""
         del error
         self._log.release(self._size_bytes)
 
 
-def _unknown(error: BrokerError) -> BrokerError:
+def _unknown_outcome(error: BrokerError) -> BrokerError:
     """Convert `error` to one that says that the outcome of an append is unknown."""
     if isinstance(error, RequestTimedOut | StorageFailed):
         return error
     return RequestTimedOut(f"{error.cause}; the outcome is unknown", hint=error.hint)
 
 
-def _pass_over(_error: BrokerError | None) -> None:
+def _ignore_result(_error: BrokerError | None) -> None:
     """Ignore a failure to advance the log start offset. The next snapshot advances it."""

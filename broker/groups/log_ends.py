@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from ringlog.broker.network.internal_client import Courier
+from ringlog.broker.network.internal_client import InternalClient
 from ringlog.broker.runtime.interface import Timer
 from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo
-from ringlog.client.network.requests import Answer, AtBroker, AtLeader
+from ringlog.client.network.requests import AtBroker, AtLeader, Response
 from ringlog.client.protocol.leader_epochs import NO_EPOCH, EpochOffsets, end_of, has_lost
 from ringlog.client.protocol.messages import (
     LATEST,
@@ -42,9 +42,9 @@ PAUSE_MS = 25
 """Pause between a response and the next request."""
 
 FAILED_PAUSE_MS = 500
-ASK_TIMEOUT_MS = 3 * WAIT_MS + 5_000
+REQUEST_TIMEOUT_MS = 3 * WAIT_MS + 5_000
 
-ANEW_TIMEOUT_MS = 3_000
+FETCH_LATEST_TIMEOUT_MS = 3_000
 """Timeout of `LogEndTracker.fetch_latest`."""
 
 LEADERLESS_TIMEOUT_MS = 300
@@ -53,10 +53,10 @@ LEADERLESS_TIMEOUT_MS = 300
 Less than a client's shortest request timeout.
 """
 
-GLANCE_MS = 1_500
+BRIEF_WAIT_MS = 1_500
 """Maximum wait in `LogEndTracker.when_known`, long enough for two retries."""
 
-LASTING_MS = 2_000
+PERSISTENT_ERROR_MS = 2_000
 """A leader error that lasts this long is more than a normal election."""
 
 _NO_LEADER = ErrorInfo(0, "the partition has no leader", "")
@@ -67,14 +67,14 @@ Key = tuple[bytes, int]
 OnEnds = Callable[[Key], None]
 
 
-class NewEnd(NamedTuple):
+class LatestEnd(NamedTuple):
     """A partition's end offset, with the epoch of the leader that reported it."""
 
     offset: int
     epoch: int
 
 
-NewEnds = Mapping[Key, NewEnd | ErrorInfo]
+LatestEnds = Mapping[Key, LatestEnd | ErrorInfo]
 """Maps each partition to its end offset, or to the error that prevented the lookup."""
 
 
@@ -102,9 +102,23 @@ LeadersOf = Callable[[str, bytes], Sequence[int | ErrorInfo]]
 class _Watched:
     """The cached state of one watched partition."""
 
-    __slots__ = ("asked_of", "ends", "epoch", "error", "error_ms", "is_doubted", "listeners",
-                 "lost", "partition", "short_of", "starts", "told_end", "told_epoch", "topic",
-                 "uuid")  # fmt: skip
+    __slots__ = (
+        "ends",
+        "epoch",
+        "error",
+        "error_ms",
+        "is_verifying",
+        "listeners",
+        "lost",
+        "partition",
+        "polled_broker",
+        "reported_end",
+        "reported_epoch",
+        "short_of",
+        "starts",
+        "topic",
+        "uuid",
+    )  # fmt: skip
 
     def __init__(self, topic: str, uuid: bytes, partition: int) -> None:
         self.topic = topic
@@ -118,13 +132,13 @@ class _Watched:
         self.error_ms = 0
         """Monotonic time since which `error` has been set."""
         self.lost: Sequence[LostRange] = ()
-        self.asked_of: int | None = None
+        self.polled_broker: int | None = None
         """The broker that has an outstanding request for this partition."""
-        self.told_end: int | None = None
+        self.reported_end: int | None = None
         """High watermark in the latest response, even if it is lower than the cached one."""
-        self.told_epoch = NO_EPOCH
+        self.reported_epoch = NO_EPOCH
         """Leader epoch in the latest response."""
-        self.is_doubted = False
+        self.is_verifying = False
         """Whether a `fetch_latest` request is checking the end offset."""
         self.short_of: int | None = None
         """An offset that is confirmed to be beyond the end of the log."""
@@ -135,12 +149,12 @@ class _Watched:
         return self.uuid, self.partition
 
 
-class EndsBook:
+class LogEndTracker:
     """Caches partitions' start and end offsets for all coordinators. Reactor thread only."""
 
-    def __init__(self, clock: Clock, courier: Courier, leaders_of: LeadersOf) -> None:
+    def __init__(self, clock: Clock, client: InternalClient, leaders_of: LeadersOf) -> None:
         self._clock = clock
-        self._courier = courier
+        self._client = client
         self._leaders_of = leaders_of
         self._watched: dict[Key, _Watched] = {}
         self._timer: Timer | None = None
@@ -171,17 +185,17 @@ class EndsBook:
         everything that it serves might otherwise be rejected.
         """
         row = self._watched.get(key)
-        return row is not None and row.told_epoch == row.epoch and has_lost(row.starts, read)
+        return row is not None and row.reported_epoch == row.epoch and has_lost(row.starts, read)
 
-    def trouble(self, key: Key) -> ErrorInfo | None:
+    def error(self, key: Key) -> ErrorInfo | None:
         """Return the error that is keeping a partition's offsets from being updated, or None."""
         row = self._watched.get(key)
         return row.error if row is not None else None
 
-    def lasting_trouble(self, key: Key) -> ErrorInfo | None:
+    def persistent_error(self, key: Key) -> ErrorInfo | None:
         """Return the partition's error if it has persisted for `PERSISTENT_ERROR_MS`."""
         row = self._watched.get(key)
-        if row is None or self._clock.monotonic_ms() < row.error_ms + LASTING_MS:
+        if row is None or self._clock.monotonic_ms() < row.error_ms + PERSISTENT_ERROR_MS:
             return None
         return row.error
 
@@ -203,22 +217,22 @@ class EndsBook:
         If that is only suspected, ask the leader and return None. A later call returns the result.
         """
         row = self._watched.get(key)
-        if row is None or row.told_end is None:
+        if row is None or row.reported_end is None:
             return None
-        if offset <= row.told_end:
+        if offset <= row.reported_end:
             row.short_of = None
             return None
         if row.short_of == offset:
-            return row.told_end
+            return row.reported_end
 
-        def answered(ends: NewEnds) -> None:
+        def answered(ends: LatestEnds) -> None:
             end = ends[key]
-            row.is_doubted = False
-            row.short_of = offset if isinstance(end, NewEnd) and end.offset < offset else None
+            row.is_verifying = False
+            row.short_of = offset if isinstance(end, LatestEnd) and end.offset < offset else None
 
-        if not row.is_doubted:
-            row.is_doubted = True
-            self.ask_anew({key: row.topic}, answered)
+        if not row.is_verifying:
+            row.is_verifying = True
+            self.fetch_latest({key: row.topic}, answered)
         return None
 
     def watch(self, topic: str, uuid: bytes, partition: int, on_ends: OnEnds) -> None:
@@ -227,7 +241,7 @@ class EndsBook:
         row = self._watched.get(key)
         if row is None:
             row = self._watched[key] = _Watched(topic, uuid, partition)
-            self._ask_within(0)
+            self._poll_within(0)
         row.listeners.add(on_ends)
 
     def forget(self, keys: Iterable[Key], on_ends: OnEnds) -> None:
@@ -246,7 +260,7 @@ class EndsBook:
         that already have an error are not waited for, and `then` runs immediately if nothing is
         missing.
         """
-        missing = {key for key in asked if self.known(key) is None and self.trouble(key) is None}
+        missing = {key for key in asked if self.known(key) is None and self.error(key) is None}
         if not missing:
             then()
             return
@@ -263,33 +277,33 @@ class EndsBook:
             finally:
                 self.forget(asked, heard)
 
-        timer = self._clock.call_at(self._clock.monotonic_ms() + GLANCE_MS, look)
+        timer = self._clock.call_at(self._clock.monotonic_ms() + BRIEF_WAIT_MS, look)
         for key, topic in asked.items():
             self.watch(topic, *key, heard)
 
-    def ask_anew(
+    def fetch_latest(
         self,
         asked: Mapping[Key, str],
-        on_ends: Callable[[NewEnds], None],
+        on_ends: Callable[[LatestEnds], None],
         *,
-        is_patient: bool = True,
+        wait_for_election: bool = True,
     ) -> None:
         """Ask the leaders for confirmed end offsets, bypassing the cache.
 
         `asked` maps partitions, watched or not, to topic names. If `wait_for_election` is False, a
         partition without a leader fails quickly.
         """
-        ends: dict[Key, NewEnd | ErrorInfo] = {}
+        ends: dict[Key, LatestEnd | ErrorInfo] = {}
 
-        def answered(topic: str, keys: list[Key], answer: Answer) -> None:
+        def answered(topic: str, keys: list[Key], answer: Response) -> None:
             if isinstance(answer.body, ListOffsetsResponse):
                 rows = answer.body.results
                 ends.update(
-                    (key, row.error or NewEnd(row.offset, row.leader_epoch))
+                    (key, row.error or LatestEnd(row.offset, row.leader_epoch))
                     for key, row in zip(keys, rows, strict=True)
                 )
                 if any(row.error is not None for row in rows):
-                    self._courier.refresh([topic])
+                    self._client.refresh([topic])
             else:
                 error = answer.error
                 why = ErrorInfo(0, "no response was received" if error is None else error.cause)
@@ -299,7 +313,7 @@ class EndsBook:
             if len(ends) == len(asked):
                 on_ends(ends)
 
-        leader_of = self._finder()
+        leader_of = self._leader_lookup()
         questions: dict[tuple[str, int | Key], list[Key]] = {}
         for key, topic in asked.items():
             leader = leader_of(topic, key)
@@ -307,53 +321,53 @@ class EndsBook:
                 key
             )
         for (topic, who), keys in questions.items():
-            waits = is_patient or isinstance(who, int)
-            self._courier.ask(
+            waits = wait_for_election or isinstance(who, int)
+            self._client.request(
                 AtLeader(topic, keys[0][1]),
                 ListOffsetsRequest([ListOffsetsPartition(topic, *key, LATEST) for key in keys]),
-                timeout_ms=ANEW_TIMEOUT_MS if waits else LEADERLESS_TIMEOUT_MS,
+                timeout_ms=FETCH_LATEST_TIMEOUT_MS if waits else LEADERLESS_TIMEOUT_MS,
                 on_done=partial(answered, topic, keys),
             )
 
     def on_leaders_changed(self) -> None:
         """Send new requests for the watched partitions whose leader has changed."""
-        leader_of = self._finder()
+        leader_of = self._leader_lookup()
         for row in self._watched.values():
-            if row.asked_of is not None and row.asked_of != leader_of(row.topic, row.key):
-                row.asked_of = None
-                self._ask_within(0)
+            if row.polled_broker is not None and row.polled_broker != leader_of(row.topic, row.key):
+                row.polled_broker = None
+                self._poll_within(0)
 
     # -- requests --------------------------------------------------------------------------
 
-    def _ask_within(self, pause_ms: int) -> None:
+    def _poll_within(self, pause_ms: int) -> None:
         due_ms = self._clock.monotonic_ms() + pause_ms
         if self._timer is not None:
             if self._due_ms <= due_ms:
                 return
             self._timer.cancel()
         self._due_ms = due_ms
-        self._timer = self._clock.call_at(due_ms, self._ask)
+        self._timer = self._clock.call_at(due_ms, self._poll)
 
-    def _ask(self) -> None:
+    def _poll(self) -> None:
         """Send each leader a request for its partitions that have none outstanding."""
         self._timer = None
         by_leader: dict[int, list[_Watched]] = {}
         is_leaderless = False
-        leader_of = self._finder()
+        leader_of = self._leader_lookup()
         for row in self._watched.values():
-            if row.asked_of is None:
+            if row.polled_broker is None:
                 leader = leader_of(row.topic, row.key)
                 if isinstance(leader, ErrorInfo):
                     is_leaderless = True
-                    self._note(row, leader)
+                    self._set_error(row, leader)
                 else:
                     by_leader.setdefault(leader, []).append(row)
         for leader, rows in by_leader.items():
-            self._ask_leader(leader, rows)
+            self._poll_leader(leader, rows)
         if is_leaderless:
-            self._ask_within(FAILED_PAUSE_MS)
+            self._poll_within(FAILED_PAUSE_MS)
 
-    def _finder(self) -> Callable[[str, Key], int | ErrorInfo]:
+    def _leader_lookup(self) -> Callable[[str, Key], int | ErrorInfo]:
         """Return a function that finds a partition's leader, looking up each topic only once."""
         found: dict[bytes, Sequence[int | ErrorInfo]] = {}
 
@@ -365,58 +379,58 @@ class EndsBook:
 
         return leader_of
 
-    def _ask_leader(self, leader: int, rows: list[_Watched]) -> None:
+    def _poll_leader(self, leader: int, rows: list[_Watched]) -> None:
         partitions = []
         for row in rows:
-            row.asked_of = leader
+            row.polled_broker = leader
             ends = row.ends or Ends(-1, -1)
             partitions.append(
-                WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.told_epoch)
+                WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.reported_epoch)
             )
         # Do not long-poll if a partition is still unknown or has an error.
         wait_ms = WAIT_MS if all(row.ends and row.error is None for row in rows) else 0
 
-        def answered(answer: Answer) -> None:
-            self._answered(leader, rows, answer)
+        def answered(answer: Response) -> None:
+            self._on_response(leader, rows, answer)
 
-        self._courier.ask(
+        self._client.request(
             AtBroker(leader),
             WatchEndsRequest(partitions, wait_ms),
-            timeout_ms=ASK_TIMEOUT_MS,
+            timeout_ms=REQUEST_TIMEOUT_MS,
             on_done=answered,
         )
 
-    def _answered(self, leader: int, rows: list[_Watched], answer: Answer) -> None:
-        waiting = [row for row in rows if row.asked_of == leader]
+    def _on_response(self, leader: int, rows: list[_Watched], answer: Response) -> None:
+        waiting = [row for row in rows if row.polled_broker == leader]
         for row in waiting:
-            row.asked_of = None
+            row.polled_broker = None
         told: dict[_Watched, PartitionEnds] = {}
         if isinstance(answer.body, WatchEndsResponse):
             told = {
                 rows[one.index]: one for one in answer.body.changed if 0 <= one.index < len(rows)
             }
             for row in {*waiting, *told}:
-                self._note(row, told[row].error if row in told else None)
+                self._set_error(row, told[row].error if row in told else None)
             for row in waiting:
                 row.lost = told[row].lost if row in told else ()
         else:
             for row in waiting:
-                self._note(row, ErrorInfo(0, str(answer.error), ""))
-        changed = [row for row, one in told.items() if one.error is None and self._learn(row, one)]
+                self._set_error(row, ErrorInfo(0, str(answer.error), ""))
+        changed = [row for row, one in told.items() if one.error is None and self._update(row, one)]
         has_failed = answer.body is None or any(one.error is not None for one in told.values())
-        self._ask_within(FAILED_PAUSE_MS if has_failed else PAUSE_MS)
+        self._poll_within(FAILED_PAUSE_MS if has_failed else PAUSE_MS)
         for row in changed:
             for listener in tuple(row.listeners):
                 listener(row.key)
 
-    def _note(self, row: _Watched, error: ErrorInfo | None) -> None:
+    def _set_error(self, row: _Watched, error: ErrorInfo | None) -> None:
         if row.error is None:
             row.error_ms = self._clock.monotonic_ms()
         row.error = error
 
-    def _learn(self, row: _Watched, found: PartitionEnds) -> bool:
+    def _update(self, row: _Watched, found: PartitionEnds) -> bool:
         before = (row.ends, row.epoch)
-        row.told_end, row.told_epoch = found.high_watermark, found.leader_epoch
+        row.reported_end, row.reported_epoch = found.high_watermark, found.leader_epoch
         told = Ends(found.log_start, found.high_watermark)
         known = row.ends or told
         is_later = found.leader_epoch > row.epoch

@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from ringlog.broker.groups.admin import reset
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.heartbeats import Attendance
-from ringlog.broker.groups.log_ends import NewEnd, NewEnds
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
+from ringlog.broker.groups.log_ends import LatestEnd, LatestEnds
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.truncation import Rewinds
+from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client.errors import (
     BrokerError,
@@ -45,47 +45,47 @@ from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import Done
 
 
-class Commits:
+class OffsetCommitHandler:
     """Validates and stores the offsets that members commit and administrators reset."""
 
     def __init__(
         self,
-        desk: Desk,
-        attendance: Attendance,
-        rewinds: Rewinds,
+        context: CoordinatorContext,
+        heartbeats: HeartbeatHandler,
+        truncation: TruncationHandler,
         on_moved: Callable[[Iterable[PartitionKey]], None],
     ) -> None:
         """Create the handler. `on_moved` receives the partitions whose offsets have moved."""
-        self._desk = desk
-        self._attendance = attendance
-        self._group = attendance.group
+        self._context = context
+        self._heartbeats = heartbeats
+        self._group = heartbeats.group
         self._on_moved = on_moved
-        self._rewinds = rewinds
+        self._truncation = truncation
         self._waiting: set[Reply] = set()
 
     def commit(self, request: CommitOffsetsRequest, reply: Reply) -> None:
         """Commit a member's offsets, or set initial offsets if `only_first` is set."""
-        self._attendance.check(request.member_id, request.member_epoch)
+        self._heartbeats.check(request.member_id, request.member_epoch)
         asked = {
             (row.topic_uuid, row.partition): row.topic
             for row in request.partitions
-            if self._is_far(request, row)
+            if self._needs_latest_end(request, row)
         }
         # Initial offsets fail per partition and a redrive does not retry them, so wait for an
         # election.
-        go_on = partial(self._commit, request, reply)
-        self._with_ends(reply, asked, go_on, is_patient=request.only_first)
+        proceed = partial(self._commit, request, reply)
+        self._with_ends(reply, asked, proceed, wait_for_election=request.only_first)
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """Reset the group's offsets in one topic and notify the affected members."""
         # Validate first, so that an invalid request does not wait for leaders.
-        reset(self._desk, request, self._group, lambda _key: NO_EPOCH)
+        reset(self._context, request, self._group, lambda _key: NO_EPOCH)
         asked = {
             (request.topic_uuid, row.partition): request.topic
             for row in request.partitions
             if self._is_beyond((request.topic_uuid, row.partition), row.offset)
         }
-        self._with_ends(reply, asked, partial(self._reset, request, reply), is_patient=False)
+        self._with_ends(reply, asked, partial(self._reset, request, reply), wait_for_election=False)
 
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting requests with `error`."""
@@ -97,36 +97,36 @@ class Commits:
         self,
         reply: Reply,
         asked: Mapping[PartitionKey, str],
-        go_on: Callable[[NewEnds], None],
+        proceed: Callable[[LatestEnds], None],
         *,
-        is_patient: bool,
+        wait_for_election: bool,
     ) -> None:
         """Fetch the end offsets of the partitions in `asked`, then call `proceed` with them."""
 
-        def told(ends: NewEnds) -> None:
+        def told(ends: LatestEnds) -> None:
             if reply in self._waiting:
                 self._waiting.remove(reply)
                 try:
-                    go_on(ends)
+                    proceed(ends)
                 except BrokerError as error:
                     reply.fail(error)
 
         if not asked:
-            go_on({})
+            proceed({})
             return
         self._waiting.add(reply)
-        self._desk.ends.ask_anew(asked, told, is_patient=is_patient)
+        self._context.ends.fetch_latest(asked, told, wait_for_election=wait_for_election)
 
     def _is_beyond(self, key: PartitionKey, offset: int) -> bool:
         """Return True if `offset` is beyond the partition's cached high watermark."""
-        ends = self._desk.ends.known(key)
+        ends = self._context.ends.known(key)
         return offset > (0 if ends is None else ends.high_watermark)
 
-    def _is_far(self, request: CommitOffsetsRequest, row: CommitPartition) -> bool:
+    def _needs_latest_end(self, request: CommitOffsetsRequest, row: CommitPartition) -> bool:
         """Return True if a commit would be stored but is beyond the cached high watermark."""
         key = (row.topic_uuid, row.partition)
         ledger = self._group.ledgers.get(key)
-        if request.only_first and ledger is not None and ledger.has_begun:
+        if request.only_first and ledger is not None and ledger.has_offset:
             return False
         if not self._is_beyond(key, row.offset):
             return False
@@ -136,37 +136,39 @@ class Commits:
             return False  # it will be rejected regardless of the end offset
         return True
 
-    def _reset(self, request: ResetGroupRequest, reply: Reply, ends: NewEnds) -> None:
+    def _reset(self, request: ResetGroupRequest, reply: Reply, ends: LatestEnds) -> None:
         if damage := next(filter(None, map(_damage_in, ends.values())), None):
             raise damage  # report this first, since retrying other errors would not help
         for row in request.partitions:
             key = (request.topic_uuid, row.partition)
-            _refuse_beyond(request.topic, key, row.offset, ends)
-            self._rewinds.follow(key)
-            if self._group.ledger(key).parking and not self._is_told(ends, key):
+            _check_within_log(request.topic, key, row.offset, ends)
+            self._truncation.follow_epoch(key)
+            if self._group.ledger(key).parking and not self._has_usable_end(ends, key):
                 # Pending dead letters survive the reset and would be attributed to its leader
                 # epoch.
-                self._rewinds.catch_up([key])
-                raise _silent(request.topic, row.partition, ends[key])
-        commands, keys = reset(self._desk, request, self._group, partial(self._epoch_of, ends))
-        self._attendance.change_ledgers(commands, keys)
-        self._desk.answer(reply, Done())
+                self._truncation.catch_up([key])
+                raise _end_unknown_error(request.topic, row.partition, ends[key])
+        commands, keys = reset(self._context, request, self._group, partial(self._epoch_of, ends))
+        self._heartbeats.change_ledgers(commands, keys)
+        self._context.reply_after_commit(reply, Done())
         self._on_moved(keys)
 
-    def _commit(self, request: CommitOffsetsRequest, reply: Reply, ends: NewEnds) -> None:
-        self._rewinds.hear(request.member_id, request.member_epoch, request.partitions)
-        self._attendance.check(request.member_id, request.member_epoch)
+    def _commit(self, request: CommitOffsetsRequest, reply: Reply, ends: LatestEnds) -> None:
+        self._truncation.fence_stale_reader(
+            request.member_id, request.member_epoch, request.partitions
+        )
+        self._heartbeats.check(request.member_id, request.member_epoch)
         if not request.only_first:
             # Nothing is stored yet, so it is safe to make the client retry the whole request.
             for row in request.partitions:
                 key = (row.topic_uuid, row.partition)
-                if not (self._is_told(ends, key) or _damage_in(ends[key])):
-                    raise _silent(row.topic, row.partition, ends[key])
+                if not (self._has_usable_end(ends, key) or _damage_in(ends[key])):
+                    raise _end_unknown_error(row.topic, row.partition, ends[key])
         results = [self._commit_one(request, row, ends) for row in request.partitions]
-        self._desk.answer(reply, CommitOffsetsResponse(results))
+        self._context.reply_after_commit(reply, CommitOffsetsResponse(results))
         self._on_moved((row.topic_uuid, row.partition) for row in request.partitions)
 
-    def _is_told(self, ends: NewEnds, key: PartitionKey) -> bool:
+    def _has_usable_end(self, ends: LatestEnds, key: PartitionKey) -> bool:
         """Return True if no end offset was requested, or a usable one was received.
 
         An end offset is usable once the ledger has been checked for truncation against its leader.
@@ -174,29 +176,29 @@ class Commits:
         if key not in ends:
             return True
         end, epoch = ends[key], self._group.ledger(key).log_epoch
-        return isinstance(end, NewEnd) and (epoch == NO_EPOCH or end.epoch <= epoch)
+        return isinstance(end, LatestEnd) and (epoch == NO_EPOCH or end.epoch <= epoch)
 
-    def _epoch_of(self, ends: NewEnds, key: PartitionKey) -> int:
+    def _epoch_of(self, ends: LatestEnds, key: PartitionKey) -> int:
         """Return the leader epoch to store with a partition's new offset."""
-        end, ledger, known = ends.get(key), self._group.ledger(key), self._desk.ends.epoch(key)
-        if isinstance(end, NewEnd):
+        end, ledger, known = ends.get(key), self._group.ledger(key), self._context.ends.epoch(key)
+        if isinstance(end, LatestEnd):
             return end.epoch if known is None or end.epoch == NO_EPOCH else max(end.epoch, known)
-        return ledger.log_epoch if ledger.has_begun or known is None else known
+        return ledger.log_epoch if ledger.has_offset or known is None else known
 
     def _commit_one(
-        self, request: CommitOffsetsRequest, row: CommitPartition, ends: NewEnds
+        self, request: CommitOffsetsRequest, row: CommitPartition, ends: LatestEnds
     ) -> CommitResult:
         key = (row.topic_uuid, row.partition)
         ledger, epoch = self._group.ledger(key), self._epoch_of(ends, key)
         try:
             self._check(request, row)
-            self._rewinds.refuse_lost(row)
-            _refuse_beyond(row.topic, key, row.offset, ends)
+            self._truncation.reject_stale_commit(row)
+            _check_within_log(row.topic, key, row.offset, ends)
             if request.only_first:
                 commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
             else:
                 # Do not move the committed offset back into records that retention has deleted.
-                known = self._desk.ends_for(ledger)
+                known = self._context.ends_for(ledger)
                 log_start = (
                     0 if known is None or row.is_seek else min(known.log_start, ledger.committed)
                 )
@@ -204,13 +206,13 @@ class Commits:
                 commands = ledger.commit(
                     offset, row.leader_epoch, row.metadata, keeps=True, log_epoch=epoch
                 )
-            first = self._group.meet(row.topic, self._desk.topics()[row.topic])
-            self._desk.change(self._attendance.group_id, [*first, *commands])
+            first = self._group.register_topic(row.topic, self._context.topics()[row.topic])
+            self._context.change(self._heartbeats.group_id, [*first, *commands])
         except NotLeader:
             raise  # the client resends everything to the next coordinator, which is harmless
         except BrokerError as error:
             return CommitResult(None, error.info())
-        return CommitResult(self._group.ledger(key).view(self._desk.log.now_ms()))
+        return CommitResult(self._group.ledger(key).view(self._context.log.now_ms()))
 
     def _check(self, request: CommitOffsetsRequest, row: CommitPartition) -> None:
         """Raise an error if the partition does not exist or the member may not commit for it."""
@@ -225,7 +227,7 @@ class Commits:
                 hint="ack each record or call commit() without offsets; use reset_group to "
                 "move the group",
             )
-        shape = self._desk.topics().get(row.topic)
+        shape = self._context.topics().get(row.topic)
         if shape is None or shape.topic_uuid != row.topic_uuid:
             raise FencedMember(
                 f"topic {row.topic!r} was deleted or recreated",
@@ -238,11 +240,11 @@ class Commits:
             )
 
 
-def _refuse_beyond(topic: str, key: PartitionKey, offset: int, ends: NewEnds) -> None:
+def _check_within_log(topic: str, key: PartitionKey, offset: int, ends: LatestEnds) -> None:
     """Raise an error if `offset` is beyond the fetched end offset, or the lookup failed."""
-    end = ends.get(key, NewEnd(offset, NO_EPOCH))
+    end = ends.get(key, LatestEnd(offset, NO_EPOCH))
     if isinstance(end, ErrorInfo):
-        raise _damage_in(end) or _silent(topic, key[1], end)
+        raise _damage_in(end) or _end_unknown_error(topic, key[1], end)
     if offset > end.offset:
         raise OffsetOutOfRange(
             f"offset {offset} is beyond the end offset of {topic}-{key[1]}, which is {end.offset}",
@@ -250,13 +252,13 @@ def _refuse_beyond(topic: str, key: PartitionKey, offset: int, ends: NewEnds) ->
         )
 
 
-def _damage_in(end: NewEnd | ErrorInfo) -> BrokerError | None:
+def _damage_in(end: LatestEnd | ErrorInfo) -> BrokerError | None:
     if isinstance(end, ErrorInfo) and end.code == ErrorCode.PARTITION_DAMAGED:
         return error_from(end)
     return None
 
 
-def _silent(topic: str, partition: int, end: NewEnd | ErrorInfo) -> Busy:
+def _end_unknown_error(topic: str, partition: int, end: LatestEnd | ErrorInfo) -> Busy:
     why = f": {end.cause}" if isinstance(end, ErrorInfo) else ""
     return Busy(
         f"the leader of {topic}-{partition} has not reported its end offset{why}",

@@ -44,7 +44,7 @@ If computing a target took longer than the interval, every join would trigger an
 _Version = tuple[int, int, tuple[str, ...]]
 """An assignment's version: member epoch, change count, and the subscription in shared mode."""
 
-_Debt = tuple[str, PartitionKey]
+_Revocation = tuple[str, PartitionKey]
 """A member and a partition that it must release."""
 
 
@@ -52,21 +52,21 @@ class Reconciler:
     """Computes one group's target assignment and the grants that lead to it."""
 
     __slots__ = (
+        "_change_counts",
         "_changed",
         "_confirmed",
-        "_dead",
-        "_debts",
+        "_deleted",
         "_due_ms",
         "_membership",
         "_names",
-        "_open",
         "_overdue_ms",
+        "_revocations",
+        "_sent",
         "_settings",
         "_target",
         "_targeted_ms",
-        "_told",
         "_topics",
-        "_turns",
+        "_unowned",
         "hanging",
     )
 
@@ -78,16 +78,16 @@ class Reconciler:
         self._target: Target | None = None
         self._topics: Topics = {}
         self._names: dict[bytes, str] = {}
-        self._open: set[PartitionKey] = set()
-        self._dead: list[PartitionKey] = []
+        self._unowned: set[PartitionKey] = set()
+        self._deleted: list[PartitionKey] = []
         self._targeted_ms: int | None = None
         self._due_ms: int | None = None
-        self._debts: dict[_Debt, int] = {}
+        self._revocations: dict[_Revocation, int] = {}
         """Pending revocations, with the time at which each began."""
         self._overdue_ms: int | None = None
-        self._turns: dict[str, int] = {}
+        self._change_counts: dict[str, int] = {}
         self._changed: set[str] = set()
-        self._told: dict[str, _Version] = {}
+        self._sent: dict[str, _Version] = {}
         self._confirmed: dict[str, _Version] = {}
 
     # -- Target assignment -----------------------------------------------------------------
@@ -103,7 +103,7 @@ class Reconciler:
     def forget(self, member_id: str) -> None:
         """Forget a removed member, so that it starts afresh if it rejoins with the same id."""
         self.hanging.pop(member_id, None)
-        for noted in (self._turns, self._told, self._confirmed):
+        for noted in (self._change_counts, self._sent, self._confirmed):
             noted.pop(member_id, None)
 
     def note_hanging(self, member_id: str, hanging: Hanging | None) -> bool:
@@ -128,30 +128,34 @@ class Reconciler:
         treated as deleted, so never pass an incomplete view.
         """
         if self._overdue_ms is not None and now_ms >= self._overdue_ms:
-            self._set_debts(
-                {debt: since_ms for debt, since_ms in self._debts.items() if self._owes(debt)}
+            self._set_revocations(
+                {
+                    revocation: since_ms
+                    for revocation, since_ms in self._revocations.items()
+                    if self._is_pending(revocation)
+                }
             )
         is_of_other_mode = settings.group_mode != self._settings.group_mode
         if self._due_ms is None or (now_ms < self._due_ms and not is_of_other_mode):
             return
         members = self._membership.members
-        before = {member_id: self._shown(member_id) for member_id in members}
+        before = {member_id: self._assigned(member_id) for member_id in members}
         self._due_ms = None
         self._targeted_ms = now_ms
         self._settings = settings
         self._topics = dict(topics)
         self._names = {shape.topic_uuid: name for name, shape in topics.items()}
         self._target = {} if self._is_shared else self._next_target()
-        self._dead = [key for key in self._membership.owners if not self._exists(key)]
-        self._open = self._target.keys() - self._membership.owners.keys()
-        for noted in (self._turns, self._told, self._confirmed):
+        self._deleted = [key for key in self._membership.owners if not self._exists(key)]
+        self._unowned = self._target.keys() - self._membership.owners.keys()
+        for noted in (self._change_counts, self._sent, self._confirmed):
             for member_id in noted.keys() - members.keys():
                 del noted[member_id]
         for member_id in members:
-            if before[member_id] != self._shown(member_id):
-                self._turns[member_id] = self._turns.get(member_id, 0) + 1
+            if before[member_id] != self._assigned(member_id):
+                self._change_counts[member_id] = self._change_counts.get(member_id, 0) + 1
                 self._changed.add(member_id)
-        self._set_debts(self._next_debts(now_ms))
+        self._set_revocations(self._next_revocations(now_ms))
 
     def _next_target(self) -> Target:
         members, owners = self._membership.members, self._membership.owners
@@ -172,18 +176,20 @@ class Reconciler:
             target.update((key, member_id) for key in busy_with if self._exists(key))
         return target
 
-    def _next_debts(self, now_ms: int) -> dict[_Debt, int]:
-        debts = {}
+    def _next_revocations(self, now_ms: int) -> dict[_Revocation, int]:
+        revocations = {}
         for member_id, member in self._membership.members.items():
-            shown = self._shown(member_id)
+            shown = self._assigned(member_id)
             for key in member.owned:
                 if key not in shown and self._exists(key):
-                    debts[member_id, key] = self._debts.get((member_id, key), now_ms)
-        return debts
+                    revocations[member_id, key] = self._revocations.get((member_id, key), now_ms)
+        return revocations
 
-    def _set_debts(self, debts: dict[_Debt, int]) -> None:
-        self._debts = debts
-        self._overdue_ms = min(debts.values()) + self._limit_ms if debts else None
+    def _set_revocations(self, revocations: dict[_Revocation, int]) -> None:
+        self._revocations = revocations
+        self._overdue_ms = (
+            min(revocations.values()) + self._revocation_timeout_ms if revocations else None
+        )
 
     # -- Reconciliation --------------------------------------------------------------------
 
@@ -192,16 +198,16 @@ class Reconciler:
         if self._target is None:
             return []
         members, owners = self._membership.members, self._membership.owners
-        self._open = {key for key in self._open if key not in owners}
+        self._unowned = {key for key in self._unowned if key not in owners}
         gone: dict[str, list[PartitionKey]] = {}
-        for key in self._dead:
+        for key in self._deleted:
             if key in owners:
                 gone.setdefault(owners[key], []).append(key)
         commands: list[MembershipCommand] = [
             PartitionsReleased(member_id, by_topic(gone[member_id])) for member_id in sorted(gone)
         ]
         grants: dict[str, list[PartitionKey]] = {}
-        for key in self._open.union(self._membership.free):
+        for key in self._unowned.union(self._membership.free):
             member_id = self._target.get(key)
             if member_id is not None and self._names[key[0]] in self._topics_of(member_id):
                 grants.setdefault(member_id, []).append(key)
@@ -215,8 +221,12 @@ class Reconciler:
         """Return the members that have kept a revoked partition past the revocation timeout."""
         if self._overdue_ms is None or now_ms < self._overdue_ms:
             return []
-        late = (debt for debt, since in self._debts.items() if since + self._limit_ms <= now_ms)
-        return sorted({debt[0] for debt in late if self._owes(debt)})
+        late = (
+            revocation
+            for revocation, since in self._revocations.items()
+            if since + self._revocation_timeout_ms <= now_ms
+        )
+        return sorted({revocation[0] for revocation in late if self._is_pending(revocation)})
 
     # -- Member assignments ----------------------------------------------------------------
 
@@ -228,25 +238,25 @@ class Reconciler:
         return sorted(
             (
                 Grant(self._names[key[0]], *key, member.owned.get(key, member.epoch))
-                for key in self._shown(member_id)
+                for key in self._assigned(member_id)
             ),
             key=lambda grant: (grant.topic, grant.partition),
         )
 
-    def take_news(self) -> set[str]:
+    def take_changed(self) -> set[str]:
         """Return the members whose assignment has changed since the last call."""
         changed, self._changed = self._changed, set()
         return {member_id for member_id in changed if member_id in self._membership}
 
-    def is_news(self, member_id: str) -> bool:
+    def has_unsent_assignment(self, member_id: str) -> bool:
         """Return True if the member's assignment differs from the one last sent to it."""
-        return self._target is not None and self._told.get(member_id) != self._version(member_id)
+        return self._target is not None and self._sent.get(member_id) != self._version(member_id)
 
-    def note_told(self, member_id: str) -> None:
+    def note_sent(self, member_id: str) -> None:
         """Record that the assignment was sent. `is_confirmed` shows whether it arrived."""
-        self._told[member_id] = self._version(member_id)
+        self._sent[member_id] = self._version(member_id)
 
-    def note_heard(
+    def note_heartbeat(
         self, member_id: str, epoch: int, owned: Collection[PartitionKey] | None
     ) -> None:
         """Mark the assignment confirmed if a heartbeat shows that the member holds exactly that.
@@ -260,7 +270,7 @@ class Reconciler:
             self._confirmed.pop(member_id, None)
         if epoch != member.epoch or self.is_confirmed(member_id):
             return
-        if self._shown(member_id) == set(member.owned if owned is None else owned):
+        if self._assigned(member_id) == set(member.owned if owned is None else owned):
             self._confirmed[member_id] = self._version(member_id)
 
     def is_confirmed(self, member_id: str) -> bool:
@@ -282,13 +292,17 @@ class Reconciler:
         return self._settings.group_mode == "shared"
 
     @property
-    def _limit_ms(self) -> int:
+    def _revocation_timeout_ms(self) -> int:
         """The revocation timeout: the maximum processing time plus one session timeout."""
         return self._settings.max_processing_ms + self._settings.session_timeout_ms
 
     def _version(self, member_id: str) -> _Version:
         member = self._membership.members[member_id]
-        return member.epoch, self._turns.get(member_id, 0), member.topics if self._is_shared else ()
+        return (
+            member.epoch,
+            self._change_counts.get(member_id, 0),
+            member.topics if self._is_shared else (),
+        )
 
     def _exists(self, key: PartitionKey) -> bool:
         name = self._names.get(key[0])
@@ -298,10 +312,10 @@ class Reconciler:
         member = self._membership.members.get(member_id)
         return () if member is None else member.topics
 
-    def _owes(self, debt: _Debt) -> bool:
-        return self._membership.owners.get(debt[1]) == debt[0]
+    def _is_pending(self, revocation: _Revocation) -> bool:
+        return self._membership.owners.get(revocation[1]) == revocation[0]
 
-    def _shown(self, member_id: str) -> set[PartitionKey]:
+    def _assigned(self, member_id: str) -> set[PartitionKey]:
         member = self._membership.members[member_id]
         if self._is_shared:
             shapes = [self._topics[name] for name in member.topics if name in self._topics]

@@ -8,79 +8,83 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
-from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
-from ringlog.broker.groups.dead_letter_writer import Parker
-from ringlog.broker.groups.internal_topics import dead_letter_owner, owner_of, wanted
+from ringlog.broker.groups.dead_letter_writer import DeadLetterWriter
+from ringlog.broker.groups.internal_topics import dead_letter_owner, owner_of, required_topics
 from ringlog.broker.groups.log import GroupLog
-from ringlog.broker.groups.log_ends import EndsBook
-from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.groups.log_ends import LogEndTracker
+from ringlog.broker.groups.shards import CoordinatorShards
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.group import Groups
-from ringlog.broker.groups.watch_ends import EndsHandler
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.groups.watch_ends import WatchEndsHandler
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.retention_clock import RetentionClock
 from ringlog.broker.runtime.interface import Handler
-from ringlog.broker.runtime.topic_tasks import TopicTurns
+from ringlog.broker.runtime.topic_tasks import TopicQueues
 from ringlog.client.errors import BrokerError, ErrorInfo
 from ringlog.client.protocol.groups import PrepareGroupRequest
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.registry.model import RegistryState, TopicState
 
 
-class GroupOffice:
+class GroupService:
     """A broker's consumer group service. Reactor thread only."""
 
     def __init__(
         self,
         context: Context,
-        partitions: Partitions,
+        partitions: PartitionManager,
         routing: Routing,
         retention_clock: RetentionClock,
     ) -> None:
         self._context = context
         self._retention_clock = retention_clock
         self._routing = routing
-        self._ends = EndsBook(context.shell, context.courier, self._leaders_of)
-        self._ends_handler = EndsHandler(
-            context.shell, partitions, max_waiting=context.config.max_waiting_fetches
+        self._ends = LogEndTracker(context.runtime, context.internal_client, self._leaders_of)
+        self._ends_handler = WatchEndsHandler(
+            context.runtime, partitions, max_waiting=context.config.max_waiting_fetches
         )
         # Use one worker thread at most, leaving the others free for disk I/O.
-        self._turns = TopicTurns(context.shell, threads=1)
+        self._workers = TopicQueues(context.runtime, threads=1)
         self._seen: RegistryState | None = None
         self._topics: Mapping[str, TopicShape] = {}
         self._announced: Mapping[str, TopicShape] = {}
         """The topics at the last notification to coordinators. `topics()` may already be newer."""
         self._uuids: frozenset[bytes] = frozenset()
         """The UUIDs of all topics, including those that are not online."""
-        self._host: GroupHost[Groups] = GroupHost(context.shell, partitions, Groups, self._appoint)
+        self._shards: CoordinatorShards[Groups] = CoordinatorShards(
+            context.runtime, partitions, Groups, self._new_coordinator
+        )
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
         """Return the handlers for all group requests except PrepareGroup."""
-        return {**self._host.handlers(), ApiKey.WATCH_ENDS: self._ends_handler.handle}
+        return {**self._shards.handlers(), ApiKey.WATCH_ENDS: self._ends_handler.handle}
 
     def on_cluster_change(self) -> None:
         """Handle a change of topics or partition leaders."""
         self._ends.on_leaders_changed()
         before, self._announced = self._announced, self.topics()
         if self._announced != before:
-            self._host.on_topics_changed()
+            self._shards.on_topics_changed()
 
     def stop(self, error: BrokerError) -> None:
         """Stop the service and fail all waiting requests with `error`. Idempotent."""
-        self._host.stop(error)
-        self._context.courier.close()
+        self._shards.stop(error)
+        self._context.internal_client.close()
 
-    def _appoint(self, number: int, log: GroupLog, groups: Groups) -> GroupCoordinator:
+    def _new_coordinator(self, number: int, log: GroupLog, groups: Groups) -> GroupCoordinator:
         del number
         context = self._context
-        coordinator_context = Desk(
+        coordinator_context = CoordinatorContext(
             log,
             groups,
-            context.shell,
-            book=self,
+            context.runtime,
+            catalog=self,
             ends=self._ends,
-            parker=Parker(context.shell, context.courier, self._turns, context.rng),
+            parker=DeadLetterWriter(
+                context.runtime, context.internal_client, self._workers, context.rng
+            ),
             rng=context.rng,
             broker_id=context.broker_id,
         )
@@ -110,7 +114,7 @@ class GroupOffice:
         self.topics()
         return topic_uuid not in self._uuids and self._context.registry.membership().connected
 
-    def has_letters(self, name: str, key: PartitionKey, group_id: str) -> bool:
+    def has_dead_letter_topic(self, name: str, key: PartitionKey, group_id: str) -> bool:
         """Return True if topic `name` has this partition and is the group's dead-letter topic."""
         shape = self.topics().get(name)
         if shape is None or key[1] >= shape.partitions:
@@ -118,10 +122,10 @@ class GroupOffice:
         topic = self._context.registry.view().topics[name]
         return owner_of(topic) == dead_letter_owner(key[0], group_id)
 
-    def check_letters(self, group_id: str, setting: str, names: Iterable[str]) -> None:
+    def check_dead_letter_topics(self, group_id: str, setting: str, names: Iterable[str]) -> None:
         """Run the controller's checks for creating dead-letter topics. Skip missing topics."""
         there = sorted(self.topics().keys() & set(names))
-        wanted(
+        required_topics(
             PrepareGroupRequest(group_id, there, setting, 0),
             self._context.registry.view().topics,
             max_batch_bytes=self._context.config.max_message_bytes,

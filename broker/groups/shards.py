@@ -25,9 +25,9 @@ from typing import Any, Generic, Protocol, TypeVar
 from ringlog.broker.groups.internal_topics import check_group_id
 from ringlog.broker.groups.loader import GroupState
 from ringlog.broker.groups.log import DEFAULT_LIMITS, GroupLog, Limits
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.runtime.interface import Handler, Reply, Shell
+from ringlog.broker.runtime.interface import Handler, Reply, Runtime
 from ringlog.client.errors import (
     BrokerError,
     CoordinatorNotReady,
@@ -54,7 +54,7 @@ from ringlog.client.protocol.groups import (
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.storage.types import TopicPartition
 
-FIRST_PAUSE_MS, LONGEST_PAUSE_MS = 1_000, 60_000
+INITIAL_BACKOFF_MS, MAX_BACKOFF_MS = 1_000, 60_000
 """Bounds of the exponential backoff between replay attempts."""
 
 S = TypeVar("S", bound=GroupState)
@@ -105,7 +105,7 @@ class Coordinator(Protocol):
         """Stop coordinating, cancel all timers and fail all waiting requests with `error`."""
 
 
-Appoint = Callable[[int, GroupLog, S], Coordinator]
+CoordinatorFactory = Callable[[int, GroupLog, S], Coordinator]
 """Creates a coordinator from a `__groups` partition number, its log and its replayed state."""
 
 _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] = {
@@ -122,7 +122,7 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
 """The coordinator method for each request that has a group id."""
 
 
-class _Seat:
+class _Shard:
     """The log and coordinator of one partition during one leadership term."""
 
     __slots__ = ("coordinator", "failure", "log", "partition", "term")
@@ -135,15 +135,15 @@ class _Seat:
         self.failure: BrokerError | None = None
 
 
-class GroupHost(Generic[S]):
+class CoordinatorShards(Generic[S]):
     """Starts and stops a broker's coordinators and routes requests. Reactor thread only."""
 
     def __init__(
         self,
-        shell: Shell,
-        partitions: Partitions,
+        shell: Runtime,
+        partitions: PartitionManager,
         new_state: Callable[[], S],
-        appoint: Appoint[S],
+        new_coordinator: CoordinatorFactory[S],
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """Start following leadership changes of the `__groups` partitions.
@@ -152,17 +152,17 @@ class GroupHost(Generic[S]):
             shell: Clocks and worker threads.
             partitions: The partitions on this broker.
             new_state: Creates an empty state for a replay.
-            appoint: Creates a coordinator after the replay.
+            new_coordinator: Creates a coordinator after the replay.
             limits: Snapshot thresholds.
         """
-        self._shell = shell
+        self._runtime = shell
         self._partitions = partitions
         self._new_state = new_state
-        self._appoint = appoint
+        self._new_coordinator = new_coordinator
         self._limits = limits
-        self._seats: dict[int, _Seat] = {}
+        self._shards: dict[int, _Shard] = {}
         self._stopped: BrokerError | None = None
-        partitions.on_term = self._look
+        partitions.on_term = self._on_term_change
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
         """Return the handlers for all group requests except PrepareGroup and WatchEnds."""
@@ -175,9 +175,9 @@ class GroupHost(Generic[S]):
     def coordinators(self) -> Mapping[int, Coordinator]:
         """Return the active coordinators, by `__groups` partition number."""
         return {
-            number: seat.coordinator
-            for number, seat in self._seats.items()
-            if seat.coordinator is not None
+            number: shard.coordinator
+            for number, shard in self._shards.items()
+            if shard.coordinator is not None
         }
 
     def on_topics_changed(self) -> None:
@@ -188,7 +188,7 @@ class GroupHost(Generic[S]):
     def stop(self, error: BrokerError) -> None:
         """Fail all waiting and future requests with `error`. Idempotent."""
         self._stopped = error
-        for number in list(self._seats):
+        for number in list(self._shards):
             self._drop(number, error)
 
     # -- requests --------------------------------------------------------------------------
@@ -202,33 +202,33 @@ class GroupHost(Generic[S]):
         now_ms: int,
     ) -> None:
         del now_ms
-        _refuse_frames(frames)
+        _reject_frames(frames)
         check_group_id(request.group_id)
         number = coordinator_partition(request.group_id)
         try:
             call(self._find(number))(request, reply)
         except UnknownGroup as error:
-            log, refusal = self._seats[number].log, error
+            log, refusal = self._shards[number].log, error
             log.before_reply(log.end, lambda unknown: reply.fail(unknown or refusal))
 
     def _list_groups(
         self, request: ListGroupsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
         del now_ms
-        _refuse_frames(frames)
+        _reject_frames(frames)
         self._find(request.partition).list_groups(request, reply)
 
     def _find(self, number: int) -> Coordinator:
         if self._stopped is not None:
             raise self._stopped
         partition = self._partitions.find(GROUPS_TOPIC, b"", number)
-        seat = self._seats.get(number)
-        if seat is not None and seat.partition is partition:
-            if seat.coordinator is not None:
-                return seat.coordinator
-            if seat.failure is not None:
-                raise seat.failure
-            if (full := seat.log.lack_of_room()) is not None:
+        shard = self._shards.get(number)
+        if shard is not None and shard.partition is partition:
+            if shard.coordinator is not None:
+                return shard.coordinator
+            if shard.failure is not None:
+                raise shard.failure
+            if (full := shard.log.disk_space_error()) is not None:
                 # Full disks may be blocking the commit of the term's first entry.
                 cause = f"partition {partition.key} has a new coordinator, which is not ready"
                 raise CoordinatorNotReady(f"{cause}: {full.cause}", hint=full.hint)
@@ -239,22 +239,22 @@ class GroupHost(Generic[S]):
 
     # -- terms -----------------------------------------------------------------------------
 
-    def _look(self, partition: Partition) -> None:
+    def _on_term_change(self, partition: Partition) -> None:
         """Start or drop a coordinator after a partition changed leaders or was closed."""
         if partition.key.topic != GROUPS_TOPIC or self._stopped is not None:
             return
         number = partition.key.partition
         leads = partition.is_leader and partition.closed_by is None
-        seat = self._seats.get(number)
-        if seat is not None:
-            if leads and seat.partition is partition and seat.term == partition.leader_epoch:
+        shard = self._shards.get(number)
+        if shard is not None:
+            if leads and shard.partition is partition and shard.term == partition.leader_epoch:
                 return
-            self._drop(number, partition.closed_by or self._elsewhere(partition.key))
-            self._announce(seat.partition, None)
+            self._drop(number, partition.closed_by or self._redirect_error(partition.key))
+            self._announce(shard.partition, None)
         if leads:
-            self._take_seat(number, partition)
+            self._start_shard(number, partition)
 
-    def _elsewhere(self, key: TopicPartition) -> BrokerError:
+    def _redirect_error(self, key: TopicPartition) -> BrokerError:
         """Return an error that redirects a client to the partition's last known leader."""
         try:
             self._partitions.find(key.topic, b"", key.partition)
@@ -264,32 +264,36 @@ class GroupHost(Generic[S]):
             f"partition {key} has a new coordinator", hint="refresh the metadata and retry"
         )
 
-    def _take_seat(self, number: int, partition: Partition, pause_ms: int = FIRST_PAUSE_MS) -> None:
+    def _start_shard(
+        self, number: int, partition: Partition, pause_ms: int = INITIAL_BACKOFF_MS
+    ) -> None:
         state = self._new_state()
-        log = GroupLog(partition, self._shell, state, self._partitions, self._limits)
-        seat = self._seats[number] = _Seat(partition, log)
-        began_ms = self._shell.monotonic_ms()
+        log = GroupLog(partition, self._runtime, state, self._partitions, self._limits)
+        shard = self._shards[number] = _Shard(partition, log)
+        began_ms = self._runtime.monotonic_ms()
 
         def again(error: BrokerError) -> None:
-            if self._seats.get(number) is seat:
+            if self._shards.get(number) is shard:
                 self._drop(number, error)
-                self._take_seat(number, partition, min(2 * pause_ms, LONGEST_PAUSE_MS))
+                self._start_shard(number, partition, min(2 * pause_ms, MAX_BACKOFF_MS))
 
         def replayed(error: BrokerError | None) -> None:
-            if self._seats.get(number) is not seat:
+            if self._shards.get(number) is not shard:
                 return
             self._announce(partition, error)
             if error is not None:
-                seat.failure = error
+                shard.failure = error
                 _log.error("partition %s has no coordinator: %s", partition.key, error)
-                self._shell.call_at(self._shell.monotonic_ms() + pause_ms, partial(again, error))
+                self._runtime.call_at(
+                    self._runtime.monotonic_ms() + pause_ms, partial(again, error)
+                )
                 return
-            seat.coordinator = self._appoint(number, log, state)
+            shard.coordinator = self._new_coordinator(number, log, state)
             _log.debug(
                 "coordinator of partition %s in epoch %d: ready after %d ms",
                 partition.key,
-                seat.term,
-                self._shell.monotonic_ms() - began_ms,
+                shard.term,
+                self._runtime.monotonic_ms() - began_ms,
             )
 
         log.replay(replayed)
@@ -301,15 +305,15 @@ class GroupHost(Generic[S]):
             unserved[partition] = CoordinatorNotReady(failure.cause, hint=failure.hint)
         elif unserved.pop(partition, None) is None:
             return
-        self._partitions.on_news(partition)
+        self._partitions.on_state_change(partition)
 
     def _drop(self, number: int, error: BrokerError) -> None:
-        seat = self._seats.pop(number)
-        seat.log.close()
-        if seat.coordinator is not None:
-            seat.coordinator.drop(error)
+        shard = self._shards.pop(number)
+        shard.log.close()
+        if shard.coordinator is not None:
+            shard.coordinator.drop(error)
 
 
-def _refuse_frames(frames: list[memoryview]) -> None:
+def _reject_frames(frames: list[memoryview]) -> None:
     if frames:
         raise InvalidRequest("group requests must not have payload frames")

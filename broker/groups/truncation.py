@@ -18,8 +18,8 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import OffsetCommitted, Settled
 from ringlog.broker.groups.state.ledger import Ledger
@@ -32,42 +32,45 @@ from ringlog.client.protocol.struct import Message
 _log = logging.getLogger(__name__)
 
 
-class Rewinds:
+class TruncationHandler:
     """Detects log truncation for one group. Methods raise BrokerError if an append fails."""
 
     def __init__(
-        self, desk: Desk, attendance: Attendance, park: Callable[[PartitionKey], None]
+        self,
+        context: CoordinatorContext,
+        heartbeats: HeartbeatHandler,
+        start_dead_letters: Callable[[PartitionKey], None],
     ) -> None:
         """Create the handler. `start_dead_letters` restarts a partition's copies after a rewind."""
-        self._desk = desk
-        self._attendance = attendance
-        self._group = attendance.group
-        self._park = park
+        self._context = context
+        self._heartbeats = heartbeats
+        self._group = heartbeats.group
+        self._start_dead_letters = start_dead_letters
         self._waiting: set[Reply] = set()
         self._is_dropped = False
 
-    def follow(self, key: PartitionKey) -> None:
+    def follow_epoch(self, key: PartitionKey) -> None:
         """Move a ledger to the leader's current epoch, rewinding it if records were lost.
 
         Call this before comparing the ledger with the partition's cached offsets.
         """
-        ledger, epoch = self._group.ledgers.get(key), self._desk.ends.epoch(key)
-        if ledger is None or not ledger.has_begun or epoch is None or epoch == ledger.log_epoch:
+        ledger, epoch = self._group.ledgers.get(key), self._context.ends.epoch(key)
+        if ledger is None or not ledger.has_offset or epoch is None or epoch == ledger.log_epoch:
             return
         if NO_EPOCH not in {epoch, ledger.log_epoch}:
-            cut = self._desk.ends.end_of(key, ledger.log_epoch)
+            cut = self._context.ends.end_of(key, ledger.log_epoch)
             if cut is None:
                 return  # the ledger's epoch is newer than the cached offsets
-            if cut < _reach(ledger):
+            if cut < _state_end(ledger):
                 self._rewind(ledger, cut, epoch)
                 return
-        self._desk.change(self._attendance.group_id, [Settled(*key, [], log_epoch=epoch)])
+        self._context.change(self._heartbeats.group_id, [Settled(*key, [], log_epoch=epoch)])
 
     def catch_up(
         self, keys: Iterable[PartitionKey], then: Callable[[], None] = lambda: None
     ) -> None:
         """Check possibly unwatched partitions for truncation, waiting briefly for leaders."""
-        group, topics = self._group, self._desk.topics()
+        group, topics = self._group, self._context.topics()
         asked = {
             key: name
             for key in keys
@@ -80,17 +83,17 @@ class Rewinds:
                 return
             with suppress(BrokerError):  # describing a group must work even if appends fail
                 for key in asked:
-                    self.follow(key)
+                    self.follow_epoch(key)
             then()
 
-        self._desk.ends.when_known(asked, known)
+        self._context.ends.when_known(asked, known)
 
-    def answer_read(self, reply: Reply, make: Callable[[], Message]) -> None:
+    def reply_to_read(self, reply: Reply, make: Callable[[], Message]) -> None:
         """Reply to a read-only request after confirming leadership and checking for truncation."""
 
         def answer() -> None:
             self._waiting.remove(reply)
-            self._desk.answer_with(reply, make)
+            self._context.reply_with(reply, make)
 
         # Confirm leadership first, because unwatched offsets stay cached only while `answer` runs.
         def confirmed(error: BrokerError | None) -> None:
@@ -103,7 +106,7 @@ class Rewinds:
                 reply.fail(error)
 
         self._waiting.add(reply)
-        self._desk.log.confirm(confirmed)
+        self._context.log.confirm(confirmed)
 
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting requests with `error`."""
@@ -112,22 +115,24 @@ class Rewinds:
         for reply in waiting:
             reply.fail(error)
 
-    def hear(
+    def fence_stale_reader(
         self, member_id: str, member_epoch: int, rows: Iterable[SettlePartition | CommitPartition]
     ) -> None:
         """Fence a member that has read lost records. Call this before applying its request."""
         for row in rows:
             key = (row.topic_uuid, row.partition)
-            self.follow(key)
+            self.follow_epoch(key)
             member = self._group.membership.members.get(member_id)
-            if member is None or not self._desk.ends.has_lost(key, row.read):
+            if member is None or not self._context.ends.has_lost(key, row.read):
                 continue
             if self._is_shared:
-                self._attendance.dismiss(member_id)
+                self._heartbeats.remove_member(member_id)
             elif key in member.owned and member.owned[key] <= member_epoch:
-                self._attendance.change_ledgers(self._group.ledger(key).let_go(member_id), [key])
+                self._heartbeats.change_ledgers(
+                    self._group.ledger(key).release_leases(member_id), [key]
+                )
 
-    def refuse_lost(self, row: CommitPartition) -> None:
+    def reject_stale_commit(self, row: CommitPartition) -> None:
         """Raise FencedMember if a commit may refer to lost records read under an earlier grant.
 
         The member keeps the partition. Otherwise an application that commits in `on_revoke` would
@@ -135,7 +140,9 @@ class Rewinds:
         """
         key = (row.topic_uuid, row.partition)
         committed = self._group.ledger(key).committed
-        if self._desk.ends.has_lost(key, tuple(at for at in row.read_before if at[1] > committed)):
+        if self._context.ends.has_lost(
+            key, tuple(at for at in row.read_before if at[1] > committed)
+        ):
             raise FencedMember(
                 f"{row.topic}-{row.partition} has lost records below offset "
                 f"{row.offset}, and this member has not received the records that "
@@ -151,18 +158,20 @@ class Rewinds:
             # flight.
             for member_id, member in list(group.membership.members.items()):
                 if member_id in holders or group.topics.get(key[0]) in member.topics:
-                    self._attendance.dismiss(member_id)
-        let_go = [command for holder in sorted(holders) for command in ledger.let_go(holder)]
+                    self._heartbeats.remove_member(member_id)
+        let_go = [
+            command for holder in sorted(holders) for command in ledger.release_leases(holder)
+        ]
         # The commit's leader epoch and metadata do not apply to a lower offset.
         said = (ledger.leader_epoch, ledger.metadata) if before <= cut else (NO_EPOCH, "")
         back = OffsetCommitted(*key, min(before, cut), *said, log_epoch=epoch, cut=cut)
-        self._attendance.change_ledgers([*let_go, back], [key])
-        self._desk.parker.stop(self._attendance.group_id, *key)
-        self._park(key)
+        self._heartbeats.change_ledgers([*let_go, back], [key])
+        self._context.dead_letter_writer.stop(self._heartbeats.group_id, *key)
+        self._start_dead_letters(key)
         _log.warning(
             "%s has lost its records from offset %d on; rewinding group %r (committed "
             "offset %d) to read the records that replace them",
-            *(group.name_of(key), cut, self._attendance.group_id, before),
+            *(group.name_of(key), cut, self._heartbeats.group_id, before),
         )
 
     @property
@@ -170,7 +179,7 @@ class Rewinds:
         return self._group.settings.group_mode == "shared"
 
 
-def _reach(ledger: Ledger) -> int:
+def _state_end(ledger: Ledger) -> int:
     """Return the exclusive end of all offsets for which the ledger has any state."""
     parts = (ledger.settled, ledger.retries, ledger.parking, ledger.leases)
     return max([ledger.committed, *(end for part in parts for end in part.flat()[-1:])])

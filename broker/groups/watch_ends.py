@@ -11,11 +11,11 @@
 
 from typing import NamedTuple
 
-from ringlog.broker.replicas.manager import Partitions, Sleeper
+from ringlog.broker.replicas.manager import PartitionManager, WaitingFetch
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.purgatory import ByteWait
-from ringlog.broker.runtime.error_codes import broker_error, too_many_wait
-from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.broker.runtime.error_codes import broker_error, too_many_waiting_fetches
+from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.protocol.replicas import (
     LostRange,
@@ -33,11 +33,11 @@ MAX_EPOCHS = 128
 """
 
 
-class EndsHandler:
+class WatchEndsHandler:
     """A broker's handler for WatchEnds requests."""
 
-    def __init__(self, shell: Shell, partitions: Partitions, *, max_waiting: int) -> None:
-        self.shell = shell
+    def __init__(self, shell: Runtime, partitions: PartitionManager, *, max_waiting: int) -> None:
+        self.runtime = shell
         self.partitions = partitions
         self.max_waiting = max_waiting
 
@@ -56,7 +56,7 @@ class EndsHandler:
         ):
             raise InvalidRequest("a partition is listed twice", hint="list each partition once")
         wait_ms = min(max(request.wait_ms, 0), MAX_WAIT_MS)
-        _Watch(self, request, reply, self.shell.monotonic_ms() + wait_ms).look()
+        _Watch(self, request, reply, self.runtime.monotonic_ms() + wait_ms).check()
 
 
 class _Found(NamedTuple):
@@ -71,32 +71,32 @@ class _Watch:
     __slots__ = ("_deadline_ms", "_entry", "_handler", "_reply", "_request", "_timer")
 
     def __init__(
-        self, handler: EndsHandler, request: WatchEndsRequest, reply: Reply, deadline_ms: int
+        self, handler: WatchEndsHandler, request: WatchEndsRequest, reply: Reply, deadline_ms: int
     ) -> None:
         self._handler = handler
         self._request = request
         self._reply = reply
         self._deadline_ms = deadline_ms
-        self._entry: ByteWait[Partition, Sleeper] | None = None
+        self._entry: ByteWait[Partition, WaitingFetch] | None = None
         self._timer: Timer | None = None
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Reply if something changed or the deadline has passed, otherwise keep waiting."""
-        found = self._look()
-        shell, readers = self._handler.shell, self._handler.partitions.readers
-        if found.changed or not found.watched or shell.monotonic_ms() >= self._deadline_ms:
+        found = self._collect()
+        runtime, readers = self._handler.runtime, self._handler.partitions.readers
+        if found.changed or not found.watched or runtime.monotonic_ms() >= self._deadline_ms:
             self._reply.send(WatchEndsResponse(found.changed + found.only_lost))
         elif len(readers) >= self._handler.max_waiting:
-            self._reply.fail(too_many_wait(self._handler.max_waiting))
+            self._reply.fail(too_many_waiting_fetches(self._handler.max_waiting))
         else:
             self._entry = readers.add(found.watched, 1, self)
             if self._timer is None:
-                self._timer = shell.call_at(self._deadline_ms, self._expired)
+                self._timer = runtime.call_at(self._deadline_ms, self._expired)
             return
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look(self) -> _Found:
+    def _collect(self) -> _Found:
         changed: list[PartitionEnds] = []
         watched: list[Partition] = []
         only_lost: list[PartitionEnds] = []
@@ -113,7 +113,9 @@ class _Watch:
             watched.append(partition)
             lost = tuple(
                 LostRange(damage.first_offset, damage.end_offset, answer.info())
-                for damage, answer in self._handler.partitions.damaged_logs.refusals(partition)
+                for damage, answer in self._handler.partitions.damage_handler.permanent_errors(
+                    partition
+                )
                 if isinstance(damage, DamagedLog)
             )
             if _differs(partition, target):
@@ -125,13 +127,13 @@ class _Watch:
     def wake(self) -> None:
         """Check again after an offset changed or a partition became unavailable."""
         self._entry = None
-        self.look()
+        self.check()
 
     def _expired(self) -> None:
         if self._entry is not None:
             self._handler.partitions.readers.remove(self._entry)
             self._entry = None
-            self.look()
+            self.check()
 
 
 def _differs(partition: Partition, target: WatchedPartition) -> bool:

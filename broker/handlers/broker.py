@@ -13,8 +13,8 @@ from collections.abc import Set as AbstractSet
 
 from ringlog import __version__
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.config.topic import weakness
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.config.topic import durability_warning
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.scrubber import Scrubber
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.broker.runtime.process_limits import open_files_limit
@@ -96,7 +96,7 @@ OPEN_FILES = "/proc/self/fd"
 class BrokerHandlers:
     """Handles InitProducerId and DescribeBroker."""
 
-    def __init__(self, context: Context, partitions: Partitions, scrubber: Scrubber) -> None:
+    def __init__(self, context: Context, partitions: PartitionManager, scrubber: Scrubber) -> None:
         self._context = context
         self._partitions = partitions
         self._scrubber = scrubber
@@ -123,7 +123,9 @@ class BrokerHandlers:
         """Handle DescribeBroker, which returns the facts that `ringlog doctor` checks."""
         del request, frames
         context, partitions = self._context, self._partitions
-        warnings = [weakness(topic.name, topic.settings) for topic in partitions.topics.values()]
+        warnings = [
+            durability_warning(topic.name, topic.settings) for topic in partitions.topics.values()
+        ]
         reply.send(
             DescribeBrokerResponse(
                 broker_id=context.broker_id,
@@ -144,7 +146,7 @@ class BrokerHandlers:
                 damaged=[f"{key}: {error}" for key, error in partitions.damaged()],
                 warnings=[warning for warning in warnings if warning],
                 checked_ms=self._scrubber.state.whole_ms,
-                damage_met=partitions.damage_notes.rows(),
+                damage_met=partitions.damage_history.entries(),
                 free_inodes=partitions.space.free_inodes,
                 reserve_inodes=partitions.space.reserve_inodes,
             )

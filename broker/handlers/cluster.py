@@ -16,8 +16,8 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.replication_factor import warnings_of
 from ringlog.broker.cluster.routing import Leader
-from ringlog.broker.handlers.plans import answer_by_worker, plan_move
-from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.handlers.plans import plan_move, respond_from_worker
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
 from ringlog.broker.replicas.disk_reports import no_space_on
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client.errors import BrokerError, CoordinatorNotReady, ErrorInfo, error_from
@@ -34,7 +34,7 @@ from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo, TopicState
 from ringlog.registry.plan import Move, MoveState
 
-MAX_TROUBLES = 1000
+MAX_PROBLEMS = 1000
 MAX_MOVES = 1000
 MAX_WARNINGS = 100
 FEATURE_LEVEL = 1
@@ -51,7 +51,7 @@ class ClusterHandlers:
         self._registry = context.registry
         self._cluster = cluster
         self._routing = cluster.routing
-        self._mesh = cluster.mesh
+        self._gossip = cluster.gossip
 
     # -- DescribeCluster
 
@@ -71,15 +71,15 @@ class ClusterHandlers:
             if topic.state is TopicState.ONLINE
         }
         leading = Counter(row.broker_id for rows in leaders.values() for row in rows)
-        troubles = list(self._troubles(view, leaders))
+        problems = list(self._problems(view, leaders))
         moves = list(self._moves(view, members))
         warnings = [
-            *self._missing(view, members),
-            *self._without_space(members),
-            *self._out(view, members),
-            *self._without_vote(view, members),
-            *self._fetched_anew(view),
-            *self._unreadable(view, leaders),
+            *self._down_broker_warnings(view, members),
+            *self._full_disk_warnings(members),
+            *self._failed_replica_warnings(view, members),
+            *self._non_voting_warnings(view, members),
+            *self._re_replication_warnings(view),
+            *self._damage_warnings(view, leaders),
             *(text for topic in view.topics.values() for text in warnings_of(topic)),
         ]
         reply.send(
@@ -98,16 +98,16 @@ class ClusterHandlers:
                 brokers=self._brokers(view, members, leading),
                 topics=len(view.topics),
                 partitions=sum(len(topic.partitions) for topic in view.topics.values()),
-                troubles=troubles[:MAX_TROUBLES],
+                troubles=problems[:MAX_PROBLEMS],
                 pending_deletions=len(view.deleted),
-                warnings=_told(warnings, len(troubles), len(moves)),
+                warnings=_truncated_warnings(warnings, len(problems), len(moves)),
                 moves=moves[:MAX_MOVES],
             )
         )
 
     def _moves(self, view: RegistryState, members: Membership) -> Iterator[PlanMove]:
         """Yield the active moves from the cached assignments, which need no registry access."""
-        under_way = self._cluster.moves.look(view, members)
+        active_moves = self._cluster.moves.progress(view, members)
         for topic in view.topics.values():
             for number, row in enumerate(topic.partitions):
                 if row.moving is not None:
@@ -121,10 +121,10 @@ class ClusterHandlers:
                             row.generation,
                         ),
                         MoveState.MOVING,
-                        under_way,
+                        active_moves,
                     )
 
-    def _missing(self, view: RegistryState, members: Membership) -> list[str]:
+    def _down_broker_warnings(self, view: RegistryState, members: Membership) -> list[str]:
         """Return a warning for each down broker that leaves partitions under-replicated."""
         held = Counter(
             broker
@@ -141,7 +141,7 @@ class ClusterHandlers:
             if not self._routing.is_alive(broker, members)
         ]
 
-    def _without_space(self, members: Membership) -> list[str]:
+    def _full_disk_warnings(self, members: Membership) -> list[str]:
         """Return a warning for each live broker with a full disk."""
         full = self._cluster.space.full()
         has_others = any(row.broker_id not in full for row in members.brokers)
@@ -152,22 +152,24 @@ class ClusterHandlers:
             if self._routing.is_alive(broker, members)
         ]
 
-    def _out(self, view: RegistryState, members: Membership) -> list[str]:
+    def _failed_replica_warnings(self, view: RegistryState, members: Membership) -> list[str]:
         """Return a warning for each live broker with failed replicas that need an operator."""
-        out: dict[int, list[tuple[str, ErrorInfo]]] = {}
+        failed: dict[int, list[tuple[str, ErrorInfo]]] = {}
         for topic in view.topics.values():
             if topic.state is TopicState.ONLINE:
-                for broker, key, error in _down(topic, self._mesh.rows_of(topic.topic_uuid)):
-                    out.setdefault(broker, []).append((key, error))
+                for broker, key, error in _failed_replicas(
+                    topic, self._gossip.states_of(topic.topic_uuid)
+                ):
+                    failed.setdefault(broker, []).append((key, error))
         return [
             f"broker {broker} has a failed replica that needs an operator in "
             f"{_partitions(len(rows))}, for example {rows[0][0]}: {rows[0][1].cause}; "
             f"{rows[0][1].hint}"
-            for broker, rows in sorted(out.items())
+            for broker, rows in sorted(failed.items())
             if self._routing.is_alive(broker, members)
         ]
 
-    def _without_vote(self, view: RegistryState, members: Membership) -> list[str]:
+    def _non_voting_warnings(self, view: RegistryState, members: Membership) -> list[str]:
         """Return a warning for each broker whose new data directory has non-voting replicas."""
         names: dict[int, list[str]] = {}
         stopped: Counter[int] = Counter()
@@ -180,16 +182,16 @@ class ClusterHandlers:
         return [
             f"broker {broker} cannot vote in {_partitions(len(held))}, for example "
             f"{held[0]}: its data directory is new and is still catching up; until it "
-            f"has all records, {_stopping(len(held), stopped[broker])}"
+            f"has all records, {_failure_tolerance(len(held), stopped[broker])}"
             for broker, held in sorted(names.items())
             if self._routing.is_alive(broker, members)
         ]
 
-    def _fetched_anew(self, view: RegistryState) -> list[str]:
+    def _re_replication_warnings(self, view: RegistryState) -> list[str]:
         """Return a warning for each broker that is re-replicating lost logs."""
         names: dict[int, list[str]] = {}
         for topic in view.topics.values():
-            rows = self._mesh.rows_of(topic.topic_uuid)
+            rows = self._gossip.states_of(topic.topic_uuid)
             for number, assignment in enumerate(topic.partitions):
                 for broker, row in rows.get(number, {}).items():
                     if row.is_being_filled and broker in assignment.replicas:
@@ -199,30 +201,30 @@ class ClusterHandlers:
             f"{held[0]}: until it has all records there is one copy fewer, and losing "
             f"another broker may stop {'it' if len(held) == 1 else 'them'}"
             for broker, held in sorted(names.items())
-            if self._routing.is_linked(broker)
+            if self._routing.is_connected(broker)
         ]
 
-    def _unreadable(
+    def _damage_warnings(
         self, view: RegistryState, leaders: Mapping[str, Sequence[Leader]]
     ) -> Iterator[str]:
         """Yield a warning for each partition whose leader cannot read part of its log."""
         for name, rows in leaders.items():
             for number, leader in enumerate(rows):
-                loss = self._loss(view.topics[name], number, leader)
+                loss = self._leader_error(view.topics[name], number, leader)
                 if loss is not None and not isinstance(loss, CoordinatorNotReady):
                     yield (
                         f"broker {leader.broker_id} leads partition {name}-{number} and cannot "
                         f"read all of it: {loss.cause}; {loss.hint}"
                     )
 
-    def _loss(self, topic: TopicInfo, number: int, leader: Leader) -> BrokerError | None:
+    def _leader_error(self, topic: TopicInfo, number: int, leader: Leader) -> BrokerError | None:
         """Return the error that a partition's leader gossips while it still leads, or None."""
-        word = self._mesh.rows_of(topic.topic_uuid).get(number, {}).get(leader.broker_id)
-        if word and word.state is HoldingState.LEADING and word.error is not None:
-            return error_from(word.error)
+        state = self._gossip.states_of(topic.topic_uuid).get(number, {}).get(leader.broker_id)
+        if state and state.state is ReplicaStatus.LEADING and state.error is not None:
+            return error_from(state.error)
         return None
 
-    def _troubles(
+    def _problems(
         self, view: RegistryState, leaders: Mapping[str, Sequence[Leader]]
     ) -> Iterator[TopicTrouble]:
         for topic in view.topics.values():
@@ -230,36 +232,38 @@ class ClusterHandlers:
             if not is_online:
                 yield TopicTrouble(topic.name, -1, f"is {topic.state}")
             for number, leader in enumerate(leaders.get(topic.name, ())):
-                if trouble := self._trouble(topic, number, leader):
-                    yield TopicTrouble(topic.name, number, trouble)
+                if problem := self._problem(topic, number, leader):
+                    yield TopicTrouble(topic.name, number, problem)
             for number, row in enumerate(topic.partitions):
                 if row.creating and is_online:
                     yield TopicTrouble(topic.name, number, "is being created")
 
-    def _trouble(self, topic: TopicInfo, number: int, leader: Leader) -> str:
+    def _problem(self, topic: TopicInfo, number: int, leader: Leader) -> str:
         """Return the reason why a partition may not accept records, or "" if there is none."""
         if leader.error is not None:
             return leader.error.cause
-        if not self._routing.is_linked(leader.broker_id):
+        if not self._routing.is_connected(leader.broker_id):
             me = self._context.broker_id
             return f"led by broker {leader.broker_id}, to which broker {me} has no connection"
-        loss = self._loss(topic, number, leader) if topic.is_internal else None
+        loss = self._leader_error(topic, number, leader) if topic.is_internal else None
         if isinstance(loss, CoordinatorNotReady):
             return (
                 f"its groups have no coordinator: broker {leader.broker_id} cannot read their "
                 f"state: {loss.cause}; {loss.hint}"
             )
         routing, space = self._routing, self._cluster.space
-        is_full = space.takes_no_commands if topic.is_internal else space.is_full
+        is_full = space.is_full_for_groups if topic.is_internal else space.is_full
         replicas = topic.partitions[number].replicas
         if not any(map(is_full, replicas)) or _is_in_memory(topic):
             return ""
-        there = [b for b in replicas if routing.is_linked(b) and routing.has_vote(topic, number, b)]
-        full = [broker for broker in there if is_full(broker)]
+        voters = [
+            b for b in replicas if routing.is_connected(b) and routing.has_vote(topic, number, b)
+        ]
+        full = [broker for broker in voters if is_full(broker)]
         # A full coordinator cannot transfer leadership if the others are below their reserves too,
         # so it counts as a problem by itself.
         is_stranded = topic.is_internal and leader.broker_id in full
-        if not is_stranded and (not full or len(there) - len(full) > len(replicas) // 2):
+        if not is_stranded and (not full or len(voters) - len(full) > len(replicas) // 2):
             return ""  # a broker with space leads the partition, or soon will
         what = "commits and joins of its groups" if topic.is_internal else "records"
         return f"rejects {what}: {no_space_on(full)}"
@@ -272,7 +276,7 @@ class ClusterHandlers:
         replicas = Counter(broker for row in assignments for broker in row.replicas)
         preferred = Counter(row.replicas[0] for row in assignments)
         listed = {broker.broker_id: broker for broker in members.brokers}
-        known = {**self._cluster.acquaintances, **listed}
+        known = {**self._cluster.known_brokers, **listed}
         return [
             self._broker(
                 known.get(broker, BrokerInfo(broker, "")),
@@ -293,7 +297,7 @@ class ClusterHandlers:
             broker.weight,
             broker.software_version,
             registered,
-            self._routing.is_linked(broker.broker_id),
+            self._routing.is_connected(broker.broker_id),
             *counts,
         )
 
@@ -309,16 +313,16 @@ class ClusterHandlers:
             self._registry.republish()
             return Done()
 
-        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "republishing")
+        respond_from_worker(self._context.runtime, work, reply, request.timeout_ms, "republishing")
 
 
-def _down(
-    topic: TopicInfo, rows: Mapping[int, Mapping[int, Holding]]
+def _failed_replicas(
+    topic: TopicInfo, rows: Mapping[int, Mapping[int, ReplicaState]]
 ) -> Iterator[tuple[int, str, ErrorInfo]]:
     """Yield (broker id, partition name, error) for failed replicas that need an operator."""
     for number, assignment in enumerate(topic.partitions):
         for broker, row in rows.get(number, {}).items():
-            if row.state is not HoldingState.DOWN or row.error is None:
+            if row.state is not ReplicaStatus.DOWN or row.error is None:
                 continue
             is_one_of_several = len(assignment.replicas) > 1 and broker in assignment.replicas
             if is_one_of_several and not error_from(row.error).retriable:
@@ -333,7 +337,7 @@ def _partitions(count: int) -> str:
     return f"{count} partition{'s' if count > 1 else ''}"
 
 
-def _stopping(without_vote: int, stopped_by_one: int) -> str:
+def _failure_tolerance(without_vote: int, stopped_by_one: int) -> str:
     """Describe the effect of another broker failure on partitions with a non-voting replica."""
     if stopped_by_one == 0:
         return (
@@ -343,11 +347,11 @@ def _stopping(without_vote: int, stopped_by_one: int) -> str:
     return f"losing another broker stops {'it' if without_vote == 1 else some}"
 
 
-def _told(warnings: list[str], troubles: int, moves: int) -> list[str]:
+def _truncated_warnings(warnings: list[str], problems: int, moves: int) -> list[str]:
     """Truncate the warnings, and append a note for each list in the response that was truncated."""
     counts = (
         ("warnings", MAX_WARNINGS, len(warnings)),
-        ("troubles", MAX_TROUBLES, troubles),
+        ("troubles", MAX_PROBLEMS, problems),
         ("moves", MAX_MOVES, moves),
     )
     # Keep this wording: `ringlog cluster recover` matches " troubles are told".

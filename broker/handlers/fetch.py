@@ -24,12 +24,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from ringlog.broker.replicas.manager import Partitions, Sleeper
+from ringlog.broker.replicas.manager import PartitionManager, WaitingFetch
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.purgatory import ByteWait
-from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, too_many_wait
-from ringlog.broker.runtime.fair_queue import WorkerTurns
-from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, too_many_waiting_fetches
+from ringlog.broker.runtime.fair_queue import FairQueue
+from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -51,7 +51,7 @@ from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.types import LeaderEpoch, Offset
 
 MAX_PARTITIONS = 4_096
-WOKEN_MS_PER_TURN = 100
+WOKEN_MS_PER_ITERATION = 100
 MAX_REPLANS = 3
 """Retries of a read that raced with a log change. After that, the fetch returns what it has."""
 
@@ -59,7 +59,7 @@ MAX_REPLANS = 3
 class _Read:
     """The read of one partition in one fetch attempt."""
 
-    __slots__ = ("data", "error", "failed_at", "is_cut", "partition", "plan")
+    __slots__ = ("data", "error", "failed_at", "is_limited", "partition", "plan")
 
     def __init__(self) -> None:
         self.partition: Partition | None = None
@@ -68,7 +68,7 @@ class _Read:
         """The high watermark at the time of `error`."""
         self.plan: ReadPlan | None = None
         self.data = b""
-        self.is_cut = False
+        self.is_limited = False
         """Whether a size limit ended the read although more records were available."""
 
 
@@ -80,7 +80,7 @@ class _Confirmation(NamedTuple):
 
     then: Callable[[BrokerError | None], None]
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Pass the result to the callback. None means that leadership is confirmed."""
         self.then(error)
 
@@ -90,17 +90,17 @@ class FetchHandler:
 
     def __init__(
         self,
-        shell: Shell,
-        partitions: Partitions,
-        turns: WorkerTurns,
+        shell: Runtime,
+        partitions: PartitionManager,
+        fair_queue: FairQueue,
         *,
         max_bytes: int,
         max_wait_ms: int,
         max_waiting: int,
     ) -> None:
-        self.shell = shell
+        self.runtime = shell
         self.partitions = partitions
-        self.turns = turns
+        self.fair_queue = fair_queue
         self.max_waiting = max_waiting
         self._max_bytes = max_bytes
         self._max_wait_ms = max_wait_ms
@@ -111,20 +111,20 @@ class FetchHandler:
     def resume(self, attempt: Callable[[], None]) -> None:
         """Resume a woken fetch, deferring it if this event-loop iteration's budget is spent."""
         self._woken.append(attempt)
-        self._go_on()
+        self._run_woken()
 
-    def _go_on(self) -> None:
-        while self._woken and self._spent_ms < WOKEN_MS_PER_TURN:
-            began_ms = self.shell.monotonic_ms()
+    def _run_woken(self) -> None:
+        while self._woken and self._spent_ms < WOKEN_MS_PER_ITERATION:
+            began_ms = self.runtime.monotonic_ms()
             self._woken.popleft()()
-            took_ms = self.shell.monotonic_ms() - began_ms
+            took_ms = self.runtime.monotonic_ms() - began_ms
             if took_ms and not self._spent_ms:
-                self.shell.post(self._next_turn)
+                self.runtime.post(self._next_iteration)
             self._spent_ms += took_ms
 
-    def _next_turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._spent_ms = 0
-        self._go_on()
+        self._run_woken()
 
     def handle(
         self, request: FetchRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -144,17 +144,30 @@ class FetchHandler:
             )
         self.partitions.metrics.fetch_requests += 1
         wait_ms = min(max(request.max_wait_ms, 0), self._max_wait_ms)
-        max_bytes = max(1, min(request.max_bytes, self._max_bytes, reply.room_bytes))
-        deadline_ms = self.shell.monotonic_ms() + wait_ms
+        max_bytes = max(1, min(request.max_bytes, self._max_bytes, reply.available_bytes))
+        deadline_ms = self.runtime.monotonic_ms() + wait_ms
         _Fetch(self, request, reply, max_bytes=max_bytes, deadline_ms=deadline_ms).attempt()
 
 
 class _Fetch:
     """One fetch request in progress. Implements `WaitingFetch`."""
 
-    __slots__ = ("_deadline_ms", "_doubted", "_entry", "_handler", "_max_bytes", "_min_bytes",
-                 "_reads", "_replans", "_reply", "_request", "_sure", "_timer", "_was_cold",
-                 "_woken")  # fmt: skip
+    __slots__ = (
+        "_confirmed",
+        "_deadline_ms",
+        "_entry",
+        "_handler",
+        "_max_bytes",
+        "_min_bytes",
+        "_reads",
+        "_replans",
+        "_reply",
+        "_request",
+        "_timer",
+        "_unconfirmed",
+        "_was_cold",
+        "_woken",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -175,10 +188,10 @@ class _Fetch:
         self._was_cold = False
         self._replans = 0
         self._reads: list[_Read] = []
-        self._doubted: list[Partition] = []
-        self._sure: dict[Partition, bool] = {}
+        self._unconfirmed: list[Partition] = []
+        self._confirmed: dict[Partition, bool] = {}
         """The result of the leadership confirmation, for each partition that needed one."""
-        self._entry: ByteWait[Partition, Sleeper] | None = None
+        self._entry: ByteWait[Partition, WaitingFetch] | None = None
         self._timer: Timer | None = None
 
     # -- reading
@@ -187,18 +200,18 @@ class _Fetch:
         """Read each partition from the page cache, and send the cache misses to a worker."""
         cold, left = self._plan(reads_memory=True)
         self._was_cold = bool(cold)
-        if self._doubted:
-            self._confirm(dict.fromkeys(self._doubted))
+        if self._unconfirmed:
+            self._confirm(dict.fromkeys(self._unconfirmed))
         elif cold:
             self._handler.partitions.metrics.cold_reads += 1
-            turns = self._handler.turns
-            if turns.must_wait(self._reply):
+            fair_queue = self._handler.fair_queue
+            if fair_queue.must_wait(self._reply):
                 self._reads = []  # hold no records while waiting for a worker
-                turns.run(self._reply, self._plan_for_worker, self._cold_done)
+                fair_queue.run(self._reply, self._plan_for_worker, self._cold_done)
             else:
-                turns.run(self._reply, lambda: partial(_run_cold, cold, left), self._cold_done)
+                fair_queue.run(self._reply, lambda: partial(_run_cold, cold, left), self._cold_done)
         else:
-            self._conclude()
+            self._respond_or_wait()
 
     def _plan_for_worker(self) -> Callable[[], _Outcomes]:
         """Plan the reads again once a worker is free. The worker also reads the cached data."""
@@ -207,43 +220,43 @@ class _Fetch:
     def _plan(self, *, reads_memory: bool) -> tuple[list[_Read], int]:
         """Start a new attempt. Return the reads left for a worker and the remaining byte budget."""
         self._reads = [_Read() for _ in self._request.partitions]
-        self._doubted = []
+        self._unconfirmed = []
         cold: list[_Read] = []
-        left = min(self._max_bytes, self._reply.room_bytes)
+        left = min(self._max_bytes, self._reply.available_bytes)
         for target, read in zip(self._request.partitions, self._reads, strict=True):
             # Check for errors even with no budget left, so the fetch never waits on a missing
             # partition.
             self._read_one(target, read, left, reads_memory=reads_memory)
             if isinstance(read.error, OffsetOutOfRange):
-                self._doubt(target, read)
+                self._require_confirmation(target, read)
             elif read.plan is not None and read.error is None and not read.data:
                 cold.append(read)
             left -= len(read.data)
         return cold, left
 
-    def _doubt(self, target: FetchPartition, read: _Read) -> None:
+    def _require_confirmation(self, target: FetchPartition, read: _Read) -> None:
         """Require a leadership confirmation before reporting an offset beyond the log end."""
         partition = read.partition
         if partition is None or target.offset <= partition.log.end.offset:
             return
-        if partition not in self._sure:
-            self._doubted.append(partition)
-        elif not self._sure[partition]:
+        if partition not in self._confirmed:
+            self._unconfirmed.append(partition)
+        elif not self._confirmed[partition]:
             read.error = OffsetNotAvailable(
                 f"partition {partition.key} may have another leader", hint="try again in a moment"
             )
 
-    def _confirm(self, doubted: dict[Partition, None]) -> None:
+    def _confirm(self, unconfirmed: dict[Partition, None]) -> None:
         """Confirm leadership of the given partitions, then attempt the fetch again."""
 
         def ended(partition: Partition, error: BrokerError | None) -> None:
-            self._sure[partition] = error is None
-            del doubted[partition]
-            if not doubted:
+            self._confirmed[partition] = error is None
+            del unconfirmed[partition]
+            if not unconfirmed:
                 self.attempt()
 
         self._reads = []
-        for partition in list(doubted):
+        for partition in list(unconfirmed):
             try:
                 partition.confirm(_Confirmation(partial(ended, partition)))
             except BrokerError as error:
@@ -257,7 +270,7 @@ class _Fetch:
                 target.topic, target.topic_uuid, target.partition
             )
             read.partition = partition
-            _check_shorter(partition, target)
+            _check_truncated(partition, target)
             is_readable = partition.readable_from(Offset(target.offset))
             _check_epoch(partition, target)
             if not is_readable or left <= 0:
@@ -267,17 +280,17 @@ class _Fetch:
                 Offset(target.offset), max_bytes, end=partition.high_watermark
             )
             if read.plan is not None and reads_memory:
-                self._take(read, read.plan.run(cached_only=True))
+                self._store_result(read, read.plan.run(cached_only=True))
         except (BrokerError, StorageError) as error:
             self._failed(read, error)
 
-    def _take(self, read: _Read, result: ReadResult | None) -> None:
+    def _store_result(self, read: _Read, result: ReadResult | None) -> None:
         if result is not None:
             read.data = result.data
             if not result.data:
                 read.plan = None
             elif read.partition is not None:
-                read.is_cut = result.next_offset < read.partition.high_watermark
+                read.is_limited = result.next_offset < read.partition.high_watermark
 
     def _failed(self, read: _Read, error: Exception) -> None:
         partition = read.partition
@@ -300,29 +313,29 @@ class _Fetch:
                 stale = True
             else:
                 read.data = outcome.data
-        if self._doubted:
-            self._confirm(dict.fromkeys(self._doubted))
+        if self._unconfirmed:
+            self._confirm(dict.fromkeys(self._unconfirmed))
         elif stale and self._replans < MAX_REPLANS:
             self._replans += 1
             self.attempt()
         else:
-            self._conclude()
+            self._respond_or_wait()
 
     # -- responding or waiting
 
-    def _conclude(self) -> None:
+    def _respond_or_wait(self) -> None:
         total = sum(len(read.data) for read in self._reads)
         is_final = (
             total >= self._min_bytes
             or (self._woken and total > 0)
-            or any(read.is_cut for read in self._reads)
+            or any(read.is_limited for read in self._reads)
             # Records that arrived during a worker's read would not wake this request, so do not
             # wait.
             or self._was_cold
             or any(read.error is not None for read in self._reads)
-            or self._handler.shell.monotonic_ms() >= self._deadline_ms
+            or self._handler.runtime.monotonic_ms() >= self._deadline_ms
         )
-        if not total and self._reply.room_bytes <= 0:
+        if not total and self._reply.available_bytes <= 0:
             hint = (
                 "retry; if this persists, stop the clients that do not read their "
                 "responses, or raise max_outbound_bytes"
@@ -331,7 +344,7 @@ class _Fetch:
                 Busy("too many response bytes are waiting for clients to read them", hint=hint)
             )
         elif is_final:
-            self._answer()
+            self._respond()
         else:
             self._wait(self._min_bytes - total)
 
@@ -340,12 +353,12 @@ class _Fetch:
             self._timer.cancel()
         self._reply.fail(error)
 
-    def _answer(self) -> None:
+    def _respond(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         frames: list[bytes] = []
         results = []
-        left = min(self._max_bytes, self._reply.room_bytes)
+        left = min(self._max_bytes, self._reply.available_bytes)
         for read in self._reads:
             frame = -1
             fits = len(read.data) <= left or (left > 0 and not frames)
@@ -360,13 +373,13 @@ class _Fetch:
     def _wait(self, missing_bytes: int) -> None:
         readers = self._handler.partitions.readers
         if len(readers) >= self._handler.max_waiting:
-            self._fail(too_many_wait(self._handler.max_waiting))
+            self._fail(too_many_waiting_fetches(self._handler.max_waiting))
             return
         keys = [read.partition for read in self._reads if read.partition is not None]
         self._reads = []  # hold no records while waiting
         self._entry = readers.add(keys, missing_bytes, self)
         if self._timer is None:
-            self._timer = self._handler.shell.call_at(self._deadline_ms, self._expired)
+            self._timer = self._handler.runtime.call_at(self._deadline_ms, self._expired)
 
     def wake(self) -> None:
         """Resume the fetch, because enough bytes have arrived or a partition is unavailable."""
@@ -400,11 +413,13 @@ def _check_epoch(partition: Partition, target: FetchPartition) -> None:
     present = log.raft_log.epoch_at(Offset(offset - 1))
     if present != epoch:
         end = log.raft_log.end_of_epoch(LeaderEpoch(epoch))
-        part = offset if end is None else min(end, offset)
-        raise _diverged(partition, target, part, f"offset {offset - 1} now has epoch {present}")
+        diverged_at = offset if end is None else min(end, offset)
+        raise _diverged(
+            partition, target, diverged_at, f"offset {offset - 1} now has epoch {present}"
+        )
 
 
-def _check_shorter(partition: Partition, target: FetchPartition) -> None:
+def _check_truncated(partition: Partition, target: FetchPartition) -> None:
     """Raise LogDiverged if an offset beyond the log end follows records that were replaced.
 
     With only an out-of-range error, the client would resume at the end and skip the new records.
@@ -412,18 +427,20 @@ def _check_shorter(partition: Partition, target: FetchPartition) -> None:
     log = partition.log
     if target.leader_epoch < 0 or target.offset <= log.end.offset or not partition.is_ready:
         return
-    part = log.raft_log.end_of_epoch(LeaderEpoch(target.leader_epoch))
-    if part is not None and part < partition.high_watermark:
-        raise _diverged(partition, target, part, f"it now ends at offset {log.end.offset}")
+    diverged_at = log.raft_log.end_of_epoch(LeaderEpoch(target.leader_epoch))
+    if diverged_at is not None and diverged_at < partition.high_watermark:
+        raise _diverged(partition, target, diverged_at, f"it now ends at offset {log.end.offset}")
 
 
-def _diverged(partition: Partition, target: FetchPartition, part: int, found: str) -> LogDiverged:
+def _diverged(
+    partition: Partition, target: FetchPartition, diverged_at: int, found: str
+) -> LogDiverged:
     # Clients match "seek" in this hint.
     return LogDiverged(
         f"partition {partition.key} was read up to offset {target.offset} (exclusive) "
         f"in epoch {target.leader_epoch}, but {found}: the records read from offset "
-        f"{part} onwards are gone, and their offsets were reused",
-        hint=f"seek to offset {part} to continue; a group rewinds automatically; this can "
+        f"{diverged_at} onwards are gone, and their offsets were reused",
+        hint=f"seek to offset {diverged_at} to continue; a group rewinds automatically; this can "
         "happen after ringlog cluster recover, a repair, or a crash with a "
         "flush.policy other than majority; otherwise please report it as a bug",
     )

@@ -16,18 +16,18 @@ from functools import partial
 from typing import Protocol
 
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.cluster.controller import Ended
+from ringlog.broker.cluster.controller import OnComplete
 from ringlog.broker.cluster.replication_factor import warnings_of
 from ringlog.broker.cluster.routing import Leader, Routing
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
 from ringlog.broker.config.topic import max_batch_bytes_of
-from ringlog.broker.groups.internal_topics import is_made_on_demand, owner_of
-from ringlog.broker.peers.gossip import Mesh
-from ringlog.broker.replicas.manager import Partitions
-from ringlog.broker.replicas.slots import Slot
+from ringlog.broker.groups.internal_topics import can_auto_create, owner_of
+from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.broker.runtime.interface import Reply, Shell, Timer
-from ringlog.broker.runtime.memo import Kept
+from ringlog.broker.runtime.interface import Reply, Runtime, Timer
+from ringlog.broker.runtime.memo import Memo
 from ringlog.client.errors import BrokerError, InvalidRequest, NotController, UnknownTopic, reworded
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
@@ -39,7 +39,7 @@ from ringlog.client.protocol.messages import (
     PartitionMetadata,
     TopicMetadata,
 )
-from ringlog.registry.interface import NOBODY
+from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import TopicInfo, TopicState
 
 _log = logging.getLogger(__name__)
@@ -65,19 +65,19 @@ class MetadataHandlers:
     """Handles Metadata and DescribeTopic on the reactor thread."""
 
     def __init__(
-        self, context: Context, partitions: Partitions, routing: Routing, creator: Creator
+        self, context: Context, partitions: PartitionManager, routing: Routing, creator: Creator
     ) -> None:
         self._context = context
         self._partitions = partitions
         self._routing = routing
         self._creator = creator
         self._waiting: set[_Wait] = set()
-        self._told: Kept[tuple[TopicInfo, Sequence[Leader]], TopicMetadata] = Kept()
+        self._metadata_cache: Memo[tuple[TopicInfo, Sequence[Leader]], TopicMetadata] = Memo()
 
     def on_change(self) -> None:
         """Recheck the requests that wait for auto-created topics, after a cluster change."""
         for wait in list(self._waiting):
-            wait.look()
+            wait.poll()
 
     # -- Metadata
 
@@ -95,7 +95,7 @@ class MetadataHandlers:
         request = MetadataRequest(names, request.for_use)
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
-            unknown = [name for name in names if name not in known and is_made_on_demand(name)]
+            unknown = [name for name in names if name not in known and can_auto_create(name)]
             if unknown:
                 self._wait_for(unknown[:MAX_AUTO_CREATED], request, reply, now_ms)
                 return
@@ -110,7 +110,7 @@ class MetadataHandlers:
             names = [topic.name for topic in topics.values() if not topic.is_internal]
         for name in names if request.for_use else ():
             if name in topics and topics[name].state is TopicState.CREATING:
-                reply.fail(self._routing.unknown(name))
+                reply.fail(self._routing.unknown_topic_error(name))
                 return
         reply.send(
             MetadataResponse(
@@ -135,18 +135,18 @@ class MetadataHandlers:
         self, unknown: list[str], request: MetadataRequest, reply: Reply, now_ms: int
     ) -> None:
         wait = _Wait(self, unknown, request, reply, self._waiting)
-        shell = self._context.shell
-        wait.timer = shell.call_at(shell.monotonic_ms() + AUTO_CREATE_MS, wait.end)
+        runtime = self._context.runtime
+        wait.timer = runtime.call_at(runtime.monotonic_ms() + AUTO_CREATE_MS, wait.end)
         self._creator.auto_create(unknown, wait.failed, now_ms)
 
     def _topic(
         self, name: str, topic: TopicInfo | None, errors: dict[str, BrokerError]
     ) -> TopicMetadata:
         if topic is None or topic.state is not TopicState.ONLINE:
-            error = errors.get(name) or self._routing.unknown(name)
+            error = errors.get(name) or self._routing.unknown_topic_error(name)
             return TopicMetadata(name, topic.topic_uuid if topic else b"", [], error.info())
         leaders = self._routing.leaders(topic)
-        return self._told.get(name, (topic, leaders), lambda: _metadata(topic, leaders))
+        return self._metadata_cache.get(name, (topic, leaders), lambda: _metadata(topic, leaders))
 
     # -- DescribeTopic
 
@@ -157,7 +157,7 @@ class MetadataHandlers:
         del frames, now_ms
         topic = self._context.registry.view().topics.get(request.name)
         if topic is None:
-            raise self._routing.unknown(request.name)
+            raise self._routing.unknown_topic_error(request.name)
         settings = settings_of(topic)
         hosted = self._partitions.topics.get(topic.name)
         slots = hosted.slots if hosted is not None else {}
@@ -180,7 +180,7 @@ class MetadataHandlers:
         )
 
     def _description(
-        self, number: int, leader: Leader, slot: Slot | None, topic: TopicInfo
+        self, number: int, leader: Leader, slot: ReplicaSlot | None, topic: TopicInfo
     ) -> PartitionDescription:
         replicas = list(topic.partitions[number].replicas)
         adding = topic.partitions[number].holders[len(replicas) :]
@@ -216,7 +216,7 @@ class MetadataHandlers:
 class _Wait:
     """A Metadata request that waits for its topics to be auto-created."""
 
-    __slots__ = ("_errors", "_handlers", "_left", "_open", "_reply", "_request", "timer")
+    __slots__ = ("_errors", "_handlers", "_remaining", "_reply", "_request", "_waiting", "timer")
 
     def __init__(
         self,
@@ -227,31 +227,31 @@ class _Wait:
         waiting: "set[_Wait]",
     ) -> None:
         self._handlers = handlers
-        self._left = set(unknown)
+        self._remaining = set(unknown)
         self._request = request
         self._reply = reply
         self._errors: dict[str, BrokerError] = {}
-        self._open = waiting
-        self._open.add(self)
+        self._waiting = waiting
+        self._waiting.add(self)
         self.timer: Timer | None = None
 
     def failed(self, name: str, error: Exception) -> None:
         """Record that a topic could not be created."""
         self._errors[name] = broker_error(error)
-        self._left.discard(name)
-        self.look()
+        self._remaining.discard(name)
+        self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Respond if every topic is now served or has failed."""
-        self._left = {name for name in self._left if not self._handlers.is_served(name)}
-        if not self._left:
+        self._remaining = {name for name in self._remaining if not self._handlers.is_served(name)}
+        if not self._remaining:
             self.end()
 
     def end(self) -> None:
         """Respond with the current metadata, unless the request was already answered."""
-        if self not in self._open:
+        if self not in self._waiting:
             return
-        self._open.discard(self)
+        self._waiting.discard(self)
         if self.timer is not None:
             self.timer.cancel()
         if not self._reply.done:
@@ -267,17 +267,17 @@ def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
 def _partition(number: int, leader: Leader, topic: TopicInfo) -> PartitionMetadata:
     info = leader.error.info() if leader.error is not None else None
     replicas = list(topic.partitions[number].replicas)
-    assert info is None or leader.broker_id == NOBODY, "a partition with an error has no leader"
+    assert info is None or leader.broker_id == NO_BROKER, "a partition with an error has no leader"
     return PartitionMetadata(number, leader.broker_id, leader.leader_epoch, replicas, info)
 
 
-WISH_MS = AUTO_CREATE_MS - 100
+FORWARD_TIMEOUT_MS = AUTO_CREATE_MS - 100
 """Timeout of a creation forwarded to the controller, which sends no response.
 
 It expires just before the Metadata request does, so that the response can give the reason.
 """
 
-Create = Callable[[str, Ended, int], None]
+Create = Callable[[str, OnComplete, int], None]
 """The signature of `TopicHandlers.auto_create`: (name, completion callback, now_ms)."""
 
 
@@ -285,11 +285,11 @@ class AutoCreate:
     """Creates topics on first use, or forwards their names to the controller."""
 
     def __init__(
-        self, shell: Shell, routing: Routing, wishes: Mesh, create: Create, *, allowed: bool
+        self, shell: Runtime, routing: Routing, gossip: Gossip, create: Create, *, allowed: bool
     ) -> None:
-        self._shell = shell
+        self._runtime = shell
         self._routing = routing
-        self._wishes = wishes
+        self._gossip = gossip
         self._create = create
         self._allowed = allowed
 
@@ -297,19 +297,19 @@ class AutoCreate:
         self, names: list[str], on_failed: Callable[[str, Exception], None], now_ms: int
     ) -> None:
         """Start creating the topics. `on_failed` receives the name and error of each failure."""
-        error = self._routing.administration()
-        if isinstance(error, NotController) and error.broker_id != NOBODY:
-            self._wishes.wish(error.broker_id, names)
-            passed_over = partial(_passed_over, names, error.broker_id, on_failed)
-            self._shell.call_at(self._shell.monotonic_ms() + WISH_MS, passed_over)
+        error = self._routing.controller_error()
+        if isinstance(error, NotController) and error.broker_id != NO_BROKER:
+            self._gossip.request_topics(error.broker_id, names)
+            on_timeout = partial(_report_timeout, names, error.broker_id, on_failed)
+            self._runtime.call_at(self._runtime.monotonic_ms() + FORWARD_TIMEOUT_MS, on_timeout)
             return
         for name in names:
             if error is not None:
-                _told(name, on_failed)(None, error)
+                _failure_callback(name, on_failed)(None, error)
             else:
-                self._create(name, _told(name, on_failed), now_ms)
+                self._create(name, _failure_callback(name, on_failed), now_ms)
 
-    def on_wish(self, names: Sequence[str]) -> None:
+    def on_topics_requested(self, names: Sequence[str]) -> None:
         """Create the topics that another broker forwarded, if `auto_create_topics` is on here."""
         if not self._allowed:
             _log.info(
@@ -317,10 +317,10 @@ class AutoCreate:
             )
             return
         for name in names:
-            self._create(name, _told(name, _note_refusal), self._shell.now_ms())
+            self._create(name, _failure_callback(name, _log_rejection), self._runtime.now_ms())
 
 
-def _told(name: str, on_failed: Callable[[str, Exception], None]) -> Ended:
+def _failure_callback(name: str, on_failed: Callable[[str, Exception], None]) -> OnComplete:
     def ended(_topic: object, error: Exception | None) -> None:
         if error is not None:
             about = f"could not create topic {name!r} on first use (auto_create_topics)"
@@ -329,7 +329,7 @@ def _told(name: str, on_failed: Callable[[str, Exception], None]) -> Ended:
     return ended
 
 
-def _passed_over(
+def _report_timeout(
     names: list[str], controller_id: int, on_failed: Callable[[str, Exception], None]
 ) -> None:
     """Report a timeout for each forwarded topic. It is ignored for topics that exist by now."""
@@ -338,8 +338,8 @@ def _passed_over(
             f"the controller, broker {controller_id}, did not create it in time",
             hint=f"run ringlog topic create {name} to create it or to see the reason",
         )
-        _told(name, on_failed)(None, error)
+        _failure_callback(name, on_failed)(None, error)
 
 
-def _note_refusal(_name: str, error: Exception) -> None:
+def _log_rejection(_name: str, error: Exception) -> None:
     _log.info("rejected another broker's request to create a topic: %s", error)

@@ -19,12 +19,12 @@ from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
-from ringlog.broker.groups.internal_topics import refuse_internal
-from ringlog.broker.replicas.manager import DISK_FULL_TOLD_MS, Partitions
+from ringlog.broker.groups.internal_topics import reject_internal_name
+from ringlog.broker.replicas.manager import DISK_FULL_NOTIFY_MS, PartitionManager
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, once_begun
-from ringlog.broker.runtime.fair_queue import WorkerTurns
-from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, broker_error_after_start
+from ringlog.broker.runtime.fair_queue import FairQueue
+from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest, OffsetNotAvailable, RequestTimedOut
 from ringlog.client.protocol.messages import (
     EARLIEST,
@@ -53,10 +53,10 @@ It equals the longest election timeout, after which a leader without a majority 
 class ListOffsetsHandler:
     """Handles ListOffsets requests."""
 
-    def __init__(self, shell: Shell, partitions: Partitions, turns: WorkerTurns) -> None:
-        self._shell = shell
+    def __init__(self, shell: Runtime, partitions: PartitionManager, fair_queue: FairQueue) -> None:
+        self._runtime = shell
         self._partitions = partitions
-        self._turns = turns
+        self._fair_queue = fair_queue
 
     def handle(
         self, request: ListOffsetsRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -71,33 +71,33 @@ class ListOffsetsHandler:
                 f"the request has more than {MAX_SEARCHES} timestamps for one partition",
                 hint="send several requests",
             )
-        under_way = _Look(self._partitions, reply, len(request.partitions))
+        response = _PendingResponse(self._partitions, reply, len(request.partitions))
         latest: dict[Partition, list[int]] = {}
         lookups: list[_Lookup] = []
-        for place, target in enumerate(request.partitions):
+        for index, target in enumerate(request.partitions):
             try:
                 partition = self._find(target)
             except BrokerError as error:
-                under_way.put(place, _failed(error))
+                response.put(index, _failed(error))
                 continue
             if target.timestamp_ms == EARLIEST:
-                under_way.put(place, ListOffsetsResult(partition.log.log_start, NO_TIMESTAMP))
+                response.put(index, ListOffsetsResult(partition.log.log_start, NO_TIMESTAMP))
             elif target.timestamp_ms == LATEST:
-                latest.setdefault(partition, []).append(place)
+                latest.setdefault(partition, []).append(index)
             else:
                 end = partition.high_watermark
-                lookups.append(_Lookup(place, partition, target.timestamp_ms, end))
+                lookups.append(_Lookup(index, partition, target.timestamp_ms, end))
         # All LATEST entries of a partition share one confirmation.
-        for partition, places in latest.items():
-            under_way.confirm(partition, places)
+        for partition, indexes in latest.items():
+            response.confirm(partition, indexes)
         for first in range(0, len(lookups), SEARCHES_PER_JOB):
-            self._search(lookups[first : first + SEARCHES_PER_JOB], reply, under_way)
-        if under_way.open > 1:
-            under_way.expire_at(self._shell, self._shell.monotonic_ms() + CONFIRM_TIMEOUT_MS)
-        under_way.close_one()
+            self._search(lookups[first : first + SEARCHES_PER_JOB], reply, response)
+        if response.pending > 1:
+            response.expire_at(self._runtime, self._runtime.monotonic_ms() + CONFIRM_TIMEOUT_MS)
+        response.complete_one()
 
-    def _search(self, lookups: list["_Lookup"], reply: Reply, under_way: "_Look") -> None:
-        self._turns.run(reply, lambda: partial(_look_up_all, lookups), under_way.looked_up)
+    def _search(self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse") -> None:
+        self._fair_queue.run(reply, lambda: partial(_look_up_all, lookups), response.looked_up)
 
     def _find(self, target: ListOffsetsPartition) -> Partition:
         partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
@@ -115,63 +115,63 @@ class ListOffsetsHandler:
 class _Lookup(NamedTuple):
     """A timestamp to look up among the committed records below offset `end`."""
 
-    place: int
+    entry_index: int
     partition: Partition
     timestamp_ms: int
     end: Offset
 
 
-class _Look:
+class _PendingResponse:
     """Collects the results of one ListOffsets request."""
 
-    __slots__ = ("_partitions", "_reply", "_results", "_timer", "_unconfirmed", "open")
+    __slots__ = ("_partitions", "_reply", "_results", "_timer", "_unconfirmed", "pending")
 
-    def __init__(self, partitions: Partitions, reply: Reply, count: int) -> None:
+    def __init__(self, partitions: PartitionManager, reply: Reply, count: int) -> None:
         self._partitions = partitions
         self._reply = reply
         self._results: list[ListOffsetsResult | None] = [None] * count
         self._timer: Timer | None = None
         self._unconfirmed: dict[int, Partition] = {}
         # The extra count is the handler's. It delays the response until all entries are dispatched.
-        self.open = count + 1
+        self.pending = count + 1
 
-    def put(self, place: int, result: ListOffsetsResult) -> None:
+    def put(self, index: int, result: ListOffsetsResult) -> None:
         """Set the result of one entry, unless it already has one, for example after a timeout."""
-        if self._results[place] is None:
-            self._results[place] = result
-            self.close_one()
+        if self._results[index] is None:
+            self._results[index] = result
+            self.complete_one()
 
-    def close_one(self) -> None:
+    def complete_one(self) -> None:
         """Decrement the pending count, and send the response when it reaches zero."""
-        self.open -= 1
-        if self.open == 0 and not self._reply.done:
+        self.pending -= 1
+        if self.pending == 0 and not self._reply.done:
             if self._timer is not None:
                 self._timer.cancel()
             # Every result is set by now. The filter only narrows the type.
             self._reply.send(ListOffsetsResponse([row for row in self._results if row]))
 
-    def confirm(self, partition: Partition, places: list[int]) -> None:
+    def confirm(self, partition: Partition, indexes: list[int]) -> None:
         """Set the current high watermark as the result, once leadership is confirmed."""
         end = partition.high_watermark
-        self._unconfirmed.update(dict.fromkeys(places, partition))
+        self._unconfirmed.update(dict.fromkeys(indexes, partition))
         try:
-            partition.confirm(_Confirmation(self, partition, places, end))
+            partition.confirm(_Confirmation(self, partition, indexes, end))
         except BrokerError as error:
-            self.confirmed(places, _failed(error))
+            self.confirmed(indexes, _failed(error))
 
-    def ended(self, partition: Partition, places: list[int], end: Offset | None) -> None:
+    def ended(self, partition: Partition, indexes: list[int], end: Offset | None) -> None:
         """Set the results after a leadership confirmation. `end` is None if it failed."""
         if end is None:
-            self.confirmed(places, self._not_confirmed(partition))
+            self.confirmed(indexes, self._not_confirmed(partition))
         else:
             result = ListOffsetsResult(end, NO_TIMESTAMP, leader_epoch=partition.leader_epoch)
-            self.confirmed(places, result)
+            self.confirmed(indexes, result)
 
-    def confirmed(self, places: list[int], result: ListOffsetsResult) -> None:
+    def confirmed(self, indexes: list[int], result: ListOffsetsResult) -> None:
         """Set `result` for entries that were waiting for a leadership confirmation."""
-        for place in places:
-            self._unconfirmed.pop(place, None)
-            self.put(place, result)
+        for index in indexes:
+            self._unconfirmed.pop(index, None)
+            self.put(index, result)
 
     def looked_up(
         self,
@@ -186,18 +186,18 @@ class _Look:
             return
         for lookup, outcome in found:
             if isinstance(outcome, Exception):
-                self.put(lookup.place, _failed(self._note(lookup.partition, outcome)))
+                self.put(lookup.entry_index, _failed(self._handle_error(lookup.partition, outcome)))
             else:
-                self.put(lookup.place, outcome)
+                self.put(lookup.entry_index, outcome)
 
-    def expire_at(self, shell: Shell, deadline_ms: int) -> None:
+    def expire_at(self, runtime: Runtime, deadline_ms: int) -> None:
         """Fail the leadership confirmations that are still pending at `deadline_ms`."""
         if self._unconfirmed:
-            self._timer = shell.call_at(deadline_ms, self._expired)
+            self._timer = runtime.call_at(deadline_ms, self._expired)
 
     def _expired(self) -> None:
-        for place, partition in list(self._unconfirmed.items()):
-            self.confirmed([place], self._not_confirmed(partition))
+        for index, partition in list(self._unconfirmed.items()):
+            self.confirmed([index], self._not_confirmed(partition))
 
     def _not_confirmed(self, partition: Partition) -> ListOffsetsResult:
         """Return the result for a failed confirmation, with a redirect if the leader is known."""
@@ -208,7 +208,7 @@ class _Look:
             return _failed(error)
         return _failed(partition.group.not_available())
 
-    def _note(self, partition: Partition, error: Exception) -> BrokerError:
+    def _handle_error(self, partition: Partition, error: Exception) -> BrokerError:
         if isinstance(error, DAMAGE):
             return self._partitions.damage(partition, error)
         return partition.closed_by or broker_error(error)
@@ -217,24 +217,26 @@ class _Look:
 class _Confirmation:
     """The LATEST entries that wait for one partition's leadership confirmation."""
 
-    __slots__ = ("_end", "_look", "_partition", "_places")
+    __slots__ = ("_end", "_indexes", "_partition", "_response")
 
-    def __init__(self, look: _Look, partition: Partition, places: list[int], end: Offset) -> None:
-        self._look = look
+    def __init__(
+        self, response: _PendingResponse, partition: Partition, indexes: list[int], end: Offset
+    ) -> None:
+        self._response = response
         self._partition = partition
-        self._places = places
+        self._indexes = indexes
         self._end = end
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Report the high watermark if leadership was confirmed, and a failure otherwise."""
-        self._look.ended(self._partition, self._places, self._end if error is None else None)
+        self._response.ended(self._partition, self._indexes, self._end if error is None else None)
 
 
 class DeleteRecordsHandler:
     """Handles DeleteRecords requests."""
 
-    def __init__(self, shell: Shell, partitions: Partitions) -> None:
-        self._shell = shell
+    def __init__(self, shell: Runtime, partitions: PartitionManager) -> None:
+        self._runtime = shell
         self._partitions = partitions
 
     def handle(
@@ -244,62 +246,62 @@ class DeleteRecordsHandler:
         del frames, now_ms
         if request.timeout_ms < 0:
             raise InvalidRequest(f"timeout_ms is {request.timeout_ms}", hint="use 0 or more")
-        refuse_internal(request.topic)
+        reject_internal_name(request.topic)
         partition = self._partitions.find(request.topic, request.topic_uuid, request.partition)
         if not partition.is_ready:
             raise partition.group.not_available()
         before = request.before_offset
-        end_ms = self._shell.monotonic_ms() + min(request.timeout_ms, MAX_TIMEOUT_MS)
-        wait = _DeleteWait(self._shell, partition, reply, end_ms)
+        end_ms = self._runtime.monotonic_ms() + min(request.timeout_ms, MAX_TIMEOUT_MS)
+        wait = _DeleteWait(self._runtime, partition, reply, end_ms)
         partition.delete_records(
             partition.high_watermark if before == LATEST else Offset(before), wait
         )
         if not reply.done:
-            wait.look_later()
+            wait.schedule_check()
 
 
 class _DeleteWait:
     """A DeleteRecords request that waits for the new log start offset to become durable."""
 
-    __slots__ = ("_end_ms", "_partition", "_reply", "_shell", "_timer")
+    __slots__ = ("_end_ms", "_partition", "_reply", "_runtime", "_timer")
 
-    def __init__(self, shell: Shell, partition: Partition, reply: Reply, end_ms: int) -> None:
-        self._shell = shell
+    def __init__(self, shell: Runtime, partition: Partition, reply: Reply, end_ms: int) -> None:
+        self._runtime = shell
         self._partition = partition
         self._reply = reply
         self._end_ms = end_ms
         self._timer: Timer | None = None
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Respond with the new log start offset, or with `error`."""
         if self._timer is not None:
             self._timer.cancel()
         if self._reply.done:
             return
         if error is not None:
-            self._reply.fail(once_begun(error))
+            self._reply.fail(broker_error_after_start(error))
         else:
             self._reply.send(DeleteRecordsResponse(self._partition.log.log_start))
 
-    def look_later(self) -> None:
+    def schedule_check(self) -> None:
         """Schedule a check for full disks, which a client-side timeout would not reveal."""
-        due_ms = min(self._end_ms, self._shell.monotonic_ms() + DISK_FULL_TOLD_MS)
-        self._timer = self._shell.call_at(due_ms, self._look)
+        due_ms = min(self._end_ms, self._runtime.monotonic_ms() + DISK_FULL_NOTIFY_MS)
+        self._timer = self._runtime.call_at(due_ms, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         """Fail the request if full disks block it or it has timed out. The deletion continues."""
-        if lack := self._partition.group.lack_of_room():
+        if problem := self._partition.group.majority_space_problem():
             # The cause includes the remedy, because a client that times out replaces the hint with
             # its own.
             cause = (
                 f"the deletion is blocked because partition {self._partition.key} "
-                f"{lack}. Retention is blocked too: to make space, remove other "
+                f"{problem}. Retention is blocked too: to make space, remove other "
                 "programs' files, delete a topic, or lower disk_reserve_bytes there"
             )
-        elif self._shell.monotonic_ms() >= self._end_ms:
+        elif self._runtime.monotonic_ms() >= self._end_ms:
             cause = "timed out waiting for the log start offset to advance; it may still do so"
         else:
-            self.look_later()
+            self.schedule_check()
             return
         self._reply.fail(RequestTimedOut(cause, hint="it is safe to retry the request"))
 

@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
-from ringlog.broker.cluster.reassignment import check_room, next_moves
+from ringlog.broker.cluster.reassignment import check_disk_space, next_moves
 from ringlog.broker.cluster.reassignment_status import Progress
 from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
 from ringlog.broker.peers.replica_states import Key
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.client.errors import Busy, InvalidRequest, RequestTimedOut
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
@@ -73,24 +73,28 @@ class PlanHandlers:
                 plan_id=f"{rng.getrandbits(64):016x}",
                 now_ms=now_ms,
             )
-            check_room(plan, self._cluster.room)
+            check_disk_space(plan, self._cluster.move_space)
             registry.store_plan(plan)
-            return self._described(plan, {})
+            return self._describe(plan, {})
 
-        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "creating the plan")
+        respond_from_worker(
+            self._context.runtime, work, reply, request.timeout_ms, "creating the plan"
+        )
 
     def list_all(
         self, request: ListPlansRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
         """Handle ListPlans: return all plans, newest first."""
         del frames, now_ms
-        under_way = self._under_way()
+        active_moves = self._active_moves()
 
         def work() -> ListPlansResponse:
             plans = self._registry.plans()
-            return ListPlansResponse([self._described(plan, under_way) for plan in plans])
+            return ListPlansResponse([self._describe(plan, active_moves) for plan in plans])
 
-        answer_by_worker(self._context.shell, work, reply, request.timeout_ms, "listing the plans")
+        respond_from_worker(
+            self._context.runtime, work, reply, request.timeout_ms, "listing the plans"
+        )
 
     def apply(
         self, request: ApplyPlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -104,9 +108,11 @@ class PlanHandlers:
                 hint=f"use {MIN_COPY_BYTES_PER_SECOND} or more, or 0 for the broker's setting",
             )
         speed = speed or self._context.config.replica_copy_bytes_per_second
-        mover, under_way = self._cluster.mover, self._under_way()
+        reassigner, active_moves = self._cluster.reassigner, self._active_moves()
         self._change(
-            lambda: mover.apply(request.plan_id, speed, under_way), reply, request.timeout_ms
+            lambda: reassigner.apply(request.plan_id, speed, active_moves),
+            reply,
+            request.timeout_ms,
         )
 
     def cancel(
@@ -114,39 +120,39 @@ class PlanHandlers:
     ) -> None:
         """Handle CancelPlan: respond once the cancellation is stored."""
         del frames, now_ms
-        mover = self._cluster.mover
-        self._change(lambda: mover.cancel(request.plan_id), reply, request.timeout_ms)
+        reassigner = self._cluster.reassigner
+        self._change(lambda: reassigner.cancel(request.plan_id), reply, request.timeout_ms)
 
     # -- internals
 
     def _check_controller(self) -> None:
-        refusal = self._cluster.routing.administration()
+        refusal = self._cluster.routing.controller_error()
         if refusal is not None:
             raise refusal
 
-    def _under_way(self) -> Mapping[Key, Progress]:
-        return self._cluster.moves.look(self._registry.view(), self._registry.membership())
+    def _active_moves(self) -> Mapping[Key, Progress]:
+        return self._cluster.moves.progress(self._registry.view(), self._registry.membership())
 
     def _change(self, change: Callable[[], Plan], reply: Reply, timeout_ms: int) -> None:
         self._check_controller()
         if self._is_changing:
             raise Busy("another plan is being applied or cancelled", hint="try again in a moment")
         self._is_changing = True
-        under_way = self._under_way()
+        active_moves = self._active_moves()
 
         def ended() -> None:
             self._is_changing = False
-            self._cluster.mover.reread()
+            self._cluster.reassigner.reread()
 
         def work() -> PlanDescription:
             try:
-                return self._described(change(), under_way)
+                return self._describe(change(), active_moves)
             finally:
-                self._context.shell.post(ended)
+                self._context.runtime.post(ended)
 
-        answer_by_worker(self._context.shell, work, reply, timeout_ms, "changing the plan")
+        respond_from_worker(self._context.runtime, work, reply, timeout_ms, "changing the plan")
 
-    def _described(self, plan: Plan, under_way: Mapping[Key, Progress]) -> PlanDescription:
+    def _describe(self, plan: Plan, active_moves: Mapping[Key, Progress]) -> PlanDescription:
         view = self._registry.view()
         return PlanDescription(
             plan_id=plan.plan_id,
@@ -161,7 +167,7 @@ class PlanHandlers:
                 plan_move(
                     row,
                     state_of(row, view) if plan.has_run else MoveState.WAITING,
-                    under_way,
+                    active_moves,
                     plan.plan_id,
                 )
                 for row in plan.moves
@@ -175,16 +181,16 @@ class PlanHandlers:
         if plan.state is not PlanState.RUNNING:
             return ""
         at_once = self._context.config.moves_at_once
-        return next_moves(by_state(plan.moves, view), view, self._cluster.room, at_once)[1]
+        return next_moves(by_state(plan.moves, view), view, self._cluster.move_space, at_once)[1]
 
 
 def plan_move(
-    row: Move, state: MoveState, under_way: Mapping[Key, Progress], plan_id: str = "PLAN"
+    row: Move, state: MoveState, active_moves: Mapping[Key, Progress], plan_id: str = "PLAN"
 ) -> PlanMove:
     """Convert a move to its wire form, with its progress and any obstacle."""
     percent, obstacle = (100 if state is MoveState.DONE else 0), None
     if state is MoveState.MOVING:
-        percent, obstacle = under_way.get((row.topic_uuid, row.partition), (0, None))
+        percent, obstacle = active_moves.get((row.topic_uuid, row.partition), (0, None))
     return PlanMove(
         row.topic,
         row.partition,
@@ -193,7 +199,7 @@ def plan_move(
         row.generation,
         str(state),
         percent,
-        "" if obstacle is None else str(obstacle.of_plan(plan_id)),
+        "" if obstacle is None else str(obstacle.for_plan(plan_id)),
     )
 
 
@@ -207,8 +213,8 @@ def _state(plan: Plan, view: RegistryState) -> str:
     return str(plan.state)
 
 
-def answer_by_worker(
-    shell: Shell, work: Callable[[], Message], reply: Reply, timeout_ms: int, what: str
+def respond_from_worker(
+    runtime: Runtime, work: Callable[[], Message], reply: Reply, timeout_ms: int, what: str
 ) -> None:
     """Run `work` on a worker, and respond with its result or with a timeout error."""
     timer: Timer
@@ -232,6 +238,6 @@ def answer_by_worker(
                 )
             )
 
-    due_ms = shell.monotonic_ms() + max(0, min(timeout_ms, MAX_TIMEOUT_MS))
-    timer = shell.call_at(due_ms, expired)
-    shell.run(work, done)
+    due_ms = runtime.monotonic_ms() + max(0, min(timeout_ms, MAX_TIMEOUT_MS))
+    timer = runtime.call_at(due_ms, expired)
+    runtime.run(work, done)

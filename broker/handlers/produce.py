@@ -17,11 +17,11 @@
   appended earlier still commit.
 """
 
-from ringlog.broker.groups.internal_topics import refuse_internal
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.groups.internal_topics import reject_internal_name
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.broker.runtime.interface import Reply, Shell, Timer
+from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.client.errors import (
     BatchTooLarge,
@@ -52,18 +52,18 @@ MAX_TIMEOUT_MS = 600_000
 MEMORY_SLACK_BYTES = 64 << 10
 """Memory of in-memory topics that is reserved for indexes, seals and control entries."""
 
-MEMORY_SLACK_SHARE = 64
+MEMORY_SLACK_DIVISOR = 64
 """A further 1/64 of the limit is reserved, because a segment's index (1/256 of its size) must be
 written before the segment can be deleted.
 """
 
 
-_TELLS_OF_APPENDED = (RequestTimedOut, StorageFailed, UnknownTopic)
+_VALID_AFTER_APPEND = (RequestTimedOut, StorageFailed, UnknownTopic)
 """Errors that are accurate for an appended batch: its outcome is unknown, or its topic is deleted.
 """
 
 
-def _unknown(cause: str, hint: str = "") -> RequestTimedOut:
+def _unknown_outcome(cause: str, hint: str = "") -> RequestTimedOut:
     return RequestTimedOut(
         f"{cause}; the batch was appended, but the outcome is unknown",
         hint=hint
@@ -74,7 +74,7 @@ def _unknown(cause: str, hint: str = "") -> RequestTimedOut:
 class _Request:
     """Collects the results of one Produce request."""
 
-    __slots__ = ("_metrics", "_reply", "_timer", "open", "results")
+    __slots__ = ("_metrics", "_reply", "_timer", "pending", "results")
 
     def __init__(self, reply: Reply, count: int, metrics: CoreMetrics) -> None:
         self._reply = reply
@@ -82,71 +82,76 @@ class _Request:
         self._timer: Timer | None = None
         self.results: list[ProduceResult | None] = [None] * count
         # The extra count is the handler's. It delays the response until all batches are dispatched.
-        self.open = count + 1
+        self.pending = count + 1
 
-    def put(self, place: int, result: ProduceResult) -> None:
+    def put(self, index: int, result: ProduceResult) -> None:
         """Set the result of one batch, unless it already has one, for example after a timeout."""
-        if self.results[place] is None:
-            self.results[place] = result
-            self.close_one()
+        if self.results[index] is None:
+            self.results[index] = result
+            self.complete_one()
 
-    def close_one(self) -> None:
+    def complete_one(self) -> None:
         """Decrement the pending count, and send the response when it reaches zero."""
-        self.open -= 1
-        if self.open == 0:
+        self.pending -= 1
+        if self.pending == 0:
             if self._timer is not None:
                 self._timer.cancel()
             # Every result is set by now. The filter only narrows the type.
             self._reply.send(ProduceResponse([result for result in self.results if result]))
 
-    def expire_at(self, shell: Shell, deadline_ms: int) -> None:
+    def expire_at(self, runtime: Runtime, deadline_ms: int) -> None:
         """Respond at `deadline_ms`, with an unknown outcome for the batches still pending."""
-        self._timer = shell.call_at(deadline_ms, self._expired)
+        self._timer = runtime.call_at(deadline_ms, self._expired)
 
     def _expired(self) -> None:
-        error = _unknown("timed out waiting for the acknowledgement").info()
+        error = _unknown_outcome("timed out waiting for the acknowledgement").info()
         self._metrics.produce_timeouts += 1
-        for place, result in enumerate(self.results):
+        for index, result in enumerate(self.results):
             if result is None:
-                self.put(place, ProduceResult(-1, -1, error))
+                self.put(index, ProduceResult(-1, -1, error))
 
 
 class _BatchWait:
     """A batch that waits to be stored or committed, depending on `acks`."""
 
-    __slots__ = ("_base_offset", "_partition", "_place", "_request")
+    __slots__ = ("_base_offset", "_index", "_partition", "_request")
 
     def __init__(
-        self, request: _Request, place: int, partition: Partition, base_offset: int
+        self, request: _Request, index: int, partition: Partition, base_offset: int
     ) -> None:
         self._request = request
-        self._place = place
+        self._index = index
         self._partition = partition
         self._base_offset = base_offset
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Set the batch's result: its offset, or an error that is true of an appended batch."""
         log_start = self._partition.log.log_start
         if error is None:
             result = ProduceResult(self._base_offset, log_start)
         else:
-            if not isinstance(error, _TELLS_OF_APPENDED):
-                error = _unknown(error.cause, error.hint)
+            if not isinstance(error, _VALID_AFTER_APPEND):
+                error = _unknown_outcome(error.cause, error.hint)
             result = ProduceResult(-1, log_start, error.info())
-        self._request.put(self._place, result)
+        self._request.put(self._index, result)
 
 
 class ProduceHandler:
     """Handles Produce requests."""
 
     def __init__(
-        self, shell: Shell, partitions: Partitions, *, max_unstored_bytes: int, memory_bytes: int
+        self,
+        shell: Runtime,
+        partitions: PartitionManager,
+        *,
+        max_unstored_bytes: int,
+        memory_bytes: int,
     ) -> None:
-        self._shell = shell
+        self._runtime = shell
         self._partitions = partitions
         self._metrics = partitions.metrics
         self._max_unstored_bytes = max_unstored_bytes
-        self._slack_bytes = MEMORY_SLACK_BYTES + memory_bytes // MEMORY_SLACK_SHARE
+        self._slack_bytes = MEMORY_SLACK_BYTES + memory_bytes // MEMORY_SLACK_DIVISOR
 
     def handle(
         self, request: ProduceRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -154,17 +159,17 @@ class ProduceHandler:
         """Append the request's batches, and respond when `acks` is satisfied."""
         _check(request, frames)
         self._metrics.produce_requests += 1
-        under_way = _Request(reply, len(frames), self._metrics)
+        response = _Request(reply, len(frames), self._metrics)
         touched: dict[Partition, None] = {}
         refused: dict[tuple[str, int], BrokerError] = {}
-        for place, (target, batch) in enumerate(zip(request.partitions, frames, strict=True)):
+        for index, (target, batch) in enumerate(zip(request.partitions, frames, strict=True)):
             key = (target.topic, target.partition)
             partition = None
             try:
                 if key in refused:
                     raise refused[key]
-                refuse_internal(target.topic)
-                partition = self._partitions.find(*_named(target))
+                reject_internal_name(target.topic)
+                partition = self._partitions.find(*_partition_key(target))
                 produced = self._append(partition, batch, now_ms)
             except (BrokerError, StorageError) as error:
                 failure = broker_error(error)
@@ -172,30 +177,30 @@ class ProduceHandler:
                     refused[key] = failure
                 self._metrics.refused_batches += 1
                 limit = _limit(failure, partition, now_ms)
-                under_way.put(place, ProduceResult(-1, -1, failure.info(), limit))
+                response.put(index, ProduceResult(-1, -1, failure.info(), limit))
                 continue
             touched[partition] = None
             if request.acks == 0:
                 # Return no offset, since an uncommitted offset may yet go to another record.
-                under_way.put(place, ProduceResult(-1, partition.log.log_start))
+                response.put(index, ProduceResult(-1, partition.log.log_start))
             else:
-                wait = _BatchWait(under_way, place, partition, produced.base_offset)
+                wait = _BatchWait(response, index, partition, produced.base_offset)
                 if request.acks == ACKS_ALL:
                     partition.await_commit(produced.end, wait)
                 else:
                     partition.await_stored(produced.end, wait)
         for partition in touched:
             partition.pump()
-        if under_way.open > 1:
+        if response.pending > 1:
             timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
-            under_way.expire_at(self._shell, self._shell.monotonic_ms() + timeout_ms)
-        under_way.close_one()
+            response.expire_at(self._runtime, self._runtime.monotonic_ms() + timeout_ms)
+        response.complete_one()
 
     def _append(self, partition: Partition, batch: memoryview, now_ms: int) -> Produced:
         if self._partitions.closing is not None:
             raise self._partitions.closing
         size_bytes = len(batch)
-        self._check_room(partition, size_bytes)
+        self._check_limits(partition, size_bytes)
         produced = partition.produce(batch, now_ms)
         metrics = self._metrics
         if produced.is_duplicate:
@@ -206,7 +211,7 @@ class ProduceHandler:
         self._partitions.note_appended(partition, size_bytes)
         return produced
 
-    def _check_room(self, partition: Partition, size_bytes: int) -> None:
+    def _check_limits(self, partition: Partition, size_bytes: int) -> None:
         unstored = self._metrics.unstored_bytes_now
         # A batch larger than the limit is accepted if no other bytes are unstored.
         if unstored and unstored + size_bytes > self._max_unstored_bytes:
@@ -243,11 +248,11 @@ class ProduceHandler:
             try:
                 self._partitions.check_space(size_bytes)
             except DiskFull:
-                self._partitions.space.refused(size_bytes)
+                self._partitions.space.mark_full(size_bytes)
                 raise
-            if lack := partition.group.lack_of_room():
+            if problem := partition.group.majority_space_problem():
                 raise DiskFull(
-                    f"partition {partition.key} {lack}",
+                    f"partition {partition.key} {problem}",
                     hint="see ringlog cluster status; records are accepted again once there "
                     "has been enough free space for a while",
                 )
@@ -274,5 +279,5 @@ def _limit(failure: BrokerError, partition: Partition | None, now_ms: int) -> in
     return -1
 
 
-def _named(target: ProducePartition) -> tuple[str, bytes, int]:
+def _partition_key(target: ProducePartition) -> tuple[str, bytes, int]:
     return target.topic, target.topic_uuid, target.partition

@@ -31,12 +31,12 @@ from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
-from ringlog.broker.replicas.manager import Partitions
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.replicas.raft_group import ReplicaGroup
-from ringlog.broker.replicas.slots import Slot
+from ringlog.broker.replicas.raft_group import RaftGroup
+from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
-from ringlog.broker.runtime.fair_queue import WorkerTurns
+from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import (
     BrokerError,
@@ -63,14 +63,14 @@ _log = logging.getLogger(__name__)
 
 
 MAX_BYTES = 16 << 20
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
 class DigestHandlers:
     """Handles DigestReplica requests on the reactor thread."""
 
-    def __init__(self, turns: WorkerTurns, partitions: Partitions, broker_id: int) -> None:
-        self._turns = turns
+    def __init__(self, fair_queue: FairQueue, partitions: PartitionManager, broker_id: int) -> None:
+        self._fair_queue = fair_queue
         self._partitions = partitions
         self._broker_id = broker_id
 
@@ -79,12 +79,12 @@ class DigestHandlers:
     ) -> None:
         """Handle DigestReplica: return a checksum of the requested range of the local replica."""
         del frames, now_ms
-        found = replica_here(self._partitions, self._broker_id, request)
+        found = local_replica(self._partitions, self._broker_id, request)
         offset = Offset(max(request.offset, 0))
         left = min(request.max_bytes, MAX_BYTES) if request.offset >= 0 else 0
-        self._read_on(found, request.end_offset, RangeDigest(offset), left, reply)
+        self._read_next(found, request.end_offset, RangeDigest(offset), left, reply)
 
-    def _read_on(
+    def _read_next(
         self, partition: Partition, end: int, digest: RangeDigest, max_bytes: int, reply: Reply
     ) -> None:
         """Add the next chunk to the digest, or respond if the range is finished."""
@@ -96,7 +96,7 @@ class DigestHandlers:
         # offset.
         if left > 0 and log.base.offset <= digest.next_offset < stop:
             plan = log.plan_read(
-                digest.next_offset, min(left, PIECE_BYTES), end=stop, from_base=True
+                digest.next_offset, min(left, CHUNK_BYTES), end=stop, from_base=True
             )
         if plan is None:
             reply.send(
@@ -119,32 +119,36 @@ class DigestHandlers:
                 if error is not None:
                     raise partition.closed_by or broker_error(error)
                 # An empty read means that the next batch extends past the end of the range.
-                self._read_on(partition, end, digest, 0 if size_bytes == 0 else max_bytes, reply)
+                self._read_next(partition, end, digest, 0 if size_bytes == 0 else max_bytes, reply)
             except (BrokerError, StorageError) as failure:
-                reply.fail(_told_of_it(broker_error(failure)))
+                reply.fail(_non_retriable(broker_error(failure)))
 
-        self._turns.run(reply, lambda: partial(digest.add, plan), read)
-
-
-Named = DigestReplicaRequest | ForceReplicaRequest
+        self._fair_queue.run(reply, lambda: partial(digest.add, plan), read)
 
 
-def replica_here(partitions: Partitions, broker_id: int, request: Named) -> Partition:
+ReplicaRequest = DigestReplicaRequest | ForceReplicaRequest
+
+
+def local_replica(
+    partitions: PartitionManager, broker_id: int, request: ReplicaRequest
+) -> Partition:
     """Return the open local replica that the request names. Raises BrokerError."""
-    slot = slot_here(partitions, broker_id, request)
+    slot = local_slot(partitions, broker_id, request)
     if slot.partition is None or slot.failure is not None:
-        raise _told_of_it(slot.failure or slot.error)
+        raise _non_retriable(slot.failure or slot.error)
     return slot.partition
 
 
-def _told_of_it(error: BrokerError) -> BrokerError:
+def _non_retriable(error: BrokerError) -> BrokerError:
     """Make LeaderNotAvailable non-retriable, because the client asked for this specific replica."""
     if not isinstance(error, LeaderNotAvailable):
         return error
     return InvalidRequest(error.cause, hint="ringlog topic describe shows the partition's replicas")
 
 
-def slot_here(partitions: Partitions, broker_id: int, request: Named) -> Slot:
+def local_slot(
+    partitions: PartitionManager, broker_id: int, request: ReplicaRequest
+) -> ReplicaSlot:
     """Return the slot that the request names, even if it is not open. Raises BrokerError."""
     topic = partitions.topics.get(request.topic)
     slot = None
@@ -158,10 +162,10 @@ def slot_here(partitions: Partitions, broker_id: int, request: Named) -> Slot:
     return slot
 
 
-FEWEST_REPLICAS = 3
+MIN_REFETCH_REPLICAS = 3
 """Minimum replication factor for a refetch. With fewer, the other replicas are not a majority."""
 
-PATIENCE_MS = 3_000
+REFETCH_TIMEOUT_MS = 3_000
 """Timeout of a refetch.
 
 The leader must first hear from the other replicas, and under load one of them always lags slightly.
@@ -173,9 +177,9 @@ REFETCH_POLL_MS = 5
 class RefetchHandler:
     """Handles RefetchReplica requests on the reactor thread."""
 
-    def __init__(self, context: Context, partitions: Partitions, cluster: Cluster) -> None:
+    def __init__(self, context: Context, partitions: PartitionManager, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._shell = context.shell
+        self._runtime = context.runtime
         self._broker_id = context.broker_id
         self._partitions = partitions
 
@@ -185,46 +189,46 @@ class RefetchHandler:
         """Order the discard as soon as it is safe, and respond once the follower has done it."""
         del frames, now_ms
         directory = self._directory(request)
-        asked_ms = self._shell.monotonic_ms()
-        end_ms = asked_ms + min(PATIENCE_MS, request.timeout_ms)
+        requested_ms = self._runtime.monotonic_ms()
+        end_ms = requested_ms + min(REFETCH_TIMEOUT_MS, request.timeout_ms)
 
         def ask() -> None:
             group = self._group(request)
             if not group.may_vote(directory):
-                raise self._is_filled(request)
+                raise self._in_progress_error(request)
             try:
-                group.give_up(directory, asked_ms)
+                group.order_discard(directory, requested_ms)
             except Busy as error:
-                if self._shell.monotonic_ms() >= end_ms:
+                if self._runtime.monotonic_ms() >= end_ms:
                     raise InvalidRequest(error.cause, hint=error.hint) from error
-                self._later(ask, reply)
+                self._poll_later(ask, reply)
             else:
-                self._later(watch, reply)
+                self._poll_later(watch, reply)
 
         def watch() -> None:
-            if not self._group(request).is_given_up(directory):
+            if not self._group(request).is_discarding(directory):
                 reply.send(Done())
-            elif self._shell.monotonic_ms() >= end_ms:
+            elif self._runtime.monotonic_ms() >= end_ms:
                 raise RequestTimedOut(
                     f"broker {request.broker_id} was asked to re-replicate partition "
                     f"{request.topic}-{request.partition} and has not responded yet",
                     hint="check its progress with ringlog topic describe",
                 )
             else:
-                self._later(watch, reply)
+                self._poll_later(watch, reply)
 
         ask()
 
-    def _later(self, step: Callable[[], None], reply: Reply) -> None:
+    def _poll_later(self, step: Callable[[], None], reply: Reply) -> None:
         def due() -> None:
             try:
                 step()
             except BrokerError as error:
                 reply.fail(error)
 
-        self._shell.call_at(self._shell.monotonic_ms() + REFETCH_POLL_MS, due)
+        self._runtime.call_at(self._runtime.monotonic_ms() + REFETCH_POLL_MS, due)
 
-    def _group(self, request: RefetchReplicaRequest) -> ReplicaGroup:
+    def _group(self, request: RefetchReplicaRequest) -> RaftGroup:
         """Return the partition's Raft group. Raises BrokerError unless this broker leads it."""
         return self._partitions.find(request.topic, request.topic_uuid, request.partition).group
 
@@ -239,7 +243,7 @@ class RefetchHandler:
                 f"broker {broker_id} holds no replica: {held_by}",
                 hint="choose one of those brokers",
             )
-        if len(slot.replicas) < FEWEST_REPLICAS:
+        if len(slot.replicas) < MIN_REFETCH_REPLICAS:
             raise InvalidRequest(
                 f"{held_by}: without broker {broker_id}, no majority would have its records",
                 hint="use ringlog cluster plan replace, which copies to another broker "
@@ -251,29 +255,29 @@ class RefetchHandler:
                 "re-replicated",
                 hint="first move leadership with ringlog topic transfer",
             )
-        self._check_serves(request, slot)
+        self._check_target(request, slot)
         return slot.directories[slot.replicas.index(broker_id)]
 
-    def _check_serves(self, request: RefetchReplicaRequest, slot: Slot) -> None:
+    def _check_target(self, request: RefetchReplicaRequest, slot: ReplicaSlot) -> None:
         """Raise BrokerError unless the target broker is up and has a log to discard."""
         key, broker_id = slot.identity.topic_partition, request.broker_id
-        there = {row.broker_id: row.directory_id for row in self._cluster.routing.brokers()}
-        if broker_id not in there:
+        directories = {row.broker_id: row.directory_id for row in self._cluster.routing.brokers()}
+        if broker_id not in directories:
             raise InvalidRequest(
                 f"broker {broker_id} is down and cannot re-replicate partition {key}",
                 hint="start it; ringlog cluster status shows all brokers",
             )
-        rows = self._cluster.mesh.rows_of(slot.identity.topic_uuid.bytes).get(key.partition, {})
+        rows = self._cluster.gossip.states_of(slot.identity.topic_uuid.bytes).get(key.partition, {})
         row = rows.get(broker_id)
         if row is not None and row.error is not None:
             why = error_from(row.error)
             kind = InvalidRequest if why.retriable else type(why)
             text = f"broker {broker_id} cannot re-replicate partition {key} now: {why.cause}"
             raise kind(text, hint=why.hint)
-        if there[broker_id] and there[broker_id] not in slot.directories:
-            raise self._is_filled(request)
+        if directories[broker_id] and directories[broker_id] not in slot.directories:
+            raise self._in_progress_error(request)
 
-    def _is_filled(self, request: RefetchReplicaRequest) -> InvalidRequest:
+    def _in_progress_error(self, request: RefetchReplicaRequest) -> InvalidRequest:
         return InvalidRequest(
             f"broker {request.broker_id} is already re-replicating partition "
             f"{request.topic}-{request.partition}",
@@ -281,10 +285,10 @@ class RefetchHandler:
         )
 
 
-WATCH_MS = 4_000
+LEADER_WAIT_MS = 4_000
 """Twice the longest election timeout. A live majority would have elected a leader by then."""
 
-DURABLE_MS = 5_000
+FLUSH_TIMEOUT_MS = 5_000
 """Timeout for flushing a recovery.
 
 Added to `LEADER_WAIT_MS`, it must stay below the timeout of `ringlog cluster recover`.
@@ -295,10 +299,10 @@ RECORD_PREFIX = "recovered-"
 
 
 def replica_handlers(
-    context: Context, partitions: Partitions, cluster: Cluster, turns: WorkerTurns
+    context: Context, partitions: PartitionManager, cluster: Cluster, fair_queue: FairQueue
 ) -> Mapping[ApiKey, Handler]:
     """Return the handlers for DigestReplica, RefetchReplica and ForceReplica."""
-    digests = DigestHandlers(turns, partitions, context.broker_id)
+    digests = DigestHandlers(fair_queue, partitions, context.broker_id)
     return {
         ApiKey.DIGEST_REPLICA: digests.digest,
         ApiKey.REFETCH_REPLICA: RefetchHandler(context, partitions, cluster).handle,
@@ -309,9 +313,9 @@ def replica_handlers(
 class RecoveryHandler:
     """Handles ForceReplica requests on the reactor thread."""
 
-    def __init__(self, context: Context, partitions: Partitions) -> None:
+    def __init__(self, context: Context, partitions: PartitionManager) -> None:
         self._context = context
-        self._shell = context.shell
+        self._runtime = context.runtime
         self._partitions = partitions
 
     def handle(
@@ -319,30 +323,30 @@ class RecoveryHandler:
     ) -> None:
         """Wait to see that no leader is elected, write the audit file, then force the recovery."""
         del frames, now_ms
-        end_ms = self._shell.monotonic_ms() + WATCH_MS
+        end_ms = self._runtime.monotonic_ms() + LEADER_WAIT_MS
         self._check(request)
 
         def look() -> None:
-            if self._shell.monotonic_ms() < end_ms:
+            if self._runtime.monotonic_ms() < end_ms:
                 self._check(request)
-                self._look_later(look, reply)
+                self._poll_later(look, reply)
             else:
-                self._write_down(request, reply)
+                self._audit_and_force(request, reply)
 
-        self._look_later(look, reply)
+        self._poll_later(look, reply)
 
-    def _look_later(self, look: Callable[[], None], reply: Reply) -> None:
+    def _poll_later(self, poll: Callable[[], None], reply: Reply) -> None:
         def due() -> None:
             try:
-                look()
+                poll()
             except (BrokerError, StorageError) as error:
                 reply.fail(broker_error(error))
 
-        self._shell.call_at(self._shell.monotonic_ms() + RECOVERY_POLL_MS, due)
+        self._runtime.call_at(self._runtime.monotonic_ms() + RECOVERY_POLL_MS, due)
 
     def _check(self, request: ForceReplicaRequest) -> Partition:
         """Return the replica if it has no leader and its log is unchanged. Raises BrokerError."""
-        found = replica_here(self._partitions, self._context.broker_id, request)
+        found = local_replica(self._partitions, self._context.broker_id, request)
         if found.group.leader is not None:
             raise InvalidRequest(
                 f"partition {found.key} has a leader and needs no recovery",
@@ -356,11 +360,11 @@ class RecoveryHandler:
             )
         return found
 
-    def _write_down(self, request: ForceReplicaRequest, reply: Reply) -> None:
+    def _audit_and_force(self, request: ForceReplicaRequest, reply: Reply) -> None:
         found = self._check(request)
         voters = list(found.group.configuration.voters)
         record = {
-            "time_ms": self._shell.now_ms(),
+            "time_ms": self._runtime.now_ms(),
             "topic": request.topic,
             "topic_uuid": found.topic_uuid.hex(),
             "partition": request.partition,
@@ -381,7 +385,7 @@ class RecoveryHandler:
 
         def written(_none: None, error: Exception | None) -> None:
             if isinstance(error, LogDirFailed):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
             try:
                 if error is not None:
                     raise broker_error(error)
@@ -389,20 +393,20 @@ class RecoveryHandler:
             except BrokerError as failure:
                 reply.fail(failure)
                 return
-            self._answer_when_durable(found, voters, reply)
+            self._respond_when_durable(found, voters, reply)
 
-        self._shell.run(write, written)
+        self._runtime.run(write, written)
 
-    def _answer_when_durable(self, found: Partition, voters: list[str], reply: Reply) -> None:
+    def _respond_when_durable(self, found: Partition, voters: list[str], reply: Reply) -> None:
         """Respond once the recovery is flushed and the partition has a leader, or on timeout."""
-        end_ms = self._shell.monotonic_ms() + DURABLE_MS
+        end_ms = self._runtime.monotonic_ms() + FLUSH_TIMEOUT_MS
         forced = found.log.end
 
         def look() -> None:
             if found.log.durable >= forced and found.group.leader is not None:
                 reply.send(ForceReplicaResponse(voters, found.leader_epoch))
-            elif self._shell.monotonic_ms() < end_ms:
-                self._look_later(look, reply)
+            elif self._runtime.monotonic_ms() < end_ms:
+                self._poll_later(look, reply)
             else:
                 raise RequestTimedOut(
                     f"the recovery of partition {found.key} is not on disk yet; the outcome is "
@@ -410,7 +414,7 @@ class RecoveryHandler:
                     hint="run ringlog cluster recover to see whether it has a leader now",
                 )
 
-        self._look_later(look, reply)
+        self._poll_later(look, reply)
 
     def _force(self, request: ForceReplicaRequest, voters: list[str]) -> None:
         found = self._check(request)

@@ -15,22 +15,22 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.cluster.controller import Controller, Ended
+from ringlog.broker.cluster.controller import Controller, OnComplete
 from ringlog.broker.cluster.replication_factor import (
     DEFAULT_REPLICATION_FACTOR,
-    LEFT_OUT,
-    check_alone,
-    check_there,
+    USE_DEFAULT,
+    check_brokers_up,
+    check_standalone,
     choose,
-    usual_factor,
+    default_factor,
     warnings_of,
 )
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.config.topic import check_alteration, parse_settings, refuse_unknown
-from ringlog.broker.groups.internal_topics import Wanted, refuse_internal, wanted
-from ringlog.broker.replicas.manager import Partitions, unknown_topic
+from ringlog.broker.config.topic import check_alteration, parse_settings, reject_unknown
+from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name, required_topics
+from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import (
@@ -64,7 +64,11 @@ class TopicHandlers:
     """Handles the topic administration requests."""
 
     def __init__(
-        self, context: Context, partitions: Partitions, controller: Controller, routing: Routing
+        self,
+        context: Context,
+        partitions: PartitionManager,
+        controller: Controller,
+        routing: Routing,
     ) -> None:
         self._context = context
         self._config: BrokerConfig = context.config
@@ -72,12 +76,12 @@ class TopicHandlers:
         self._partitions = partitions
         self._controller = controller
         self._routing = routing
-        self._answers: set[_Answer] = set()
+        self._pending: set[_PendingResponse] = set()
 
     def abandon(self, error: BrokerError) -> None:
         """Fail all pending requests with `error`."""
-        for answer in list(self._answers):
-            answer.fail(error)
+        for response in list(self._pending):
+            response.fail(error)
 
     # -- create
 
@@ -86,13 +90,13 @@ class TopicHandlers:
     ) -> None:
         """Handle CreateTopic: respond once the topic is online."""
         del frames
-        self._refuse_elsewhere()
-        refuse_unknown(request.config)
+        self._require_controller()
+        reject_unknown(request.config)
         if len(request.request_id) not in {0, REQUEST_ID_BYTES}:
             raise InvalidRequest(
                 f"request_id has {len(request.request_id)} bytes", hint="use 16 random bytes"
             )
-        ended = self._answer(reply, request.timeout_ms, "creating").ended(_created)
+        ended = self._pending_response(reply, request.timeout_ms, "creating").on_complete(_created)
 
         def create() -> None:
             info = self.new_topic(
@@ -105,18 +109,18 @@ class TopicHandlers:
             )
             self._controller.create(info, ended)
 
-        self._knowing(request.replication_factor, create, ended)
+        self._with_fresh_brokers(request.replication_factor, create, ended)
 
-    def auto_create(self, name: str, ended: Ended, now_ms: int) -> None:
+    def auto_create(self, name: str, ended: OnComplete, now_ms: int) -> None:
         """Create a topic on first use, with this broker's defaults."""
 
         def create() -> None:
-            self._refuse_elsewhere()
-            factor = self._given_factor(LEFT_OUT)
+            self._require_controller()
+            factor = self._fixed_factor(USE_DEFAULT)
             info = self.new_topic(name, self._config.default_partitions, factor, {}, b"", now_ms)
             self._controller.create(info, ended)
 
-        self._knowing(LEFT_OUT, create, ended)
+        self._with_fresh_brokers(USE_DEFAULT, create, ended)
 
     def new_topic(
         self,
@@ -128,7 +132,7 @@ class TopicHandlers:
         now_ms: int,
     ) -> TopicInfo:
         """Validate a new topic, assign its replicas and return it. Raises if it is not allowed."""
-        refuse_internal(name)
+        reject_internal_name(name)
         present = self._context.registry.view().topics.get(name)
         if present is not None and request_id and present.request_id == request_id:
             # This is a retry. The topic passed the checks when it was created.
@@ -136,9 +140,9 @@ class TopicHandlers:
         else:
             factor = self._factor(replication_factor, config)
             self._check_batch_size(config)
-            self._check_caps(partitions * factor, new_topic=True)
+            self._check_limits(partitions * factor, new_topic=True)
             self._partitions.check_space_for(max(0, partitions))
-            assignments = self._placed(name, partitions, factor)
+            assignments = self._assign(name, partitions, factor)
         return self._info(name, config, assignments, request_id, now_ms)
 
     def _info(
@@ -159,32 +163,32 @@ class TopicHandlers:
             request_id=request_id,
         )
 
-    def _factor(self, asked: int, config: Mapping[str, str]) -> int:
+    def _factor(self, requested: int, config: Mapping[str, str]) -> int:
         """Validate a new topic's settings and replication factor, and return the factor."""
         registry = self._context.registry
-        there = {broker.broker_id for broker in registry.membership().brokers}
-        if len(there) == 1 and not self._config.zookeeper:
-            check_alone(asked, self._context.broker_id)
-        is_weak = parse_settings(config, replication_factor=1).is_weak
-        away = registry.view().holders() - there
-        factor = choose(asked, len(there), is_weak=is_weak, away=away)
+        registered = {broker.broker_id for broker in registry.membership().brokers}
+        if len(registered) == 1 and not self._config.zookeeper:
+            check_standalone(requested, self._context.broker_id)
+        is_weak = parse_settings(config, replication_factor=1).can_lose_records
+        offline = registry.view().holders() - registered
+        factor = choose(requested, len(registered), is_weak=is_weak, offline=offline)
         parse_settings(config, replication_factor=factor)
         return factor
 
-    def _given_factor(self, factor: int) -> int:
+    def _fixed_factor(self, factor: int) -> int:
         """Return a replication factor that the client cannot choose.
 
         Raises if too few brokers are up.
         """
         registry = self._context.registry
-        there = {broker.broker_id for broker in registry.membership().brokers}
-        away = registry.view().holders() - there
-        if factor == LEFT_OUT:
-            factor = usual_factor(len(there) + len(away))
-        check_there(factor, len(there), away)
+        registered = {broker.broker_id for broker in registry.membership().brokers}
+        offline = registry.view().holders() - registered
+        if factor == USE_DEFAULT:
+            factor = default_factor(len(registered) + len(offline))
+        check_brokers_up(factor, len(registered), offline)
         return factor
 
-    def _placed(
+    def _assign(
         self, name: str, count: int, factor: int, existing: Sequence[Assignment] = ()
     ) -> tuple[Assignment, ...]:
         """Return the assignments for `count` partitions that follow the `existing` ones."""
@@ -195,15 +199,16 @@ class TopicHandlers:
         return with_directories(rows, brokers)
 
     def _check_batch_size(self, config: Mapping[str, str | None]) -> None:
-        asked = config.get("max.message.bytes")
+        requested = config.get("max.message.bytes")
         largest = self._config.max_message_bytes
-        if asked is not None and int(asked) > largest:
+        if requested is not None and int(requested) > largest:
             raise InvalidConfig(
-                f"max.message.bytes={asked} exceeds the broker's max_message_bytes of {largest}",
+                f"max.message.bytes={requested} exceeds the broker's "
+                f"max_message_bytes of {largest}",
                 hint="raise the broker's max_message_bytes first",
             )
 
-    def _check_caps(self, new_replicas: int, *, new_topic: bool) -> None:
+    def _check_limits(self, new_replicas: int, *, new_topic: bool) -> None:
         config, registry = self._config, self._context.registry
         topics = registry.view().topics
         if new_topic and len(topics) >= config.max_topics:
@@ -230,11 +235,11 @@ class TopicHandlers:
     ) -> None:
         """Handle DeleteTopic: respond once the topic can no longer be read or written."""
         del frames, now_ms
-        self._refuse_elsewhere()
-        refuse_internal(request.name)
-        answer = self._answer(reply, request.timeout_ms, "deleting")
+        self._require_controller()
+        reject_internal_name(request.name)
+        response = self._pending_response(reply, request.timeout_ms, "deleting")
         self._controller.delete(
-            request.name, request.topic_uuid, answer.ended(lambda _topic: Done())
+            request.name, request.topic_uuid, response.on_complete(lambda _topic: Done())
         )
 
     def alter(
@@ -242,22 +247,24 @@ class TopicHandlers:
     ) -> None:
         """Handle AlterTopic: respond once the new settings are durable and applied."""
         del frames, now_ms
-        self._refuse_elsewhere()
-        refuse_internal(request.name)
+        self._require_controller()
+        reject_internal_name(request.name)
         topic = self._online(request.name)
         most = max(len(row.holders) for row in topic.partitions)  # includes replicas being added
         check_alteration(topic.config, request.config, replication_factor=most)
         self._check_batch_size(request.config)
-        answer = self._answer(reply, request.timeout_ms, "altering")
-        self._controller.alter(request.name, request.config, answer.ended(lambda _topic: Done()))
+        response = self._pending_response(reply, request.timeout_ms, "altering")
+        self._controller.alter(
+            request.name, request.config, response.on_complete(lambda _topic: Done())
+        )
 
     def add_partitions(
         self, request: AddPartitionsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
         """Handle AddPartitions: respond once the new partitions are online."""
         del frames, now_ms
-        self._refuse_elsewhere()
-        refuse_internal(request.name)
+        self._require_controller()
+        reject_internal_name(request.name)
         topic = self._online(request.name)
         count = len(topic.partitions)
         grows = any(assignment.creating for assignment in topic.partitions)
@@ -270,17 +277,19 @@ class TopicHandlers:
             )
         more = request.total - count  # 0 resumes an earlier addition
         factor = replication_factor_of(topic)
-        ended = self._answer(reply, request.timeout_ms, "growing").ended(lambda _topic: Done())
+        ended = self._pending_response(reply, request.timeout_ms, "growing").on_complete(
+            lambda _topic: Done()
+        )
 
         def grow() -> None:
             if more:
-                self._given_factor(factor)
-            self._check_caps(more * factor, new_topic=False)
+                self._fixed_factor(factor)
+            self._check_limits(more * factor, new_topic=False)
             self._partitions.check_space_for(more)
-            added = self._placed(topic.name, more, factor, topic.partitions)
+            added = self._assign(topic.name, more, factor, topic.partitions)
             self._controller.add_partitions(request.name, added, count, ended)
 
-        self._knowing(factor, grow, ended)
+        self._with_fresh_brokers(factor, grow, ended)
 
     # -- consumer groups
 
@@ -289,11 +298,13 @@ class TopicHandlers:
     ) -> None:
         """Handle PrepareGroup: respond once all topics that the group needs are served."""
         del frames
-        self._refuse_elsewhere()
+        self._require_controller()
         topics = self._context.registry.view().topics
-        needs, names = wanted(request, topics, max_batch_bytes=self._config.max_message_bytes)
-        answer = self._answer(reply, request.timeout_ms, "preparing")
-        ended = answer.ended(lambda _topic: PrepareGroupResponse(names))
+        needs, names = required_topics(
+            request, topics, max_batch_bytes=self._config.max_message_bytes
+        )
+        response = self._pending_response(reply, request.timeout_ms, "preparing")
+        ended = response.on_complete(lambda _topic: PrepareGroupResponse(names))
         left = len(needs)
 
         def one_made(topic: TopicInfo | None, error: Exception | None) -> None:
@@ -303,27 +314,27 @@ class TopicHandlers:
                 ended(topic, error)
 
         for need in needs:
-            self._make(need, one_made, now_ms)
+            self._ensure_topic(need, one_made, now_ms)
 
-    def _make(self, need: Wanted, ended: Ended, now_ms: int) -> None:
+    def _ensure_topic(self, need: TopicSpec, ended: OnComplete, now_ms: int) -> None:
         """Create or grow a group's topic until it has the required number of partitions."""
 
         def make() -> None:
             present = self._context.registry.view().topics.get(need.name)
             first = len(present.partitions) if present is not None else 0
             more = max(0, need.partitions - first)
-            factor = self._given_factor(need.replication_factor) if more else 0
+            factor = self._fixed_factor(need.replication_factor) if more else 0
             if more:
                 parse_settings(need.config, replication_factor=factor)
             if more and need.owner:
-                self._check_caps(more * factor, new_topic=present is None)
+                self._check_limits(more * factor, new_topic=present is None)
                 self._partitions.check_space_for(more)
             if present is None:
-                rows = self._placed(need.name, more, factor)
+                rows = self._assign(need.name, more, factor)
                 info = self._info(need.name, need.config, rows, need.request_id, now_ms)
                 self._controller.create(info, ended)
             elif more and present.state is TopicState.ONLINE:
-                rows = self._placed(need.name, more, factor, present.partitions)
+                rows = self._assign(need.name, more, factor, present.partitions)
                 self._controller.add_partitions(need.name, rows, first, ended)
             else:
                 # The request id marks this as a retry, which is answered once the topic is served.
@@ -332,18 +343,20 @@ class TopicHandlers:
                 )
                 self._controller.create(same, ended)
 
-        self._knowing(need.replication_factor, make, ended)
+        self._with_fresh_brokers(need.replication_factor, make, ended)
 
     # -- helpers
 
-    def _knowing(self, replicas: int, step: Callable[[], None], ended: Ended) -> None:
+    def _with_fresh_brokers(
+        self, replicas: int, step: Callable[[], None], ended: OnComplete
+    ) -> None:
         """Run `step`, first refreshing the broker list if it is too short for `replicas`.
 
         Errors raised by `step` are passed to `ended`.
         """
         context = self._context
         known = len(context.registry.membership().brokers)
-        stands_alone = known == 1 and not self._config.zookeeper
+        is_standalone = known == 1 and not self._config.zookeeper
 
         def known_now(_none: None, error: Exception | None) -> None:
             try:
@@ -354,56 +367,56 @@ class TopicHandlers:
                 ended(None, refusal)
 
         wanted = replicas if replicas > 0 else DEFAULT_REPLICATION_FACTOR
-        if known >= wanted or stands_alone:
+        if known >= wanted or is_standalone:
             known_now(None, None)
         else:
-            context.shell.run(context.registry.look_at_brokers, known_now)
+            context.runtime.run(context.registry.refresh_brokers, known_now)
 
-    def _present(self, name: str) -> TopicInfo:
+    def _existing(self, name: str) -> TopicInfo:
         topic = self._context.registry.view().topics.get(name)
         if topic is None:
             raise unknown_topic(name)
         return topic
 
     def _online(self, name: str) -> TopicInfo:
-        topic = self._present(name)
+        topic = self._existing(name)
         if topic.state is not TopicState.ONLINE:
             raise StaleTopic(f"topic {name!r} is {topic.state}", hint="try again when it is online")
         return topic
 
-    def _refuse_elsewhere(self) -> None:
-        error = self._routing.administration()
+    def _require_controller(self) -> None:
+        error = self._routing.controller_error()
         if error is not None:
             raise error
 
-    def _answer(self, reply: Reply, timeout_ms: int, what: str) -> "_Answer":
+    def _pending_response(self, reply: Reply, timeout_ms: int, what: str) -> "_PendingResponse":
         if timeout_ms < 0:
             raise InvalidRequest(f"timeout_ms is {timeout_ms}", hint="use 0 or more")
-        answer = _Answer(reply, what, self._answers)
-        shell = self._context.shell
-        deadline_ms = shell.monotonic_ms() + min(timeout_ms, MAX_TIMEOUT_MS)
-        answer.timer = shell.call_at(deadline_ms, answer.expired)
-        return answer
+        response = _PendingResponse(reply, what, self._pending)
+        runtime = self._context.runtime
+        deadline_ms = runtime.monotonic_ms() + min(timeout_ms, MAX_TIMEOUT_MS)
+        response.timer = runtime.call_at(deadline_ms, response.expired)
+        return response
 
 
-class _Answer:
+class _PendingResponse:
     """The pending response to one topic operation, with its timeout."""
 
-    __slots__ = ("_open", "_reply", "_what", "timer")
+    __slots__ = ("_pending", "_reply", "_what", "timer")
 
-    def __init__(self, reply: Reply, what: str, open_answers: "set[_Answer]") -> None:
+    def __init__(self, reply: Reply, what: str, pending: "set[_PendingResponse]") -> None:
         """The response stays in the given set of pending responses until it is sent."""
         self._reply = reply
         self._what = what
-        self._open = open_answers
-        self._open.add(self)
+        self._pending = pending
+        self._pending.add(self)
         self.timer: Timer | None = None
 
-    def ended(self, body: Callable[[TopicInfo], Message]) -> Ended:
+    def on_complete(self, body: Callable[[TopicInfo], Message]) -> OnComplete:
         """Return the operation's completion callback. `body` builds the response from the topic."""
 
         def end(topic: TopicInfo | None, error: Exception | None) -> None:
-            if self not in self._open:
+            if self not in self._pending:
                 return
             if topic is None:
                 assert error is not None, "an operation returns a topic or an error"
@@ -429,7 +442,7 @@ class _Answer:
         self._reply.fail(error)
 
     def _close(self) -> None:
-        self._open.discard(self)
+        self._pending.discard(self)
         if self.timer is not None:
             self.timer.cancel()
 

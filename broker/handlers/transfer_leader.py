@@ -11,8 +11,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from ringlog.broker.peers.replica_states import Holding
-from ringlog.broker.runtime.interface import Reply, Shell
+from ringlog.broker.peers.replica_states import ReplicaState
+from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -26,10 +26,10 @@ from ringlog.client.errors import (
 from ringlog.client.protocol.messages import Done, TransferLeaderRequest
 from ringlog.registry.model import BrokerInfo, TopicInfo
 
-LOOK_MS = 5
+POLL_MS = 5
 """Interval between checks for the end of a transfer."""
 
-GIVE_UP_MS = 3_000
+TRANSFER_TIMEOUT_MS = 3_000
 """Longest wait for a transfer, unless Raft aborts it earlier."""
 
 
@@ -37,13 +37,13 @@ class LedPartition(Protocol):
     """A partition that this broker leads."""
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether a leadership transfer is in progress."""
 
     def transfer(self, directory: str) -> None:
         """Start a transfer to the replica with the given directory UUID. Raises BrokerError."""
 
-    def records_missing_in(self, directory: str) -> int:
+    def lag_of(self, directory: str) -> int:
         """Return the lag, in records, of the replica with the given directory UUID."""
 
 
@@ -56,27 +56,27 @@ class TransferLeaderHandler:
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         broker_id: int,
         find: Find,
         *,
         topics: Callable[[], Mapping[str, TopicInfo]],
         brokers: Callable[[], Sequence[BrokerInfo]],
         full: Callable[[], Mapping[int, ErrorInfo]],
-        rows_of: Callable[[bytes], Mapping[int, Mapping[int, Holding]]],
+        states_of: Callable[[bytes], Mapping[int, Mapping[int, ReplicaState]]],
     ) -> None:
         """The keyword arguments are functions that return current cluster state.
 
         They return the registry's topics, the live brokers, the error of each full broker, and a
         topic's gossiped replica states by partition and broker.
         """
-        self.shell = shell
+        self.runtime = shell
         self.find = find
         self._broker_id = broker_id
         self._topics = topics
         self._brokers = brokers
         self._full = full
-        self._rows_of = rows_of
+        self._states_of = states_of
 
     def handle(
         self, request: TransferLeaderRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -92,8 +92,8 @@ class TransferLeaderHandler:
             partition.transfer(directory)
         except (Busy, PartitionDamaged) as error:
             raise cannot_lead(request, error) from error
-        give_up_ms = self.shell.monotonic_ms() + min(GIVE_UP_MS, request.timeout_ms)
-        _HandOver(self, request, directory, reply, give_up_ms).look_later()
+        deadline_ms = self.runtime.monotonic_ms() + min(TRANSFER_TIMEOUT_MS, request.timeout_ms)
+        _PendingTransfer(self, request, directory, reply, deadline_ms).schedule_check()
 
     def _directory(self, request: TransferLeaderRequest) -> str:
         """Validate the target broker and return its directory UUID. Raises BrokerError."""
@@ -111,15 +111,15 @@ class TransferLeaderHandler:
                 f"cannot transfer leadership of partition {key}: {full.cause}",
                 hint=f"{full.hint}; or choose another of brokers {', '.join(map(str, replicas))}",
             )
-        there = {broker.broker_id: broker.directory_id for broker in self._brokers()}
-        if request.broker_id not in there:
+        directories = {broker.broker_id: broker.directory_id for broker in self._brokers()}
+        if request.broker_id not in directories:
             hint = "start it; ringlog cluster status shows all brokers"
             raise cannot_lead(request, Busy("it is down", hint=hint))
-        rows = self._rows_of(topic.topic_uuid).get(request.partition, {})
+        rows = self._states_of(topic.topic_uuid).get(request.partition, {})
         row = rows.get(request.broker_id)
         if row is not None and row.error is not None:
             raise cannot_lead(request, error_from(row.error))
-        return there[request.broker_id]
+        return directories[request.broker_id]
 
 
 def cannot_lead(request: TransferLeaderRequest, why: BrokerError) -> BrokerError:
@@ -131,10 +131,10 @@ def cannot_lead(request: TransferLeaderRequest, why: BrokerError) -> BrokerError
     )
 
 
-class _HandOver:
+class _PendingTransfer:
     """A leadership transfer that a request is waiting for."""
 
-    __slots__ = ("_directory", "_give_up_ms", "_handler", "_missing", "_reply", "_request")
+    __slots__ = ("_deadline_ms", "_directory", "_handler", "_lag", "_reply", "_request")
 
     def __init__(
         self,
@@ -142,24 +142,24 @@ class _HandOver:
         request: TransferLeaderRequest,
         directory: str,
         reply: Reply,
-        give_up_ms: int,
+        deadline_ms: int,
     ) -> None:
         self._handler = handler
         self._request = request
         self._directory = directory
         self._reply = reply
-        self._give_up_ms = give_up_ms
-        self._missing = 0
+        self._deadline_ms = deadline_ms
+        self._lag = 0
         """The target's lag in records at the last check."""
 
-    def look_later(self) -> None:
+    def schedule_check(self) -> None:
         """Schedule the next check."""
-        shell = self._handler.shell
-        shell.call_at(shell.monotonic_ms() + LOOK_MS, self._look)
+        runtime = self._handler.runtime
+        runtime.call_at(runtime.monotonic_ms() + POLL_MS, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         request = self._request
-        is_under_way = True
+        in_progress = True
         error: BrokerError = RequestTimedOut(
             f"broker {request.broker_id} did not take over partition "
             f"{request.topic}-{request.partition} in time; it may still do so",
@@ -167,17 +167,17 @@ class _HandOver:
         )
         try:
             led = self._handler.find(request.topic, request.topic_uuid, request.partition)
-            is_under_way = led.is_handing_over
-            if is_under_way:  # the leader appends nothing during a transfer
-                self._missing = led.records_missing_in(self._directory)
-            elif self._missing:
-                behind = f"it was still {self._missing} records behind when the transfer timed out"
-                error = cannot_lead(request, Busy(behind, hint="retry when it has caught up"))
-        except BrokerError as elsewhere:
-            error = elsewhere
+            in_progress = led.is_transferring
+            if in_progress:  # the leader appends nothing during a transfer
+                self._lag = led.lag_of(self._directory)
+            elif self._lag:
+                cause = f"it was still {self._lag} records behind when the transfer timed out"
+                error = cannot_lead(request, Busy(cause, hint="retry when it has caught up"))
+        except BrokerError as routing_error:
+            error = routing_error
         # Keep waiting while there is no new leader and the transfer has not been aborted.
-        is_to_come = is_under_way and isinstance(error, Busy | RequestTimedOut)
-        if is_to_come and self._handler.shell.monotonic_ms() < self._give_up_ms:
-            self.look_later()
+        may_succeed = in_progress and isinstance(error, Busy | RequestTimedOut)
+        if may_succeed and self._handler.runtime.monotonic_ms() < self._deadline_ms:
+            self.schedule_check()
         else:
             self._reply.fail(error)

@@ -27,14 +27,14 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from ringlog.broker.runtime.log_throttle import LimitedLog
-from ringlog.client.network.traffic import TCP_INFO, Counted
+from ringlog.client.network.traffic import TCP_INFO, TcpCounters
 from ringlog.client.protocol.framing import MalformedFrame, decode_body, decode_request
 from ringlog.client.protocol.messages import ApiKey, VersionsRequest
 
-_NOTHING = Counted(0, 0, 0, 0, 0)
+_NO_STATS = TcpCounters(0, 0, 0, 0, 0)
 """The TCP statistics reported for a descriptor that is not a connection."""
 
-TAKER_BYTES = 16_384
+SLOW_READER_BYTES = 16_384
 """Amount of sent data that is enough to delay pings on a slow network."""
 
 HANDSHAKE_BYTES = 256
@@ -43,12 +43,12 @@ HANDSHAKE_BYTES = 256
 COORDINATOR_ID = "ringlog-coordinator"
 """The client ID of the broker's internal client, which group coordinators use."""
 
-COORDINATOR_PLACES = 32
+COORDINATOR_SLOTS = 32
 """Extra connection slots for group coordinators: twice the maximum number of coordinators."""
 
-GREETING_MS = 1_000
+IDENTIFY_TIMEOUT_MS = 1_000
 
-_greetings = msgspec.msgpack.Decoder(VersionsRequest)
+_versions_decoder = msgspec.msgpack.Decoder(VersionsRequest)
 _log = logging.getLogger(__name__)
 
 
@@ -60,24 +60,24 @@ class Connections:
         *,
         most: int,
         silent_ms: int,
-        taker_ms: int = 0,
+        slow_reader_ms: int = 0,
         spare: int = 0,
         limited_by: str = "max_connections",
     ) -> None:
-        self.most = most
+        self.max_connections = most
         self._limited_by = limited_by
         self.port = 0
         """The listener's port, or 0 until it is bound."""
         self.refused = 0
-        self.strangers = 0
+        self.silent_or_unidentified = 0
         self.flooders = 0
         self._silent_ms = silent_ms
-        self._taker_ms = taker_ms
+        self._slow_reader_ms = slow_reader_ms
         self._open: dict[int, list[bytes]] = {}
         """The routing IDs seen on each open connection."""
         self._descriptors: dict[bytes, int] = {}
         self._spare = spare
-        self._on_trial: dict[int, int] = {}
+        self._provisional: dict[int, int] = {}
         """The deadline of each provisional connection, oldest first."""
         self._coordinators: set[int] = set()
         """The connections in spare slots that have identified themselves as coordinators."""
@@ -90,49 +90,49 @@ class Connections:
     def opened(self, descriptor: int, now_ms: int) -> None:
         """Record an accepted connection. One over the limit becomes provisional or is closed."""
         self._open.setdefault(descriptor, [])
-        taken = len(self._on_trial) + len(self._coordinators)
-        if len(self._open) - taken > self.most:
-            self._on_trial[descriptor] = now_ms + GREETING_MS
+        taken = len(self._provisional) + len(self._coordinators)
+        if len(self._open) - taken > self.max_connections:
+            self._provisional[descriptor] = now_ms + IDENTIFY_TIMEOUT_MS
             if taken >= self._spare:
-                self._refuse(next(iter(self._on_trial)), now_ms)
+                self._refuse(next(iter(self._provisional)), now_ms)
 
-    def judge(self, descriptor: int, header: memoryview, now_ms: int) -> None:
+    def check_first_message(self, descriptor: int, header: memoryview, now_ms: int) -> None:
         """Close a provisional connection unless its first message identifies a coordinator."""
-        if descriptor not in self._on_trial:
+        if descriptor not in self._provisional:
             return
-        if _greets_as_coordinator(header):
-            del self._on_trial[descriptor]
+        if _identifies_as_coordinator(header):
+            del self._provisional[descriptor]
             self._coordinators.add(descriptor)
         else:
             self._refuse(descriptor, now_ms)
 
-    def end_trials(self, now_ms: int, *, at_once: bool = False) -> None:
+    def close_provisional(self, now_ms: int, *, at_once: bool = False) -> None:
         """Close the provisional connections whose deadline has passed, or all with `at_once`."""
-        for descriptor, until_ms in list(self._on_trial.items()):
+        for descriptor, until_ms in list(self._provisional.items()):
             if at_once or now_ms >= until_ms:
                 self._refuse(descriptor, now_ms)
 
     def _refuse(self, descriptor: int, now_ms: int) -> None:
-        del self._on_trial[descriptor]
-        if self._hang_up(descriptor):
+        del self._provisional[descriptor]
+        if self._shut_down(descriptor):
             self.refused += 1
             self._limited.log(
                 "refused connections",
                 logging.WARNING,
                 now_ms,
                 "closed a new connection: the limit of %d connections is reached (%s)",
-                self.most,
+                self.max_connections,
                 self._limited_by,
             )
 
     def closed(self, descriptor: int) -> None:
         """Forget a closed connection and its routing IDs."""
-        self._on_trial.pop(descriptor, None)
+        self._provisional.pop(descriptor, None)
         self._coordinators.discard(descriptor)
         for peer in self._open.pop(descriptor, ()):
             del self._descriptors[peer]
 
-    def heard(self, peer: bytes, descriptor: int) -> None:
+    def register_peer(self, peer: bytes, descriptor: int) -> None:
         """Associate the routing ID `peer` with the connection that its message arrived on.
 
         The connection may have closed since. If its descriptor has already been reused, `peer`
@@ -158,21 +158,21 @@ class Connections:
         except OSError:
             return 0
         try:
-            return _counted(borrowed).received_bytes
+            return _read_tcp_stats(borrowed).received_bytes
         except OSError:
             return 0
         finally:
             borrowed.detach()
 
-    def end_silent(self, now_ms: int) -> None:
+    def close_silent(self, now_ms: int) -> None:
         """Close the connections that have sent nothing for too long."""
         for descriptor in list(self._open):
-            counted = self._ask(descriptor)
+            stats = self._tcp_stats(descriptor)
             limit_ms = self._silent_ms
-            if counted.acked_bytes >= TAKER_BYTES:
-                limit_ms = max(limit_ms, self._taker_ms)
-            if counted.since_received_ms >= limit_ms and self._hang_up(descriptor):
-                self.strangers += 1
+            if stats.acked_bytes >= SLOW_READER_BYTES:
+                limit_ms = max(limit_ms, self._slow_reader_ms)
+            if stats.since_received_ms >= limit_ms and self._shut_down(descriptor):
+                self.silent_or_unidentified += 1
                 self._limited.log(
                     "silent connections",
                     logging.INFO,
@@ -182,44 +182,46 @@ class Connections:
                     limit_ms,
                 )
 
-    def end_deaf(self, peers: Iterable[bytes], now_ms: int) -> None:
+    def close_stalled(self, peers: Iterable[bytes], now_ms: int) -> None:
         """Close the connections of those `peers` that have stopped reading their responses.
 
         A connection on which any bytes are still being sent, however few, stays open.
         """
         # Two heartbeat intervals. Even an idle connection is sent a ping in that time.
-        deaf_ms = self._silent_ms // 2
+        stalled_ms = self._silent_ms // 2
         for peer in peers:
             descriptor = self._descriptors.get(peer, -1)
-            if self._ask(descriptor).since_sent_ms >= deaf_ms and self._hang_up(descriptor):
+            if self._tcp_stats(descriptor).since_sent_ms >= stalled_ms and self._shut_down(
+                descriptor
+            ):
                 self._limited.log(
                     "stalled connections",
                     logging.WARNING,
                     now_ms,
                     "closed a connection that read none of its responses for %d ms "
                     "while half of max_outbound_bytes was in use",
-                    deaf_ms,
+                    stalled_ms,
                 )
 
-    def end_stranger(self, descriptor: int, now_ms: int) -> None:
+    def close_unidentified(self, descriptor: int, now_ms: int) -> None:
         """Close a connection on the peer port that has not identified itself as a broker."""
-        came_bytes = self.received_bytes(descriptor)
-        if self._hang_up(descriptor):
-            self.strangers += 1
+        size_bytes = self.received_bytes(descriptor)
+        if self._shut_down(descriptor):
+            self.silent_or_unidentified += 1
             self._limited.log(
                 "unidentified connections",
                 logging.INFO,
                 now_ms,
                 "closed a connection on port %d, which is for other brokers: %s",
                 self.port,
-                _seen(came_bytes),
+                _describe_traffic(size_bytes),
             )
 
-    def end_flooder(
+    def close_flooder(
         self, descriptor: int, waiting_bytes: int, limit_bytes: int, now_ms: int
     ) -> None:
         """Close a connection whose backlog of unread data exceeds the limit."""
-        if self._hang_up(descriptor):
+        if self._shut_down(descriptor):
             self.flooders += 1
             self._limited.log(
                 "flooding connections",
@@ -233,9 +235,9 @@ class Connections:
                 limit_bytes,
             )
 
-    def turn_away(self, descriptor: int, now_ms: int) -> None:
+    def refuse_for_backlog(self, descriptor: int, now_ms: int) -> None:
         """Close a new connection because closed connections have left too much unread data."""
-        if self._hang_up(descriptor):
+        if self._shut_down(descriptor):
             self.refused += 1
             self._limited.log(
                 "connections refused for backlog",
@@ -245,12 +247,12 @@ class Connections:
                 "exceeds max_request_bytes",
             )
 
-    def _ask(self, descriptor: int) -> Counted:
-        with self._copy_of(descriptor) as connection:
-            return _NOTHING if connection is None else _counted(connection)
+    def _tcp_stats(self, descriptor: int) -> TcpCounters:
+        with self._socket_of(descriptor) as connection:
+            return _NO_STATS if connection is None else _read_tcp_stats(connection)
 
-    def _hang_up(self, descriptor: int) -> bool:
-        with self._copy_of(descriptor) as connection:
+    def _shut_down(self, descriptor: int) -> bool:
+        with self._socket_of(descriptor) as connection:
             if connection is None:
                 return False
             with contextlib.suppress(OSError):  # the other side has just closed it
@@ -258,27 +260,27 @@ class Connections:
             return True
 
     @contextlib.contextmanager
-    def _copy_of(self, descriptor: int) -> Iterator[socket.socket | None]:
+    def _socket_of(self, descriptor: int) -> Iterator[socket.socket | None]:
         """Yield the descriptor's socket, or None if it is not a connection of this listener."""
         with contextlib.ExitStack() as stack:
             ours = None
             with contextlib.suppress(OSError, IndexError, TypeError):
-                connection = _reach(descriptor, stack)
+                connection = _borrow_socket(descriptor, stack)
                 connection.getpeername()
                 if connection.getsockname()[1] == self.port:
                     ours = connection
             yield ours
 
 
-def _greets_as_coordinator(header: memoryview) -> bool:
+def _identifies_as_coordinator(header: memoryview) -> bool:
     with contextlib.suppress(MalformedFrame):
         request = decode_request(header)
         if request.api_key == ApiKey.VERSIONS:
-            return decode_body(request.body, _greetings).client_name == COORDINATOR_ID
+            return decode_body(request.body, _versions_decoder).client_name == COORDINATOR_ID
     return False
 
 
-def _reach(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:
+def _borrow_socket(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:
     """Return a socket for a duplicate of the descriptor, valid until `stack` exits.
 
     If the process is out of descriptors, wrap the original instead.
@@ -294,20 +296,20 @@ def _reach(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:
     return connection
 
 
-def _seen(came_bytes: int) -> str:
-    if came_bytes == 0:
+def _describe_traffic(size_bytes: int) -> str:
+    if size_bytes == 0:
         return "it sent nothing, so it is a port check or a process that has hung"
-    if came_bytes <= HANDSHAKE_BYTES:
+    if size_bytes <= HANDSHAKE_BYTES:
         return (
-            f"it sent {came_bytes} bytes but did not finish the handshake in time; if "
+            f"it sent {size_bytes} bytes but did not finish the handshake in time; if "
             "it is a paused or busy broker, it will reconnect"
         )
     return (
-        f"it sent {came_bytes} bytes without identifying itself as a broker; clients "
+        f"it sent {size_bytes} bytes without identifying itself as a broker; clients "
         "must connect to the --listen port"
     )
 
 
-def _counted(connection: socket.socket) -> Counted:
+def _read_tcp_stats(connection: socket.socket) -> TcpCounters:
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
-    return Counted(*TCP_INFO.unpack(info))
+    return TcpCounters(*TCP_INFO.unpack(info))

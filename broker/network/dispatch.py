@@ -66,7 +66,7 @@ _log = logging.getLogger(__name__)
 _correlation_decoder = msgspec.msgpack.Decoder(list[Any])
 
 
-class _Row(msgspec.Struct, frozen=True):
+class _ApiEntry(msgspec.Struct, frozen=True):
     handler: Handler
     decoder: msgspec.msgpack.Decoder[Any]
     min_version: int
@@ -99,24 +99,24 @@ class PeerReply:
         return self._peer
 
     @property
-    def is_awaited(self) -> bool:
+    def is_connected(self) -> bool:
         """False once the client's connection is known to be closed."""
         return self._dispatcher.is_connected(self._peer)
 
     @property
-    def room_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """Payload bytes that can be sent to the client now without the response being dropped."""
-        return self._dispatcher.sessions.room_bytes(self._peer)
+        return self._dispatcher.sessions.available_bytes(self._peer)
 
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
         """Send a response with payload frames."""
         self._end()
-        self._dispatcher.answer(self._peer, self._request, None, body, frames)
+        self._dispatcher.respond(self._peer, self._request, None, body, frames)
 
     def fail(self, error: BrokerError) -> None:
         """Fail the whole request with `error`."""
         self._end()
-        self._dispatcher.answer(self._peer, self._request, error.info(), None)
+        self._dispatcher.respond(self._peer, self._request, error.info(), None)
 
     def discard(self) -> None:
         """Finish the request without a response, as if the response had been lost in transit."""
@@ -147,27 +147,27 @@ class Dispatcher:
         self._now_ms = now_ms
         self._monotonic_ms = monotonic_ms
         self._log = LimitedLog(_log)
-        self._rows = {int(key): _row(key, handler) for key, handler in handlers.items()}
+        self._apis = {int(key): _api_entry(key, handler) for key, handler in handlers.items()}
 
     def on_message(self, peer: bytes, header: bytes | memoryview, frames: list[memoryview]) -> None:
         """Validate and dispatch one request, given its header and payload frames."""
         try:
             request = framing.decode_request(header)
-            framing.check_seal(header, request.checksum, frames)
+            framing.verify_checksum(header, request.checksum, frames)
         except framing.MalformedFrame as error:
-            self._refuse_header(peer, header, error)
+            self._reject_header(peer, header, error)
             return
         size_bytes = len(header) + sum(map(len, frames))
         refusal = self.sessions.admit(peer, size_bytes)
         if refusal is not None:
-            self.answer(peer, request, refusal.info(), None)
+            self.respond(peer, request, refusal.info(), None)
             return
         reply = PeerReply(self, peer, request, size_bytes)
         try:
             self._handle(request, frames, reply)
         # No request may stop the broker. A bug is logged and reported to the client as INTERNAL.
         except Exception as error:  # noqa: BLE001
-            self._answer_exception(request, reply, error)
+            self._handle_exception(request, reply, error)
 
     def on_oversized(self, peer: bytes, header: bytes | memoryview, cause: str, hint: str) -> None:
         """Reject a request whose payload was discarded for exceeding a size limit."""
@@ -181,7 +181,7 @@ class Dispatcher:
         )
         self._send_error(peer, _correlation_of(header), InvalidRequest(cause, hint=hint))
 
-    def answer(
+    def respond(
         self,
         peer: bytes,
         request: framing.RequestHeader,
@@ -192,7 +192,7 @@ class Dispatcher:
         """Encode and send the response to `request`, with either a body or an error."""
         header = framing.encode_response(request.correlation_id, error, body)
         if request.checksum is not None:
-            header = framing.seal(header, frames)
+            header = framing.add_checksum(header, frames)
         self.transmit(peer, [header, *frames])
 
     def transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
@@ -220,32 +220,32 @@ class Dispatcher:
     def _handle(
         self, request: framing.RequestHeader, frames: list[memoryview], reply: PeerReply
     ) -> None:
-        row = self._rows.get(request.api_key)
-        if row is None:
-            supported = ", ".join(f"{key} ({ApiKey(key).name})" for key in sorted(self._rows))
+        entry = self._apis.get(request.api_key)
+        if entry is None:
+            supported = ", ".join(f"{key} ({ApiKey(key).name})" for key in sorted(self._apis))
             raise UnsupportedVersion(
                 f"api key {request.api_key} is unknown; this broker supports {supported}",
                 hint="use a client of the same version as the broker, or upgrade the broker",
             )
-        if not row.min_version <= request.api_version <= row.max_version:
+        if not entry.min_version <= request.api_version <= entry.max_version:
             raise UnsupportedVersion(
                 f"{ApiKey(request.api_key).name} version {request.api_version} is "
-                f"unknown; this broker supports {row.min_version} to {row.max_version}",
+                f"unknown; this broker supports {entry.min_version} to {entry.max_version}",
                 hint="send a Versions request (api key 0) and use a version that both sides "
                 "support",
             )
-        if self.stopping and row.writes:
+        if self.stopping and entry.writes:
             raise BrokerStopping("the broker is shutting down", hint="try again in a moment")
         try:
-            body = framing.decode_body(request.body, row.decoder)
+            body = framing.decode_body(request.body, entry.decoder)
         except framing.MalformedFrame as error:
             raise InvalidRequest(
                 f"{ApiKey(request.api_key).name}: {error}",
                 hint="see docs/protocol.md for the fields",
             ) from error
-        row.handler(body, frames, reply, self._now_ms())
+        entry.handler(body, frames, reply, self._now_ms())
 
-    def _answer_exception(
+    def _handle_exception(
         self, request: framing.RequestHeader, reply: PeerReply, error: Exception
     ) -> None:
         if not is_known(error):
@@ -260,7 +260,7 @@ class Dispatcher:
         if not reply.done:
             reply.fail(broker_error(error))
 
-    def _refuse_header(
+    def _reject_header(
         self, peer: bytes, header: bytes | memoryview, error: framing.MalformedFrame
     ) -> None:
         self._log.log(
@@ -275,7 +275,7 @@ class Dispatcher:
             peer,
             # A header with a checksum field was corrupted in transit, so its correlation ID cannot
             # be trusted.
-            _correlation_of(header, most_fields=UNSEALED_FIELDS),
+            _correlation_of(header, max_fields=UNSEALED_FIELDS),
             InvalidRequest(
                 f"cannot decode the request header: {error}",
                 hint="expected [api key, api version, correlation id, body]; see docs/protocol.md",
@@ -283,9 +283,9 @@ class Dispatcher:
         )
 
 
-def _row(key: ApiKey, handler: Handler) -> _Row:
+def _api_entry(key: ApiKey, handler: Handler) -> _ApiEntry:
     api = APIS[key]
-    return _Row(
+    return _ApiEntry(
         handler=handler,
         decoder=msgspec.msgpack.Decoder(api.request),
         min_version=api.min_version,
@@ -294,7 +294,7 @@ def _row(key: ApiKey, handler: Handler) -> _Row:
     )
 
 
-def _correlation_of(header: bytes | memoryview, most_fields: int = UNSEALED_FIELDS + 1) -> int:
+def _correlation_of(header: bytes | memoryview, max_fields: int = UNSEALED_FIELDS + 1) -> int:
     """Return the correlation ID of a rejected header, or `UNKNOWN_CORRELATION` if it has none."""
     if len(header) > framing.MAX_HEADER_BYTES:
         return framing.UNKNOWN_CORRELATION
@@ -302,6 +302,6 @@ def _correlation_of(header: bytes | memoryview, most_fields: int = UNSEALED_FIEL
         fields = _correlation_decoder.decode(header)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return framing.UNKNOWN_CORRELATION
-    if not 3 <= len(fields) <= most_fields or type(fields[2]) is not int:
+    if not 3 <= len(fields) <= max_fields or type(fields[2]) is not int:
         return framing.UNKNOWN_CORRELATION
     return fields[2]

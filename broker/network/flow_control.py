@@ -67,7 +67,7 @@ class _Waiting(msgspec.Struct):
     size_bytes: int
 
 
-class _Moving(msgspec.Struct):
+class _InTransit(msgspec.Struct):
     transit: Transit
     size_bytes: int
 
@@ -75,19 +75,19 @@ class _Moving(msgspec.Struct):
 class Session:
     """The pending requests and responses of one client."""
 
-    __slots__ = ("moving", "outbound_bytes", "request_bytes", "requests", "waiting")
+    __slots__ = ("in_transit", "outbound_bytes", "request_bytes", "requests", "waiting")
 
     def __init__(self) -> None:
         self.requests = 0
         self.request_bytes = 0
         self.outbound_bytes = 0
         self.waiting: collections.deque[_Waiting] = collections.deque()
-        self.moving: collections.deque[_Moving] = collections.deque()
+        self.in_transit: collections.deque[_InTransit] = collections.deque()
 
     @property
     def idle(self) -> bool:
         """True if no request or response is pending, so that the session can be removed."""
-        return not self.requests and not self.waiting and not self.moving
+        return not self.requests and not self.waiting and not self.in_transit
 
 
 class Sessions:
@@ -96,13 +96,13 @@ class Sessions:
     def __init__(self, config: BrokerConfig, transmit: Transmit) -> None:
         self._config = config
         self._transmit = transmit
-        self._kept_bytes = config.max_session_outbound_bytes + 2 * config.max_message_bytes
+        self._drop_limit_bytes = config.max_session_outbound_bytes + 2 * config.max_message_bytes
         # The shares add up to a quarter of the limit. That leaves the last quarter for headers and
         # for batches larger than a share.
         self._share_bytes = max(1, config.max_outbound_bytes // 4 // config.max_connections)
         self._sessions: dict[bytes, Session] = {}
-        self._unsettled: set[bytes] = set()
-        self._taking: set[bytes] = set()
+        self._with_unsent: set[bytes] = set()
+        self._draining: set[bytes] = set()
         """Clients with queued responses that, since the last sweep, accepted one or first blocked.
         """
         self.request_bytes = 0
@@ -115,14 +115,14 @@ class Sessions:
         return len(self._sessions)
 
     @property
-    def unsettled(self) -> bool:
+    def has_unsent_replies(self) -> bool:
         """True if responses are queued or in transit, so that `sweep` should be called soon."""
-        return bool(self._unsettled)
+        return bool(self._with_unsent)
 
     @property
-    def hopeful(self) -> bool:
+    def should_retry(self) -> bool:
         """True if `retry` should be called as soon as the network can accept more data."""
-        return bool(self._taking)
+        return bool(self._draining)
 
     def admit(self, peer: bytes, size_bytes: int) -> BrokerError | None:
         """Count a request against the limits, or return the error with which to reject it.
@@ -153,20 +153,20 @@ class Sessions:
         assert session.request_bytes >= 0, "more request bytes were released than admitted"
         self._forget_if_idle(peer, session)
 
-    def room_bytes(self, peer: bytes) -> int:
+    def available_bytes(self, peer: bytes) -> int:
         """Return how many bytes can be sent to `peer` now without the response being dropped."""
         session = self._sessions.get(peer)
         used = session.outbound_bytes if session is not None else 0
         cap = self._config.max_outbound_bytes
-        room = cap // 2 - self.outbound_bytes
+        available = cap // 2 - self.outbound_bytes
         if not used:
-            room = max(room, min(self._share_bytes, cap - self.outbound_bytes))
-        return max(0, min(room, self._config.max_session_outbound_bytes - used))
+            available = max(available, min(self._share_bytes, cap - self.outbound_bytes))
+        return max(0, min(available, self._config.max_session_outbound_bytes - used))
 
-    def in_the_way(self) -> list[bytes]:
+    def slow_readers(self) -> list[bytes]:
         """Return the clients with unsent responses, if half of `max_outbound_bytes` is in use."""
         is_short = self.outbound_bytes >= self._config.max_outbound_bytes // 2
-        return list(self._unsettled) if is_short else []
+        return list(self._with_unsent) if is_short else []
 
     def send(self, peer: bytes, frames: Sequence[Buffer]) -> bool:
         """Send a response, or queue it if the client is blocked. Return False if it is dropped."""
@@ -174,38 +174,38 @@ class Sessions:
         session = self._sessions.get(peer)
         if session is None:
             session = self._sessions[peer] = Session()
-        over = session.outbound_bytes + size_bytes > self._kept_bytes
+        over = session.outbound_bytes + size_bytes > self._drop_limit_bytes
         if session.outbound_bytes and over:
             self._release(peer, session)
-            over = session.outbound_bytes + size_bytes > self._kept_bytes
+            over = session.outbound_bytes + size_bytes > self._drop_limit_bytes
         if session.outbound_bytes and over:
             self.drops.outbound_full += 1
             return False
         if session.waiting:
-            self._keep(peer, session, _Waiting(frames, size_bytes))
+            self._enqueue(peer, session, _Waiting(frames, size_bytes))
             return True
         try:
             transit = self._transmit(peer, frames)
         except PeerBlocked:
-            self._keep(peer, session, _Waiting(frames, size_bytes))
+            self._enqueue(peer, session, _Waiting(frames, size_bytes))
         except PeerGone:
             self.drops.vanished += 1
             self._forget_if_idle(peer, session)
             return False
         else:
-            self._moved(peer, session, transit, size_bytes)
+            self._track_transit(peer, session, transit, size_bytes)
         return True
 
     def sweep(self) -> None:
         """Retry all queued responses and release the sent ones. Call while `has_unsent_replies`."""
-        self._taking.clear()
-        for peer in list(self._unsettled):
-            self._settle(peer)
+        self._draining.clear()
+        for peer in list(self._with_unsent):
+            self._advance(peer)
 
     def retry(self) -> None:
         """Retry the queued responses of the clients that are still reading."""
-        for peer in list(self._taking):
-            self._settle(peer)
+        for peer in list(self._draining):
+            self._advance(peer)
 
     def _refusal(self, session: Session, size_bytes: int) -> BrokerError | None:
         config = self._config
@@ -241,30 +241,30 @@ class Sessions:
             )
         return None
 
-    def _settle(self, peer: bytes) -> None:
+    def _advance(self, peer: bytes) -> None:
         session = self._sessions[peer]
         self._release(peer, session)
         self._push(peer, session)
-        if not session.waiting and not session.moving:
-            self._unsettled.discard(peer)
+        if not session.waiting and not session.in_transit:
+            self._with_unsent.discard(peer)
         self._forget_if_idle(peer, session)
 
-    def _keep(self, peer: bytes, session: Session, waiting: _Waiting) -> None:
+    def _enqueue(self, peer: bytes, session: Session, waiting: _Waiting) -> None:
         if not session.waiting:
-            self._taking.add(peer)
+            self._draining.add(peer)
         session.waiting.append(waiting)
         self._add_outbound(session, waiting.size_bytes)
-        self._unsettled.add(peer)
+        self._with_unsent.add(peer)
 
-    def _moved(
+    def _track_transit(
         self, peer: bytes, session: Session, transit: Transit | None, size_bytes: int
     ) -> None:
         if transit is None:
             self._forget_if_idle(peer, session)
             return
-        session.moving.append(_Moving(transit, size_bytes))
+        session.in_transit.append(_InTransit(transit, size_bytes))
         self._add_outbound(session, size_bytes)
-        self._unsettled.add(peer)
+        self._with_unsent.add(peer)
 
     def _push(self, peer: bytes, session: Session) -> None:
         while session.waiting:
@@ -280,15 +280,15 @@ class Sessions:
                 break
             session.waiting.popleft()
             self._add_outbound(session, -head.size_bytes)
-            self._moved(peer, session, transit, head.size_bytes)
-            self._taking.add(peer)
-        self._taking.discard(peer)
+            self._track_transit(peer, session, transit, head.size_bytes)
+            self._draining.add(peer)
+        self._draining.discard(peer)
 
     def _release(self, peer: bytes, session: Session) -> None:
-        while session.moving and session.moving[0].transit.done:
-            self._add_outbound(session, -session.moving.popleft().size_bytes)
-        if not session.waiting and not session.moving:
-            self._unsettled.discard(peer)
+        while session.in_transit and session.in_transit[0].transit.done:
+            self._add_outbound(session, -session.in_transit.popleft().size_bytes)
+        if not session.waiting and not session.in_transit:
+            self._with_unsent.discard(peer)
 
     def _add_outbound(self, session: Session, size_bytes: int) -> None:
         session.outbound_bytes += size_bytes

@@ -11,28 +11,28 @@ from functools import partial
 from typing import Protocol
 
 from ringlog.broker.network.connections import COORDINATOR_ID
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.client.errors import NoBrokerReachable, RinglogError
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.requests import Answer, Request, Route
+from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 
-OnAnswer = Callable[[Answer], None]
+OnResponse = Callable[[Response], None]
 
 
-class Courier(Protocol):
+class InternalClient(Protocol):
     """Sends client requests to any broker, including this one."""
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         """Send a request, retrying until the timeout, and pass the result to `on_done`."""
 
@@ -43,25 +43,25 @@ class Courier(Protocol):
         """Close the client. Pending requests either fail or never call back."""
 
 
-class NoCourier:
+class NullInternalClient:
     """An `InternalClient` that fails every request with NoBrokerReachable."""
 
-    def __init__(self, shell: Shell) -> None:
-        self._shell = shell
+    def __init__(self, shell: Runtime) -> None:
+        self._runtime = shell
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         """Post a NoBrokerReachable error to `on_done`."""
         del route, body, frames, timeout_ms
-        answer = Answer(error=NoBrokerReachable("this broker has no internal client"), sent=False)
-        self._shell.post(partial(on_done, answer))
+        answer = Response(error=NoBrokerReachable("this broker has no internal client"), sent=False)
+        self._runtime.post(partial(on_done, answer))
 
     def refresh(self, topics: Sequence[str]) -> None:
         """Do nothing."""
@@ -70,41 +70,41 @@ class NoCourier:
         """Do nothing."""
 
 
-class ClientCourier:
+class NetworkInternalClient:
     """The `InternalClient` of a real broker, built on the client library."""
 
-    def __init__(self, shell: Shell, bootstrap: Callable[[], Sequence[str]]) -> None:
+    def __init__(self, shell: Runtime, bootstrap: Callable[[], Sequence[str]]) -> None:
         """`bootstrap` is called once for the bootstrap addresses, with this broker's first."""
-        self._shell = shell
+        self._runtime = shell
         self._bootstrap = bootstrap
         self._client: Client | None = None
         self._closed = False
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         """Send a request, retrying until the timeout, and post the result to `on_done`."""
 
-        def answered(answer: Answer, _now_ms: int) -> None:
-            self._shell.post(partial(on_done, answer))
+        def answered(answer: Response, _now_ms: int) -> None:
+            self._runtime.post(partial(on_done, answer))
 
         request = Request(route, body, frames, timeout_ms=timeout_ms, on_done=answered)
         try:
-            self._started().submit(request)
+            self._ensure_client().submit(request)
         except RinglogError as error:
-            self._shell.post(partial(on_done, Answer(error=error, sent=False)))
+            self._runtime.post(partial(on_done, Response(error=error, sent=False)))
 
     def refresh(self, topics: Sequence[str]) -> None:
         """Refresh the metadata of `topics`, if the client has been started."""
         client = self._client
         if client is not None and not self._closed:
-            client.post(lambda now_ms: client.session.refresh(topics, now_ms))
+            client.post(lambda now_ms: client.network.refresh(topics, now_ms))
 
     def close(self) -> None:
         """Close the client without waiting for it, since the process is about to exit."""
@@ -112,7 +112,7 @@ class ClientCourier:
         if self._client is not None:
             self._client.close(0)
 
-    def _started(self) -> Client:
+    def _ensure_client(self) -> Client:
         if self._client is None:
             config = ClientConfig(tuple(self._bootstrap()), client_id=COORDINATOR_ID)
             self._client = Client(config)

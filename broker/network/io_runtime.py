@@ -15,7 +15,7 @@ from ringlog.storage.types import TopicPartition
 T = TypeVar("T")
 
 
-class BrokerShell:
+class IoRuntime:
     """A `Runtime` that delegates to the reactor, the flusher and the workers."""
 
     def __init__(
@@ -52,9 +52,9 @@ class BrokerShell:
         """Call `fn` on a worker, then pass its result or error to `on_done`."""
         self._workers.run(fn, on_done)
 
-    def behind_ms(self) -> int:
+    def backlog_age_ms(self) -> int:
         """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
-        return self._reactor.behind_ms()
+        return self._reactor.backlog_age_ms()
 
     def post(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` to run soon on the reactor thread. Thread-safe."""

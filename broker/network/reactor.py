@@ -35,21 +35,21 @@ from zmq.utils.monitor import parse_monitor_message
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
-from ringlog.broker.network.connections import COORDINATOR_PLACES, Connections
+from ringlog.broker.network.connections import COORDINATOR_SLOTS, Connections
 from ringlog.broker.network.flow_control import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.network.read_ahead import ReadAhead
 from ringlog.broker.runtime.completions import Completions
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.client.network.traffic import wire_bytes
-from ringlog.client.network.zmq_transport import AT_ONCE, AT_ONCE_AND_MORE, SILENT_MS, is_readable
+from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE, SILENT_MS, is_readable
 from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
 from ringlog.storage.types import Buffer
 
-MESSAGES_PER_TURN = 256
-BYTES_PER_TURN = 16 << 20
-CLIENTS_MS_PER_TURN = 100
-LOOK_MS = 50
-SKIPPED_FRAMES_PER_TURN = 10_000
+MESSAGES_PER_ITERATION = 256
+BYTES_PER_ITERATION = 16 << 20
+CLIENTS_MS_PER_ITERATION = 100
+BACKLOG_CHECK_MS = 50
+SKIPPED_FRAMES_PER_ITERATION = 10_000
 SWEEP_INTERVAL_MS = 5
 ZERO_COPY_BYTES = 64 << 10
 """Frames of at least this size are received and sent without copying."""
@@ -115,7 +115,7 @@ class Reactor:
         self._skipping: _Skipped | None = None
         self._sweep_timer: HeapTimer | None = None
         self._running = True
-        self._behind_since_ms: int | None = None
+        self._backlog_since_ms: int | None = None
         self._receiving = False
         self._on_message: OnMessage | None = None
         self._on_oversized: OnOversized | None = None
@@ -124,13 +124,13 @@ class Reactor:
         self.connections = Connections(
             most=config.max_connections,
             silent_ms=(MISSED_HEARTBEATS + 1) * config.heartbeat_interval_ms,
-            taker_ms=SILENT_MS,
-            spare=COORDINATOR_PLACES,
+            slow_reader_ms=SILENT_MS,
+            spare=COORDINATOR_SLOTS,
         )
         self._read_ahead = ReadAhead(
             config.max_session_bytes + config.max_message_bytes + MAX_HEADER_BYTES
         )
-        self._look_timer: HeapTimer | None = None
+        self._backlog_timer: HeapTimer | None = None
         self._poller = zmq.Poller()
         self._poller.register(self._completions.fileno(), zmq.POLLIN)
         self._poller.register(self._monitor, zmq.POLLIN)
@@ -147,9 +147,9 @@ class Reactor:
         """Return milliseconds since the Unix epoch."""
         return time.time_ns() // 1_000_000
 
-    def behind_ms(self) -> int:
+    def backlog_age_ms(self) -> int:
         """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
-        return 0 if self._behind_since_ms is None else self.monotonic_ms() - self._behind_since_ms
+        return 0 if self._backlog_since_ms is None else self.monotonic_ms() - self._backlog_since_ms
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         """Schedule `callback` for the given monotonic time."""
@@ -177,12 +177,12 @@ class Reactor:
         port = int(bound.rstrip(b"\0").rpartition(b":")[2])
         self.connections.port = port
         self._listening_thread = threading.current_thread()
-        self._end_silent_connections()
+        self._close_inactive_connections()
         return Endpoint(endpoint.host, port)
 
-    def limit_connections(self, most: int) -> None:
+    def limit_connections(self, limit: int) -> None:
         """Set the maximum number of client connections. Call this before `bind`."""
-        self.connections.most = most
+        self.connections.max_connections = limit
 
     def is_own_thread(self) -> bool:
         """Return True on the reactor thread, which is the thread that called `bind`."""
@@ -226,7 +226,7 @@ class Reactor:
         """Run the event loop until `end` is called."""
         while self._running:
             try:
-                self._turn()
+                self._run_iteration()
             # The callback may have left a state change half done, so the broker has to stop.
             except Exception as error:  # noqa: BLE001
                 self.on_broken(error)
@@ -247,21 +247,21 @@ class Reactor:
 
     # -- One iteration -------------------------------------------------------------------
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         ready = self._wait()
         if self._completions.fileno() in ready:
             self._completions.drain()
         if self._monitor in ready:
-            self.count_connections()
+            self.process_connection_events()
         began_ms = self.monotonic_ms()
-        if self._socket not in ready or self._receive_some(began_ms + CLIENTS_MS_PER_TURN):
-            self._behind_since_ms = None
-        elif self._behind_since_ms is None:
-            self._behind_since_ms = began_ms
+        if self._socket not in ready or self._receive_some(began_ms + CLIENTS_MS_PER_ITERATION):
+            self._backlog_since_ms = None
+        elif self._backlog_since_ms is None:
+            self._backlog_since_ms = began_ms
         if self._watched:
             self._call_watchers(ready)
         self._timers.run_due(self.monotonic_ms())
-        if self.sessions.unsettled and self._sweep_timer is None:
+        if self.sessions.has_unsent_replies and self._sweep_timer is None:
             self._sweep_timer = self.call_at(self.monotonic_ms() + SWEEP_INTERVAL_MS, self._sweep)
 
     def _wait(self) -> dict[object, int]:
@@ -270,10 +270,10 @@ class Reactor:
         A ROUTER does not report which client can accept more data, but its descriptor is signalled
         when one can. That descriptor is polled too while there are responses to retry.
         """
-        if self.sessions.hopeful:
+        if self.sessions.should_retry:
             is_readable(self._socket)  # makes ZeroMQ process its pending signals
             self.sessions.retry()
-        self._poller.register(self._descriptor, zmq.POLLIN if self.sessions.hopeful else 0)
+        self._poller.register(self._descriptor, zmq.POLLIN if self.sessions.should_retry else 0)
         return dict(self._poller.poll(self._timeout_ms()))
 
     def _call_watchers(self, ready: Mapping[object, int]) -> None:
@@ -298,8 +298,8 @@ class Reactor:
 
     def _receive_some(self, end_ms: int) -> bool:
         """Read requests up to the limits of one iteration. Return True if none are left."""
-        enough_bytes = self._read_ahead.taken_bytes + BYTES_PER_TURN
-        for _ in range(MESSAGES_PER_TURN):
+        enough_bytes = self._read_ahead.taken_bytes + BYTES_PER_ITERATION
+        for _ in range(MESSAGES_PER_ITERATION):
             if self._skipping is not None and not self._skip():
                 break
             if not self._receiving or not self._receive():
@@ -313,7 +313,7 @@ class Reactor:
         # Checking first costs 1 us, while the exception from a failed recv would cost 12 us in
         # every iteration.
         if not is_readable(self._socket):
-            self._read_ahead.took_all()
+            self._read_ahead.record_drained()
             return False
         peer = self._socket.recv(zmq.NOBLOCK)
         # A ROUTER delivers the routing ID followed by at least one frame, and all frames of a
@@ -321,10 +321,10 @@ class Reactor:
         first = self._socket.recv(copy=False)
         descriptor = descriptor_of(first)
         if not self.connections.is_connected(peer):
-            self.count_connections()  # the connection may have been accepted since the poll
-            self.connections.heard(peer, descriptor)
-            self.connections.judge(descriptor, first.buffer, self.monotonic_ms())
-        header = _kept(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
+            self.process_connection_events()  # the connection may have been accepted since the poll
+            self.connections.register_peer(peer, descriptor)
+            self.connections.check_first_message(descriptor, first.buffer, self.monotonic_ms())
+        header = _copy_frame(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
         size_bytes, taken_bytes = 0, wire_bytes(len(first.buffer))
         more = first.more
@@ -334,13 +334,15 @@ class Reactor:
             size_bytes += len(frame.buffer)
             taken_bytes += wire_bytes(len(frame.buffer))
             if refusal := self._refusal(len(frames) + 1, size_bytes, len(frame.buffer)):
-                self._read_ahead.took(peer, descriptor, taken_bytes, len(frames) + 2)
+                self._read_ahead.record_read(peer, descriptor, taken_bytes, len(frames) + 2)
                 self._skipping = _Skipped(peer, descriptor, header, *refusal)
                 return self._skip() if more else self._end_skipping()
             frames.append(
-                frame.buffer if len(frame.buffer) >= ZERO_COPY_BYTES else memoryview(_kept(frame))
+                frame.buffer
+                if len(frame.buffer) >= ZERO_COPY_BYTES
+                else memoryview(_copy_frame(frame))
             )
-        if self._read_ahead.took(peer, descriptor, taken_bytes, len(frames) + 1):
+        if self._read_ahead.record_read(peer, descriptor, taken_bytes, len(frames) + 1):
             self._deliver(peer, header, frames)
         return True
 
@@ -365,13 +367,13 @@ class Reactor:
         assert self._skipping is not None
         taken_bytes = taken = 0
         more = True
-        while more and taken < SKIPPED_FRAMES_PER_TURN:
+        while more and taken < SKIPPED_FRAMES_PER_ITERATION:
             frame = self._socket.recv(copy=False)
             more = frame.more
             taken_bytes += wire_bytes(len(frame.buffer))
             taken += 1
         skipped = self._skipping
-        self._read_ahead.took(skipped.peer, skipped.descriptor, taken_bytes, taken)
+        self._read_ahead.record_read(skipped.peer, skipped.descriptor, taken_bytes, taken)
         return not more and self._end_skipping()
 
     def _end_skipping(self) -> bool:
@@ -386,7 +388,7 @@ class Reactor:
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
         """Hand one response to ZeroMQ. Implements `flow_control.Transmit`."""
         try:
-            self._socket.send(peer, AT_ONCE_AND_MORE)
+            self._socket.send(peer, NOBLOCK_SNDMORE)
         except zmq.Again:
             raise PeerBlocked from None
         except zmq.ZMQError as error:
@@ -396,20 +398,20 @@ class Reactor:
         # Once ZeroMQ has accepted the first frame, it accepts the rest of the message.
         trackers: list[zmq.MessageTracker] = []
         last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
-        for place, frame in enumerate(frames):
-            flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
+        for index, frame in enumerate(frames):
+            flags = NOBLOCK if index == last else NOBLOCK_SNDMORE
             # Track the last frame of a large response even if that frame is small, because its
             # release shows that all the others have been sent.
-            if len(frame) >= ZERO_COPY_BYTES or (is_large and place == last):
-                lent = zmq.Frame(frame, copy=False, track=True)
-                trackers.append(self._socket.send(lent, flags, copy=False, track=True))
+            if len(frame) >= ZERO_COPY_BYTES or (is_large and index == last):
+                tracked = zmq.Frame(frame, copy=False, track=True)
+                trackers.append(self._socket.send(tracked, flags, copy=False, track=True))
             else:
                 self._socket.send(frame, flags)
         return _Transits(trackers) if trackers else None
 
     # -- Connections ---------------------------------------------------------------------
 
-    def count_connections(self) -> None:
+    def process_connection_events(self) -> None:
         """Process accept and disconnect events, and close connections over the limit."""
         for kind, descriptor in monitor_events(self._monitor):
             if kind == zmq.EVENT_ACCEPTED:
@@ -421,27 +423,29 @@ class Reactor:
     def _accepted(self, descriptor: int) -> None:
         now_ms = self.monotonic_ms()
         self.connections.opened(descriptor, now_ms)
-        if self._read_ahead.left_bytes > self._config.max_request_bytes:
-            self.connections.turn_away(descriptor, now_ms)
+        if self._read_ahead.orphaned_bytes > self._config.max_request_bytes:
+            self.connections.refuse_for_backlog(descriptor, now_ms)
         self._read_ahead.opened(descriptor, now_ms)
-        if self._look_timer is None:
-            self._look_timer = self.call_at(now_ms + LOOK_MS, self._look_at_connections)
+        if self._backlog_timer is None:
+            self._backlog_timer = self.call_at(now_ms + BACKLOG_CHECK_MS, self._check_backlogs)
 
-    def _look_at_connections(self) -> None:
+    def _check_backlogs(self) -> None:
         now_ms = self.monotonic_ms()
         read_ahead = self._read_ahead
-        for descriptor, waiting_bytes in read_ahead.look(self.connections.received_bytes, now_ms):
-            self.connections.end_flooder(descriptor, waiting_bytes, read_ahead.limit_bytes, now_ms)
-        self.connections.end_trials(now_ms)
-        self._look_timer = None
+        for descriptor, waiting_bytes in read_ahead.check(self.connections.received_bytes, now_ms):
+            self.connections.close_flooder(
+                descriptor, waiting_bytes, read_ahead.limit_bytes, now_ms
+            )
+        self.connections.close_provisional(now_ms)
+        self._backlog_timer = None
         if read_ahead:
-            self._look_timer = self.call_at(now_ms + LOOK_MS, self._look_at_connections)
+            self._backlog_timer = self.call_at(now_ms + BACKLOG_CHECK_MS, self._check_backlogs)
 
-    def _end_silent_connections(self) -> None:
+    def _close_inactive_connections(self) -> None:
         now_ms = self.monotonic_ms()
-        self.connections.end_silent(now_ms)
-        self.connections.end_deaf(self.sessions.in_the_way(), now_ms)
-        self.call_at(now_ms + self._config.heartbeat_interval_ms, self._end_silent_connections)
+        self.connections.close_silent(now_ms)
+        self.connections.close_stalled(self.sessions.slow_readers(), now_ms)
+        self.call_at(now_ms + self._config.heartbeat_interval_ms, self._close_inactive_connections)
 
     def _set_options(self, endpoint: Endpoint) -> None:
         config = self._config
@@ -461,7 +465,7 @@ class Reactor:
             self._socket.setsockopt(option, value)
 
 
-def _kept(frame: zmq.Frame) -> bytes:
+def _copy_frame(frame: zmq.Frame) -> bytes:
     """Copy a small frame, so that keeping it does not pin ZeroMQ's receive buffer."""
     return bytes(frame.buffer)
 

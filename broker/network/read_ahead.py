@@ -24,7 +24,7 @@ from collections.abc import Callable
 
 from ringlog.client.network.traffic import PING_BYTES_PER_S
 
-LOOKS = 256
+CONNECTIONS_PER_CHECK = 256
 """Maximum number of connections examined per check, round-robin. Each takes about 5 us."""
 
 FRAME_BYTES = 256
@@ -35,8 +35,8 @@ SAMPLE_FRAMES = 100
 
 class _Account:
     __slots__ = (
-        "looked_ms",
-        "named",
+        "checked_ms",
+        "flagged",
         "peer",
         "sample_bytes",
         "sample_frames",
@@ -46,7 +46,7 @@ class _Account:
     )
 
     def __init__(self, now_ms: int, taken_bytes: int) -> None:
-        self.looked_ms = now_ms
+        self.checked_ms = now_ms
         self.peer = b""
         self.taken_bytes = taken_bytes
         self.sample_bytes = 0
@@ -54,7 +54,7 @@ class _Account:
         self.suspect = False
         self.waiting_bytes = 0
         """The backlog at the last check, in bytes."""
-        self.named = False
+        self.flagged = False
 
 
 class ReadAhead:
@@ -64,13 +64,13 @@ class ReadAhead:
         self.limit_bytes = limit_bytes
         self.taken_bytes = 0
         """Total bytes that the reactor has read, including framing."""
-        self.left_bytes = 0
+        self.orphaned_bytes = 0
         """Unread bytes left by closed connections, as of the last check of each."""
         self._accounts: dict[int, _Account] = {}
-        self._turns: deque[int] = deque()
+        self._check_order: deque[int] = deque()
         self._early_bytes: dict[int, int] = {}
         """Bytes read from descriptors that are not yet, or no longer, known to be open."""
-        self._unwanted: set[bytes] = set()
+        self._flagged_peers: set[bytes] = set()
         """The routing IDs of flagged connections that have closed."""
 
     def __len__(self) -> int:
@@ -80,7 +80,7 @@ class ReadAhead:
     def opened(self, descriptor: int, now_ms: int) -> None:
         """Start tracking an accepted connection."""
         if descriptor not in self._accounts:
-            self._turns.append(descriptor)
+            self._check_order.append(descriptor)
         self._accounts[descriptor] = _Account(now_ms, self._early_bytes.pop(descriptor, 0))
 
     def closed(self, descriptor: int) -> None:
@@ -88,47 +88,49 @@ class ReadAhead:
         account = self._accounts.pop(descriptor, None)
         if account is None:
             return
-        self._turns.remove(descriptor)
-        self.left_bytes += account.waiting_bytes
-        if account.named:
-            self._unwanted.add(account.peer)
+        self._check_order.remove(descriptor)
+        self.orphaned_bytes += account.waiting_bytes
+        if account.flagged:
+            self._flagged_peers.add(account.peer)
 
-    def took(self, peer: bytes, descriptor: int, size_bytes: int, frames: int) -> bool:
+    def record_read(self, peer: bytes, descriptor: int, size_bytes: int, frames: int) -> bool:
         """Record frames that the reactor has read. Return False if they should be discarded."""
         self.taken_bytes += size_bytes
         account = self._accounts.get(descriptor)
         if account is None:
             self._early_bytes[descriptor] = self._early_bytes.get(descriptor, 0) + size_bytes
-            self.left_bytes = max(0, self.left_bytes - max(size_bytes, frames * FRAME_BYTES))
-            return peer not in self._unwanted
+            self.orphaned_bytes = max(
+                0, self.orphaned_bytes - max(size_bytes, frames * FRAME_BYTES)
+            )
+            return peer not in self._flagged_peers
         account.peer = peer
         account.taken_bytes += size_bytes
         account.sample_bytes += size_bytes
         account.sample_frames += frames
-        return not account.named and peer not in self._unwanted
+        return not account.flagged and peer not in self._flagged_peers
 
-    def took_all(self) -> None:
+    def record_drained(self) -> None:
         """Record that the receive queue is empty."""
-        self.left_bytes = 0
-        if self._unwanted:
-            self._unwanted.clear()
+        self.orphaned_bytes = 0
+        if self._flagged_peers:
+            self._flagged_peers.clear()
 
-    def look(self, received_bytes: Callable[[int], int], now_ms: int) -> list[tuple[int, int]]:
+    def check(self, received_bytes: Callable[[int], int], now_ms: int) -> list[tuple[int, int]]:
         """Check the next connections, and return (descriptor, backlog) for those over the limit."""
-        beyond: list[tuple[int, int]] = []
-        for _ in range(min(LOOKS, len(self._turns))):
-            descriptor = self._turns[0]
-            self._turns.rotate(-1)
+        over_limit: list[tuple[int, int]] = []
+        for _ in range(min(CONNECTIONS_PER_CHECK, len(self._check_order))):
+            descriptor = self._check_order[0]
+            self._check_order.rotate(-1)
             account = self._accounts[descriptor]
-            if account.named:
+            if account.flagged:
                 continue
             _update(account, received_bytes(descriptor), now_ms)
-            if self._is_beyond(account):
-                account.named = True
-                beyond.append((descriptor, account.waiting_bytes))
-        return beyond
+            if self._is_over_limit(account):
+                account.flagged = True
+                over_limit.append((descriptor, account.waiting_bytes))
+        return over_limit
 
-    def _is_beyond(self, account: _Account) -> bool:
+    def _is_over_limit(self, account: _Account) -> bool:
         if account.waiting_bytes > self.limit_bytes:
             return True
         if account.sample_frames < SAMPLE_FRAMES:
@@ -143,7 +145,7 @@ class ReadAhead:
 
 
 def _update(account: _Account, received_bytes: int, now_ms: int) -> None:
-    forgiven_bytes = (now_ms - account.looked_ms) * PING_BYTES_PER_S // 1000
-    account.looked_ms = now_ms
-    account.taken_bytes = min(received_bytes, account.taken_bytes + forgiven_bytes)
+    heartbeat_bytes = (now_ms - account.checked_ms) * PING_BYTES_PER_S // 1000
+    account.checked_ms = now_ms
+    account.taken_bytes = min(received_bytes, account.taken_bytes + heartbeat_bytes)
     account.waiting_bytes = received_bytes - account.taken_bytes

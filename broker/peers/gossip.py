@@ -43,8 +43,15 @@ from ringlog.broker.peers.messages import (
     decode,
     encode,
 )
-from ringlog.broker.peers.replica_states import Holding, Holdings, Key, Leader, RowSet, announced
-from ringlog.broker.peers.sequencing import Flow, Inbox, Outbox
+from ringlog.broker.peers.replica_states import (
+    Key,
+    Leader,
+    ReplicaState,
+    ReplicaStateSet,
+    ReplicaStateTable,
+    announced,
+)
+from ringlog.broker.peers.sequencing import FlushResult, Inbox, Outbox
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.links import Clock, PeerLinks, ReplicaEvents
 from ringlog.broker.runtime.log_throttle import LimitedLog
@@ -58,7 +65,7 @@ RETRY_MS: Final = 20
 """Delay before retrying a send on a full link."""
 
 
-class PeerGreetings:
+class PeerHandshake:
     """Tracks the Hello on both links to one broker, so that no Raft message precedes it.
 
     The Raft transport is told that a link is up only after the Hello has been sent on it, and that
@@ -67,8 +74,15 @@ class PeerGreetings:
     """
 
     __slots__ = (
-        "_broker_id", "_bulk_believed", "_bulk_greeted", "_bulk_up", "_clock", "_greeted", "_hello",
-        "_links", "_replicas",
+        "_broker_id",
+        "_bulk_hello_repeated",
+        "_bulk_hello_sent",
+        "_bulk_up",
+        "_clock",
+        "_hello",
+        "_hello_sent",
+        "_links",
+        "_replicas",
     )  # fmt: skip
 
     def __init__(
@@ -86,69 +100,69 @@ class PeerGreetings:
         self._links = links
         self._replicas = replicas
         self._clock = clock
-        self._greeted = self._bulk_up = self._bulk_greeted = self._bulk_believed = False
+        self._hello_sent = self._bulk_up = self._bulk_hello_sent = self._bulk_hello_repeated = False
 
-    def greeted(self) -> None:
+    def on_hello_sent(self) -> None:
         """Record that a Hello was sent on the control link. Idempotent."""
-        if not self._greeted:
-            self._greeted = True
+        if not self._hello_sent:
+            self._hello_sent = True
             self._replicas.on_up(self._broker_id)
 
-    def lost(self) -> None:
+    def on_down(self) -> None:
         """Record that the control link is down. Idempotent."""
-        if self._greeted:
-            self._greeted = False
+        if self._hello_sent:
+            self._hello_sent = False
             self._replicas.on_down(self._broker_id)
 
-    def bulk_up(self) -> None:
+    def on_bulk_up(self) -> None:
         """Record that the bulk link has connected, and send the Hello on it."""
         self._bulk_up = True
-        self._greet()
+        self._send_bulk_hello()
 
-    def bulk_lost(self) -> None:
+    def on_bulk_down(self) -> None:
         """Record that the bulk link is down. Idempotent."""
-        self._bulk_up = self._bulk_believed = False
-        if self._bulk_greeted:
-            self._bulk_greeted = False
+        self._bulk_up = self._bulk_hello_repeated = False
+        if self._bulk_hello_sent:
+            self._bulk_hello_sent = False
             self._replicas.on_bulk_down(self._broker_id)
 
-    def heard(self) -> None:
+    def on_hello_received(self) -> None:
         """Repeat the Hello on the bulk link, once, after the other broker has sent its own.
 
         The other broker rejects our first Hello if it has not yet seen us in the registry, and
         would later close an idle bulk link as unidentified. Its own Hello shows that it knows us
         now.
         """
-        if self._bulk_greeted and not self._bulk_believed:
-            self._bulk_believed = self._links.send_bulk(self._broker_id, (self._hello,))
+        if self._bulk_hello_sent and not self._bulk_hello_repeated:
+            self._bulk_hello_repeated = self._links.send_bulk(self._broker_id, (self._hello,))
 
-    def _greet(self) -> None:
-        if not self._bulk_up or self._bulk_greeted:
+    def _send_bulk_hello(self) -> None:
+        if not self._bulk_up or self._bulk_hello_sent:
             return
         if self._links.send_bulk(self._broker_id, (self._hello,)):
-            self._bulk_greeted = True
+            self._bulk_hello_sent = True
             self._replicas.on_bulk_up(self._broker_id)
         else:
-            self._clock.call_at(self._clock.monotonic_ms() + RETRY_MS, self._greet)
+            self._clock.call_at(self._clock.monotonic_ms() + RETRY_MS, self._send_bulk_hello)
 
 
 MAX_CONNECTIONS = 512
 
-RUNS_REMEMBERED = 8
+MAX_INCARNATIONS = 8
 
 
-class Runs:
+class Incarnations:
     """The recent boot IDs of one broker, with the current one last."""
 
-    __slots__ = ("_spoken",)
+    __slots__ = ("_boot_ids",)
 
     def __init__(self) -> None:
-        self._spoken: collections.deque[str] = collections.deque(maxlen=RUNS_REMEMBERED)
+        self._boot_ids: collections.deque[str] = collections.deque(maxlen=MAX_INCARNATIONS)
 
     @property
-    def present(self) -> str:
+    def current(self) -> str:
         """The boot ID whose messages are accepted, or "" before the first message."""
-        return self._spoken[-1] if self._spoken else ""
+        return self._boot_ids[-1] if self._boot_ids else ""
 
     def take_over(self, hello: Hello, info: BrokerInfo, *, is_hello: bool, silent: bool) -> bool:
         """Make the boot ID in `hello` the current one. Return False if it already was.
@@ -163,20 +177,20 @@ class Runs:
             RefusedMessage: The sender has been replaced by another incarnation.
         """
         boot_id = hello.boot_id
-        if boot_id == self.present:
+        if boot_id == self.current:
             return False
-        new = is_hello and boot_id not in self._spoken
-        if self._spoken and not (new or silent or boot_id == info.boot_id):
+        new = is_hello and boot_id not in self._boot_ids
+        if self._boot_ids and not (new or silent or boot_id == info.boot_id):
             raise RefusedMessage(
                 Refusal.OTHER_BOOT, "another process has taken over this broker ID"
             )
-        if boot_id in self._spoken:
-            self._spoken.remove(boot_id)
-        self._spoken.append(boot_id)
+        if boot_id in self._boot_ids:
+            self._boot_ids.remove(boot_id)
+        self._boot_ids.append(boot_id)
         return True
 
 
-class Speakers:
+class Senders:
     """The Hello of each incoming connection, for the `MAX_CONNECTIONS` most recently active."""
 
     def __init__(self, cluster_id: str, broker_id: int) -> None:
@@ -185,7 +199,7 @@ class Speakers:
         self._broker_id = broker_id
         self._hellos: collections.OrderedDict[bytes, Hello] = collections.OrderedDict()
 
-    def speaker(self, connection: bytes, message: Message | None) -> Hello:
+    def identify(self, connection: bytes, message: Message | None) -> Hello:
         """Return the Hello that identifies the sender of `message`, which is None for Raft traffic.
 
         Raises:
@@ -204,7 +218,7 @@ class Speakers:
         self._hellos.move_to_end(connection)
         return hello
 
-    def name(self, connection: bytes) -> str:
+    def describe(self, connection: bytes) -> str:
         """Describe a connection's sender for a log line, as in "from broker 2"."""
         hello = self._hellos.get(connection)
         return "from an unknown sender" if hello is None else f"from broker {hello.broker_id}"
@@ -233,11 +247,11 @@ def check_directory(hello: Hello, info: BrokerInfo) -> None:
 ROUND_PAUSE_MS = 200
 """Minimum time between two rounds to the same broker, however often it requests one."""
 
-ASK_AFTER_INTERVALS = 2
+RESEND_AFTER_INTERVALS = 2
 SILENT_INTERVALS = 3
 """Digest intervals of silence after which a broker no longer counts as connected."""
 
-REPLICA_MARK = b"\x92"
+RAFT_FIRST_BYTE = b"\x92"
 """First byte of Raft traffic: a MessagePack array of two items, where gossip has three."""
 
 
@@ -255,29 +269,37 @@ class _Peer:
     """The gossip state for one other registered broker."""
 
     __slots__ = (
-        "greetings", "heard_ms", "inbox", "info", "outbox", "round_ms", "round_timer", "runs", "up",
+        "handshake",
+        "heard_ms",
+        "inbox",
+        "incarnations",
+        "info",
+        "outbox",
+        "round_ms",
+        "round_timer",
+        "up",
     )  # fmt: skip
 
     def __init__(
         self,
         info: BrokerInfo,
-        greetings: PeerGreetings,
+        handshake: PeerHandshake,
         inbox: Inbox,
         outbox: Outbox,
         now_ms: int,
     ) -> None:
         self.info = info
-        self.greetings = greetings
+        self.handshake = handshake
         self.inbox = inbox
         self.outbox = outbox
         self.up = False
         self.heard_ms = now_ms
         self.round_ms = now_ms
         self.round_timer: Timer | None = None
-        self.runs = Runs()
+        self.incarnations = Incarnations()
 
 
-class Mesh:
+class Gossip:
     """Exchanges replica states with the other brokers. Reactor thread only."""
 
     def __init__(
@@ -289,7 +311,7 @@ class Mesh:
         shell: Clock,
         digest_interval_ms: int,
         on_change: Callable[[], None],
-        on_wish: Callable[[Sequence[str]], None],
+        on_topics_requested: Callable[[Sequence[str]], None],
     ) -> None:
         """Start with no peers.
 
@@ -311,12 +333,12 @@ class Mesh:
         self._monotonic_ms = shell.monotonic_ms
         self._interval_ms = digest_interval_ms
         self._on_change = on_change
-        self._on_wish = on_wish
-        self._holdings = Holdings()
-        self._own = RowSet()
-        self._holdings.replace(me.broker_id, self._own)
+        self._on_topics_requested = on_topics_requested
+        self._table = ReplicaStateTable()
+        self._own = ReplicaStateSet()
+        self._table.replace(me.broker_id, self._own)
         self._peers: dict[int, _Peer] = {}
-        self._speakers = Speakers(me.cluster_id, me.broker_id)
+        self._senders = Senders(me.cluster_id, me.broker_id)
         self._rounds = 0
         self._version = -1
         self._limited = LimitedLog(_log)
@@ -352,31 +374,31 @@ class Mesh:
             moved = peer.info.peer_endpoint != info.peer_endpoint
             peer.info = info
             if moved:
-                self._links.hang_up(broker_id)
-                self._lose(peer)
-                peer.greetings.bulk_lost()
-                self._links.dial(broker_id, info.peer_endpoint)
+                self._links.disconnect(broker_id)
+                self._mark_down(peer)
+                peer.handshake.on_bulk_down()
+                self._links.connect(broker_id, info.peer_endpoint)
 
-    def hold(self, row: Holding) -> None:
+    def set_state(self, state: ReplicaState) -> None:
         """Set and announce this broker's state for a partition."""
-        row = announced(row)
-        if self._holdings.put(self._me.broker_id, row):
-            self._tell(row.key)
+        state = announced(state)
+        if self._table.put(self._me.broker_id, state):
+            self._broadcast_change(state.key)
 
-    def release(self, topic_uuid: bytes, partition: int) -> None:
+    def remove_state(self, topic_uuid: bytes, partition: int) -> None:
         """Remove this broker's state for a partition, and announce the removal."""
         key = (topic_uuid, partition)
-        if self._holdings.drop(self._me.broker_id, key):
-            self._tell(key)
+        if self._table.drop(self._me.broker_id, key):
+            self._broadcast_change(key)
 
-    def saw_version(self, version: int) -> None:
+    def set_registry_version(self, version: int) -> None:
         """Announce the registry version that this broker has applied."""
         if version != self._version:
             self._version = version
             self._flush_soon()
-            self._change()
+            self._schedule_on_change()
 
-    def wish(self, broker_id: int, names: Sequence[str]) -> bool:
+    def request_topics(self, broker_id: int, names: Sequence[str]) -> bool:
         """Ask a broker, possibly this one, to create topics. Return False if that is not possible.
 
         The request can be lost, so repeat it while the topics are missing.
@@ -384,10 +406,10 @@ class Mesh:
         if self._closed:
             return False
         if broker_id == self._me.broker_id:
-            self._soon(lambda: self._on_wish(list(names)))
+            self._soon(lambda: self._on_topics_requested(list(names)))
             return True
         peer = self._peers.get(broker_id)
-        if peer is None or not peer.up or not peer.outbox.wish(names):
+        if peer is None or not peer.up or not peer.outbox.request_topics(names):
             return False
         self._flush_soon()
         return True
@@ -412,25 +434,25 @@ class Mesh:
         peer = self._peers.get(broker_id)
         return peer is not None and peer.up and peer.inbox.confirmed
 
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
+    def states_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
         """Return a live view of a topic's replica states, by partition and then by broker ID.
 
         It includes this broker's states. Do not change any state while iterating over it.
         """
-        return self._holdings.rows_of(topic_uuid)
+        return self._table.states_of(topic_uuid)
 
     @property
-    def rows_version(self) -> int:
+    def states_version(self) -> int:
         """A counter that changes whenever the result of `states_of` changes for any topic."""
-        return self._holdings.version
+        return self._table.version
 
-    def news(self) -> Collection[Key]:
+    def reconfiguring_partitions(self) -> Collection[Key]:
         """Return the partitions for which a leader reports a membership change."""
-        return self._holdings.news()
+        return self._table.reconfiguring_partitions()
 
     def leader_of(self, topic_uuid: bytes, partition: int) -> Leader | None:
         """Return the leader with the highest announced epoch, even if disconnected, or None."""
-        return self._holdings.leader_of(topic_uuid, partition)
+        return self._table.leader_of(topic_uuid, partition)
 
     def version_seen(self, broker_id: int) -> int:
         """Return the registry version that a broker last announced, or -1 if it is unknown."""
@@ -450,7 +472,7 @@ class Mesh:
         peer.inbox.confirmed = False
         self._begin_round(peer)
         _log.info("connected to broker %d at %s", broker_id, peer.info.peer_endpoint)
-        self._change()
+        self._schedule_on_change()
 
     def on_down(self, broker_id: int, reason: str) -> None:
         """Mark a broker as disconnected while the transport reconnects its control link."""
@@ -462,19 +484,19 @@ class Mesh:
             "lost broker connections", level, self._monotonic_ms(),
             "no connection to broker %d at %s: %s", broker_id, peer.info.peer_endpoint, reason,
         )  # fmt: skip
-        self._lose(peer)
+        self._mark_down(peer)
 
     def on_bulk_up(self, broker_id: int) -> None:
         """Send the Hello on a newly connected bulk link."""
         peer = self._peers.get(broker_id)
         if peer is not None and not self._closed:
-            peer.greetings.bulk_up()
+            peer.handshake.on_bulk_up()
 
     def on_bulk_down(self, broker_id: int) -> None:
         """Record that the bulk link to a broker is down while the transport reconnects it."""
         peer = self._peers.get(broker_id)
         if peer is not None:
-            peer.greetings.bulk_lost()
+            peer.handshake.on_bulk_down()
 
     def on_message(self, connection: bytes, frames: Sequence[Buffer]) -> bool:
         """Handle an incoming message. Return True if it is valid and from a registered broker.
@@ -482,15 +504,15 @@ class Mesh:
         `frames` is empty if the message exceeded the size limits and was discarded.
         """
         try:
-            if frames and frames[0][:1] == REPLICA_MARK:
-                peer, directory_id = self._speaker(connection, None)
+            if frames and frames[0][:1] == RAFT_FIRST_BYTE:
+                peer, directory_id = self._identify(connection, None)
                 self._replicas.on_frames(peer.info.broker_id, directory_id, frames)
                 return True
             if self._closed:
                 return False
             message = decode(frames)
-            peer, _ = self._speaker(connection, message)
-            self._take(peer, message)
+            peer, _ = self._identify(connection, message)
+            self._handle(peer, message)
         except RefusedMessage as refused:
             self._refuse(connection, refused)
             return False
@@ -498,27 +520,27 @@ class Mesh:
 
     # -- receiving ---------------------------------------------------------------------------
 
-    def _speaker(self, connection: bytes, message: Message | None) -> tuple[_Peer, str]:
+    def _identify(self, connection: bytes, message: Message | None) -> tuple[_Peer, str]:
         """Return the sending broker and its directory ID, or raise RefusedMessage."""
-        hello = self._speakers.speaker(connection, message)
+        hello = self._senders.identify(connection, message)
         peer = self._peers.get(hello.broker_id)
         if peer is None:
             raise RefusedMessage(Refusal.UNLISTED, f"broker {hello.broker_id} is not registered")
         check_directory(hello, peer.info)
         silent = self._silent_ms(peer) > SILENT_INTERVALS * self._interval_ms
         is_hello = isinstance(message, Hello)
-        if peer.runs.take_over(hello, peer.info, is_hello=is_hello, silent=silent):
-            peer.inbox.begin_run()
-            self._change()
+        if peer.incarnations.take_over(hello, peer.info, is_hello=is_hello, silent=silent):
+            peer.inbox.begin_incarnation()
+            self._schedule_on_change()
         return peer, hello.directory_id
 
-    def _take(self, peer: _Peer, message: Message) -> None:
+    def _handle(self, peer: _Peer, message: Message) -> None:
         peer.heard_ms = self._monotonic_ms()
         inbox, outbox = peer.inbox, peer.outbox
         changed = False
         match message:
             case Hello():
-                peer.greetings.heard()
+                peer.handshake.on_hello_received()
                 # The sender may have lost our states too, so send a digest for it to compare.
                 outbox.digest_due = True
                 self._flush_soon()
@@ -526,16 +548,16 @@ class Mesh:
                 changed = inbox.on_announce(message)
             case Digest():
                 changed = inbox.on_digest(message)
-            case Resend(heard):
+            case Resend(heard_round):
                 # A round in progress already satisfies a request that was sent before it began.
-                if not (outbox.in_round and heard < outbox.round):
+                if not (outbox.in_round and heard_round < outbox.round):
                     self._begin_round_later(peer)
             case Wish(names):
-                self._soon(partial(self._on_wish, names))
-        if inbox.lost and not inbox.asked and isinstance(message, Announce | Digest):
-            self._ask(peer)
+                self._soon(partial(self._on_topics_requested, names))
+        if inbox.lost and not inbox.resend_requested and isinstance(message, Announce | Digest):
+            self._request_resend(peer)
         if changed:
-            self._change()
+            self._schedule_on_change()
 
     def _refuse(self, connection: bytes, refused: RefusedMessage) -> None:
         self.refused[refused.refusal] += 1
@@ -544,17 +566,17 @@ class Mesh:
         self._limited.log(
             refused.refusal, logging.DEBUG if usual else logging.WARNING, self._monotonic_ms(),
             "rejected a message %s (%s): %s",
-            self._speakers.name(connection), refused.refusal, refused,
+            self._senders.describe(connection), refused.refusal, refused,
         )  # fmt: skip
 
     # -- sending -----------------------------------------------------------------------------
 
-    def _tell(self, key: Key) -> None:
+    def _broadcast_change(self, key: Key) -> None:
         for peer in self._peers.values():
             if peer.up:
-                peer.outbox.note(key)
+                peer.outbox.mark_changed(key)
         self._flush_soon()
-        self._change()
+        self._schedule_on_change()
 
     def _begin_round(self, peer: _Peer) -> None:
         self._rounds += 1
@@ -575,9 +597,9 @@ class Mesh:
         due_ms = max(self._monotonic_ms(), peer.round_ms + ROUND_PAUSE_MS)
         peer.round_timer = self._call_at(due_ms, begin)
 
-    def _ask(self, peer: _Peer) -> None:
-        peer.inbox.asked = True
-        peer.outbox.ask(peer.inbox.round)
+    def _request_resend(self, peer: _Peer) -> None:
+        peer.inbox.resend_requested = True
+        peer.outbox.request_resend(peer.inbox.round)
         self._flush_soon()
 
     def _flush_soon(self, in_ms: int = 0) -> None:
@@ -597,50 +619,50 @@ class Mesh:
             if not peer.up:
                 continue
             flow = peer.outbox.flush(partial(self._send, peer), self._version)
-            if flow is Flow.MORE:
+            if flow is FlushResult.MORE:
                 self._flush_soon()
-            elif flow is Flow.BLOCKED:
+            elif flow is FlushResult.BLOCKED:
                 self._flush_soon(RETRY_MS)
 
     def _send(self, peer: _Peer, message: Message) -> bool:
         taken = self._links.send(peer.info.broker_id, (encode(message),))
         if taken and isinstance(message, Hello):
-            peer.greetings.greeted()
+            peer.handshake.on_hello_sent()
         return taken
 
     # -- peers and timers --------------------------------------------------------------------
 
     def _add(self, info: BrokerInfo) -> None:
-        inbox = Inbox(info.broker_id, self._holdings)
+        inbox = Inbox(info.broker_id, self._table)
         outbox = Outbox(self._hello, self._own)
-        greetings = PeerGreetings(
+        handshake = PeerHandshake(
             info.broker_id,
             encode(self._hello),
             links=self._links,
             replicas=self._replicas,
             clock=self._clock,
         )
-        peer = _Peer(info, greetings, inbox, outbox, self._monotonic_ms())
+        peer = _Peer(info, handshake, inbox, outbox, self._monotonic_ms())
         self._peers[info.broker_id] = peer
-        self._links.dial(info.broker_id, info.peer_endpoint)
+        self._links.connect(info.broker_id, info.peer_endpoint)
 
     def _remove(self, broker_id: int) -> None:
-        self._links.hang_up(broker_id)
+        self._links.disconnect(broker_id)
         peer = self._peers.pop(broker_id)
-        self._lose(peer)
-        peer.greetings.bulk_lost()
-        self._holdings.forget(broker_id)
-        self._change()
+        self._mark_down(peer)
+        peer.handshake.on_bulk_down()
+        self._table.forget(broker_id)
+        self._schedule_on_change()
 
-    def _lose(self, peer: _Peer) -> None:
+    def _mark_down(self, peer: _Peer) -> None:
         """Mark the control link to a broker as down."""
         if peer.round_timer is not None:
             peer.round_timer.cancel()
             peer.round_timer = None
         if peer.up:
             peer.up = False
-            self._change()
-        peer.greetings.lost()
+            self._schedule_on_change()
+        peer.handshake.on_down()
 
     def _silent_ms(self, peer: _Peer) -> int:
         return self._monotonic_ms() - peer.heard_ms
@@ -652,13 +674,13 @@ class Mesh:
             silent_ms = self._silent_ms(peer)
             if silent_ms > SILENT_INTERVALS * self._interval_ms and peer.inbox.confirmed:
                 peer.inbox.confirmed = False
-                self._change()
-            if peer.inbox.lost or silent_ms > ASK_AFTER_INTERVALS * self._interval_ms:
-                self._ask(peer)
+                self._schedule_on_change()
+            if peer.inbox.lost or silent_ms > RESEND_AFTER_INTERVALS * self._interval_ms:
+                self._request_resend(peer)
         self._flush_soon()
         self._tick_timer = self._call_at(self._monotonic_ms() + self._interval_ms, self._tick)
 
-    def _change(self) -> None:
+    def _schedule_on_change(self) -> None:
         """Schedule one `on_change` call for all changes of this event-loop iteration."""
         if self._change_timer is None and not self._closed:
             self._change_timer = self._call_at(self._monotonic_ms(), self._changed)

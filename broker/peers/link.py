@@ -23,18 +23,18 @@ from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
 from ringlog.broker.network.reactor import ZERO_COPY_BYTES, Reactor, monitor_events, open_monitor
 from ringlog.broker.peers.messages import MAX_MESSAGE_BYTES
 from ringlog.broker.runtime.timers import HeapTimer
-from ringlog.client.network.dial import ip_of
-from ringlog.client.network.zmq_transport import AT_ONCE, AT_ONCE_AND_MORE
+from ringlog.client.network.probe import ip_of
+from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE
 from ringlog.storage.types import Buffer
 
 MISSED_HEARTBEATS = 2
 
-FIRST_PAUSE_MS = 100
-LONGEST_PAUSE_MS = 1000
+INITIAL_BACKOFF_MS = 100
+MAX_BACKOFF_MS = 1000
 
 LINGER_MS = 200
 
-_ENDED: dict[int, str] = {
+_CLOSE_REASONS: dict[int, str] = {
     zmq.EVENT_DISCONNECTED: "the connection was closed or timed out",
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "something listens there, but no ringlog broker answers",
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the process listening there is not a ringlog broker",
@@ -48,8 +48,19 @@ class PeerLink:
     """The control link or the bulk link to one broker. Reactor thread only."""
 
     __slots__ = (
-        "_attempts", "_closed", "_config", "_dealer", "_endpoint", "_monitor", "_name", "_on_down",
-        "_on_up", "_pause", "_reactor", "_send_queue", "up",
+        "_attempts",
+        "_closed",
+        "_config",
+        "_dealer",
+        "_endpoint",
+        "_monitor",
+        "_name",
+        "_on_down",
+        "_on_up",
+        "_reactor",
+        "_send_queue",
+        "_timer",
+        "up",
     )  # fmt: skip
 
     def __init__(
@@ -83,11 +94,11 @@ class PeerLink:
         """The number of failures since the link was last up."""
         self._dealer: zmq.Socket[bytes] | None = None
         self._monitor: zmq.Socket[bytes] | None = None
-        self._pause: HeapTimer | None = None
+        self._timer: HeapTimer | None = None
         self._closed = False
         self.up = False
 
-    def dial(self, endpoint: str) -> None:
+    def connect(self, endpoint: str) -> None:
         """Connect to `host:port`, and keep reconnecting until `close`. Call this only once."""
         self._endpoint = endpoint
         self._resolve()
@@ -108,7 +119,7 @@ class PeerLink:
         try:
             for place, frame in enumerate(frames):
                 # Only the first frame can be refused, so a message is never partly sent.
-                flags = AT_ONCE if place == last else AT_ONCE_AND_MORE
+                flags = NOBLOCK if place == last else NOBLOCK_SNDMORE
                 self._dealer.send(frame, flags, copy=len(frame) < ZERO_COPY_BYTES)
         except zmq.Again:
             return False
@@ -118,17 +129,17 @@ class PeerLink:
 
     def _resolve(self) -> None:
         """Resolve the endpoint and connect. DNS lookups can be slow, so they run on a thread."""
-        self._pause = None
+        self._timer = None
         try:
             endpoint = parse_endpoint(self._endpoint, listener=False)
         except ValueError as error:
             reason = str(error)
-            self._pause = self._reactor.call_at(
+            self._timer = self._reactor.call_at(
                 self._reactor.monotonic_ms(), lambda: self._fail(reason)
             )
             return
         if _is_address(endpoint.address):
-            self._connect(Endpoint(endpoint.address, endpoint.port))
+            self._connect_to(Endpoint(endpoint.address, endpoint.port))
             return
 
         def look_up() -> None:
@@ -141,11 +152,11 @@ class PeerLink:
         if self._closed:
             return
         if found:
-            self._connect(found[self._attempts % len(found)])
+            self._connect_to(found[self._attempts % len(found)])
         else:
             self._fail(reason)
 
-    def _connect(self, address: Endpoint) -> None:
+    def _connect_to(self, address: Endpoint) -> None:
         # ZeroMQ reports the result of an attempt within two handshake timeouts, unless it could not
         # create the TCP socket. No result after three therefore means that we are out of file
         # descriptors.
@@ -157,7 +168,7 @@ class PeerLink:
                 raise
             wait_ms = 0
         due_ms = self._reactor.monotonic_ms() + wait_ms
-        self._pause = self._reactor.call_at(due_ms, lambda: self._fail(_NO_DESCRIPTOR))
+        self._timer = self._reactor.call_at(due_ms, lambda: self._fail(_NO_DESCRIPTOR))
 
     def _make_dealer(self, address: Endpoint) -> None:
         dealer = self._dealer = self._reactor.make_socket(zmq.DEALER)
@@ -173,43 +184,43 @@ class PeerLink:
         ):
             dealer.setsockopt(option, value)
         mask = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
-        for event in _ENDED:
+        for event in _CLOSE_REASONS:
             mask |= event
         self._monitor = open_monitor(dealer, mask)
-        self._reactor.watch(self._monitor, self._look)
+        self._reactor.watch(self._monitor, self._on_monitor_events)
         dealer.connect(f"tcp://{address}")
 
-    def _look(self) -> None:
+    def _on_monitor_events(self) -> None:
         """Handle the socket monitor's pending events."""
         assert self._monitor is not None
         for event, _ in monitor_events(self._monitor):
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                self._end_pause()
+                self._cancel_timer()
                 self.up = True
                 self._attempts = 0
                 self._on_up()
-            elif event in _ENDED:
-                self._fail(_ENDED[event])
+            elif event in _CLOSE_REASONS:
+                self._fail(_CLOSE_REASONS[event])
 
     def _fail(self, reason: str) -> None:
         """Close the socket, schedule a retry with exponential backoff and call `on_down`."""
         if self.up:
-            reason = _ENDED[zmq.EVENT_DISCONNECTED]
+            reason = _CLOSE_REASONS[zmq.EVENT_DISCONNECTED]
         self._disconnect(0)
-        pause_ms = min(LONGEST_PAUSE_MS, FIRST_PAUSE_MS << min(self._attempts, 8))
+        pause_ms = min(MAX_BACKOFF_MS, INITIAL_BACKOFF_MS << min(self._attempts, 8))
         self._attempts += 1
         due_ms = self._reactor.monotonic_ms() + pause_ms
-        self._pause = self._reactor.call_at(due_ms, self._resolve)
+        self._timer = self._reactor.call_at(due_ms, self._resolve)
         self._on_down(reason)
 
-    def _end_pause(self) -> None:
-        if self._pause is not None:
-            self._pause.cancel()
-            self._pause = None
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _disconnect(self, linger_ms: int) -> None:
         self.up = False
-        self._end_pause()
+        self._cancel_timer()
         if self._dealer is not None and self._monitor is not None:
             self._reactor.unwatch(self._monitor)
             self._dealer.disable_monitor()
@@ -219,7 +230,7 @@ class PeerLink:
         self._dealer = self._monitor = None
 
 
-def set_options(made: "zmq.Socket[bytes]", config: BrokerConfig) -> None:
+def set_options(sock: "zmq.Socket[bytes]", config: BrokerConfig) -> None:
     """Set the socket options that all broker-to-broker sockets share."""
     heartbeat_ms = config.peer_heartbeat_interval_ms
     for option, value in (
@@ -228,7 +239,7 @@ def set_options(made: "zmq.Socket[bytes]", config: BrokerConfig) -> None:
         (zmq.HEARTBEAT_TIMEOUT, MISSED_HEARTBEATS * heartbeat_ms),
         (zmq.LINGER, LINGER_MS),
     ):
-        made.setsockopt(option, value)
+        sock.setsockopt(option, value)
 
 
 def _is_address(host: str) -> bool:

@@ -24,13 +24,19 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from ringlog.broker.peers.replica_states import MAX_INT, MAX_TEXT, Holding, PartitionNumber, Uuid
+from ringlog.broker.peers.replica_states import (
+    MAX_INT,
+    MAX_TEXT,
+    PartitionNumber,
+    ReplicaState,
+    Uuid,
+)
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
 FORMAT = 1
 
 MAX_MESSAGE_BYTES = 256 << 10
-MAX_ROWS = 100
+MAX_STATES_PER_MESSAGE = 100
 """Maximum number of replica states in one message, and likewise of removed keys."""
 MAX_NAMES = 100
 
@@ -88,8 +94,8 @@ class Announce(msgspec.Struct, array_like=True, frozen=True):
     version: Version
     """The registry version that the sender has applied."""
     last: bool
-    rows: Annotated[list[Holding], Meta(max_length=MAX_ROWS)]
-    removed: Annotated[list[tuple[Uuid, PartitionNumber]], Meta(max_length=MAX_ROWS)]
+    rows: Annotated[list[ReplicaState], Meta(max_length=MAX_STATES_PER_MESSAGE)]
+    removed: Annotated[list[tuple[Uuid, PartitionNumber]], Meta(max_length=MAX_STATES_PER_MESSAGE)]
 
 
 class Digest(msgspec.Struct, array_like=True, frozen=True):
@@ -169,7 +175,7 @@ def decode(frames: Sequence[Buffer]) -> Message:
     return message
 
 
-def _check_errors(rows: Sequence[Holding]) -> None:
+def _check_errors(rows: Sequence[ReplicaState]) -> None:
     for row in rows:
         error = row.error
         if (

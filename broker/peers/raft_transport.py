@@ -132,7 +132,7 @@ MESSAGE_ROWS = 2000
 """Maximum number of Raft messages combined on the control link, about 100 KB in total."""
 
 
-class Lost(enum.StrEnum):
+class DropReason(enum.StrEnum):
     """The reason why a Raft message was dropped."""
 
     NO_LINK = "no link to the broker"
@@ -173,7 +173,7 @@ class _Peer:
         """True if this broker is in the list for the next flush."""
 
 
-class ReplicaLinks:
+class RaftTransport:
     """Routes the Raft messages of all replicas on this broker. Reactor thread only."""
 
     def __init__(
@@ -190,19 +190,19 @@ class ReplicaLinks:
         self._replicas: dict[tuple[bytes, int], Replica] = {}
         self._newcomers: dict[tuple[bytes, int], Replica] = {}
         """Newly registered replicas that have not yet been told which brokers are up."""
-        self._told_up: set[str] = set()
+        self._reported_up: set[str] = set()
         self._unsent: list[_Peer] = []
-        self._tell_timer: Timer | None = None
+        self._notify_timer: Timer | None = None
         self._limited = LimitedLog(_log)
         self.sent = 0
         """The number of Raft messages sent since startup."""
         self.received = 0
-        self.lost: collections.Counter[Lost] = collections.Counter()
+        self.dropped: collections.Counter[DropReason] = collections.Counter()
         """The number of dropped Raft messages, by reason. An undecodable frame counts as one."""
 
     # -- calls from replicas -----------------------------------------------------------------
 
-    def join(self, topic_uuid: bytes, partition: int, replica: Replica) -> None:
+    def register(self, topic_uuid: bytes, partition: int, replica: Replica) -> None:
         """Deliver a partition's messages to `replica` from now on.
 
         In a later event-loop iteration, `on_peer` is called for each broker that is up. After that
@@ -212,9 +212,9 @@ class ReplicaLinks:
         assert key not in self._replicas, "a broker has at most one replica of a partition"
         self._replicas[key] = replica
         self._newcomers[key] = replica
-        self._tell_soon()
+        self._notify_soon()
 
-    def leave(self, topic_uuid: bytes, partition: int) -> None:
+    def unregister(self, topic_uuid: bytes, partition: int) -> None:
         """Stop delivering a partition's messages and peer events. Idempotent."""
         self._replicas.pop((topic_uuid, partition), None)
         self._newcomers.pop((topic_uuid, partition), None)
@@ -225,12 +225,12 @@ class ReplicaLinks:
         """Queue a message for the replica in data directory `to`. It may be dropped."""
         peer = self._by_directory.get(to)
         if peer is None or not peer.up or (payload and not peer.bulk_up):
-            self.lost[Lost.NO_LINK] += 1
+            self.dropped[DropReason.NO_LINK] += 1
             return
         if not payload:
             peer.rows.append((topic_uuid, partition, 0, message))
         elif not peer.bulk.put((topic_uuid, partition, 0, message), payload):
-            self.lost[Lost.BULK_FULL] += 1
+            self.dropped[DropReason.BULK_FULL] += 1
             return
         if not peer.is_unsent:
             peer.is_unsent = True
@@ -283,14 +283,14 @@ class ReplicaLinks:
             if directory:
                 self._by_directory[directory] = peer
             self._forget_unlisted(peer)
-        self._tell_soon()
+        self._notify_soon()
 
     # -- link events (ReplicaEvents) ---------------------------------------------------------
 
     def on_up(self, broker_id: int) -> None:
         """Mark a broker as reachable now that its control link is up."""
         self._peer(broker_id).up = True
-        self._tell_soon()
+        self._notify_soon()
 
     def on_down(self, broker_id: int) -> None:
         """Mark a broker as unreachable and drop the messages queued for its control link."""
@@ -298,7 +298,7 @@ class ReplicaLinks:
         peer.up = False
         self._drop_rows(peer)
         self._forget_unlisted(peer)
-        self._tell_soon()
+        self._notify_soon()
 
     def on_bulk_up(self, broker_id: int) -> None:
         """Start accepting messages with a payload for a broker."""
@@ -315,24 +315,24 @@ class ReplicaLinks:
         """Decode frames from an identified broker and deliver each message to its replica."""
         peer = self._peers.get(broker_id)
         if peer is None or not directory_id or peer.directory != directory_id:
-            self.lost[Lost.UNLISTED] += 1
+            self.dropped[DropReason.UNLISTED] += 1
             return
         try:
             messages = decode(frames)
         except BadMessage as bad:
-            self._bad(broker_id, bad)
+            self._on_bad_message(broker_id, bad)
             return
         self.received += len(messages)
         replicas = self._replicas
         for addressed in messages:
             replica = replicas.get((addressed.topic_uuid, addressed.partition))
             if replica is None:
-                self.lost[Lost.NO_REPLICA] += 1
+                self.dropped[DropReason.NO_REPLICA] += 1
                 continue
             try:
                 replica.on_message(directory_id, addressed.message, addressed.payload)
             except BadMessage as bad:
-                self._bad(broker_id, bad)
+                self._on_bad_message(broker_id, bad)
 
     # -- sending -----------------------------------------------------------------------------
 
@@ -350,7 +350,7 @@ class ReplicaLinks:
         for begin in range(0, len(rows), MESSAGE_ROWS):
             some = rows[begin : begin + MESSAGE_ROWS]
             if not self._links.send(peer.broker_id, encode_rows(some)):
-                self.lost[Lost.CONTROL_FULL] += len(rows) - begin
+                self.dropped[DropReason.CONTROL_FULL] += len(rows) - begin
                 return
             self.sent += len(some)
 
@@ -366,12 +366,12 @@ class ReplicaLinks:
 
     def _drop_rows(self, peer: _Peer) -> None:
         if peer.rows:
-            self.lost[Lost.LINK_ENDED] += len(peer.rows)
+            self.dropped[DropReason.LINK_ENDED] += len(peer.rows)
             peer.rows.clear()
 
     def _drop_bulk(self, peer: _Peer) -> None:
         if dropped := peer.bulk.clear():
-            self.lost[Lost.LINK_ENDED] += dropped
+            self.dropped[DropReason.LINK_ENDED] += dropped
         if peer.retry is not None:
             peer.retry.cancel()
             peer.retry = None
@@ -388,30 +388,30 @@ class ReplicaLinks:
         if not (peer.directory or peer.up or peer.bulk_up):
             self._peers.pop(peer.broker_id, None)
 
-    def _tell_soon(self) -> None:
-        if self._tell_timer is None:
-            self._tell_timer = self._call_at(self._monotonic_ms(), self._tell)
+    def _notify_soon(self) -> None:
+        if self._notify_timer is None:
+            self._notify_timer = self._call_at(self._monotonic_ms(), self._notify_replicas)
 
-    def _tell(self) -> None:
-        self._tell_timer = None
+    def _notify_replicas(self) -> None:
+        self._notify_timer = None
         up = {directory for directory, peer in self._by_directory.items() if peer.up}
-        gone, come = sorted(self._told_up - up), sorted(up - self._told_up)
+        went_down, came_up = sorted(self._reported_up - up), sorted(up - self._reported_up)
         newcomers, self._newcomers = self._newcomers, {}
-        self._told_up = up
+        self._reported_up = up
         # Visit all replicas only if a peer changed, because thousands register one after another at
         # startup.
-        listeners = self._replicas if gone or come else newcomers
+        listeners = self._replicas if went_down or came_up else newcomers
         for key, replica in list(listeners.items()):
             is_new = newcomers.get(key) is replica
-            news = [] if is_new else [(peer, False) for peer in gone]
-            news += [(peer, True) for peer in (sorted(up) if is_new else come)]
-            for peer, is_up in news:
+            changes = [] if is_new else [(peer, False) for peer in went_down]
+            changes += [(peer, True) for peer in (sorted(up) if is_new else came_up)]
+            for peer, is_up in changes:
                 # An earlier callback may have closed this replica.
                 if self._replicas.get(key) is replica:
                     replica.on_peer(peer, is_up=is_up)
 
-    def _bad(self, broker_id: int, bad: BadMessage) -> None:
-        self.lost[Lost.BAD] += 1
+    def _on_bad_message(self, broker_id: int, bad: BadMessage) -> None:
+        self.dropped[DropReason.BAD] += 1
         self._limited.log(
             "invalid Raft messages", logging.WARNING, self._monotonic_ms(),
             "ignored an invalid Raft message from broker %d: %s", broker_id, bad,

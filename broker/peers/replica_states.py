@@ -34,7 +34,7 @@ Key = tuple[bytes, int]
 """The (topic UUID, partition) that a replica state describes."""
 
 
-class HoldingState(enum.IntEnum):
+class ReplicaStatus(enum.IntEnum):
     """The status of a broker's replica. The numbers are sent on the wire and never reused."""
 
     LEADING = 0
@@ -51,11 +51,11 @@ class HoldingState(enum.IntEnum):
     """The replica is open and is not the leader. An error explains why it cannot support one."""
 
 
-MADE = frozenset({HoldingState.READY, HoldingState.LEADING, HoldingState.FOLLOWING})
+CREATED_STATUSES = frozenset({ReplicaStatus.READY, ReplicaStatus.LEADING, ReplicaStatus.FOLLOWING})
 """The statuses that imply that the replica's directory is durable."""
 
 
-class MembersNews(msgspec.Struct, array_like=True, frozen=True):
+class ReconfigurationProgress(msgspec.Struct, array_like=True, frozen=True):
     """A leader's progress report while its Raft membership differs from the assigned replicas."""
 
     generation: Annotated[int, msgspec.Meta(ge=0, le=MAX_INT)]
@@ -72,16 +72,16 @@ class MembersNews(msgspec.Struct, array_like=True, frozen=True):
     """True if the new replicas have stopped catching up."""
 
 
-class Holding(msgspec.Struct, array_like=True, frozen=True):
+class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     """The state of one broker's replica of one partition."""
 
     topic_uuid: Uuid
     partition: PartitionNumber
-    state: HoldingState
+    state: ReplicaStatus
     leader_epoch: Annotated[int, msgspec.Meta(ge=-1, le=MAX_INT)] = -1
     """The leader epoch, or -1 if the replica is not the leader."""
     error: ErrorInfo | None = None
-    news: MembersNews | None = None
+    news: ReconfigurationProgress | None = None
     """The progress of a membership change. Only set by leaders."""
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_INT)] = 0
     """The log size as returned by `rounded_up`. Only set by leaders."""
@@ -115,161 +115,161 @@ def rounded_up(size_bytes: int) -> int:
     return down + (1 << max(STEP_BITS, size_bytes.bit_length() - 4))
 
 
-def announced(row: Holding) -> Holding:
+def announced(state: ReplicaState) -> ReplicaState:
     """Return the state as sent to others, with its error truncated and without a redirect."""
-    error = row.error
+    error = state.error
     if error is None:
-        return row
-    told = ErrorInfo(error.code, _told(error.cause), _told(error.hint))
-    return msgspec.structs.replace(row, error=told)
+        return state
+    summary = ErrorInfo(error.code, _encodable_text(error.cause), _encodable_text(error.hint))
+    return msgspec.structs.replace(state, error=summary)
 
 
-def _told(text: str) -> str:
+def _encodable_text(text: str) -> str:
     # A file name in the text may contain surrogates, which cannot be encoded as UTF-8.
     return text.encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_TEXT]
 
 
-def row_hash(row: Holding) -> int:
+def state_hash(state: ReplicaState) -> int:
     """Return a 64-bit hash of a replica state that is the same in every process and release.
 
     To keep releases compatible, a new field must stay out of the hash while it has its default
     value. The size is never hashed, because the next update replaces a lost one.
     """
-    error = row.error
-    told = None if error is None else (error.code, error.cause, error.hint)
-    fields = [row.topic_uuid, row.partition, int(row.state), row.leader_epoch, told]
-    if row.news is not None:
-        fields.append(row.news)
-    if row.is_being_filled:
+    error = state.error
+    summary = None if error is None else (error.code, error.cause, error.hint)
+    fields = [state.topic_uuid, state.partition, int(state.state), state.leader_epoch, summary]
+    if state.news is not None:
+        fields.append(state.news)
+    if state.is_being_filled:
         fields.append(True)
     digest = hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).digest()
     return int.from_bytes(digest, "little")
 
 
-class RowSet:
+class ReplicaStateSet:
     """The replica states of one broker, and their digest."""
 
-    __slots__ = ("digest", "rows")
+    __slots__ = ("digest", "states")
 
-    def __init__(self, rows: Iterable[Holding] = ()) -> None:
-        self.rows: dict[Key, Holding] = {}
+    def __init__(self, states: Iterable[ReplicaState] = ()) -> None:
+        self.states: dict[Key, ReplicaState] = {}
         self.digest = 0
-        for row in rows:
-            self.put(row)
+        for state in states:
+            self.put(state)
 
     def __len__(self) -> int:
         """Return the number of states."""
-        return len(self.rows)
+        return len(self.states)
 
-    def put(self, row: Holding) -> bool:
+    def put(self, state: ReplicaState) -> bool:
         """Set a partition's state. Return False if it is unchanged."""
-        before = self.rows.get(row.key)
-        if before == row:
+        before = self.states.get(state.key)
+        if before == state:
             return False
         if before is not None:
-            self.digest ^= row_hash(before)
-        self.rows[row.key] = row
-        self.digest ^= row_hash(row)
+            self.digest ^= state_hash(before)
+        self.states[state.key] = state
+        self.digest ^= state_hash(state)
         return True
 
     def drop(self, key: Key) -> bool:
         """Remove a partition's state. Return False if there was none."""
-        before = self.rows.pop(key, None)
+        before = self.states.pop(key, None)
         if before is None:
             return False
-        self.digest ^= row_hash(before)
+        self.digest ^= state_hash(before)
         return True
 
 
-class Holdings:
+class ReplicaStateTable:
     """The replica states of all brokers, indexed by broker and by topic."""
 
     def __init__(self) -> None:
-        self._sets: dict[int, RowSet] = {}
-        self._topics: dict[bytes, dict[int, dict[int, Holding]]] = {}
-        self._news: dict[Key, set[int]] = {}
+        self._sets: dict[int, ReplicaStateSet] = {}
+        self._topics: dict[bytes, dict[int, dict[int, ReplicaState]]] = {}
+        self._reconfiguring: dict[Key, set[int]] = {}
         self.version = 0
         """A counter that increases whenever any state changes."""
 
-    def put(self, broker_id: int, row: Holding) -> bool:
+    def put(self, broker_id: int, state: ReplicaState) -> bool:
         """Set a broker's state for a partition. Return False if it is unchanged."""
-        if not self._sets.setdefault(broker_id, RowSet()).put(row):
+        if not self._sets.setdefault(broker_id, ReplicaStateSet()).put(state):
             return False
-        self._index(broker_id, row)
+        self._index(broker_id, state)
         return True
 
     def drop(self, broker_id: int, key: Key) -> bool:
         """Remove a broker's state for a partition. Return False if there was none."""
-        rows = self._sets.get(broker_id)
-        if rows is None or not rows.drop(key):
+        states = self._sets.get(broker_id)
+        if states is None or not states.drop(key):
             return False
         self._unindex(broker_id, key)
         return True
 
-    def replace(self, broker_id: int, rows: RowSet) -> bool:
+    def replace(self, broker_id: int, states: ReplicaStateSet) -> bool:
         """Replace all of a broker's states at once. Return False if they are unchanged.
 
         The table keeps a reference to the given set instead of copying it.
         """
         before = self.of(broker_id)
-        self._sets[broker_id] = rows
+        self._sets[broker_id] = states
         changed = False
-        for key in before.rows.keys() - rows.rows.keys():
+        for key in before.states.keys() - states.states.keys():
             self._unindex(broker_id, key)
             changed = True
-        for key, row in rows.rows.items():
-            if before.rows.get(key) != row:
-                self._index(broker_id, row)
+        for key, state in states.states.items():
+            if before.states.get(key) != state:
+                self._index(broker_id, state)
                 changed = True
         return changed
 
     def forget(self, broker_id: int) -> bool:
         """Remove all of a broker's states. Return False if there were none."""
-        changed = self.replace(broker_id, RowSet())
+        changed = self.replace(broker_id, ReplicaStateSet())
         del self._sets[broker_id]
         return changed
 
-    def of(self, broker_id: int) -> RowSet:
+    def of(self, broker_id: int) -> ReplicaStateSet:
         """Return all of a broker's states. The caller must not modify them."""
-        rows = self._sets.get(broker_id)
-        return RowSet() if rows is None else rows
+        states = self._sets.get(broker_id)
+        return ReplicaStateSet() if states is None else states
 
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
+    def states_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
         """Return a live view of a topic's replica states, by partition and then by broker ID.
 
         Do not change any state while iterating over it.
         """
         return self._topics.get(topic_uuid, {})
 
-    def news(self) -> Collection[Key]:
+    def reconfiguring_partitions(self) -> Collection[Key]:
         """Return the partitions for which a leader reports a membership change."""
-        return self._news.keys()
+        return self._reconfiguring.keys()
 
     def leader_of(self, topic_uuid: bytes, partition: int) -> Leader | None:
         """Return the leader with the highest epoch, or None. The lowest broker ID wins a tie."""
         found: Leader | None = None
-        for broker_id, row in self.rows_of(topic_uuid).get(partition, {}).items():
-            if row.state is not HoldingState.LEADING:
+        for broker_id, state in self.states_of(topic_uuid).get(partition, {}).items():
+            if state.state is not ReplicaStatus.LEADING:
                 continue
-            if found is None or (row.leader_epoch, -broker_id) > (
+            if found is None or (state.leader_epoch, -broker_id) > (
                 found.leader_epoch,
                 -found.broker_id,
             ):
-                found = Leader(broker_id, row.leader_epoch)
+                found = Leader(broker_id, state.leader_epoch)
         return found
 
-    def _index(self, broker_id: int, row: Holding) -> None:
+    def _index(self, broker_id: int, state: ReplicaState) -> None:
         self.version += 1
-        partitions = self._topics.setdefault(row.topic_uuid, {})
-        partitions.setdefault(row.partition, {})[broker_id] = row
-        if row.news is not None:
-            self._news.setdefault(row.key, set()).add(broker_id)
+        partitions = self._topics.setdefault(state.topic_uuid, {})
+        partitions.setdefault(state.partition, {})[broker_id] = state
+        if state.news is not None:
+            self._reconfiguring.setdefault(state.key, set()).add(broker_id)
         else:
-            self._forget_news(broker_id, row.key)
+            self._clear_reconfiguring(broker_id, state.key)
 
     def _unindex(self, broker_id: int, key: Key) -> None:
         self.version += 1
-        self._forget_news(broker_id, key)
+        self._clear_reconfiguring(broker_id, key)
         topic_uuid, partition = key
         partitions = self._topics[topic_uuid]
         del partitions[partition][broker_id]
@@ -278,9 +278,9 @@ class Holdings:
             if not partitions:
                 del self._topics[topic_uuid]
 
-    def _forget_news(self, broker_id: int, key: Key) -> None:
-        brokers = self._news.get(key)
+    def _clear_reconfiguring(self, broker_id: int, key: Key) -> None:
+        brokers = self._reconfiguring.get(key)
         if brokers is not None:
             brokers.discard(broker_id)
             if not brokers:
-                del self._news[key]
+                del self._reconfiguring[key]

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable
 
 from ringlog.broker.peers.messages import (
     MAX_NAMES,
-    MAX_ROWS,
+    MAX_STATES_PER_MESSAGE,
     Announce,
     Digest,
     Hello,
@@ -37,9 +37,9 @@ from ringlog.broker.peers.messages import (
     Resend,
     Wish,
 )
-from ringlog.broker.peers.replica_states import Holdings, Key, RowSet
+from ringlog.broker.peers.replica_states import Key, ReplicaStateSet, ReplicaStateTable
 
-MAX_KEPT_ROWS = 1 << 20
+MAX_STATES = 1 << 20
 """Maximum number of replica states accepted from one broker."""
 
 
@@ -47,26 +47,33 @@ class Inbox:
     """The receiving side of the gossip with one other broker."""
 
     __slots__ = (
-        "_broker_id", "_collected", "_holdings", "_next", "asked", "confirmed", "lost", "round",
+        "_broker_id",
+        "_collected",
+        "_next",
+        "_table",
+        "confirmed",
+        "lost",
+        "resend_requested",
+        "round",
         "version",
     )  # fmt: skip
 
-    def __init__(self, broker_id: int, holdings: Holdings) -> None:
+    def __init__(self, broker_id: int, table: ReplicaStateTable) -> None:
         self._broker_id = broker_id
-        self._holdings = holdings
-        self._collected: RowSet | None = None
+        self._table = table
+        self._collected: ReplicaStateSet | None = None
         self.confirmed = False
         """True if the states have been known to be in sync since this flag was last cleared."""
         self.version = -1
-        self.begin_run()
+        self.begin_incarnation()
 
-    def begin_run(self) -> None:
+    def begin_incarnation(self) -> None:
         """Reset for a new incarnation of the broker, keeping its states until the next snapshot."""
         self.round = 0
         self._next = 0
         self._collected = None
         self.lost = True
-        self.asked = False
+        self.resend_requested = False
         """True if a new round has been requested since a message was missed."""
         self.confirmed = False
 
@@ -83,15 +90,15 @@ class Inbox:
         if message.number != self._next:
             self.lost = self.lost or message.number > self._next
             return False
-        self._check_room(message)
+        self._check_limit(message)
         self._next += 1
         if self._collected is not None:
             return self._collect(self._collected, message)
-        changed = self._see(message.version)
-        for row in message.rows:
-            changed |= self._holdings.put(self._broker_id, row)
+        changed = self._update_version(message.version)
+        for state in message.rows:
+            changed |= self._table.put(self._broker_id, state)
         for key in message.removed:
-            changed |= self._holdings.drop(self._broker_id, key)
+            changed |= self._table.drop(self._broker_id, key)
         return changed
 
     def on_digest(self, message: Digest) -> bool:
@@ -100,45 +107,45 @@ class Inbox:
             return False
         if message.round == self.round and message.number < self._next:
             return False
-        rows = self._holdings.of(self._broker_id)
+        states = self._table.of(self._broker_id)
         agrees = (
             (message.round, message.number) == (self.round, self._next)
             and self._collected is None
             and not self.lost
-            and (message.rows, message.digest) == (len(rows), rows.digest)
+            and (message.rows, message.digest) == (len(states), states.digest)
         )
         if not agrees:
             self.lost = True
             return False
-        return self._see(message.version) | self._confirm()
+        return self._update_version(message.version) | self._confirm()
 
     def _begin_round(self, number: int) -> None:
         self.round = number
         self._next = 0
-        self._collected = RowSet()
+        self._collected = ReplicaStateSet()
         self.lost = False
-        self.asked = False
+        self.resend_requested = False
 
-    def _collect(self, collected: RowSet, message: Announce) -> bool:
-        for row in message.rows:
-            collected.put(row)
+    def _collect(self, collected: ReplicaStateSet, message: Announce) -> bool:
+        for state in message.rows:
+            collected.put(state)
         if not message.last:
             return False
         self._collected = None
-        changed = self._holdings.replace(self._broker_id, collected)
-        return self._see(message.version) | self._confirm() | changed
+        changed = self._table.replace(self._broker_id, collected)
+        return self._update_version(message.version) | self._confirm() | changed
 
-    def _check_room(self, message: Announce) -> None:
-        shown = self._holdings.of(self._broker_id)
-        rows = shown if self._collected is None else self._collected
-        if len(rows) + len(message.rows) > MAX_KEPT_ROWS:
+    def _check_limit(self, message: Announce) -> None:
+        shown = self._table.of(self._broker_id)
+        states = shown if self._collected is None else self._collected
+        if len(states) + len(message.rows) > MAX_STATES:
             self.lost = True
             raise RefusedMessage(
                 Refusal.TOO_MANY_ROWS,
-                f"a broker can announce at most {MAX_KEPT_ROWS} replica states",
+                f"a broker can announce at most {MAX_STATES} replica states",
             )
 
-    def _see(self, version: int) -> bool:
+    def _update_version(self, version: int) -> bool:
         changed = version != self.version
         self.version = version
         return changed
@@ -151,11 +158,11 @@ class Inbox:
 
 MESSAGES_PER_FLUSH = 16
 
-MAX_WISHES = 1000
+MAX_TOPIC_REQUESTS = 1000
 """Maximum number of topic names queued for automatic creation requests."""
 
 
-class Flow(enum.Enum):
+class FlushResult(enum.Enum):
     """The result of a flush: everything was sent, more is pending, or the link is full."""
 
     IDLE = enum.auto()
@@ -167,23 +174,33 @@ class Outbox:
     """The sending side of the gossip with one other broker. Call `begin_round` to start."""
 
     __slots__ = (
-        "_changed", "_hello", "_hello_due", "_number", "_resend_round", "_round", "_rows",
-        "_told_version", "_walk", "_walked", "_wishes", "digest_due",
+        "_changed",
+        "_hello",
+        "_hello_due",
+        "_number",
+        "_resend_round",
+        "_round",
+        "_sent_version",
+        "_snapshot_keys",
+        "_snapshot_position",
+        "_states",
+        "_topic_requests",
+        "digest_due",
     )  # fmt: skip
 
-    def __init__(self, hello: Hello, rows: RowSet) -> None:
+    def __init__(self, hello: Hello, states: ReplicaStateSet) -> None:
         """`states` belongs to the caller, which reports each change with `mark_changed`."""
         self._hello = hello
-        self._rows = rows
+        self._states = states
         self._round = 0
         self._number = 0
-        self._walk: list[Key] | None = None
+        self._snapshot_keys: list[Key] | None = None
         """The keys of the snapshot being sent, or None."""
-        self._walked = 0
+        self._snapshot_position = 0
         self._changed: dict[Key, None] = {}
         self._hello_due = False
-        self._told_version = -1
-        self._wishes: dict[str, None] = {}
+        self._sent_version = -1
+        self._topic_requests: dict[str, None] = {}
         self.digest_due = False
         self._resend_round: int | None = None
 
@@ -195,24 +212,24 @@ class Outbox:
     @property
     def in_round(self) -> bool:
         """True while the current round's snapshot is still being sent."""
-        return self._walk is not None
+        return self._snapshot_keys is not None
 
     def begin_round(self, number: int) -> None:
         """Start a new round with a full snapshot. `number` must exceed all earlier rounds."""
         assert number > self._round
         self._round = number
         self._number = 0
-        self._walk = list(self._rows.rows)
-        self._walked = 0
+        self._snapshot_keys = list(self._states.states)
+        self._snapshot_position = 0
         self._changed.clear()
         self._hello_due = True
         self.digest_due = False
 
-    def note(self, key: Key) -> None:
+    def mark_changed(self, key: Key) -> None:
         """Record that a state was set or removed, so that the change is sent."""
         self._changed[key] = None
 
-    def ask(self, heard_round: int) -> None:
+    def request_resend(self, heard_round: int) -> None:
         """Queue a Resend request. `heard_round` is the highest round received so far.
 
         A Hello is sent first. Otherwise two brokers that had missed each other's Hello would reject
@@ -221,80 +238,82 @@ class Outbox:
         self._hello_due = True
         self._resend_round = heard_round
 
-    def wish(self, names: Iterable[str]) -> bool:
+    def request_topics(self, names: Iterable[str]) -> bool:
         """Queue a request to create topics. Queue nothing and return False if too many wait."""
-        wishes = self._wishes | dict.fromkeys(names)
-        if len(wishes) > MAX_WISHES:
+        requests = self._topic_requests | dict.fromkeys(names)
+        if len(requests) > MAX_TOPIC_REQUESTS:
             return False
-        self._wishes = wishes
+        self._topic_requests = requests
         return True
 
-    def flush(self, send: Callable[[Message], bool], version: int) -> Flow:
+    def flush(self, send: Callable[[Message], bool], version: int) -> FlushResult:
         """Send pending messages until `send` returns False or `MESSAGES_PER_FLUSH` are sent."""
         for _ in range(MESSAGES_PER_FLUSH):
             message = self._next(version)
             if message is None:
-                return Flow.IDLE
+                return FlushResult.IDLE
             if not send(message):
-                return Flow.BLOCKED
-            self._note_told(message)
-        return Flow.MORE
+                return FlushResult.BLOCKED
+            self._on_sent(message)
+        return FlushResult.MORE
 
     def _next(self, version: int) -> Message | None:
         if self._hello_due:
             return self._hello
         if self._resend_round is not None:
             return Resend(self._resend_round)
-        if self._walk is not None:
-            return self._chunk(self._walk, version)
-        if self._changed or version != self._told_version:
+        if self._snapshot_keys is not None:
+            return self._chunk(self._snapshot_keys, version)
+        if self._changed or version != self._sent_version:
             return self._change(version)
-        if self._wishes:
-            return Wish(list(self._wishes)[:MAX_NAMES])
+        if self._topic_requests:
+            return Wish(list(self._topic_requests)[:MAX_NAMES])
         if self.digest_due:
-            rows = self._rows
-            return Digest(self._round, self._number, version, len(rows), rows.digest)
+            states = self._states
+            return Digest(self._round, self._number, version, len(states), states.digest)
         return None
 
-    def _note_told(self, message: Message) -> None:
+    def _on_sent(self, message: Message) -> None:
         match message:
             case Hello():
                 self._hello_due = False
             case Resend():
                 self._resend_round = None
             case Announce():
-                self._note_announced(message)
+                self._on_announce_sent(message)
             case Wish(names):
                 for name in names:
-                    del self._wishes[name]
+                    del self._topic_requests[name]
             case Digest():
                 self.digest_due = False
 
-    def _note_announced(self, message: Announce) -> None:
+    def _on_announce_sent(self, message: Announce) -> None:
         self._number += 1
-        self._told_version = message.version
-        if self._walk is None:
-            for row in message.rows:
-                del self._changed[row.key]
+        self._sent_version = message.version
+        if self._snapshot_keys is None:
+            for state in message.rows:
+                del self._changed[state.key]
             for key in message.removed:
                 del self._changed[key]
             return
-        self._walked += MAX_ROWS
+        self._snapshot_position += MAX_STATES_PER_MESSAGE
         if message.last:
-            self._walk = None
+            self._snapshot_keys = None
 
-    def _chunk(self, walk: list[Key], version: int) -> Announce:
-        keys = walk[self._walked : self._walked + MAX_ROWS]
-        rows = [row for key in keys if (row := self._rows.rows.get(key)) is not None]
-        last = self._walked + MAX_ROWS >= len(walk)
-        return Announce(self._round, self._number, version, last, rows, [])
+    def _chunk(self, snapshot_keys: list[Key], version: int) -> Announce:
+        keys = snapshot_keys[
+            self._snapshot_position : self._snapshot_position + MAX_STATES_PER_MESSAGE
+        ]
+        states = [state for key in keys if (state := self._states.states.get(key)) is not None]
+        last = self._snapshot_position + MAX_STATES_PER_MESSAGE >= len(snapshot_keys)
+        return Announce(self._round, self._number, version, last, states, [])
 
     def _change(self, version: int) -> Announce:
-        rows, removed = [], []
-        for _, key in zip(range(MAX_ROWS), self._changed, strict=False):
-            row = self._rows.rows.get(key)
-            if row is None:
+        states, removed = [], []
+        for _, key in zip(range(MAX_STATES_PER_MESSAGE), self._changed, strict=False):
+            state = self._states.states.get(key)
+            if state is None:
                 removed.append(key)
             else:
-                rows.append(row)
-        return Announce(self._round, self._number, version, False, rows, removed)  # noqa: FBT003  a struct field
+                states.append(state)
+        return Announce(self._round, self._number, version, False, states, removed)  # noqa: FBT003  a struct field

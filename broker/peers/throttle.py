@@ -14,10 +14,10 @@ from math import ceil
 
 from ringlog.broker.runtime.links import Clock
 
-LOOK_MS = 1000
+RECHECK_MS = 1000
 
 
-class CopyPace:
+class CopyThrottle:
     """The replica copy throttle of one broker. Reactor thread only."""
 
     def __init__(self, clock: Clock, *, bytes_per_second: int) -> None:
@@ -31,23 +31,23 @@ class CopyPace:
         """Bytes let through that elapsed time had not yet paid off at `_paid_ms`."""
         self._paid_ms = clock.monotonic_ms()
 
-    def let(self, size_bytes: int, speed: Callable[[], int], then: Callable[[], None]) -> None:
+    def acquire(self, size_bytes: int, speed: Callable[[], int], then: Callable[[], None]) -> None:
         """Call `then` when `size_bytes` may be sent, which can be immediately.
 
         `speed` returns the reassignment plan's rate in bytes per second, or 0 for the default.
         """
         self._waiting.append((size_bytes, speed, then))
         if not self._is_busy:
-            self._go_on()
+            self._process_queue()
 
-    def _go_on(self) -> None:
+    def _process_queue(self) -> None:
         self._is_busy = True
         while self._waiting:
             size_bytes, speed, then = self._waiting[0]
             wait_ms = self._pay(speed() or self._bytes_per_second)
             if wait_ms > 0:
                 now_ms = self._clock.monotonic_ms()
-                self._clock.call_at(now_ms + min(wait_ms, LOOK_MS), self._go_on)
+                self._clock.call_at(now_ms + min(wait_ms, RECHECK_MS), self._process_queue)
                 return
             self._waiting.popleft()
             self._debt_bytes = size_bytes  # idle time earns no credit

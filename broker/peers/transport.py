@@ -51,16 +51,16 @@ MAX_FRAMES = 1024
 LARGEST_MESSAGE_BYTES = MAX_FRAME_BYTES + (3 << 20)
 """Maximum size of an incoming message: the largest batch, plus smaller ones and the headers."""
 
-MESSAGES_PER_TURN = 64
-BYTES_PER_TURN = 8 << 20
-SKIPPED_FRAMES_PER_TURN = 10_000
+MESSAGES_PER_ITERATION = 64
+BYTES_PER_ITERATION = 8 << 20
+SKIPPED_FRAMES_PER_ITERATION = 10_000
 
-UNPROVEN_HANDSHAKES = 3
-UNPROVEN_BYTES = 4 << 20
-UNPROVEN_LOOK_MS = 100
+UNIDENTIFIED_HANDSHAKES = 3
+UNIDENTIFIED_MAX_BYTES = 4 << 20
+UNIDENTIFIED_CHECK_MS = 100
 
 
-class Peers:
+class PeerTransport:
     """The ZeroMQ implementation of `broker.runtime.links.Links`. Reactor thread only."""
 
     def __init__(self, reactor: Reactor, config: BrokerConfig) -> None:
@@ -72,10 +72,10 @@ class Peers:
         self._links: dict[int, PeerLink] = {}
         self._bulk_links: dict[int, PeerLink] = {}
         self._skipping = False
-        self._unproven: dict[int, int] = {}
+        self._unidentified: dict[int, int] = {}
         """The accept time (ms) of each connection that has not yet sent a valid message."""
-        self._guard: HeapTimer | None = None
-        self._size_guard: HeapTimer | None = None
+        self._timeout_timer: HeapTimer | None = None
+        self._size_timer: HeapTimer | None = None
         self.connections = Connections(
             most=MAX_PEER_CONNECTIONS,
             silent_ms=(MISSED_HEARTBEATS + 2) * config.peer_heartbeat_interval_ms,
@@ -113,8 +113,8 @@ class Peers:
         assert self._events is None
         self._events = events
         self._reactor.watch(self._router, self._receive_some)
-        self._reactor.watch(self._monitor, self.count_connections)
-        self._guard_connections()
+        self._reactor.watch(self._monitor, self.process_connection_events)
+        self._check_timeouts()
 
     def close(self) -> None:
         """Close all sockets, allowing `LINGER_MS` for queued messages. Idempotent.
@@ -123,7 +123,7 @@ class Peers:
         """
         if self._router.closed:
             return
-        for timer in (self._guard, self._size_guard):
+        for timer in (self._timeout_timer, self._size_timer):
             if timer is not None:
                 timer.cancel()
         for links in (self._links, self._bulk_links):
@@ -138,7 +138,7 @@ class Peers:
 
     # -- outgoing links ----------------------------------------------------------------------
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         """Open both links to `host:port`, and keep reconnecting until `disconnect`."""
         assert broker_id not in self._links
         assert self._events is not None
@@ -161,10 +161,10 @@ class Peers:
         )
         self._links[broker_id] = control
         self._bulk_links[broker_id] = bulk
-        control.dial(endpoint)
-        bulk.dial(endpoint)
+        control.connect(endpoint)
+        bulk.connect(endpoint)
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         """Close both links and stop reconnecting. Idempotent."""
         for links in (self._links, self._bulk_links):
             link = links.pop(broker_id, None)
@@ -184,8 +184,8 @@ class Peers:
     # -- listening ---------------------------------------------------------------------------
 
     def _receive_some(self) -> None:
-        left_bytes = BYTES_PER_TURN
-        for _ in range(MESSAGES_PER_TURN):
+        left_bytes = BYTES_PER_ITERATION
+        for _ in range(MESSAGES_PER_ITERATION):
             if self._skipping and not self._skip():
                 return
             size_bytes = self._receive()
@@ -201,7 +201,7 @@ class Peers:
             return None
         # The sender's connection may have been accepted since the poll, so register it first.
         if is_readable(self._monitor):
-            self.count_connections()
+            self.process_connection_events()
         connection = self._router.recv(zmq.NOBLOCK)
         # All frames of a message arrive together, so none of these calls blocks.
         frames: list[Buffer] = []
@@ -219,18 +219,18 @@ class Peers:
             frames.clear()
         assert self._events is not None
         if self._events.on_message(connection, frames):
-            self._unproven.pop(descriptor, None)
+            self._unidentified.pop(descriptor, None)
         return size_bytes
 
     def _skip(self) -> bool:
         """Discard frames of an oversized message. Return False if more remain to be discarded."""
-        for _ in range(SKIPPED_FRAMES_PER_TURN):
+        for _ in range(SKIPPED_FRAMES_PER_ITERATION):
             if not self._router.recv(copy=False).more:
                 self._skipping = False
                 return True
         return False
 
-    def count_connections(self) -> None:
+    def process_connection_events(self) -> None:
         """Process accept and disconnect events, and close connections over the limit.
 
         This may be called before `attach`.
@@ -238,34 +238,34 @@ class Peers:
         now_ms = self._reactor.monotonic_ms()
         for event, descriptor in monitor_events(self._monitor):
             if event == zmq.EVENT_ACCEPTED:
-                self._unproven[descriptor] = now_ms
+                self._unidentified[descriptor] = now_ms
                 self.connections.opened(descriptor, now_ms)
-                if self._size_guard is None:
-                    self._guard_size()
+                if self._size_timer is None:
+                    self._check_sizes()
             else:
-                self._unproven.pop(descriptor, None)
+                self._unidentified.pop(descriptor, None)
                 self.connections.closed(descriptor)
 
-    def _guard_connections(self) -> None:
+    def _check_timeouts(self) -> None:
         """Close connections that are silent or have not identified themselves in time."""
         now_ms = self._reactor.monotonic_ms()
         handshake_ms = self._config.handshake_timeout_ms
-        for descriptor, since_ms in list(self._unproven.items()):
-            if now_ms - since_ms >= UNPROVEN_HANDSHAKES * handshake_ms:
-                self._end_stranger(descriptor)
-        self.connections.end_silent(now_ms)
-        self._guard = self._reactor.call_at(now_ms + handshake_ms, self._guard_connections)
+        for descriptor, since_ms in list(self._unidentified.items()):
+            if now_ms - since_ms >= UNIDENTIFIED_HANDSHAKES * handshake_ms:
+                self._close_unidentified(descriptor)
+        self.connections.close_silent(now_ms)
+        self._timeout_timer = self._reactor.call_at(now_ms + handshake_ms, self._check_timeouts)
 
-    def _guard_size(self) -> None:
+    def _check_sizes(self) -> None:
         """Close unidentified connections that have sent more than `UNIDENTIFIED_MAX_BYTES`."""
-        self._size_guard = None
-        for descriptor in list(self._unproven):
-            if self.connections.received_bytes(descriptor) > UNPROVEN_BYTES:
-                self._end_stranger(descriptor)
-        if self._unproven:
-            due_ms = self._reactor.monotonic_ms() + UNPROVEN_LOOK_MS
-            self._size_guard = self._reactor.call_at(due_ms, self._guard_size)
+        self._size_timer = None
+        for descriptor in list(self._unidentified):
+            if self.connections.received_bytes(descriptor) > UNIDENTIFIED_MAX_BYTES:
+                self._close_unidentified(descriptor)
+        if self._unidentified:
+            due_ms = self._reactor.monotonic_ms() + UNIDENTIFIED_CHECK_MS
+            self._size_timer = self._reactor.call_at(due_ms, self._check_sizes)
 
-    def _end_stranger(self, descriptor: int) -> None:
-        del self._unproven[descriptor]
-        self.connections.end_stranger(descriptor, self._reactor.monotonic_ms())
+    def _close_unidentified(self, descriptor: int) -> None:
+        del self._unidentified[descriptor]
+        self.connections.close_unidentified(descriptor, self._reactor.monotonic_ms())

@@ -33,12 +33,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from ringlog.broker.replicas.damage_history import DamageNotes
-from ringlog.broker.replicas.loader import LOST
+from ringlog.broker.replicas.damage_history import DamageHistory
+from ringlog.broker.replicas.loader import REPAIRABLE
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.replicas.repair import Mender
-from ringlog.broker.replicas.slots import HostedTopic, Slot
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.replicas.repair import SegmentRepairer
+from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.client.errors import (
     BrokerError,
@@ -53,27 +53,27 @@ from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.storage.errors import (
     AccessRefused,
     DamagedLog,
-    GivenUp,
     LogDirFailed,
+    LogDiscarded,
     RemovedFile,
     UnprovenLog,
 )
 from ringlog.storage.types import Offset, TopicPartition
 
-LOOK_MS = 200
+POLL_MS = 200
 """Interval between checks for a new leader.
 
 Also the first repair backoff, which doubles up to `REPAIR_ATTEMPTS` times.
 """
 
-TRIES = 3
+REPAIR_ATTEMPTS = 3
 """Repair retries after which damage counts as persistent.
 
 A leader that blocks commits then closes its log, and batches that no replica has are reported as
 lost.
 """
 
-LOST_LOOK_MS = 60_000
+LOST_RETRY_MS = 60_000
 """Interval between attempts to repair lost batches. A disk's read errors may be temporary."""
 
 DAMAGED_HINT = (
@@ -93,7 +93,7 @@ LOST_GROUPS_HINT = (
     "verify DATA_DIR --repair --replicated on each, and follow the steps for __groups "
     "in docs/damage.md"
 )
-HOLDS_UP_HINT = (
+BLOCKED_COMMIT_HINT = (
     "start the brokers of all its replicas; if that does not help, stop this broker "
     "until another one leads; if none does, ringlog cluster recover {0.topic} "
     "--partition {0.partition} shows the remaining replicas"
@@ -107,15 +107,15 @@ class Host(Protocol):
 
     topics: dict[str, HostedTopic]
     closing: BrokerError | None
-    elsewhere: Callable[[str, bytes, int], BrokerError]
+    routing_error: Callable[[str, bytes, int], BrokerError]
     on_status: Callable[[str], None]
-    on_news: Callable[[Partition], None]
+    on_state_change: Callable[[Partition], None]
 
-    def end(self, partition: Partition, error: BrokerError) -> None:
+    def close_damaged(self, partition: Partition, error: BrokerError) -> None:
         """Close a damaged partition, and stop waiting for it to become ready."""
 
 
-class _Loss:
+class _DamagedRange:
     """An unreadable range of an open log, starting at a damaged batch."""
 
     def __init__(self, partition: Partition, error: Exception) -> None:
@@ -123,27 +123,27 @@ class _Loss:
         self.error = error
         self.missing: Offset | None = None
         """An offset in the segment that no replica can read, or None if none is known."""
-        self.stays = False
+        self.is_persistent = False
         """Whether repair has still failed after `REPAIR_ATTEMPTS` retries."""
         self._truncations = partition.log.truncations
-        self._hand_overs = self._hand_over_ms = 0
+        self._transfers = self._next_transfer_ms = 0
 
     @property
-    def place(self) -> tuple[Partition, str, int]:
+    def location(self) -> tuple[Partition, str, int]:
         """The partition, segment path and first offset. The last two are "" and 0 if unknown."""
         error = self.error
         known = (error.path, error.first_offset) if isinstance(error, DamagedLog) else ("", 0)
         return (self.partition, *known)
 
     @property
-    def is_over(self) -> bool:
+    def is_obsolete(self) -> bool:
         """Whether the partition was closed, or the range was deleted or truncated."""
         partition, error = self.partition, self.error
         if partition.closed_by is not None:
             return True
         if not isinstance(error, DamagedLog):
             return False
-        return error.end_offset <= partition.log.base.offset or self._was_cut_off(error)
+        return error.end_offset <= partition.log.base.offset or self._was_truncated(error)
 
     @property
     def is_committed(self) -> bool:
@@ -151,7 +151,7 @@ class _Loss:
         error = self.error
         return isinstance(error, DamagedLog) and error.first_offset < self.partition.high_watermark
 
-    def _was_cut_off(self, error: DamagedLog) -> bool:
+    def _was_truncated(self, error: DamagedLog) -> bool:
         """Return True if a truncation may have replaced the damaged records.
 
         Any damage that survived the truncation is detected again by a later read.
@@ -159,33 +159,33 @@ class _Loss:
         log = self.partition.log
         return log.truncations != self._truncations and not log.closed_segment(error.first_offset)
 
-    def make_way(self, now_ms: int) -> None:
+    def transfer_if_blocking(self, now_ms: int) -> None:
         """Transfer leadership if a follower is stuck on damage below the log start offset.
 
         Another replica's log may begin after the damage. This leader does not know which, so it
         tries them in rotation, at most once per `LOST_RETRY_MS`.
         """
         log, group, error = self.partition.log, self.partition.group, self.error
-        if self.is_over or not isinstance(error, DamagedLog) or now_ms < self._hand_over_ms:
+        if self.is_obsolete or not isinstance(error, DamagedLog) or now_ms < self._next_transfer_ms:
             return
         first = error.first_offset if self.missing is None else self.missing
-        if first >= log.log_start or not group.knows_commit or group.is_handing_over:
+        if first >= log.log_start or not group.knows_commit or group.is_transferring:
             return
         others = [one for one in group.configuration.members if one != group.me]
-        heirs = [one for one in others if group.has_caught_up(one)]
+        successors = [one for one in others if group.has_caught_up(one)]
         ends = [group.match_of(one).offset for one in others if group.is_up(one)]
-        if heirs and min(ends) < max(error.end_offset, log.log_start + 1):
-            self._hand_over_ms = now_ms + LOST_LOOK_MS
-            self._hand_overs += 1
-            group.transfer(heirs[self._hand_overs % len(heirs)])
+        if successors and min(ends) < max(error.end_offset, log.log_start + 1):
+            self._next_transfer_ms = now_ms + LOST_RETRY_MS
+            self._transfers += 1
+            group.transfer(successors[self._transfers % len(successors)])
 
-    def told(self) -> PartitionDamaged:
+    def operator_error(self) -> PartitionDamaged:
         """Return the error that describes this damage to an operator."""
-        answer, key = self.answer(), self.partition.key
+        answer, key = self.reader_error(), self.partition.key
         if answer is None or self.missing is None:
             hint = "start the brokers of the other replicas, which may have these records"
             if self.partition.is_leader and not self.is_committed:
-                hint = HOLDS_UP_HINT.format(key)
+                hint = BLOCKED_COMMIT_HINT.format(key)
             return PartitionDamaged(f"partition {key}: {self.error}", hint=hint)
         closed = self.partition.log.closed_segment(self.missing)
         if closed is None or not self.partition.is_leader or key.topic == GROUPS_TOPIC:
@@ -204,7 +204,7 @@ class _Loss:
             hint = f"no replica can copy past these records until you run {delete}; {answer.hint}"
         return PartitionDamaged(answer.cause, hint=hint)
 
-    def answer(self) -> PartitionDamaged | None:
+    def reader_error(self) -> PartitionDamaged | None:
         """Return the error for readers, or None if automatic repair may still succeed."""
         error, key = self.error, self.partition.key
         if self.missing is None or not isinstance(error, DamagedLog):
@@ -249,78 +249,80 @@ class _Loss:
         )
 
 
-class DamagedLogs:
+class DamageHandler:
     """Tracks damage in this broker's replicas and starts repairs. Runs on the reactor thread."""
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         host: Host,
-        renew: Callable[[HostedTopic, Slot, Exception], None],
+        discard_log: Callable[[HostedTopic, ReplicaSlot, Exception], None],
         metrics: CoreMetrics,
-        notes: DamageNotes,
+        history: DamageHistory,
     ) -> None:
         """`discard_log` discards the damaged log of a closed replica and reopens it."""
-        self.mender = Mender(shell, self.met)
-        self._shell = shell
+        self.repairer = SegmentRepairer(shell, self.on_read_damage)
+        self._runtime = shell
         self._host = host
-        self._renew = renew
+        self._discard_log = discard_log
         self._metrics = metrics
-        self._notes = notes
-        self._losses: list[_Loss] = []
-        self._places: dict[Partition, tuple[HostedTopic, Slot]] = {}
+        self._history = history
+        self._ranges: list[_DamagedRange] = []
+        self._slots: dict[Partition, tuple[HostedTopic, ReplicaSlot]] = {}
 
-    def adopt(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
+    def register(self, topic: HostedTopic, slot: ReplicaSlot, partition: Partition) -> None:
         """Track a partition before it starts, since damage can appear before it serves requests."""
-        self._places[partition] = topic, slot
-        self.mender.adopt(partition)
+        self._slots[partition] = topic, slot
+        self.repairer.register(partition)
 
-    def drop(self, partition: Partition) -> None:
+    def unregister(self, partition: Partition) -> None:
         """Stop tracking a closed partition."""
-        self._places.pop(partition, None)
+        self._slots.pop(partition, None)
 
-    def lacking(self) -> list[tuple[TopicPartition, BrokerError]]:
+    def unrepaired(self) -> list[tuple[TopicPartition, BrokerError]]:
         """Return the unrepaired damage in open partitions, as errors for operators."""
-        return [(one.partition.key, one.told()) for one in self._losses if not one.is_over]
+        return [
+            (one.partition.key, one.operator_error()) for one in self._ranges if not one.is_obsolete
+        ]
 
-    def loss_of(self, partition: Partition | None) -> BrokerError | None:
+    def first_damage(self, partition: Partition | None) -> BrokerError | None:
         """Return the first unrepaired damage in an open partition, or None."""
-        losses = (one for one in self._losses if one.partition is partition and not one.is_over)
-        return next((one.told() for one in losses), None)
+        losses = (one for one in self._ranges if one.partition is partition and not one.is_obsolete)
+        return next((one.operator_error() for one in losses), None)
 
-    def refusals(self, partition: Partition) -> list[tuple[Exception, BrokerError]]:
+    def permanent_errors(self, partition: Partition) -> list[tuple[Exception, BrokerError]]:
         """Return (storage error, error for readers) for each range that cannot be repaired."""
-        losses = (one for one in self._losses if one.partition is partition and not one.is_over)
-        return [(one.error, answer) for one in losses if (answer := one.answer())]
+        losses = (one for one in self._ranges if one.partition is partition and not one.is_obsolete)
+        return [(one.error, answer) for one in losses if (answer := one.reader_error())]
 
     # -- open logs
 
-    def met(self, partition: Partition, error: Exception) -> BrokerError:
+    def on_read_damage(self, partition: Partition, error: Exception) -> BrokerError:
         """Handle damage found by a read, and return the error for the client."""
         if partition.closed_by is not None:
             return partition.closed_by
         if isinstance(error, RemovedFile):
-            return self._put_back(partition, error)
-        if self._place(partition, error) is None:
-            return self.end(partition, error)
-        new = _Loss(partition, error)
-        loss = next((one for one in self._losses if one.place == new.place), new)
+            return self._restore_deleted_file(partition, error)
+        if self._replicated_slot(partition, error) is None:
+            return self.close_partition(partition, error)
+        new = _DamagedRange(partition, error)
+        loss = next((one for one in self._ranges if one.location == new.location), new)
         loss.error = error  # once the segment is closed, the error also says where the damage ends
         if loss is new:
-            self._note(partition.key, error)
-            self._losses.append(loss)
-            self._mend(loss)
-        if loss.stays:
+            self._record(partition.key, error)
+            self._ranges.append(loss)
+            self._repair(loss)
+        if loss.is_persistent:
             # Reads for a stuck follower hit the damage repeatedly, which triggers this check.
-            due_ms = self._shell.monotonic_ms() + LOOK_MS
-            self._shell.call_at(due_ms, partial(loss.make_way, due_ms))
-        return loss.answer() or LeaderNotAvailable(
+            due_ms = self._runtime.monotonic_ms() + POLL_MS
+            self._runtime.call_at(due_ms, partial(loss.transfer_if_blocking, due_ms))
+        return loss.reader_error() or LeaderNotAvailable(
             f"the requested records of partition {partition.key} are damaged on this "
             "broker and are being repaired from other replicas",
             hint="try again in a moment",
         )
 
-    def _put_back(self, partition: Partition, error: RemovedFile) -> BrokerError:
+    def _restore_deleted_file(self, partition: Partition, error: RemovedFile) -> BrokerError:
         """Rewrite an externally deleted segment file from its open file descriptor."""
         key, closed = partition.key, partition.log.closed_segment(error.first_offset)
 
@@ -328,77 +330,79 @@ class DamagedLogs:
             if isinstance(failure, AccessRefused):
                 _log.error("partition %s: %s; %s", key, failure, failure.hint)
             elif isinstance(failure, LogDirFailed):
-                self._shell.fatal(failure)
+                self._runtime.fatal(failure)
             elif failure is not None:
                 _log.error("partition %s: could not restore the deleted file: %s", key, failure)
             else:
                 _log.warning("partition %s: restored the deleted file", key)
 
-        self._notes.add(key, error)
+        self._history.add(key, error)
         _log.error("partition %s: %s", key, error)
         if closed is not None:
-            self._shell.run(partial(closed.segment.put_back, closed.place), done)
+            self._runtime.run(partial(closed.segment.restore_name, closed.files), done)
         return LeaderNotAvailable(
             f"a file of partition {key} was deleted on this broker and is being restored",
             hint="try again in a moment",
         )
 
-    def opened_without(self, partition: Partition, lost: Sequence[Exception]) -> None:
+    def on_opened_with_damage(self, partition: Partition, lost: Sequence[Exception]) -> None:
         """Start repairing the closed segments that recovery found damaged."""
         for error in lost:
-            self._lose(partition, error)
+            self._track(partition, error)
 
-    def _lose(self, partition: Partition, error: Exception) -> _Loss:
-        loss = _Loss(partition, error)
-        known = next((one for one in self._losses if one.place == loss.place), None)
+    def _track(self, partition: Partition, error: Exception) -> _DamagedRange:
+        loss = _DamagedRange(partition, error)
+        known = next((one for one in self._ranges if one.location == loss.location), None)
         if known is None:
-            self._note(partition.key, error)
-            self._losses.append(loss)
-            self._mend(loss)
+            self._record(partition.key, error)
+            self._ranges.append(loss)
+            self._repair(loss)
         return known or loss
 
-    def _mend(self, loss: _Loss, tries: int = 0) -> None:
+    def _repair(self, loss: _DamagedRange, tries: int = 0) -> None:
         """Repair a damaged range, retrying with backoff until it is repaired or obsolete."""
-        if loss not in self._losses:
+        if loss not in self._ranges:
             return
-        if loss.is_over:
-            self._losses.remove(loss)
-            _find_producers(loss.partition)
+        if loss.is_obsolete:
+            self._ranges.remove(loss)
+            _rebuild_producer_state(loss.partition)
             return
 
         def mended(lost_bytes: int | None, missing: Offset | None) -> None:
-            if loss.is_over:
-                self._mend(loss)
+            if loss.is_obsolete:
+                self._repair(loss)
                 return
             if lost_bytes is not None:
-                self._is_mended(loss, lost_bytes)
+                self._on_repaired(loss, lost_bytes)
                 return
-            if tries >= TRIES:
-                loss.stays = True
-                if self._holds_up(loss):
-                    self.end(loss.partition, loss.error)
+            if tries >= REPAIR_ATTEMPTS:
+                loss.is_persistent = True
+                if self._blocks_commits(loss):
+                    self.close_partition(loss.partition, loss.error)
                 if missing is not None:
                     loss.missing = missing
-                    _find_producers(loss.partition, is_past_damage=True)
-                self._host.on_news(loss.partition)
-            pause_ms = LOOK_MS << min(tries, TRIES) if loss.missing is None else LOST_LOOK_MS
-            due_ms = self._shell.monotonic_ms() + pause_ms
-            self._shell.call_at(due_ms, partial(self._mend, loss, tries + 1))
+                    _rebuild_producer_state(loss.partition, is_past_damage=True)
+                self._host.on_state_change(loss.partition)
+            pause_ms = (
+                POLL_MS << min(tries, REPAIR_ATTEMPTS) if loss.missing is None else LOST_RETRY_MS
+            )
+            due_ms = self._runtime.monotonic_ms() + pause_ms
+            self._runtime.call_at(due_ms, partial(self._repair, loss, tries + 1))
 
-        self.mender.mend(loss.partition, loss.error, mended)
+        self.repairer.repair(loss.partition, loss.error, mended)
 
-    def _holds_up(self, loss: _Loss) -> bool:
+    def _blocks_commits(self, loss: _DamagedRange) -> bool:
         """Return True if this leader should step aside because of uncommitted damage.
 
         The followers cannot get those batches from this leader, but can elect a leader without it.
         """
         return not loss.is_committed and loss.partition.group.is_dispensable
 
-    def _is_mended(self, loss: _Loss, lost_bytes: int) -> None:
+    def _on_repaired(self, loss: _DamagedRange, lost_bytes: int) -> None:
         """Forget all damage in a segment that has been fully repaired."""
-        self._losses = [one for one in self._losses if one.place[:2] != loss.place[:2]]
-        _find_producers(loss.partition)
-        self._host.on_news(loss.partition)
+        self._ranges = [one for one in self._ranges if one.location[:2] != loss.location[:2]]
+        _rebuild_producer_state(loss.partition)
+        self._host.on_state_change(loss.partition)
         self._metrics.mended_segments += 1
         _log.warning(
             "partition %s: repaired %d damaged bytes from other replicas",
@@ -406,74 +410,82 @@ class DamagedLogs:
             lost_bytes,
         )
 
-    def end(self, partition: Partition, error: Exception) -> BrokerError:
+    def close_partition(self, partition: Partition, error: Exception) -> BrokerError:
         """Close a damaged partition, and re-replicate its log if other replicas exist.
 
         Return the error that requests for the partition get from now on.
         """
         if partition.closed_by is not None:
             return partition.closed_by
-        key, place = partition.key, self._place(partition, error)
-        is_known = self.loss_of(partition) is not None
-        is_led = partition.group.leader not in {None, partition.group.me}
-        answer: BrokerError = _given_up(key)
-        if place is None:
-            answer = self._damage_of(key, error)
+        key, location = partition.key, self._replicated_slot(partition, error)
+        is_known = self.first_damage(partition) is not None
+        has_other_leader = partition.group.leader not in {None, partition.group.me}
+        answer: BrokerError = _discard_pending_error(key)
+        if location is None:
+            answer = self._report_offline(key, error)
         elif not is_known:
-            self._note(key, error)
-        self._host.end(partition, answer)
-        if place is not None:
+            self._record(key, error)
+        self._host.close_damaged(partition, answer)
+        if location is not None:
             partition.abandon()
-            partition.when_idle(partial(self._idle, *place, error, is_led=is_led))
+            partition.when_idle(
+                partial(self._on_idle, *location, error, has_other_leader=has_other_leader)
+            )
         self._host.on_status(key.topic)
         return answer
 
-    def _place(self, partition: Partition, error: Exception) -> tuple[HostedTopic, Slot] | None:
+    def _replicated_slot(
+        self, partition: Partition, error: Exception
+    ) -> tuple[HostedTopic, ReplicaSlot] | None:
         """Return the partition's topic and slot if other replicas can restore it, else None."""
-        topic, slot = self._places[partition]
-        can_be = slot.is_replicated and isinstance(error, LOST) and self._host.closing is None
-        return (topic, slot) if can_be else None
+        topic, slot = self._slots[partition]
+        is_restorable = (
+            slot.is_replicated and isinstance(error, REPAIRABLE) and self._host.closing is None
+        )
+        return (topic, slot) if is_restorable else None
 
-    def _idle(self, topic: HostedTopic, slot: Slot, error: Exception, *, is_led: bool) -> None:
+    def _on_idle(
+        self, topic: HostedTopic, slot: ReplicaSlot, error: Exception, *, has_other_leader: bool
+    ) -> None:
         """Discard a closed partition's log, or wait for a leader first. Its I/O has finished."""
         if slot.is_dropped or self._host.closing is not None:
             return
         if slot.partition is not None:
-            slot.given_up_end = slot.partition.log.end
-        slot.partition, slot.error = None, _given_up(slot.identity.topic_partition)
-        if is_led:
-            self._renew(topic, slot, error)
+            slot.discarded_end = slot.partition.log.end
+        slot.partition, slot.error = None, _discard_pending_error(slot.identity.topic_partition)
+        if has_other_leader:
+            self._discard_log(topic, slot, error)
         else:
             self._await_leader(topic, slot, error)
 
     # -- closed logs
 
-    def not_opened(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
+    def on_open_failed(self, topic: HostedTopic, slot: ReplicaSlot, error: Exception) -> None:
         """Schedule re-replication of a replicated partition whose log does not open."""
         key = slot.identity.topic_partition
-        self._note(key, error)
-        slot.error = _given_up(key)
+        self._record(key, error)
+        slot.error = _discard_pending_error(key)
         self._await_leader(topic, slot, error)
 
     def _await_leader(
-        self, topic: HostedTopic, slot: Slot, error: Exception, *, was_served: bool = False
+        self, topic: HostedTopic, slot: ReplicaSlot, error: Exception, *, was_served: bool = False
     ) -> None:
         """Poll until another broker leads the partition, then discard the local log."""
         host, number = self._host, slot.identity.partition
         hosted = host.topics.get(topic.name)
         # During broker startup the topic is not served yet.
         is_served = hosted is topic and topic.slots.get(number) is slot
-        where = host.elsewhere(topic.name, topic.topic_uuid, number)
+        where = host.routing_error(topic.name, topic.topic_uuid, number)
         is_gone = isinstance(where, UnknownTopic | StaleTopic | UnknownPartition)
         if is_gone or host.closing is not None or (was_served and not is_served):
             return
         if is_served and isinstance(where, NotLeader):
-            self._renew(topic, slot, error)
+            self._discard_log(topic, slot, error)
             return
         again = partial(self._await_leader, topic, slot, error, was_served=is_served)
-        self._shell.call_at(self._shell.monotonic_ms() + LOOK_MS, again)
+        self._runtime.call_at(self._runtime.monotonic_ms() + POLL_MS, again)
 
-    def given_up(self, slot: Slot, error: Exception, kept: Offset) -> None:
+    def on_discarded(self, slot: ReplicaSlot, error: Exception, kept: Offset) -> None:
         """Count and log that a log was discarded from offset `kept` onwards."""
         self._metrics.renewed_replicas += 1
         _log.error(
@@ -484,40 +496,42 @@ class DamagedLogs:
             kept,
         )
 
-    def lost(self, slot: Slot, error: Exception) -> None:
+    def on_unrecoverable(self, slot: ReplicaSlot, error: Exception) -> None:
         """Mark a replica as damaged when its log can be neither opened nor re-replicated."""
         hint = LOST_COPY_HINT if slot.is_joining else ""
         if slot.is_replicated:
             hint = LOST_REPLICA_HINT
-        slot.error = self._damage_of(slot.identity.topic_partition, error, hint)
+        slot.error = self._report_offline(slot.identity.topic_partition, error, hint)
 
-    def _note(self, key: TopicPartition, error: Exception) -> None:
-        if isinstance(error, GivenUp):
+    def _record(self, key: TopicPartition, error: Exception) -> None:
+        if isinstance(error, LogDiscarded):
             return  # a requested discard is not damage, and `on_discarded` logs it
         self._metrics.damaged_partitions += 1
-        self._notes.add(key, error)
+        self._history.add(key, error)
         _log.error(
             "partition %s is damaged: %s; the lost data will be copied from other replicas",
             key,
             error,
         )
 
-    def _damage_of(self, key: TopicPartition, error: Exception, hint: str = "") -> PartitionDamaged:
+    def _report_offline(
+        self, key: TopicPartition, error: Exception, hint: str = ""
+    ) -> PartitionDamaged:
         self._metrics.damaged_partitions += 1
-        self._notes.add(key, error)
+        self._history.add(key, error)
         hint = hint or getattr(error, "hint", "") or DAMAGED_HINT
         _log.error("partition %s is damaged and offline: %s; %s", key, error, hint)
         return PartitionDamaged(f"partition {key} is damaged: {error}", hint=hint)
 
 
-def _find_producers(partition: Partition, *, is_past_damage: bool = False) -> None:
+def _rebuild_producer_state(partition: Partition, *, is_past_damage: bool = False) -> None:
     """Rebuild the producer state, if damage prevented that, after a repair ends or fails."""
     if partition.closed_by is None and not partition.log.knows_producers:
         partition.log.find_producers(is_past_damage=is_past_damage)
         partition.pump()
 
 
-def _given_up(key: TopicPartition) -> LeaderNotAvailable:
+def _discard_pending_error(key: TopicPartition) -> LeaderNotAvailable:
     return LeaderNotAvailable(
         f"the replica of partition {key} on this broker is damaged; it will be "
         "re-replicated once another broker leads",

@@ -8,7 +8,7 @@ import logging
 
 import msgspec
 
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.client.protocol.replicas import DamageMet
 from ringlog.storage.errors import FileMissing, LogDirFailed
 from ringlog.storage.fs.interface import Directory
@@ -18,69 +18,69 @@ from ringlog.storage.types import TopicPartition
 STATE_NAME = "damage-notes"
 STATE_FORMAT = 1
 
-KEPT = 100
-KEPT_MS = 30 * 86_400_000
+MAX_ENTRIES = 100
+MAX_AGE_MS = 30 * 86_400_000
 MAX_TEXT = 300
 
 _log = logging.getLogger(__name__)
 
 
-class _Notes(msgspec.Struct, frozen=True):
+class _SavedHistory(msgspec.Struct, frozen=True):
     rows: tuple[DamageMet, ...] = ()
 
 
-class DamageNotes:
+class DamageHistory:
     """The damage history of one broker. Runs on the reactor thread."""
 
-    def __init__(self, shell: Shell, directory: Directory) -> None:
+    def __init__(self, shell: Runtime, directory: Directory) -> None:
         """The history is empty until `start`. `directory` is the data directory."""
-        self._shell = shell
+        self._runtime = shell
         self._directory = directory
-        self._rows: tuple[DamageMet, ...] = ()
-        self._is_loaded = self._is_keeping = self._is_changed = False
+        self._entries: tuple[DamageMet, ...] = ()
+        self._is_loaded = self._is_saving = self._is_changed = False
 
     def start(self) -> None:
         """Load the history saved by earlier runs."""
 
-        def loaded(notes: _Notes | None, error: Exception | None) -> None:
-            if notes is not None:
-                self._rows = notes.rows + self._rows
+        def loaded(history: _SavedHistory | None, error: Exception | None) -> None:
+            if history is not None:
+                self._entries = history.rows + self._entries
             elif not isinstance(error, FileMissing):
                 _log.warning("could not load the damage history; starting a new one: %s", error)
             self._is_loaded = True
-            self._keep()
+            self._save()
 
-        def load() -> _Notes:
-            return read_state(self._directory, STATE_NAME, _Notes, format=STATE_FORMAT)
+        def load() -> _SavedHistory:
+            return read_state(self._directory, STATE_NAME, _SavedHistory, format=STATE_FORMAT)
 
-        self._shell.run(load, loaded)
+        self._runtime.run(load, loaded)
 
-    def rows(self) -> tuple[DamageMet, ...]:
+    def entries(self) -> tuple[DamageMet, ...]:
         """Return the entries of the last `MAX_AGE_MS`, oldest first."""
-        since_ms = self._shell.now_ms() - KEPT_MS
-        return tuple(row for row in self._rows if row.time_ms >= since_ms)
+        since_ms = self._runtime.now_ms() - MAX_AGE_MS
+        return tuple(row for row in self._entries if row.time_ms >= since_ms)
 
     def add(self, key: TopicPartition, error: Exception) -> None:
         """Record damage that was just found."""
-        met = DamageMet(self._shell.now_ms(), str(key), str(error)[:MAX_TEXT])
-        self._rows = (*self.rows(), met)[-KEPT:]
+        entry = DamageMet(self._runtime.now_ms(), str(key), str(error)[:MAX_TEXT])
+        self._entries = (*self.entries(), entry)[-MAX_ENTRIES:]
         self._is_changed = True
-        self._keep()
+        self._save()
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         """Save the history if it has changed. Only one write runs at a time."""
-        if not self._is_loaded or self._is_keeping or not self._is_changed:
+        if not self._is_loaded or self._is_saving or not self._is_changed:
             return
-        self._is_keeping, self._is_changed = True, False
-        notes = _Notes(self._rows)
+        self._is_saving, self._is_changed = True, False
+        history = _SavedHistory(self._entries)
 
         def kept(_none: None, error: Exception | None) -> None:
-            self._is_keeping = False
+            self._is_saving = False
             if isinstance(error, LogDirFailed):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
             else:  # a write that failed on a full disk is not retried
-                self._keep()
+                self._save()
 
-        self._shell.run(
-            lambda: write_state(self._directory, STATE_NAME, notes, format=STATE_FORMAT), kept
+        self._runtime.run(
+            lambda: write_state(self._directory, STATE_NAME, history, format=STATE_FORMAT), kept
         )

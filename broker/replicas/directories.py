@@ -24,13 +24,13 @@ from ringlog.storage.errors import (
     DamagedLog,
     DamagedState,
     FileMissing,
-    GivenUp,
+    LogDiscarded,
     ReadFailed,
-    UncutLog,
+    UntruncatableLog,
 )
 from ringlog.storage.fs.interface import MAX_NAME_BYTES, Directory, Inodes
 from ringlog.storage.fs.memory import MemoryDirectory, MemoryTree
-from ringlog.storage.integrity.quarantine import open_without_end, quarantine_partition
+from ringlog.storage.integrity.quarantine import open_without_tail, quarantine_partition
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import create_partition, open_partition_log
@@ -62,7 +62,7 @@ class Opened(msgspec.Struct, frozen=True):
     """Whether this process has just created the partition."""
 
 
-class Files:
+class PartitionDirectories:
     """The partition directories in the data directory and in memory. Thread-safe."""
 
     def __init__(self, root: Directory, marks: DurableMarks, *, memory_bytes: int) -> None:
@@ -87,7 +87,7 @@ class Files:
         Call this before `create`. It needs only a few flushes for thousands of partitions, and can
         be repeated.
         """
-        root, marks = self._place(in_memory=in_memory)
+        root, marks = self._root_and_marks(in_memory=in_memory)
         wanted = list(identities)
         for identity in wanted:
             root.make_directory(str(identity.topic_partition))
@@ -115,9 +115,9 @@ class Files:
             DamagedState: The offset ceiling of an in-memory partition is lost.
             DiskFull, LogDirFailed: A write failed.
         """
-        root, marks = self._place(in_memory=in_memory)
+        root, marks = self._root_and_marks(in_memory=in_memory)
         name = str(identity.topic_partition)
-        left = _aside(identity, LEFT_SUFFIX)
+        left = _suffixed_name_of(identity, LEFT_SUFFIX)
         if voters is None and root.exists(left) and not root.exists(name):
             root.rename(left, name)
             root.sync()
@@ -135,7 +135,7 @@ class Files:
     def is_untouched(self, identity: PartitionIdentity) -> bool:
         """Return True if the partition never stored data here, or its replica left the group."""
         mark = self._marks.get(identity.mark_key)
-        has_left = self.root.exists(_aside(identity, LEFT_SUFFIX))
+        has_left = self.root.exists(_suffixed_name_of(identity, LEFT_SUFFIX))
         return mark is None or has_left or (mark.clean and mark.position == LOG_BEGIN)
 
     def open(
@@ -154,7 +154,7 @@ class Files:
             DamagedLog, DamagedState, FileMissing, ReadFailed: Flushed data is lost.
             WrongDirectory: The directory belongs to another topic or to a newer ringlog version.
         """
-        root, marks = self._place(in_memory=in_memory)
+        root, marks = self._root_and_marks(in_memory=in_memory)
         directory = root.subdirectory(str(identity.topic_partition))
         opened = open_partition_log(
             directory, marks, identity, config,
@@ -163,7 +163,7 @@ class Files:
         )  # fmt: skip
         return Opened(opened.log, opened.raft_state, directory, opened.report, is_new)
 
-    def renew(
+    def discard_log(
         self,
         identity: PartitionIdentity,
         config: LogConfig,
@@ -186,9 +186,9 @@ class Files:
         reopen = partial(
             self.open, identity, config, in_memory=False, now_ms=now_ms, others_have=True
         )
-        if not isinstance(cause, GivenUp):
-            uncut = cause.first_offset if isinstance(cause, UncutLog) else None
-            opened = open_without_end(directory, self._marks, identity, reopen, end, uncut)
+        if not isinstance(cause, LogDiscarded):
+            uncut = cause.first_offset if isinstance(cause, UntruncatableLog) else None
+            opened = open_without_tail(directory, self._marks, identity, reopen, end, uncut)
             if opened is not None:
                 return opened
         quarantine_partition(directory, self._marks, identity, end)
@@ -207,41 +207,44 @@ class Files:
         root, marks = self.root, self._marks  # in-memory partitions are never reassigned
         name = str(identity.topic_partition)
         directory = root.subdirectory(name)
-        if not root.exists(name) or not _may_be(directory, identity):
+        if not root.exists(name) or not _is_same_partition(directory, identity):
             return True
         if _generation_of(directory, marks, identity, config) > generation:
             return False
         quarantine_partition(directory, marks, identity)
-        root.rename(name, _aside(identity, LEFT_SUFFIX))
+        root.rename(name, _suffixed_name_of(identity, LEFT_SUFFIX))
         root.sync()
         return True
 
-    def put_aside(self, identity: PartitionIdentity, *, in_memory: bool) -> None:
+    def rename_to_deleted(self, identity: PartitionIdentity, *, in_memory: bool) -> None:
         """Durably rename a closed partition to `*.deleted`, if it exists, and drop its mark."""
-        root, marks = self._place(in_memory=in_memory)
+        root, marks = self._root_and_marks(in_memory=in_memory)
         name = str(identity.topic_partition)
-        if root.exists(name) and _may_be(root.subdirectory(name), identity):
+        if root.exists(name) and _is_same_partition(root.subdirectory(name), identity):
             root.rename(name, deleted_name(identity.topic_partition, identity.topic_uuid))
             root.sync()
         for each in {marks, self._marks}:  # in-memory partitions also have a mark on disk
             each.forget(identity.mark_key)
 
-    def forget_left(self, identities: Iterable[PartitionIdentity]) -> None:
+    def remove_left(self, identities: Iterable[PartitionIdentity]) -> None:
         """Remove the `*.left` directories of a deleted topic."""
         root, names = self.root, set(self.root.names())
-        left = [one for one in identities if _aside(one, LEFT_SUFFIX) in names]
+        left = [one for one in identities if _suffixed_name_of(one, LEFT_SUFFIX) in names]
         if not left:
             return
         for identity in left:
-            root.rename(_aside(identity, LEFT_SUFFIX), _aside(identity, DELETED_SUFFIX))
+            root.rename(
+                _suffixed_name_of(identity, LEFT_SUFFIX),
+                _suffixed_name_of(identity, DELETED_SUFFIX),
+            )
         root.sync()
         for identity in left:
             self._marks.forget(identity.mark_key)
-            root.remove_tree(_aside(identity, DELETED_SUFFIX))
+            root.remove_tree(_suffixed_name_of(identity, DELETED_SUFFIX))
 
-    def remove_aside(self, identity: PartitionIdentity, *, in_memory: bool) -> None:
+    def remove_renamed(self, identity: PartitionIdentity, *, in_memory: bool) -> None:
         """Remove a partition's `*.deleted` directory, if it exists."""
-        root, _marks = self._place(in_memory=in_memory)
+        root, _marks = self._root_and_marks(in_memory=in_memory)
         root.remove_tree(deleted_name(identity.topic_partition, identity.topic_uuid))
 
     def remove_deleted(self) -> None:
@@ -250,7 +253,7 @@ class Files:
             if name.endswith(DELETED_SUFFIX):
                 self.root.remove_tree(name)
 
-    def strangers(self, known: frozenset[str]) -> list[str]:
+    def unknown_directories(self, known: frozenset[str]) -> list[str]:
         """Return the partition directories not in `known`, except `*.deleted` and `*.left`."""
         return [
             name
@@ -271,7 +274,7 @@ class Files:
     def _ceiling(self, identity: PartitionIdentity, *, in_memory: bool) -> OffsetCeiling | None:
         return OffsetCeiling(self._marks, identity.mark_key) if in_memory else None
 
-    def _place(self, *, in_memory: bool) -> tuple[Directory, DurableMarks]:
+    def _root_and_marks(self, *, in_memory: bool) -> tuple[Directory, DurableMarks]:
         if in_memory:
             return self._memory_root, self._memory_marks
         return self.root, self._marks
@@ -284,7 +287,7 @@ def _may_hold_partition(directory: Directory) -> bool:
         return True  # report a directory that cannot be inspected instead of skipping it
 
 
-def _may_be(directory: Directory, identity: PartitionIdentity) -> bool:
+def _is_same_partition(directory: Directory, identity: PartitionIdentity) -> bool:
     """Return False only if the directory's identity file names another topic."""
     try:
         found = load_partition_identity(directory)
@@ -302,27 +305,27 @@ def _generation_of(
         log = open_partition_log(directory, marks, identity, config, now_ms=0).log
     except (DamagedLog, DamagedState, FileMissing, ReadFailed):
         return 0  # the log is unreadable, so there is no reason to keep it
-    start, told = log.start_state, log.raft_log.last_of(EntryKind.CONFIGURATION)
+    start, entry = log.start_state, log.raft_log.last_of(EntryKind.CONFIGURATION)
     log.close()
-    if told is not None:
-        return decode_voters(told.body).generation
+    if entry is not None:
+        return decode_voters(entry.body).generation
     return 0 if start is None else start.generation
 
 
 def deleted_name(key: TopicPartition, topic_uuid: UUID) -> str:
     """Return a partition's `*.deleted` name. The UUID keeps a truncated topic name unique."""
-    return _aside_name(key, topic_uuid, DELETED_SUFFIX)
+    return _suffixed_name(key, topic_uuid, DELETED_SUFFIX)
 
 
 def left_name(key: TopicPartition, topic_uuid: UUID) -> str:
     """Return the name of the `*.left` directory that keeps a removed replica's term and vote."""
-    return _aside_name(key, topic_uuid, LEFT_SUFFIX)
+    return _suffixed_name(key, topic_uuid, LEFT_SUFFIX)
 
 
-def _aside(identity: PartitionIdentity, suffix: str) -> str:
-    return _aside_name(identity.topic_partition, identity.topic_uuid, suffix)
+def _suffixed_name_of(identity: PartitionIdentity, suffix: str) -> str:
+    return _suffixed_name(identity.topic_partition, identity.topic_uuid, suffix)
 
 
-def _aside_name(key: TopicPartition, topic_uuid: UUID, suffix: str) -> str:
+def _suffixed_name(key: TopicPartition, topic_uuid: UUID, suffix: str) -> str:
     end = f"-{key.partition}.{topic_uuid.hex}{suffix}"
     return key.topic[: MAX_NAME_BYTES - len(end)] + end

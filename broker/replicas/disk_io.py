@@ -6,7 +6,7 @@ Each call invokes its callback exactly once, and never before the call returns.
 from collections.abc import Callable
 from functools import partial
 
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.log.write_job import LogJob
@@ -14,39 +14,39 @@ from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.state.raft_state import RaftState, save_raft_state
 
 
-def _let(_size_bytes: int, then: Callable[[], None]) -> None:
+def _no_throttle(_size_bytes: int, then: Callable[[], None]) -> None:
     then()
 
 
-class ShellDisk:
+class RuntimeDisk:
     """Implements `replication.driver.Disk` for one partition."""
 
-    __slots__ = ("_directory", "_key", "_let", "_seed", "_shell")
+    __slots__ = ("_directory", "_key", "_runtime", "_seed", "_throttle")
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         identity: PartitionIdentity,
         directory: Directory,
-        let: Callable[[int, Callable[[], None]], None] = _let,
+        throttle: Callable[[int, Callable[[], None]], None] = _no_throttle,
     ) -> None:
         """`throttle(size, callback)` calls back when that many bytes may go to a new replica."""
-        self._shell = shell
+        self._runtime = shell
         self._key = identity.topic_partition
         self._seed = identity.checksum_seed
         self._directory = directory
-        self._let = let
+        self._throttle = throttle
 
     def store(
         self, job: LogJob, on_done: Callable[[LogJob, Exception | None], None], *, sync: bool
     ) -> None:
         """Write the job. With `sync`, also flush it and advance the durable mark."""
-        self._shell.flush(self._key, job, on_done, sync=sync)
+        self._runtime.flush(self._key, job, on_done, sync=sync)
 
     def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:
         """Write and flush `raft-state`."""
         directory, seed = self._directory, self._seed
-        self._shell.run(
+        self._runtime.run(
             lambda: save_raft_state(directory, state, seed=seed),
             lambda _result, error: on_done(error),
         )
@@ -62,8 +62,8 @@ class ShellDisk:
 
         def read(result: ReadResult | None, error: Exception | None) -> None:
             if is_filling and result is not None:
-                self._let(len(result.data), partial(on_done, result, error))
+                self._throttle(len(result.data), partial(on_done, result, error))
             else:
                 on_done(result, error)
 
-        self._shell.run(lambda: plan.run(cached_only=False), read)
+        self._runtime.run(lambda: plan.run(cached_only=False), read)

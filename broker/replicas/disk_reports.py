@@ -14,14 +14,19 @@ any other. It stays valid until the broker replaces it or gossip forgets the bro
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from ringlog.broker.peers.gossip import Mesh
-from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState, rounded_down
+from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.peers.replica_states import (
+    WHOLE_TOPIC,
+    ReplicaState,
+    ReplicaStatus,
+    rounded_down,
+)
 from ringlog.broker.replicas.disk_space import DiskSpace
 from ringlog.client.errors import DiskFull, ErrorInfo
 
 NO_TOPIC: Final = bytes(16)
 """Topic UUID of the disk reports. Real topic UUIDs are random, so none is all zeros."""
-COMMANDS: Final = 0
+GROUP_LOGS: Final = 0
 """Partition number of the report about space for consumer group logs."""
 
 
@@ -31,58 +36,65 @@ def no_space_on(brokers: Collection[int]) -> str:
     return f"no disk space on broker{'s' if len(brokers) > 1 else ''} {names}"
 
 
-class SpaceNews:
+class DiskReports:
     """The disk space reports of all brokers. Runs on the reactor thread."""
 
-    def __init__(self, mesh: Mesh, space: DiskSpace, broker_id: int) -> None:
-        self._mesh = mesh
+    def __init__(self, gossip: Gossip, space: DiskSpace, broker_id: int) -> None:
+        self._gossip = gossip
         self._space = space
         self._broker_id = broker_id
 
-    def look(self) -> bool:
+    def publish(self) -> bool:
         """Gossip any change in this broker's disk space, and return True if the disk is full."""
         is_full = self._space.is_full
-        if is_full != self.is_full(self._broker_id) or not (is_full or self._is_told()):
-            self._mesh.hold(self._full_row() if is_full else self._room_row())
-        lack = self._space.why_no_commands()
-        if (lack is not None) != self.takes_no_commands(self._broker_id):
-            state = HoldingState.READY if lack is None else HoldingState.DOWN
-            self._mesh.hold(Holding(NO_TOPIC, COMMANDS, state, error=lack.info() if lack else None))
+        if is_full != self.is_full(self._broker_id) or not (is_full or self._is_report_current()):
+            self._gossip.set_state(self._full_report() if is_full else self._free_space_report())
+        error = self._space.group_log_error()
+        if (error is not None) != self.is_full_for_groups(self._broker_id):
+            state = ReplicaStatus.READY if error is None else ReplicaStatus.DOWN
+            self._gossip.set_state(
+                ReplicaState(NO_TOPIC, GROUP_LOGS, state, error=error.info() if error else None)
+            )
         return is_full
 
-    def takes_no_commands(self, broker_id: int) -> bool:
+    def is_full_for_groups(self, broker_id: int) -> bool:
         """Return True if the broker reports that it has no space for consumer group logs."""
-        row = self._mesh.rows_of(NO_TOPIC).get(COMMANDS, {}).get(broker_id)
+        row = self._gossip.states_of(NO_TOPIC).get(GROUP_LOGS, {}).get(broker_id)
         return row is not None and row.error is not None
 
     def is_full(self, broker_id: int) -> bool:
         """Return True if the broker reports that it has no space for records."""
-        row = self._rows().get(broker_id)
+        row = self._reports().get(broker_id)
         return row is not None and row.error is not None
 
     def full(self) -> Mapping[int, ErrorInfo]:
         """Return the reported error of each full broker, ordered by broker id."""
-        rows = sorted(self._rows().items())
+        rows = sorted(self._reports().items())
         return {broker_id: row.error for broker_id, row in rows if row.error is not None}
 
-    def room_bytes(self, broker_id: int) -> int | None:
+    def available_bytes(self, broker_id: int) -> int | None:
         """Return a broker's free bytes above its reserve: 0 if full, None if not reported."""
-        row = self._rows().get(broker_id)
+        row = self._reports().get(broker_id)
         return None if row is None else row.size_bytes
 
-    def _rows(self) -> Mapping[int, Holding]:
-        return self._mesh.rows_of(NO_TOPIC).get(WHOLE_TOPIC, {})
+    def _reports(self) -> Mapping[int, ReplicaState]:
+        return self._gossip.states_of(NO_TOPIC).get(WHOLE_TOPIC, {})
 
-    def _is_told(self) -> bool:
+    def _is_report_current(self) -> bool:
         """Return True if the last reported free space is 80% to 100% of the current value."""
-        told_bytes, room_bytes = self.room_bytes(self._broker_id), self._space.room_bytes
-        return told_bytes is not None and told_bytes <= room_bytes <= told_bytes * 5 // 4
+        reported_bytes, room_bytes = (
+            self.available_bytes(self._broker_id),
+            self._space.available_bytes,
+        )
+        return (
+            reported_bytes is not None and reported_bytes <= room_bytes <= reported_bytes * 5 // 4
+        )
 
-    def _room_row(self) -> Holding:
-        room_bytes = rounded_down(self._space.room_bytes)
-        return Holding(NO_TOPIC, WHOLE_TOPIC, HoldingState.READY, size_bytes=room_bytes)
+    def _free_space_report(self) -> ReplicaState:
+        room_bytes = rounded_down(self._space.available_bytes)
+        return ReplicaState(NO_TOPIC, WHOLE_TOPIC, ReplicaStatus.READY, size_bytes=room_bytes)
 
-    def _full_row(self) -> Holding:
+    def _full_report(self) -> ReplicaState:
         space = self._space
         inodes = f"; {space.free_inodes} inodes were free, with {space.reserve_inodes} reserved"
         error = DiskFull(
@@ -95,4 +107,4 @@ class SpaceNews:
             "delete-records free nothing if the disk is completely full, or if a "
             "majority needs a lagging replica on it",
         )
-        return Holding(NO_TOPIC, WHOLE_TOPIC, HoldingState.DOWN, error=error.info())
+        return ReplicaState(NO_TOPIC, WHOLE_TOPIC, ReplicaStatus.DOWN, error=error.info())

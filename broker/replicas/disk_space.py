@@ -22,10 +22,10 @@ from ringlog.storage.fs.interface import Inodes
 WARN_EVERY_MS = 30_000
 """Minimum interval between log warnings about a full disk."""
 
-CALM_MEASUREMENTS = 10
+RECOVERY_MEASUREMENTS = 10
 """Consecutive measurements with enough free space before a disk stops counting as full."""
 
-LAST_BYTES = 16 << 20
+DELETION_RESERVE_BYTES = 16 << 20
 """The last part of the reserve, which only deletions may use. Capped at a quarter of the reserve.
 """
 
@@ -48,20 +48,29 @@ INODES_HINT = (
 class DiskSpace:
     """The free space estimate for one data directory."""
 
-    __slots__ = ("_appended_bytes", "_calm", "_free_bytes", "_inodes", "_is_full",
-                 "_refused_bytes", "_taken_inodes", "_warn_from_ms", "reserve_bytes")  # fmt: skip
+    __slots__ = (
+        "_appended_bytes",
+        "_free_bytes",
+        "_good_measurements",
+        "_inodes",
+        "_is_full",
+        "_rejected_bytes",
+        "_used_inodes",
+        "_warn_from_ms",
+        "reserve_bytes",
+    )  # fmt: skip
 
     def __init__(self, reserve_bytes: int) -> None:
         self.reserve_bytes = reserve_bytes
         self._free_bytes: int | None = None
         self._appended_bytes = 0
         self._inodes: Inodes | None = None
-        self._taken_inodes = 0.0
+        self._used_inodes = 0.0
         """Estimated inodes used by `_appended_bytes`, plus those claimed for new partitions."""
         self._warn_from_ms = 0
         self._is_full = False
-        self._refused_bytes = 0
-        self._calm = 0
+        self._rejected_bytes = 0
+        self._good_measurements = 0
 
     @property
     def is_full(self) -> bool:
@@ -84,14 +93,14 @@ class DiskSpace:
         return max(0, (self._free_bytes or 0) - self._appended_bytes)
 
     @property
-    def room_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """Estimated free bytes above the reserve."""
         return max(0, self.free_bytes - self.reserve_bytes)
 
     @property
     def free_inodes(self) -> int | None:
         """Estimated free inodes, or None if the file system has no known limit."""
-        return None if self._inodes is None else max(0, self._inodes.free - int(self._taken_inodes))
+        return None if self._inodes is None else max(0, self._inodes.free - int(self._used_inodes))
 
     @property
     def reserve_inodes(self) -> int:
@@ -115,27 +124,27 @@ class DiskSpace:
         self._free_bytes, self._inodes = free_bytes, inodes
         # Keep the inode estimate for the bytes that this measurement does not cover.
         counted = max(1, self._appended_bytes)
-        self._taken_inodes *= min(1, max(0, self._appended_bytes - token) / counted)
+        self._used_inodes *= min(1, max(0, self._appended_bytes - token) / counted)
         self._appended_bytes -= token
         left = free_bytes - self._appended_bytes - self.reserve_bytes
         if left < 0 or self._lacks_inodes(self.reserve_inodes):
-            self.refused(0)
+            self.mark_full(0)
         elif (
             self._is_full
-            and left >= self._refused_bytes + self.reserve_bytes // 8
+            and left >= self._rejected_bytes + self.reserve_bytes // 8
             and not self._lacks_inodes(self.reserve_inodes * 9 // 8)
         ):
-            self._calm += 1
-            if self._calm >= CALM_MEASUREMENTS:
-                self._is_full, self._refused_bytes = False, 0
+            self._good_measurements += 1
+            if self._good_measurements >= RECOVERY_MEASUREMENTS:
+                self._is_full, self._rejected_bytes = False, 0
         else:
-            self._calm = 0
+            self._good_measurements = 0
 
-    def refused(self, size_bytes: int) -> None:
+    def mark_full(self, size_bytes: int) -> None:
         """Mark the disk as full after a batch was rejected. Pass 0 for a failed write."""
         self._is_full = True
-        self._refused_bytes = max(self._refused_bytes, size_bytes)
-        self._calm = 0
+        self._rejected_bytes = max(self._rejected_bytes, size_bytes)
+        self._good_measurements = 0
 
     def check(self, size_bytes: int, inodes: int = 0) -> None:
         """Raise DiskFull if this much would cut into the reserve. Passes if never measured."""
@@ -157,9 +166,11 @@ class DiskSpace:
                 hint=INODES_HINT,
             )
 
-    def why_no_commands(self, *, as_follower: bool = False) -> DiskFull | None:
+    def group_log_error(self, *, as_follower: bool = False) -> DiskFull | None:
         """Return an error if there is no space for consumer group logs, else None."""
-        last_bytes = min(LAST_BYTES, self.reserve_bytes // 4) // (4 if as_follower else 1)
+        last_bytes = min(DELETION_RESERVE_BYTES, self.reserve_bytes // 4) // (
+            4 if as_follower else 1
+        )
         if self._free_bytes is None or self.free_bytes >= last_bytes:
             return None
         return DiskFull(
@@ -170,7 +181,7 @@ class DiskSpace:
             "retention.bytes",
         )
 
-    def why_not_stored(self) -> StorageFull | None:
+    def follower_error(self) -> StorageFull | None:
         """Return an error if a follower has no space for its leader's batches, else None."""
         if self._lacks_inodes(self.reserve_inodes // 2):
             return StorageFull(
@@ -189,8 +200,8 @@ class DiskSpace:
         self._appended_bytes += size_bytes
         # A batch starts at most one segment, and any two consecutive segments together exceed
         # `segment_bytes`.
-        self._taken_inodes += SEGMENT_INODES * min(1, 2 * size_bytes / segment_bytes)
+        self._used_inodes += SEGMENT_INODES * min(1, 2 * size_bytes / segment_bytes)
 
-    def promised(self, inodes: int) -> None:
+    def claim_inodes(self, inodes: int) -> None:
         """Count inodes for files about to be created as used until the next measurement."""
-        self._taken_inodes += inodes
+        self._used_inodes += inodes

@@ -22,21 +22,21 @@ from functools import partial
 from typing import Protocol
 
 from ringlog.broker.config.topic import TopicSettings
-from ringlog.broker.peers.raft_transport import ReplicaLinks
-from ringlog.broker.peers.throttle import CopyPace
-from ringlog.broker.replicas.directories import Files, Opened
-from ringlog.broker.replicas.disk_io import ShellDisk
+from ringlog.broker.peers.raft_transport import RaftTransport
+from ringlog.broker.peers.throttle import CopyThrottle
+from ringlog.broker.replicas.directories import Opened, PartitionDirectories
+from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.broker.replicas.partition import Listener, Partition
-from ringlog.broker.replicas.raft_group import ReplicaGroup
-from ringlog.broker.replicas.slots import HostedTopic, Slot
+from ringlog.broker.replicas.raft_group import RaftGroup
+from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.log_throttle import LimitedLog
-from ringlog.broker.runtime.topic_tasks import TopicTurns
+from ringlog.broker.runtime.topic_tasks import TopicQueues
 from ringlog.client.errors import BrokerStopping
 from ringlog.registry.model import INTERNAL_PREFIX
 from ringlog.replication.driver import Driver
-from ringlog.replication.entry_cache import TailBudget
+from ringlog.replication.entry_cache import CacheBudget
 from ringlog.replication.raft import Raft
 from ringlog.storage.errors import (
     AccessRefused,
@@ -53,7 +53,7 @@ from ringlog.storage.types import Offset, TopicPartition
 _log = logging.getLogger(__name__)
 
 
-class PartitionNews:
+class PartitionEventLogger:
     """Logs recoveries, non-voting replicas and log start changes for operators.
 
     A crash or a retention pass affects every partition, so messages are summarized or rate-limited.
@@ -64,32 +64,32 @@ class PartitionNews:
         self._monotonic_ms = monotonic_ms
         self._limited = LimitedLog(_log)
         self._recovered = 0
-        self._without_vote: list[TopicPartition] = []
+        self._non_voting: list[TopicPartition] = []
 
     def opened(self, key: TopicPartition, report: RecoveryReport) -> None:
         """Log a truncation during recovery at once, and count other unclean shutdowns."""
-        if report.is_cut:
-            _log.warning("partition %s: %s", key, report.cut_note())
+        if report.was_truncated:
+            _log.warning("partition %s: %s", key, report.truncation_note())
         elif not report.clean:
             self._recovered += 1
         for note in report.notes():
             _log.debug("partition %s: %s", key, note)
 
-    def without_vote(self, key: TopicPartition) -> None:
+    def non_voting(self, key: TopicPartition) -> None:
         """Count a replica that cannot vote yet because this data directory is new."""
-        self._without_vote.append(key)
+        self._non_voting.append(key)
 
     def started(self) -> None:
         """Log the startup summary of non-voting and recovered replicas."""
-        if self._without_vote:
+        if self._non_voting:
             _log.warning(
                 "non-voting replicas: %d (for example %s): this data directory is new; "
                 "each replica votes once it has copied all records, and until then "
                 "losing another broker may stop its partition",
-                len(self._without_vote),
-                self._without_vote[0],
+                len(self._non_voting),
+                self._non_voting[0],
             )
-            self._without_vote.clear()
+            self._non_voting.clear()
         if self._recovered:
             _log.info(
                 "partitions recovered after an unclean shutdown: %d; none had to be truncated",
@@ -112,25 +112,25 @@ class PartitionNews:
 
 REOPEN_MS = 5000
 
-LOST = (DamagedLog, DamagedState, FileMissing, ReadFailed)
+REPAIRABLE = (DamagedLog, DamagedState, FileMissing, ReadFailed)
 """Errors that other replicas can repair. A directory of the wrong partition is not among them."""
 
 OnDone = Callable[[Exception | None], None]
 
 
-class DamagedLogs(Protocol):
+class DamageHandler(Protocol):
     """Receives the damage found while opening logs (`broker.replicas.damage`)."""
 
-    def not_opened(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
+    def on_open_failed(self, topic: HostedTopic, slot: ReplicaSlot, error: Exception) -> None:
         """Handle a replicated partition whose log does not open."""
 
-    def opened_without(self, partition: Partition, lost: Sequence[Exception]) -> None:
+    def on_opened_with_damage(self, partition: Partition, lost: Sequence[Exception]) -> None:
         """Handle a replicated partition that opened with damaged closed segments."""
 
-    def given_up(self, slot: Slot, error: Exception, kept: Offset) -> None:
+    def on_discarded(self, slot: ReplicaSlot, error: Exception, kept: Offset) -> None:
         """Record that `error` caused a log to be discarded from offset `kept` onwards."""
 
-    def lost(self, slot: Slot, error: Exception) -> None:
+    def on_unrecoverable(self, slot: ReplicaSlot, error: Exception) -> None:
         """Handle a replica whose log can be neither opened nor re-replicated."""
 
 
@@ -138,57 +138,57 @@ class Host(Listener, Protocol):
     """The part of `PartitionManager` that the loader uses."""
 
     @property
-    def damaged_logs(self) -> DamagedLogs:
+    def damage_handler(self) -> DamageHandler:
         """The handler for damaged logs."""
 
-    def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
+    def register(self, topic: HostedTopic, slot: ReplicaSlot, partition: Partition) -> None:
         """Register an opened partition before it starts."""
 
-    def has_room(self, *, is_internal: bool) -> bool:
+    def follower_has_space(self, *, is_internal: bool) -> bool:
         """Return True if followers have disk space for their leaders' batches."""
 
-    def shut(self, partition: Partition, error: Exception) -> None:
+    def close_failed(self, partition: Partition, error: Exception) -> None:
         """Close a partition that failed to start."""
 
     def opened_late(self, topic: str) -> None:
         """Report that a delayed attempt to open a partition of the topic has finished."""
 
 
-class Opener:
+class PartitionLoader:
     """Opens and creates the partitions of one broker. Runs on the reactor thread."""
 
     def __init__(
         self,
-        shell: Shell,
-        files: Files,
+        shell: Runtime,
+        files: PartitionDirectories,
         host: Host,
-        news: PartitionNews,
+        event_logger: PartitionEventLogger,
         *,
-        links: ReplicaLinks,
+        links: RaftTransport,
         voter: str,
         rng: random.Random,
-        pace: CopyPace,
+        throttle: CopyThrottle,
         threads: int,
     ) -> None:
-        self._shell = shell
+        self._runtime = shell
         self._files = files
         self._host = host
-        self._news = news
+        self._event_logger = event_logger
         self._links = links
         self._voter = voter
         self._rng = rng
-        self._pace = pace
-        self._turns = TopicTurns(shell, threads=threads)
-        self._tail_budget = TailBudget()
+        self._throttle = throttle
+        self._topic_queues = TopicQueues(shell, threads=threads)
+        self._cache_budget = CacheBudget()
         self._when_ready: dict[Partition, OnDone] = {}
-        self._working: dict[Slot, list[Callable[[], None]]] = {}
+        self._working: dict[ReplicaSlot, list[Callable[[], None]]] = {}
         """Slots with a queued or running worker task, and the callbacks that wait for it."""
         self.is_stopping = False
         """Set by the reactor at shutdown. Workers check it before they open a partition."""
 
     # -- opening the files
 
-    def make(self, topic: HostedTopic, slots: Sequence[Slot], on_done: OnDone) -> None:
+    def create(self, topic: HostedTopic, slots: Sequence[ReplicaSlot], on_done: OnDone) -> None:
         """Create the partitions of `slots`, calling `on_done` once for each.
 
         Their directories are created together first, to save flushes.
@@ -206,31 +206,31 @@ class Opener:
                 else:
                     self._failed(topic, slot, error, create=True, on_done=on_done)
 
-        self._turns.run(topic.name, prepare, prepared)
+        self._topic_queues.run(topic.name, prepare, prepared)
 
-    def open(self, topic: HostedTopic, slot: Slot, *, create: bool, on_done: OnDone) -> None:
+    def open(self, topic: HostedTopic, slot: ReplicaSlot, *, create: bool, on_done: OnDone) -> None:
         """Open a slot's partition, or create it if `create` is set.
 
         `on_done` receives any error except damage that is confined to this partition.
         """
-        now_ms = self._shell.now_ms()
+        now_ms = self._runtime.now_ms()
         # An in-memory partition does not survive a restart. It is recreated, and continues after
         # its old offsets.
         is_new = create or topic.settings.in_memory
 
         def work() -> Opened:
             self._check_not_stopping()
-            make = self._make if is_new else self._recover
+            make = self._create if is_new else self._recover
             return make(topic.settings, slot, now_ms)
 
         def opened(result: Opened | None, error: Exception | None) -> None:
             if result is not None:
-                self._begin(topic, slot, result, create=create, is_told=is_new, on_done=on_done)
-            elif isinstance(error, LOST) and slot.is_replicated and not create:
-                self._host.damaged_logs.not_opened(topic, slot, error)
+                self._start(topic, slot, result, create=create, skip_report=is_new, on_done=on_done)
+            elif isinstance(error, REPAIRABLE) and slot.is_replicated and not create:
+                self._host.damage_handler.on_open_failed(topic, slot, error)
                 on_done(None)
             elif isinstance(error, (*DAMAGE, AccessRefused)) and not create:
-                self._host.damaged_logs.lost(slot, error)
+                self._host.damage_handler.on_unrecoverable(slot, error)
                 on_done(None)
             else:
                 assert error is not None, "a worker returns a result or an error"
@@ -240,7 +240,7 @@ class Opener:
 
     def _run(
         self,
-        slot: Slot,
+        slot: ReplicaSlot,
         work: Callable[[], Opened],
         opened: Callable[[Opened | None, Exception | None], None],
     ) -> None:
@@ -257,9 +257,9 @@ class Opener:
 
         if not slot.is_dropped:
             self._working[slot] = []
-            self._turns.run(slot.identity.topic, work, done)
+            self._topic_queues.run(slot.identity.topic, work, done)
 
-    def when_idle(self, slot: Slot, callback: Callable[[], None]) -> None:
+    def when_idle(self, slot: ReplicaSlot, callback: Callable[[], None]) -> None:
         """Call `callback` once no worker is opening the slot's files, possibly immediately."""
         if slot in self._working:
             self._working[slot].append(callback)
@@ -272,14 +272,14 @@ class Opener:
                 "the broker is shutting down", hint="the work continues after a restart"
             )
 
-    def _make(self, settings: TopicSettings, slot: Slot, now_ms: int) -> Opened:
+    def _create(self, settings: TopicSettings, slot: ReplicaSlot, now_ms: int) -> Opened:
         """Create the partition's files. Runs on a worker."""
         voters = slot.directories if self._voter in slot.directories else None
         return self._files.create(
             slot.identity, settings.log, voters, in_memory=settings.in_memory, now_ms=now_ms
         )
 
-    def _recover(self, settings: TopicSettings, slot: Slot, now_ms: int) -> Opened:
+    def _recover(self, settings: TopicSettings, slot: ReplicaSlot, now_ms: int) -> Opened:
         """Open the partition, or create an empty replica if it is new here. Runs on a worker."""
         files, identity, config = self._files, slot.identity, settings.log
         try:
@@ -287,23 +287,23 @@ class Opener:
                 identity, config, in_memory=False, now_ms=now_ms, others_have=slot.is_replicated
             )
         except FileMissing:
-            is_named = self._voter in slot.directories
-            may_come = slot.is_replicated or slot.is_joining
-            if is_named or not may_come or not files.is_untouched(identity):
+            is_assigned = self._voter in slot.directories
+            may_join = slot.is_replicated or slot.is_joining
+            if is_assigned or not may_join or not files.is_untouched(identity):
                 raise
             return files.create(identity, config, None, in_memory=False, now_ms=now_ms)
 
-    def renew(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
+    def discard_log(self, topic: HostedTopic, slot: ReplicaSlot, error: Exception) -> None:
         """Discard the damaged log of a closed replica, and reopen it for re-replication."""
-        settings, now_ms = topic.settings, self._shell.now_ms()
-        end, slot.given_up_end = slot.given_up_end, None
+        settings, now_ms = topic.settings, self._runtime.now_ms()
+        end, slot.discarded_end = slot.discarded_end, None
 
         def opened(result: Opened | None, failure: Exception | None) -> None:
             if result is not None:
-                self._host.damaged_logs.given_up(slot, error, result.log.end.offset)
-                self._begin(topic, slot, result, create=False, is_told=True, on_done=done)
+                self._host.damage_handler.on_discarded(slot, error, result.log.end.offset)
+                self._start(topic, slot, result, create=False, skip_report=True, on_done=done)
             elif isinstance(failure, DAMAGE):
-                self._host.damaged_logs.lost(slot, failure)
+                self._host.damage_handler.on_unrecoverable(slot, failure)
                 done(None)
             else:
                 assert failure is not None, "a worker returns a result or an error"
@@ -313,16 +313,24 @@ class Opener:
             self._host.opened_late(topic.name)
 
         def renew() -> Opened:
-            return self._files.renew(slot.identity, settings.log, end, cause=error, now_ms=now_ms)
+            return self._files.discard_log(
+                slot.identity, settings.log, end, cause=error, now_ms=now_ms
+            )
 
         self._run(slot, renew, opened)
 
     def _failed(
-        self, topic: HostedTopic, slot: Slot, error: Exception, *, create: bool, on_done: OnDone
+        self,
+        topic: HostedTopic,
+        slot: ReplicaSlot,
+        error: Exception,
+        *,
+        create: bool,
+        on_done: OnDone,
     ) -> None:
         slot.error = broker_error(error)
         if isinstance(error, LogDirFailed):
-            self._shell.fatal(error)
+            self._runtime.fatal(error)
         if isinstance(error, StorageFull) and not create:
             # The records are safe. Let the other partitions start, and retry this one later.
             self._reopen_later(topic, slot)
@@ -330,40 +338,40 @@ class Opener:
         else:
             on_done(error)
 
-    def _reopen_later(self, topic: HostedTopic, slot: Slot) -> None:
+    def _reopen_later(self, topic: HostedTopic, slot: ReplicaSlot) -> None:
         def reopen() -> None:
             self.open(
                 topic, slot, create=False, on_done=lambda _error: self._host.opened_late(topic.name)
             )
 
         _log.warning("partition %s: %s", slot.identity.topic_partition, slot.error)
-        self._shell.call_at(self._shell.monotonic_ms() + REOPEN_MS, reopen)
+        self._runtime.call_at(self._runtime.monotonic_ms() + REOPEN_MS, reopen)
 
     # -- starting the Raft replica
 
-    def _begin(
+    def _start(
         self,
         topic: HostedTopic,
-        slot: Slot,
+        slot: ReplicaSlot,
         opened: Opened,
         *,
         create: bool,
-        is_told: bool,
+        skip_report: bool,
         on_done: OnDone,
     ) -> None:
         """Start an opened partition. `skip_report` suppresses logging of the recovery report."""
-        if not is_told:
-            self._news.opened(slot.identity.topic_partition, opened.report)
-        is_away = slot.is_replicated and not slot.is_joining
-        if is_away and self._voter not in slot.directories:
-            self._news.without_vote(slot.identity.topic_partition)
-        partition = self._join(topic, slot, opened)
-        self._host.joins(topic, slot, partition)
+        if not skip_report:
+            self._event_logger.opened(slot.identity.topic_partition, opened.report)
+        is_established = slot.is_replicated and not slot.is_joining
+        if is_established and self._voter not in slot.directories:
+            self._event_logger.non_voting(slot.identity.topic_partition)
+        partition = self._build_partition(topic, slot, opened)
+        self._host.register(topic, slot, partition)
 
         def ready(error: Exception | None) -> None:
             """Finish opening: the partition is ready, or had no space for its first entry."""
             if error is not None and create:
-                self._host.shut(partition, error)
+                self._host.close_failed(partition, error)
                 on_done(error)
                 return
             if error is not None and slot.failure is not None:
@@ -371,32 +379,32 @@ class Opener:
                 self._reopen_later(topic, slot)
             on_done(None)
 
-        if partition.group.is_alone:
+        if partition.group.is_sole_voter:
             self._when_ready[partition] = ready
             partition.start()
         else:
             partition.start()
             if create:
-                partition.group.call_no_election()
-            self._host.damaged_logs.opened_without(partition, opened.report.lost)
+                partition.group.suspend_elections()
+            self._host.damage_handler.on_opened_with_damage(partition, opened.report.lost)
             ready(None)
 
-    def _join(self, topic: HostedTopic, slot: Slot, opened: Opened) -> Partition:
+    def _build_partition(self, topic: HostedTopic, slot: ReplicaSlot, opened: Opened) -> Partition:
         is_internal = slot.identity.topic.startswith(INTERNAL_PREFIX)
-        has_room = partial(self._host.has_room, is_internal=is_internal)
+        has_room = partial(self._host.follower_has_space, is_internal=is_internal)
         raft = Raft(
-            opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._tail_budget,
-            is_new=opened.is_new, has_room=None if topic.settings.in_memory else has_room,
+            opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._cache_budget,
+            is_new=opened.is_new, has_space=None if topic.settings.in_memory else has_room,
         )  # fmt: skip
-        group = ReplicaGroup(slot.identity, raft, links=self._links, shell=self._shell)
+        group = RaftGroup(slot.identity, raft, links=self._links, shell=self._runtime)
 
         def let(size_bytes: int, then: Callable[[], None]) -> None:
-            self._pace.let(size_bytes, lambda: slot.copy_bytes_per_second, then)
+            self._throttle.acquire(size_bytes, lambda: slot.copy_bytes_per_second, then)
 
         driver = Driver(
             opened.log,
             raft,
-            ShellDisk(self._shell, slot.identity, opened.directory, let),
+            RuntimeDisk(self._runtime, slot.identity, opened.directory, let),
             flushed=topic.settings.log.flush_policy == "majority",
             group=group,
         )

@@ -16,19 +16,19 @@ from functools import partial
 from typing import Protocol
 
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.peers.raft_transport import ReplicaLinks
-from ringlog.broker.peers.throttle import CopyPace
-from ringlog.broker.replicas.damage import DamagedLogs
-from ringlog.broker.replicas.damage_history import DamageNotes
-from ringlog.broker.replicas.directories import Files
+from ringlog.broker.peers.raft_transport import RaftTransport
+from ringlog.broker.peers.throttle import CopyThrottle
+from ringlog.broker.replicas.damage import DamageHandler
+from ringlog.broker.replicas.damage_history import DamageHistory
+from ringlog.broker.replicas.directories import PartitionDirectories
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES, NEW_PARTITION_INODES, DiskSpace
-from ringlog.broker.replicas.leadership import ReplicaCare
-from ringlog.broker.replicas.loader import Opener, PartitionNews
+from ringlog.broker.replicas.leadership import LeadershipManager
+from ringlog.broker.replicas.loader import PartitionEventLogger, PartitionLoader
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.purgatory import ByteWaits
-from ringlog.broker.replicas.slots import HostedTopic, Slot
+from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import (
@@ -45,63 +45,65 @@ from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.types import Offset, TopicPartition
 
 DISK_FULL_RETRY_MS = 500
-DISK_FULL_TOLD_MS = 750
+DISK_FULL_NOTIFY_MS = 750
 """Delay before waiting producers get a disk-full error. It allows for one retry of the write."""
 
 _log = logging.getLogger(__name__)
 
 
-class Sleeper(Protocol):
+class WaitingFetch(Protocol):
     """A fetch request that waits for records."""
 
     def wake(self) -> None:
         """Retry the fetch, because records have arrived or a partition is no longer available."""
 
 
-class Partitions:
+class PartitionManager:
     """Owns this broker's partitions and receives their events. Runs on the reactor thread."""
 
     def __init__(
         self,
-        shell: Shell,
-        files: Files,
+        shell: Runtime,
+        files: PartitionDirectories,
         *,
-        links: ReplicaLinks,
-        care: ReplicaCare,
+        links: RaftTransport,
+        leadership: LeadershipManager,
         voter: str,
         rng: random.Random,
         config: BrokerConfig,
         space: DiskSpace,
         metrics: CoreMetrics,
     ) -> None:
-        self.shell = shell
+        self.runtime = shell
         self.files = files
         self.space = space
         self.metrics = metrics
         self.topics: dict[str, HostedTopic] = {}
-        self.elsewhere: Callable[[str, bytes, int], BrokerError] = _not_here
+        self.routing_error: Callable[[str, bytes, int], BrokerError] = _default_routing_error
         """Returns the error for a (topic, topic UUID, partition) that this broker does not lead."""
-        self.on_status: Callable[[str], None] = _pass_over
+        self.on_status: Callable[[str], None] = _ignore_topic
         """Called with the topic name when a partition is damaged or opens after a retry."""
-        self.on_news: Callable[[Partition], None] = _pass_over_partition
+        self.on_state_change: Callable[[Partition], None] = _ignore_partition
         """Called when a partition's leader, membership, size or damage may have changed."""
-        self.on_term: Callable[[Partition], None] = _pass_over_partition
+        self.on_term: Callable[[Partition], None] = _ignore_partition
         """Called when a partition's leader changes or the partition is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
         """Locally led `__groups` partitions that could not be replayed, with their errors."""
-        self.readers: ByteWaits[Partition, Sleeper] = ByteWaits()
-        self._care = care
-        care.on_news = self._on_news
+        self.readers: ByteWaits[Partition, WaitingFetch] = ByteWaits()
+        self._leadership = leadership
+        leadership.on_state_change = self._notify_state_change
         self.closing: BrokerError | None = None
         """The error for new batches once the broker has begun to close its logs, else None."""
         self._flush_timers: set[Partition] = set()
-        self.news = PartitionNews(shell.monotonic_ms)
-        self.damage_notes = DamageNotes(shell, files.root)
-        self.damaged_logs = DamagedLogs(shell, self, self._renew, metrics, self.damage_notes)
-        pace = CopyPace(shell, bytes_per_second=config.replica_copy_bytes_per_second)
-        self._opener = Opener(
-            shell, files, self, self.news,
-            links=links, voter=voter, rng=rng, pace=pace, threads=config.worker_threads,
+        self.event_logger = PartitionEventLogger(shell.monotonic_ms)
+        self.damage_history = DamageHistory(shell, files.root)
+        self.damage_handler = DamageHandler(
+            shell, self, self._discard_log, metrics, self.damage_history
+        )
+        throttle = CopyThrottle(shell, bytes_per_second=config.replica_copy_bytes_per_second)
+        self._loader = PartitionLoader(
+            shell, files, self, self.event_logger,
+            links=links, voter=voter, rng=rng, throttle=throttle, threads=config.worker_threads,
         )  # fmt: skip
 
     # -- lookup
@@ -116,21 +118,21 @@ class Partitions:
         """
         hosted = self.topics.get(topic)
         if hosted is None or (topic_uuid and topic_uuid != hosted.topic_uuid):
-            raise self.elsewhere(topic, topic_uuid, partition)
+            raise self.routing_error(topic, topic_uuid, partition)
         slot = hosted.slots.get(partition)
         if slot is None:
-            raise self.elsewhere(topic, topic_uuid, partition)
+            raise self.routing_error(topic, topic_uuid, partition)
         if isinstance(slot.failure, LeaderNotAvailable):
-            raise self.elsewhere(topic, topic_uuid, partition)
+            raise self.routing_error(topic, topic_uuid, partition)
         if slot.partition is None:
             raise slot.error
         found = slot.partition
         found.check_open()
         if not found.is_leader:
-            raise self.elsewhere(topic, topic_uuid, partition)
+            raise self.routing_error(topic, topic_uuid, partition)
         return found
 
-    def slots(self) -> Iterator[Slot]:
+    def slots(self) -> Iterator[ReplicaSlot]:
         """Yield the slot of every hosted partition."""
         for topic in self.topics.values():
             yield from topic.slots.values()
@@ -146,14 +148,14 @@ class Partitions:
             error = slot.failure
             if isinstance(error, PartitionDamaged):
                 found.append((slot.identity.topic_partition, error))
-        return found + self.damaged_logs.lacking()
+        return found + self.damage_handler.unrepaired()
 
     # -- opening and closing
 
     def open(
         self,
         topic: HostedTopic,
-        slots: Sequence[Slot],
+        slots: Sequence[ReplicaSlot],
         *,
         create: bool,
         on_done: Callable[[Exception | None], None],
@@ -176,39 +178,41 @@ class Partitions:
                 on_done(failure)
 
         if create:
-            self._opener.make(topic, slots, one_done)
+            self._loader.create(topic, slots, one_done)
             return
         for slot in slots:
-            self._opener.open(topic, slot, create=False, on_done=one_done)
+            self._loader.open(topic, slot, create=False, on_done=one_done)
 
-    def open_no_more(self) -> None:
+    def stop_opening(self) -> None:
         """Make all opens that have not started yet fail, because the broker is stopping."""
-        self._opener.is_stopping = True
+        self._loader.is_stopping = True
 
-    def _renew(self, topic: HostedTopic, slot: Slot, error: Exception) -> None:
-        self._opener.renew(topic, slot, error)
+    def _discard_log(self, topic: HostedTopic, slot: ReplicaSlot, error: Exception) -> None:
+        self._loader.discard_log(topic, slot, error)
 
-    def joins(self, topic: HostedTopic, slot: Slot, partition: Partition) -> None:
+    def register(self, topic: HostedTopic, slot: ReplicaSlot, partition: Partition) -> None:
         """Register an opened partition before it starts."""
         slot.partition = partition
-        self._care.adopt(slot, partition)
-        self.damaged_logs.adopt(topic, slot, partition)
-        partition.group.on_filling = partial(self._on_filling, partition)
+        self._leadership.register(slot, partition)
+        self.damage_handler.register(topic, slot, partition)
+        partition.group.on_restriction_change = partial(self._on_restriction_change, partition)
 
-    def _on_filling(self, partition: Partition) -> None:
+    def _on_restriction_change(self, partition: Partition) -> None:
         # A sole voter that learns that it missed an unsafe recovery never becomes ready, so startup
         # must not wait for it.
-        self._opener.ready(partition, None)
-        self.on_news(partition)
+        self._loader.ready(partition, None)
+        self.on_state_change(partition)
 
-    def _on_news(self, partition: Partition) -> None:
-        self.on_news(partition)
+    def _notify_state_change(self, partition: Partition) -> None:
+        self.on_state_change(partition)
 
-    def reassigned(self, slot: Slot) -> None:
+    def reassigned(self, slot: ReplicaSlot) -> None:
         """React to a change of a local partition's assignment in the registry."""
-        self._care.reassigned(slot)
+        self._leadership.reassigned(slot)
 
-    def drop(self, slots: Sequence[Slot], error: BrokerError, on_done: Callable[[], None]) -> None:
+    def drop(
+        self, slots: Sequence[ReplicaSlot], error: BrokerError, on_done: Callable[[], None]
+    ) -> None:
         """Close `slots` permanently, and call `on_done` once their disk I/O has finished."""
         left = len(slots)
 
@@ -221,17 +225,17 @@ class Partitions:
         for slot in slots:
             slot.is_dropped = True
             if slot.partition is None:
-                self._opener.when_idle(slot, idle)
+                self._loader.when_idle(slot, idle)
             else:
-                self._shut(slot.partition, error)
+                self._close_now(slot.partition, error)
                 slot.partition.abandon()
                 slot.partition.when_idle(idle)
         if not slots:
             on_done()
 
-    def hand_over(self, on_done: Callable[[], None]) -> None:
+    def transfer_leaderships(self, on_done: Callable[[], None]) -> None:
         """Transfer all leaderships to other brokers, and call `on_done` within a bounded time."""
-        self._care.hand_over(self.slots(), on_done)
+        self._leadership.transfer_all(self.slots(), on_done)
 
     def close_all(self, error: BrokerError, on_done: Callable[[], None]) -> None:
         """Shut down gracefully: flush each log, fail its waiting requests and mark it clean.
@@ -254,39 +258,41 @@ class Partitions:
 
         for partition in parts:
             if partition.waits_for_space:
-                self._give_up(partition)
-            partition.when_idle(partial(self._close, partition, error, one_closed))
+                self._abandon_full(partition)
+            partition.when_idle(partial(self._close_cleanly, partition, error, one_closed))
 
-    def _close(self, partition: Partition, error: BrokerError, on_done: Callable[[], None]) -> None:
+    def _close_cleanly(
+        self, partition: Partition, error: BrokerError, on_done: Callable[[], None]
+    ) -> None:
         def closed(_job: LogJob, failure: Exception | None) -> None:
             if isinstance(failure, StorageFull):
                 _log.warning("could not mark a log as cleanly closed: %s", failure)
             elif failure is not None:
-                self.shell.fatal(failure)
+                self.runtime.fatal(failure)
                 return
             on_done()
 
-        is_damaged = partition.closed_by is not None or self.damaged_logs.loss_of(partition)
+        is_damaged = partition.closed_by is not None or self.damage_handler.first_damage(partition)
         if is_damaged or partition.is_abandoned:
-            self._shut(partition, partition.closed_by or error)
+            self._close_now(partition, partition.closed_by or error)
             on_done()
             return
-        self._shut(partition, error)
-        self.shell.flush(partition.key, partition.close_job(), closed)
+        self._close_now(partition, error)
+        self.runtime.flush(partition.key, partition.close_job(), closed)
 
     def abandon(self, error: BrokerError) -> None:
         """Close all partitions immediately, and fail their waiting requests with `error`."""
         for slot in self.slots():
             if slot.partition is not None:
-                self._shut(slot.partition, error)
+                self._close_now(slot.partition, error)
 
-    def shut(self, partition: Partition, error: Exception) -> None:
+    def close_failed(self, partition: Partition, error: Exception) -> None:
         """Close a partition that failed to start."""
-        self._shut(partition, broker_error(error))
+        self._close_now(partition, broker_error(error))
 
-    def _shut(self, partition: Partition, error: BrokerError) -> None:
-        self._care.drop(partition)
-        self.damaged_logs.drop(partition)
+    def _close_now(self, partition: Partition, error: BrokerError) -> None:
+        self._leadership.unregister(partition)
+        self.damage_handler.unregister(partition)
         partition.close(error)
         self._wake_readers(partition)
         self.on_term(partition)
@@ -297,7 +303,7 @@ class Partitions:
 
     # -- partition events
 
-    def on_taken(self, partition: Partition, size_bytes: int) -> None:
+    def on_batch_received(self, partition: Partition, size_bytes: int) -> None:
         """Count a batch received from the leader against the memory and disk space limits."""
         self.metrics.unstored_bytes_now += size_bytes
         if not partition.settings.in_memory:
@@ -307,8 +313,8 @@ class Partitions:
         """Announce a leader change, and wake waiting fetches once the new leader is known."""
         if partition.group.leader is not None:
             self._wake_readers(partition)
-        self._care.on_leader(partition)
-        self.on_news(partition)
+        self._leadership.on_leader(partition)
+        self.on_state_change(partition)
         self.on_term(partition)
 
     def on_released(self, size_bytes: int) -> None:
@@ -318,7 +324,7 @@ class Partitions:
     def on_readable(self, partition: Partition, size_bytes: int) -> None:
         """Report that the partition is ready, and wake the fetches that now have enough bytes."""
         if partition.is_ready:
-            self._opener.ready(partition, None)
+            self._loader.ready(partition, None)
         if size_bytes:
             for reader in self.readers.arrived(partition, size_bytes):
                 reader.wake()
@@ -327,40 +333,42 @@ class Partitions:
         """Wake waiting fetches and log the new log start offset, except for internal topics."""
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
             self._wake_readers(partition)
-            self.news.log_start_moved(partition.key, log_start, cause=cause)
+            self.event_logger.log_start_moved(partition.key, log_start, cause=cause)
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:
         """Mark the disk as full, so that new batches are rejected, and schedule a retry."""
-        if self._opener.is_awaited(partition) and not partition.group.is_leader:
+        if self._loader.is_awaited(partition) and not partition.group.is_leader:
             # A sole voter could not store its vote. It is reopened later, and until then requests
             # fail with this error.
             self._warn_full(f"partition {partition.key}: {error}")
-            self._shut(partition, broker_error(error))
+            self._close_now(partition, broker_error(error))
             partition.abandon()
-            self._opener.ready(partition, error)
+            self._loader.ready(partition, error)
             return
         self.metrics.disk_full_retries += 1
         if not partition.settings.in_memory:
-            self.space.refused(0)
+            self.space.mark_full(0)
         self._warn_full(f"partition {partition.key}: {error}; retrying")
         # Fail a pending creation, or let startup continue with the other partitions.
-        self._opener.ready(partition, error)
+        self._loader.ready(partition, error)
         if self.closing is not None:
-            self._give_up(partition)
+            self._abandon_full(partition)
             return
-        now_ms = self.shell.monotonic_ms()
-        self.shell.call_at(now_ms + DISK_FULL_RETRY_MS, partition.retry)
+        now_ms = self.runtime.monotonic_ms()
+        self.runtime.call_at(now_ms + DISK_FULL_RETRY_MS, partition.retry)
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
             # Only the broker itself waits on a consumer group log, so there is no producer to
             # notify.
-            self.shell.call_at(now_ms + DISK_FULL_TOLD_MS, lambda: _tell_full(partition, error))
+            self.runtime.call_at(
+                now_ms + DISK_FULL_NOTIFY_MS, lambda: _fail_if_still_full(partition, error)
+            )
 
     def on_storage_failed(self, partition: Partition, error: Exception) -> None:
         """Close the partition if the error is damage. Any other failure stops the broker."""
         if isinstance(error, DAMAGE):
-            self.damaged_logs.end(partition, error)
+            self.damage_handler.close_partition(partition, error)
         else:
-            self.shell.fatal(error)
+            self.runtime.fatal(error)
 
     def check_space(self, size_bytes: int, inodes: int = 0) -> None:
         """Raise DiskFull, with a rate-limited warning, unless this much space is available."""
@@ -373,18 +381,18 @@ class Partitions:
     def check_space_for(self, count: int) -> None:
         """Check that there is disk space for `count` new partitions, and claim their inodes."""
         self.check_space(count * NEW_PARTITION_BYTES, count * NEW_PARTITION_INODES)
-        self.space.promised(count * NEW_PARTITION_INODES)
+        self.space.claim_inodes(count * NEW_PARTITION_INODES)
 
-    def why_no_commands(self) -> DiskFull | None:
+    def group_log_error(self) -> DiskFull | None:
         """Return an error, with a rate-limited warning, if consumer group logs have no space."""
-        if (full := self.space.why_no_commands()) is not None:
+        if (full := self.space.group_log_error()) is not None:
             self._warn_full(f"rejecting requests: {full.cause}")
         return full
 
-    def has_room(self, *, is_internal: bool) -> bool:
+    def follower_has_space(self, *, is_internal: bool) -> bool:
         """Return True if followers have disk space for new batches. Otherwise log a warning."""
         space = self.space
-        full = space.why_no_commands(as_follower=True) if is_internal else space.why_not_stored()
+        full = space.group_log_error(as_follower=True) if is_internal else space.follower_error()
         if full is not None:
             self._warn_full(
                 f"followers on this broker cannot store records and are falling behind: {full}"
@@ -392,7 +400,7 @@ class Partitions:
         return full is None
 
     def _warn_full(self, text: str) -> None:
-        if self.space.is_warning_due(self.shell.monotonic_ms()):
+        if self.space.is_warning_due(self.runtime.monotonic_ms()):
             _log.warning(
                 "%s (free some space in %s: records are rejected below "
                 "disk_reserve_bytes, and deletions also fail on a completely full disk)",
@@ -400,7 +408,7 @@ class Partitions:
                 self.files.path,
             )
 
-    def _give_up(self, partition: Partition) -> None:
+    def _abandon_full(self, partition: Partition) -> None:
         _log.warning(
             "partition %s cannot be closed cleanly because the disk is full; the next "
             "start recovers it, and no acknowledged record is lost",
@@ -416,12 +424,12 @@ class Partitions:
 
     def damage(self, partition: Partition, error: Exception) -> BrokerError:
         """Handle damage found by a read, and return the error for the client."""
-        return self.damaged_logs.met(partition, error)
+        return self.damage_handler.on_read_damage(partition, error)
 
-    def end(self, partition: Partition, error: BrokerError) -> None:
+    def close_damaged(self, partition: Partition, error: BrokerError) -> None:
         """Close a damaged partition, and stop waiting for it to become ready."""
-        self._shut(partition, error)
-        self._opener.ready(partition, None)
+        self._close_now(partition, error)
+        self._loader.ready(partition, None)
 
     def opened_late(self, topic: str) -> None:
         """Announce the topic's state after a delayed attempt to open a partition."""
@@ -437,8 +445,8 @@ class Partitions:
         log = partition.settings.log
         if log.flush_policy == "interval" and partition not in self._flush_timers:
             self._flush_timers.add(partition)
-            self.shell.call_at(
-                self.shell.monotonic_ms() + log.flush_interval_ms,
+            self.runtime.call_at(
+                self.runtime.monotonic_ms() + log.flush_interval_ms,
                 lambda: self._flush_due(partition),
             )
 
@@ -448,22 +456,22 @@ class Partitions:
             partition.pump(sync=True)
 
 
-def _not_here(topic: str, topic_uuid: bytes, partition: int) -> BrokerError:
+def _default_routing_error(topic: str, topic_uuid: bytes, partition: int) -> BrokerError:
     del topic_uuid, partition
     return unknown_topic(topic)
 
 
-def _tell_full(partition: Partition, error: Exception) -> None:
+def _fail_if_still_full(partition: Partition, error: Exception) -> None:
     """Fail requests still blocked by a full disk, since a timeout would not name the cause."""
     if partition.waits_for_space:
         partition.end_waits(broker_error(error))
 
 
-def _pass_over(_topic: str) -> None:
+def _ignore_topic(_topic: str) -> None:
     """Do nothing. The default for `on_status`."""
 
 
-def _pass_over_partition(_partition: Partition) -> None:
+def _ignore_partition(_partition: Partition) -> None:
     """Do nothing. The default for the partition callbacks."""
 
 

@@ -25,7 +25,7 @@ from typing import NamedTuple, Protocol
 
 from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.replicas.purgatory import CommitWaits
-from ringlog.broker.replicas.raft_group import ReplicaGroup
+from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.client.errors import BrokerError, NotLeader, RequestTimedOut
 from ringlog.replication.driver import Driver
@@ -47,7 +47,7 @@ MAX_TIME_MS = 1 << 62
 class Wait(Protocol):
     """A request that waits for a commit, a flush, a log start change or a confirmation."""
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         """Complete the wait, successfully if `error` is None. Called exactly once."""
 
 
@@ -69,7 +69,7 @@ class Listener(Protocol):
     def on_storage_failed(self, partition: "Partition", error: Exception) -> None:
         """A write or flush failed."""
 
-    def on_taken(self, partition: "Partition", size_bytes: int) -> None:
+    def on_batch_received(self, partition: "Partition", size_bytes: int) -> None:
         """A batch from the leader was appended to this follower and is not stored yet."""
 
     def on_leader(self, partition: "Partition") -> None:
@@ -110,7 +110,7 @@ class Partition:
         *,
         log: PartitionLog,
         driver: Driver,
-        group: ReplicaGroup,
+        group: RaftGroup,
         settings: TopicSettings,
         listener: Listener,
     ) -> None:
@@ -164,9 +164,9 @@ class Partition:
         return self.group.is_leader
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this replica is the leader and is transferring leadership."""
-        return self.group.is_handing_over
+        return self.group.is_transferring
 
     @property
     def is_ready(self) -> bool:
@@ -246,13 +246,13 @@ class Partition:
         self._commit_waits.add(end, wait)
         if end <= self._driver.committed:
             # A duplicate of a batch that is already committed.
-            _end_well(self._commit_waits.release(self._driver.committed))
+            _complete_all(self._commit_waits.release(self._driver.committed))
 
     def await_stored(self, end: Position, wait: Wait) -> None:
         """Complete `wait` once position `end` is stored on this replica, possibly immediately."""
         self._stored_waits.add(end, wait)
         if end <= self._driver.stored:
-            _end_well(self._stored_waits.release(self._driver.stored))
+            _complete_all(self._stored_waits.release(self._driver.stored))
 
     # -- read
 
@@ -298,7 +298,7 @@ class Partition:
         self.check_open()
         self.group.transfer(directory)
 
-    def records_missing_in(self, directory: str) -> int:
+    def lag_of(self, directory: str) -> int:
         """Return the lag, in records, of the replica with the given directory UUID."""
         return self.log.end.offset - self.group.match_of(directory).offset
 
@@ -306,15 +306,15 @@ class Partition:
         self.check_open()
         if self._driver.leads:
             return
-        if self.is_leader and not self.is_handing_over:
+        if self.is_leader and not self.is_transferring:
             raise NotLeader(
                 f"this broker leads partition {self.key} but cannot reach the other "
                 "replica, which must acknowledge every record",
                 hint="records are accepted again once that replica is back; see ringlog "
                 "cluster status",
             )
-        handing = "is transferring leadership of" if self.is_leader else "does not lead"
-        raise NotLeader(f"this broker {handing} partition {self.key}", hint="try again in a moment")
+        state = "is transferring leadership of" if self.is_leader else "does not lead"
+        raise NotLeader(f"this broker {state} partition {self.key}", hint="try again in a moment")
 
     # -- log start offset
 
@@ -333,13 +333,13 @@ class Partition:
                 before_offset, self.log.log_start, self.high_watermark, of=str(self.key), hint=hint
             )
         if before_offset <= self.log.log_start and len(self._log_start_waits) == 0:
-            wait.ended(None)
+            wait.on_complete(None)
             return
         self._log_start_waits.add(Position(before_offset, 0), wait)
         self._propose_log_start(before_offset)
         self.pump()
 
-    def retain(self, now_ms: int) -> None:
+    def apply_retention(self, now_ms: int) -> None:
         """Roll the active segment if it is due, and propose deleting the expired segments.
 
         `now_ms` is wall-clock time.
@@ -387,7 +387,7 @@ class Partition:
         waits += self._log_start_waits.drain()
         confirms, self._confirm_waits = self._confirm_waits, {}
         for wait in [*waits, *confirms.values()]:
-            wait.ended(error)
+            wait.on_complete(error)
 
     def abandon(self) -> None:
         """Stop writing, even the batches that are already appended."""
@@ -413,20 +413,20 @@ class Partition:
         """Notify the listener that batches totalling `size_bytes` were stored or dropped."""
         self._listener.on_released(size_bytes)
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_batch_received(self, size_bytes: int) -> None:
         """Notify the listener that a batch from the leader was appended and is not stored yet."""
-        self._listener.on_taken(self, size_bytes)
+        self._listener.on_batch_received(self, size_bytes)
 
     def on_stored(self, position: Position) -> None:
         """Complete the waits for a local write, and wake fetches if it was already committed."""
-        _end_well(self._stored_waits.release(position))
+        _complete_all(self._stored_waits.release(position))
         size_bytes = self._new_bytes()
         if size_bytes:
             self._listener.on_readable(self, size_bytes)
 
     def on_committed(self, position: Position) -> None:
         """Complete the waits up to the new commit position, then wake fetches."""
-        _end_well(self._commit_waits.release(position))
+        _complete_all(self._commit_waits.release(position))
         self._listener.on_readable(self, self._new_bytes())
 
     def _new_bytes(self) -> int:
@@ -445,15 +445,19 @@ class Partition:
         waits = self._log_start_waits.release(Position(log_start, 0))
         if not by_reset:
             # The control entry carries no reason, so only the replica that proposed it knows.
-            unasked = "retention" if log_start == self._retained_from else "retention or a request"
-            self._listener.on_log_start(self, log_start, cause="a request" if waits else unasked)
+            default_cause = (
+                "retention" if log_start == self._retained_from else "retention or a request"
+            )
+            self._listener.on_log_start(
+                self, log_start, cause="a request" if waits else default_cause
+            )
         for wait in waits:
-            wait.ended(None)
+            wait.on_complete(None)
 
     def on_disk_full(self, error: Exception) -> None:
         """Notify the listener, and fail the `delete_records` waits. They may still take effect."""
         for wait in self._log_start_waits.drain():
-            wait.ended(broker_error(error))
+            wait.on_complete(broker_error(error))
         self._listener.on_disk_full(self, error)
 
     def on_storage_failed(self, error: Exception) -> None:
@@ -478,7 +482,7 @@ class Partition:
         self._unreadable.clear()
         self._listener.on_leader(self)
 
-    def on_cut(self, end: Position) -> None:
+    def on_truncated(self, end: Position) -> None:
         """Stop tracking the batches after `end`, which were truncated."""
         while self._unreadable and self._unreadable[-1][0] > end.offset:
             self._unreadable.pop()
@@ -487,13 +491,13 @@ class Partition:
         """Complete the wait for a leadership confirmation."""
         wait = self._confirm_waits.pop(ticket, None)
         if wait is not None:
-            wait.ended(None if ok else self.group.not_available())
+            wait.on_complete(None if ok else self.group.not_available())
 
     def on_damaged(self, error: Exception) -> BrokerError:
         """Report unreadable data to the listener, and return the error for the client."""
         return self._listener.on_damaged(self, error)
 
 
-def _end_well(waits: Iterable[Wait]) -> None:
+def _complete_all(waits: Iterable[Wait]) -> None:
     for wait in waits:
-        wait.ended(None)
+        wait.on_complete(None)

@@ -13,12 +13,12 @@ from typing import Protocol
 
 from ringlog.broker.peers.raft_transport import Replica
 from ringlog.broker.runtime.error_codes import DAMAGE
-from ringlog.broker.runtime.interface import Shell, Timer
+from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.client.errors import Busy, NotLeader, OffsetNotAvailable, PartitionDamaged
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
 from ringlog.replication.driver import Driver
 from ringlog.replication.effects import Effect
-from ringlog.replication.messages import AboutBatches, Held, Message, Payload, Wanted
+from ringlog.replication.messages import Held, Message, Payload, RepairMessage, Wanted
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RoleName
 from ringlog.storage.state.partition_identity import PartitionIdentity
@@ -28,10 +28,10 @@ from ringlog.storage.types import LeaderEpoch, Position
 class Links(Protocol):
     """The transport for Raft messages (`broker.peers.raft_transport`)."""
 
-    def join(self, topic_uuid: bytes, partition: int, replica: Replica) -> None:
+    def register(self, topic_uuid: bytes, partition: int, replica: Replica) -> None:
         """Deliver the partition's incoming messages to `replica`."""
 
-    def leave(self, topic_uuid: bytes, partition: int) -> None:
+    def unregister(self, topic_uuid: bytes, partition: int) -> None:
         """Stop delivering the partition's messages."""
 
     def send(
@@ -43,13 +43,13 @@ class Links(Protocol):
         """Return True if the broker with this directory UUID is reachable."""
 
 
-class Member(Protocol):
+class GroupListener(Protocol):
     """Receives the events of a Raft replica. Implemented by `Partition`."""
 
     def on_leader(self) -> None:
         """This replica learned of a leader change."""
 
-    def on_cut(self, end: Position) -> None:
+    def on_truncated(self, end: Position) -> None:
         """The log was truncated at `end`."""
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
@@ -62,56 +62,71 @@ class Member(Protocol):
         """A storage error prevents this replica from continuing."""
 
 
-class ReplicaGroup:
+class RaftGroup:
     """One replica's view of its Raft group. Members are identified by directory UUID."""
 
-    __slots__ = ("_driver", "_joined", "_key", "_left", "_links", "_member", "_raft", "_shell",
-                 "_timer", "_timer_ms", "_topic_uuid", "is_being_filled", "lack_of_room",
-                 "on_batches", "on_filling", "on_peer_up")  # fmt: skip
+    __slots__ = (
+        "_driver",
+        "_joined",
+        "_key",
+        "_left",
+        "_links",
+        "_listener",
+        "_raft",
+        "_runtime",
+        "_timer",
+        "_timer_ms",
+        "_topic_uuid",
+        "is_restricted",
+        "majority_space_problem",
+        "on_peer_up",
+        "on_repair_message",
+        "on_restriction_change",
+    )  # fmt: skip
 
     def __init__(
-        self, identity: PartitionIdentity, raft: Raft, *, links: Links, shell: Shell
+        self, identity: PartitionIdentity, raft: Raft, *, links: Links, shell: Runtime
     ) -> None:
         self._topic_uuid = identity.topic_uuid.bytes
         self._key = identity.topic_partition
         self._raft = raft
         self._links = links
-        self._shell = shell
+        self._runtime = shell
         self._driver: Driver | None = None
-        self._member: Member | None = None
+        self._listener: GroupListener | None = None
         self._timer: Timer | None = None
         self._timer_ms = 0
         self._joined = self._left = False
-        self.is_being_filled = raft.is_being_filled
+        self.is_restricted = raft.is_restricted
         """Whether the log is being re-replicated, as of the last message or leader change."""
-        self.on_filling: Callable[[], None] | None = None
+        self.on_restriction_change: Callable[[], None] | None = None
         """Called when re-replication starts or ends."""
         self.on_peer_up: Callable[[str], None] | None = None
         """Called with a directory UUID when its broker becomes reachable."""
-        self.on_batches: Callable[[str, AboutBatches, Payload], None] | None = None
+        self.on_repair_message: Callable[[str, RepairMessage, Payload], None] | None = None
         """Called for repair requests and responses (`broker.replicas.repair`)."""
-        self.lack_of_room: Callable[[], str | None] = lambda: None
+        self.majority_space_problem: Callable[[], str | None] = lambda: None
         """Explains why full disks prevent a majority from storing records, or returns None."""
 
-    def attach(self, driver: Driver, member: Member) -> None:
+    def attach(self, driver: Driver, member: GroupListener) -> None:
         """Set the driver and the event listener. Call once, before `start`."""
         self._driver = driver
-        self._member = member
+        self._listener = member
 
     def start(self) -> None:
         """Start Raft, then start receiving messages."""
         assert self._driver is not None
-        self._driver.start(self._shell.monotonic_ms())
+        self._driver.start(self._runtime.monotonic_ms())
         if not self._left:
             self._joined = True
-            self._links.join(self._topic_uuid, self._key.partition, self)
+            self._links.register(self._topic_uuid, self._key.partition, self)
 
     def leave(self) -> None:
         """Stop sending and receiving messages. Idempotent."""
         self._left = True
         if self._joined:
             self._joined = False
-            self._links.leave(self._topic_uuid, self._key.partition)
+            self._links.unregister(self._topic_uuid, self._key.partition)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -139,9 +154,9 @@ class ReplicaGroup:
         return self._raft.known_leader
 
     @property
-    def holds_up_election(self) -> bool:
+    def blocks_election(self) -> bool:
         """Whether no leader is known and this replica cannot vote because it lost its log."""
-        return self._raft.leader is None and self._raft.gives_no_vote
+        return self._raft.leader is None and self._raft.grants_no_votes
 
     @property
     def configuration(self) -> Configuration:
@@ -149,14 +164,14 @@ class ReplicaGroup:
         return self._raft.configuration
 
     @property
-    def is_alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether this replica is the sole voter.
 
         False during re-replication, because the partial log may end at an old membership in which
         it was the sole voter.
         """
         raft = self._raft
-        return raft.configuration.voters == (raft.me,) and not raft.is_being_filled
+        return raft.configuration.voters == (raft.me,) and not raft.is_restricted
 
     @property
     def knows_commit(self) -> bool:
@@ -164,9 +179,9 @@ class ReplicaGroup:
         return self._raft.knows_commit
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this replica is the leader and is transferring leadership."""
-        return self._raft.is_handing_over
+        return self._raft.is_transferring
 
     @property
     def is_changing(self) -> bool:
@@ -174,9 +189,9 @@ class ReplicaGroup:
         return self._raft.is_changing
 
     @property
-    def is_lonely(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether this replica leads a group of two voters and has lost contact with the other."""
-        return self._raft.is_lonely
+        return self._raft.is_isolated
 
     def is_up(self, member: str) -> bool:
         """Return True if the member's broker is reachable."""
@@ -184,12 +199,12 @@ class ReplicaGroup:
 
     def may_promote(self, learner: str) -> bool:
         """Return True if the learner has caught up and may become a voter."""
-        return self._raft.may_promote(learner, self._shell.monotonic_ms())
+        return self._raft.may_promote(learner, self._runtime.monotonic_ms())
 
     @property
     def is_dispensable(self) -> bool:
         """Whether this replica leads and the others could elect a leader without it."""
-        return self._raft.can_leave(self._shell.monotonic_ms())
+        return self._raft.can_leave(self._runtime.monotonic_ms())
 
     def match_of(self, member: str) -> Position:
         """Return the position up to which this leader knows that the member has flushed."""
@@ -197,25 +212,25 @@ class ReplicaGroup:
 
     def has_caught_up(self, member: str) -> bool:
         """Return True if another voter is reachable, may lead and has all committed entries."""
-        match = self._raft.heir_match(member)
+        match = self._raft.successor_match(member)
         return match is not None and match >= self._raft.committed and self._links.is_up(member)
 
     def not_available(self) -> OffsetNotAvailable:
         """Return the error for requests while this replica does not know its commit position."""
         cause = f"the leader of partition {self._key} is not confirmed yet"
-        if not self.knows_commit and (lack := self.lack_of_room()):
+        if not self.knows_commit and (problem := self.majority_space_problem()):
             # The cause includes the remedy, because a client that times out replaces the hint with
             # its own.
             return OffsetNotAvailable(
-                f"{cause}, and the partition {lack}", hint="retry after freeing space"
+                f"{cause}, and the partition {problem}", hint="retry after freeing space"
             )
         return OffsetNotAvailable(cause, hint="try again in a moment")
 
     # -- operations
 
-    def call_no_election(self) -> None:
+    def suspend_elections(self) -> None:
         """Suspend the election timer until `begin_elections`, while other replicas are created."""
-        self._raft.call_no_election()
+        self._raft.suspend_elections()
 
     def begin_elections(self, *, is_first: bool) -> None:
         """Start the election timer if no leader is known. With `is_first`, campaign at once."""
@@ -264,7 +279,7 @@ class ReplicaGroup:
                 hint="check the replica with ringlog topic describe, or choose another broker",
             ) from error
 
-    def give_up(self, target: str, asked_ms: int) -> None:
+    def order_discard(self, target: str, asked_ms: int) -> None:
         """Order the replica with directory UUID `target` to discard and re-replicate its log.
 
         The other replicas must have responded after `asked_ms`, the monotonic time of the request.
@@ -284,28 +299,30 @@ class ReplicaGroup:
                 hint="check ringlog cluster status, and retry when the broker is back",
             )
         try:
-            self._perform(lambda now_ms: self._raft.give_up(target, now_ms, asked_ms=asked_ms))
+            self._perform(
+                lambda now_ms: self._raft.order_discard(target, now_ms, asked_ms=asked_ms)
+            )
         except ChangeRefused as error:
             raise Busy(f"partition {self._key}: {error}", hint=error.hint) from error
 
     def may_vote(self, voter: str) -> bool:
         """Return True if this leader knows that another voter is not being re-replicated."""
-        return self._raft.heir_match(voter) is not None
+        return self._raft.successor_match(voter) is not None
 
-    def is_given_up(self, member: str) -> bool:
+    def is_discarding(self, member: str) -> bool:
         """Return True if the member was ordered to discard its log and has not yet done so."""
-        return self._raft.is_given_up(member)
+        return self._raft.is_discarding(member)
 
-    def successor(self, passed_over: Container[str] = ()) -> str | None:
+    def successor(self, avoid: Container[str] = ()) -> str | None:
         """Return the most up-to-date other voter that is reachable and may lead, or None.
 
         The directories in `avoid` are chosen only as a last resort.
         """
         best: tuple[bool, Position, str] | None = None
         for voter in self.configuration.voters:
-            match = self._raft.heir_match(voter)
+            match = self._raft.successor_match(voter)
             if match is not None and self._links.is_up(voter):
-                this = (voter not in passed_over, match, voter)
+                this = (voter not in avoid, match, voter)
                 best = max(best or this, this)
         return best[2] if best is not None else None
 
@@ -316,17 +333,17 @@ class ReplicaGroup:
         if self._left:
             return
         if type(message) is Wanted or type(message) is Held:  # much faster than `isinstance`
-            if self.on_batches is not None:
-                self.on_batches(sender, message, payload)
+            if self.on_repair_message is not None:
+                self.on_repair_message(sender, message, payload)
             return
-        now_ms, wall_ms = self._shell.monotonic_ms(), self._shell.now_ms()
+        now_ms, wall_ms = self._runtime.monotonic_ms(), self._runtime.now_ms()
         driver = self._driver
         assert driver is not None
         try:
             driver.perform(self._raft.on_message(sender, message, payload, now_ms, wall_ms=wall_ms))
         except DAMAGE as error:
-            self._told().on_storage_failed(error)
-        self._note_filling()
+            self._require_listener().on_storage_failed(error)
+        self._update_restriction()
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         """Notify Raft that a member's broker became reachable or unreachable."""
@@ -344,20 +361,20 @@ class ReplicaGroup:
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
         """Notify the partition of a leader change."""
         del leader, term
-        self._told().on_leader()
-        self._note_filling()
+        self._require_listener().on_leader()
+        self._update_restriction()
 
-    def on_cut(self, end: Position) -> None:
+    def on_truncated(self, end: Position) -> None:
         """Notify the partition that the log was truncated at `end`."""
-        self._told().on_cut(end)
+        self._require_listener().on_truncated(end)
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
         """Pass the result of a leadership confirmation to the partition."""
-        self._told().on_confirmed(ticket, ok=ok)
+        self._require_listener().on_confirmed(ticket, ok=ok)
 
     def on_damaged(self, error: Exception) -> None:
         """Notify the partition that flushed data could not be read."""
-        self._told().on_damaged(error)
+        self._require_listener().on_damaged(error)
 
     def on_deadline(self, deadline_ms: int | None) -> None:
         """Make sure that the timer fires no later than the new Raft deadline."""
@@ -368,22 +385,22 @@ class ReplicaGroup:
                 return
             self._timer.cancel()
         self._timer_ms = deadline_ms
-        self._timer = self._shell.call_at(deadline_ms, self._tick)
+        self._timer = self._runtime.call_at(deadline_ms, self._tick)
 
     # -- internals
 
-    def _note_filling(self) -> None:
-        if self._raft.is_being_filled != self.is_being_filled:
-            self.is_being_filled = not self.is_being_filled
-            if self.on_filling is not None:
-                self.on_filling()
+    def _update_restriction(self) -> None:
+        if self._raft.is_restricted != self.is_restricted:
+            self.is_restricted = not self.is_restricted
+            if self.on_restriction_change is not None:
+                self.on_restriction_change()
 
     def _tick(self) -> None:
         self._timer = None
         due_ms = self._raft.next_deadline_ms()
         if due_ms is None:
             return
-        if due_ms <= self._shell.monotonic_ms():
+        if due_ms <= self._runtime.monotonic_ms():
             self._perform(self._raft.on_deadline)
         if self._timer is None:
             self.on_deadline(self._raft.next_deadline_ms())
@@ -393,10 +410,10 @@ class ReplicaGroup:
             return
         assert self._driver is not None
         try:
-            self._driver.perform(event(self._shell.monotonic_ms()))
+            self._driver.perform(event(self._runtime.monotonic_ms()))
         except DAMAGE as error:
-            self._told().on_storage_failed(error)
+            self._require_listener().on_storage_failed(error)
 
-    def _told(self) -> Member:
-        assert self._member is not None, "attach must be called before start"
-        return self._member
+    def _require_listener(self) -> GroupListener:
+        assert self._listener is not None, "attach must be called before start"
+        return self._listener

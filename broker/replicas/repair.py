@@ -22,9 +22,9 @@ from functools import partial
 
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import DAMAGE
-from ringlog.broker.runtime.interface import Shell, Timer
+from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.broker.runtime.log_throttle import LimitedLog
-from ringlog.replication.messages import AboutBatches, BadMessage, Held, Payload, Wanted
+from ringlog.replication.messages import BadMessage, Held, Payload, RepairMessage, Wanted
 from ringlog.storage.errors import (
     AccessRefused,
     DamagedLog,
@@ -33,14 +33,14 @@ from ringlog.storage.errors import (
     OffsetOutOfRange,
     StorageError,
 )
-from ringlog.storage.integrity.replica_repair import PIECE_BYTES, SegmentMending
+from ringlog.storage.integrity.replica_repair import PIECE_BYTES, SegmentRepair
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.types import Buffer, Offset, TopicPartition
 
-PATIENCE_MS = 3_000
+REQUEST_TIMEOUT_MS = 3_000
 """Timeout of a repair request. The replica may have to verify a whole segment first."""
 
-OnMended = Callable[[int | None, Offset | None], None]
+OnRepaired = Callable[[int | None, Offset | None], None]
 """Receives the number of repaired bytes (None if the repair failed), and the first offset that no
 replica has (None unless every replica responded without it).
 """
@@ -52,44 +52,44 @@ class _Task:
     """The repair of one segment."""
 
     def __init__(
-        self, mending: SegmentMending, peers: list[str], on_done: OnMended, *, is_everybody: bool
+        self, repair: SegmentRepair, peers: list[str], on_done: OnRepaired, *, has_all_peers: bool
     ) -> None:
-        self.mending = mending
+        self.repair = repair
         self.peers = deque(peers)
         """Directory UUIDs of the replicas to ask. Requests go to the first."""
-        self.lacking = 0
+        self.misses = 0
         """Number of peers that did not have the current batch."""
-        self.is_everybody = is_everybody
+        self.has_all_peers = has_all_peers
         """Whether `peers` includes every other replica."""
         self.on_done = on_done
         self.timer: Timer | None = None
 
 
-class Mender:
+class SegmentRepairer:
     """Sends and serves the repair requests of one broker. Runs on the reactor thread."""
 
-    def __init__(self, shell: Shell, on_damage: Callable[[Partition, Exception], object]) -> None:
+    def __init__(self, shell: Runtime, on_damage: Callable[[Partition, Exception], object]) -> None:
         """`on_damage` receives any local damage found while serving another replica's request."""
-        self._shell = shell
+        self._runtime = shell
         self._on_damage = on_damage
         self.is_replaced: Callable[[TopicPartition, str], bool] = lambda _key, _directory: False
         """Returns True if a replica's data directory was replaced. Set by `Cluster`."""
         self._limited = LimitedLog(_log, burst=1, interval_ms=60_000)
         self._tasks: dict[Partition, _Task] = {}
-        self._proven: dict[TopicPartition, tuple[str, Offset]] = {}
+        self._verified: dict[TopicPartition, tuple[str, Offset]] = {}
         """Per partition, the last replica served from a verified segment and the next offset."""
 
-    def adopt(self, partition: Partition) -> None:
+    def register(self, partition: Partition) -> None:
         """Handle the repair messages of a partition. Call before the partition starts."""
-        partition.group.on_batches = partial(self._on_batches, partition)
+        partition.group.on_repair_message = partial(self._on_message, partition)
 
-    def mend(self, partition: Partition, error: Exception, on_done: OnMended) -> None:
+    def repair(self, partition: Partition, error: Exception, on_done: OnRepaired) -> None:
         """Try to repair the segment that `error` names. Calls `on_done` once, asynchronously."""
         closed, group = None, partition.group
         if isinstance(error, DamagedLog) and partition not in self._tasks:
             closed = partition.log.closed_segment(error.first_offset)
             if closed is None:
-                partition.close_segment(self._shell.now_ms())
+                partition.close_segment(self._runtime.now_ms())
         # A replica whose data directory was replaced can never respond.
         others = [
             one
@@ -99,105 +99,113 @@ class Mender:
         peers = [one for one in others if group.is_up(one)]
         is_committed = closed and closed.segment.next_offset <= partition.high_watermark
         if not (isinstance(error, DamagedLog) and closed and peers and is_committed):
-            self._shell.post(partial(on_done, None, None))
+            self._runtime.post(partial(on_done, None, None))
             return
         # Ask the leader first, because it has every committed batch.
         peers.sort(key=lambda one: one != group.leader)
         is_stale = closed.is_stale
         # If the log is discarded during the repair, its file names may belong to the new log.
         closed = closed._replace(is_stale=lambda: partition.closed_by is not None or is_stale())
-        mending = SegmentMending(closed, error.first_offset, error.position)
-        is_everybody = len(peers) == len(others)
-        self._tasks[partition] = _Task(mending, peers, on_done, is_everybody=is_everybody)
-        self._go_on(partition, None)
+        repair = SegmentRepair(closed, error.first_offset, error.position)
+        has_all_peers = len(peers) == len(others)
+        self._tasks[partition] = _Task(repair, peers, on_done, has_all_peers=has_all_peers)
+        self._write_and_continue(partition, None)
 
     # -- repairing a local segment
 
-    def _go_on(self, partition: Partition, batches: Buffer | None) -> None:
+    def _write_and_continue(self, partition: Partition, batches: Buffer | None) -> None:
         """Write the received batches (None at the start), then request the next missing one."""
         task = self._tasks[partition]
 
         def done(_none: None, error: Exception | None) -> None:
-            mending = task.mending
+            repair = task.repair
             if isinstance(error, DiskFull | FileMissing) or partition.closed_by is not None:
                 self._end(partition, None)
             elif isinstance(error, AccessRefused):
-                text, now_ms = "cannot repair partition %s: %s; %s", self._shell.monotonic_ms()
-                told = partition.key, error, error.hint
-                self._limited.log("inaccessible files", logging.ERROR, now_ms, text, *told)
+                text, now_ms = "cannot repair partition %s: %s; %s", self._runtime.monotonic_ms()
+                details = partition.key, error, error.hint
+                self._limited.log("inaccessible files", logging.ERROR, now_ms, text, *details)
                 self._end(partition, None)
             elif isinstance(error, StorageError):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
             elif error is not None:
                 raise error  # a bug: let the event loop log it
-            elif mending.wanted is None:
-                self._end(partition, mending.mended_bytes if mending.is_whole else None)
+            elif repair.next_missing is None:
+                self._end(partition, repair.repaired_bytes if repair.is_intact else None)
             else:
-                if mending.has_taken:
-                    task.lacking = 0
+                if repair.made_progress:
+                    task.misses = 0
                 elif batches is not None:
-                    task.lacking += 1
+                    task.misses += 1
                     task.peers.rotate(-1)
-                self._ask(partition)
+                self._request_batches(partition)
 
-        self._shell.run(partial(task.mending.run, batches or b""), done)
+        self._runtime.run(partial(task.repair.run, batches or b""), done)
 
-    def _ask(self, partition: Partition) -> None:
+    def _request_batches(self, partition: Partition) -> None:
         task = self._tasks[partition]
-        if task.lacking == len(task.peers) or task.mending.wanted is None:
-            self._end(partition, None, task.mending.wanted if task.is_everybody else None)
+        if task.misses == len(task.peers) or task.repair.next_missing is None:
+            self._end(partition, None, task.repair.next_missing if task.has_all_peers else None)
             return
 
         def silent() -> None:
             task.timer = None
             task.peers.popleft()
-            task.is_everybody = False
-            self._ask(partition)
+            task.has_all_peers = False
+            self._request_batches(partition)
 
-        task.timer = self._shell.call_at(self._shell.monotonic_ms() + PATIENCE_MS, silent)
-        epoch, end = partition.leader_epoch, task.mending.end
-        wanted = Wanted(epoch, task.mending.wanted, end, is_proven=task.mending.needs_proof)
+        task.timer = self._runtime.call_at(
+            self._runtime.monotonic_ms() + REQUEST_TIMEOUT_MS, silent
+        )
+        epoch, end = partition.leader_epoch, task.repair.end
+        wanted = Wanted(
+            epoch, task.repair.next_missing, end, is_proven=task.repair.needs_verified_source
+        )
         partition.group.send(task.peers[0], wanted, ())
 
     def _end(
-        self, partition: Partition, mended_bytes: int | None, missing: Offset | None = None
+        self, partition: Partition, repaired_bytes: int | None, missing: Offset | None = None
     ) -> None:
-        self._tasks.pop(partition).on_done(mended_bytes, missing)
+        self._tasks.pop(partition).on_done(repaired_bytes, missing)
 
     # -- messages from other replicas
 
-    def _on_batches(
-        self, partition: Partition, sender: str, message: AboutBatches, payload: Payload
+    def _on_message(
+        self, partition: Partition, sender: str, message: RepairMessage, payload: Payload
     ) -> None:
         """Handle a repair request or response. Raises BadMessage."""
         if isinstance(message, Wanted):
-            self._give(partition, sender, message)
+            self._serve_request(partition, sender, message)
             return
         if len(payload) != 1:
             raise BadMessage(f"a repair response has {len(payload)} payload frames, expected 1")
         task = self._tasks.get(partition)
         if task is None or task.timer is None or sender != task.peers[0]:
             return
-        if message.offset == task.mending.wanted:
+        if message.offset == task.repair.next_missing:
             task.timer.cancel()
             task.timer = None
-            self._go_on(partition, payload[0])
+            self._write_and_continue(partition, payload[0])
 
-    def _give(self, partition: Partition, sender: str, wanted: Wanted) -> None:
+    def _serve_request(self, partition: Partition, sender: str, wanted: Wanted) -> None:
         log, offset, plan = partition.log, Offset(wanted.offset), None
         with contextlib.suppress(OffsetOutOfRange):
             if not log.is_blank:
                 plan = log.plan_read(offset, PIECE_BYTES, end=Offset(wanted.end), from_base=True)
         if plan is not None and not wanted.is_proven:
-            plan.leave_doubts()
+            plan.skip_segment_check()
         # A request that continues the previous response needs no second verification.
-        goes_on = self._proven.get(partition.key) == (sender, offset)
-        closed = log.closed_segment(offset) if plan and wanted.is_proven and not goes_on else None
+        is_continuation = self._verified.get(partition.key) == (sender, offset)
+        closed = (
+            log.closed_segment(offset)
+            if plan and wanted.is_proven and not is_continuation
+            else None
+        )
 
         def run() -> ReadResult | None:
             assert plan is not None
             if closed is not None:
-                closed.segment.check_anew(closed.place, closed.epoch_at)
+                closed.segment.recheck(closed.files, closed.epoch_at)
             return plan.run(cached_only=False)
 
         def read(result: ReadResult | None, error: Exception | None) -> None:
@@ -205,10 +213,10 @@ class Mender:
                 self._on_damage(partition, error)
             data = b"" if result is None else result.data
             if result is not None and wanted.is_proven:
-                self._proven[partition.key] = sender, result.next_offset
+                self._verified[partition.key] = sender, result.next_offset
             partition.group.send(sender, Held(partition.leader_epoch, offset), (data,))
 
         if plan is None:
             read(None, None)
         else:
-            self._shell.run(run, read)
+            self._runtime.run(run, read)

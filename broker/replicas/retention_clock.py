@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.storage.errors import FileMissing, LogDirFailed
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.fs.state_file import read_state, write_state
@@ -23,14 +23,14 @@ from ringlog.storage.fs.state_file import read_state, write_state
 STATE_NAME = "clock-state"
 STATE_FORMAT = 1
 
-STEP_MS = 3_600_000
+MIN_JUMP_MS = 3_600_000
 """Smallest difference between wall-clock and monotonic elapsed time that counts as a jump."""
 
-BELIEVED_MS = 86_400_000
-AWAY_MS = 30 * 86_400_000
+ACCEPT_JUMP_AFTER_MS = 86_400_000
+MAX_DOWNTIME_MS = 30 * 86_400_000
 """Longest downtime that is not treated as a clock jump."""
 
-KEEP_MS = 3_600_000
+SAVE_INTERVAL_MS = 3_600_000
 
 _log = logging.getLogger(__name__)
 
@@ -44,37 +44,37 @@ class ClockState(msgspec.Struct, frozen=True):
     """The wall clock's time. It differs from `seen_ms` while a jump is not yet accepted."""
 
 
-class _Doubt(NamedTuple):
+class _PendingJump(NamedTuple):
     """A wall-clock jump that has not been accepted yet."""
 
     since_ms: int
     """Monotonic time at which the jump was noticed."""
-    step_ms: int
+    jump_ms: int
     """The smallest offset, forwards or backwards, seen since then."""
 
 
 class RetentionClock:
     """The retention clock of one broker. Runs on the reactor thread."""
 
-    def __init__(self, shell: Shell, directory: Directory) -> None:
+    def __init__(self, shell: Runtime, directory: Directory) -> None:
         """Start at the current wall-clock time. `directory` is the data directory."""
-        self._shell = shell
+        self._runtime = shell
         self._directory = directory
         self._time_ms = shell.now_ms()
         """The retention time at monotonic time `_monotonic_ms`."""
         self._monotonic_ms = shell.monotonic_ms()
-        self._doubt: _Doubt | None = None
-        self._keep_from_ms = self._monotonic_ms
+        self._pending_jump: _PendingJump | None = None
+        self._next_save_ms = self._monotonic_ms
 
     def start(self, on_done: Callable[[], None]) -> None:
         """Load the time saved by the last run. Wait for `on_done` before using the clock."""
 
         def loaded(state: ClockState | None, error: Exception | None) -> None:
             if state is not None:
-                away_ms = self._shell.now_ms() - state.wall_ms
-                was_away = -STEP_MS <= away_ms <= AWAY_MS
-                self._time_ms = state.seen_ms + (away_ms if was_away else 0)
-                self._monotonic_ms = self._shell.monotonic_ms()
+                downtime_ms = self._runtime.now_ms() - state.wall_ms
+                is_plausible = -MIN_JUMP_MS <= downtime_ms <= MAX_DOWNTIME_MS
+                self._time_ms = state.seen_ms + (downtime_ms if is_plausible else 0)
+                self._monotonic_ms = self._runtime.monotonic_ms()
             elif not isinstance(error, FileMissing):
                 _log.warning("could not load the saved time; trusting the system clock: %s", error)
             on_done()
@@ -82,47 +82,50 @@ class RetentionClock:
         def load() -> ClockState:
             return read_state(self._directory, STATE_NAME, ClockState, format=STATE_FORMAT)
 
-        self._shell.run(load, loaded)
+        self._runtime.run(load, loaded)
 
     def now_ms(self) -> int:
         """Return the retention time in milliseconds since the Unix epoch."""
-        wall_ms, monotonic_ms = self._shell.now_ms(), self._shell.monotonic_ms()
+        wall_ms, monotonic_ms = self._runtime.now_ms(), self._runtime.monotonic_ms()
         counted_ms = self._time_ms + monotonic_ms - self._monotonic_ms
-        step_ms = wall_ms - counted_ms
-        if abs(step_ms) <= STEP_MS:
-            self._doubt = None
-        elif self._doubt is None or (self._doubt.step_ms > 0) != (step_ms > 0):
-            self._doubt = _Doubt(monotonic_ms, step_ms)
-            self._keep_from_ms = monotonic_ms  # save soon, so that a restart still sees the jump
+        jump_ms = wall_ms - counted_ms
+        if abs(jump_ms) <= MIN_JUMP_MS:
+            self._pending_jump = None
+        elif self._pending_jump is None or (self._pending_jump.jump_ms > 0) != (jump_ms > 0):
+            self._pending_jump = _PendingJump(monotonic_ms, jump_ms)
+            self._next_save_ms = monotonic_ms  # save soon, so that a restart still sees the jump
             _log.warning(
                 "the system clock jumped from %s to %s; check that it is correct: in "
                 "%d hours, records and offsets start to expire by the new time",
                 _date(counted_ms),
                 _date(wall_ms),
-                BELIEVED_MS // 3_600_000,
+                ACCEPT_JUMP_AFTER_MS // 3_600_000,
             )
-            step_ms = 0
+            jump_ms = 0
         else:
-            since_ms, least_ms = self._doubt.since_ms, min(self._doubt.step_ms, step_ms, key=abs)
-            is_believed = monotonic_ms - since_ms >= BELIEVED_MS
-            self._doubt = None if is_believed else _Doubt(since_ms, least_ms)
-            step_ms = least_ms if is_believed else 0
-        self._time_ms, self._monotonic_ms = counted_ms + step_ms, monotonic_ms
+            since_ms, least_ms = (
+                self._pending_jump.since_ms,
+                min(self._pending_jump.jump_ms, jump_ms, key=abs),
+            )
+            is_accepted = monotonic_ms - since_ms >= ACCEPT_JUMP_AFTER_MS
+            self._pending_jump = None if is_accepted else _PendingJump(since_ms, least_ms)
+            jump_ms = least_ms if is_accepted else 0
+        self._time_ms, self._monotonic_ms = counted_ms + jump_ms, monotonic_ms
         return self._time_ms
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Save the time for the next start, at most once an hour. Call this periodically."""
-        now_ms, monotonic_ms = self.now_ms(), self._shell.monotonic_ms()
-        if monotonic_ms < self._keep_from_ms:
+        now_ms, monotonic_ms = self.now_ms(), self._runtime.monotonic_ms()
+        if monotonic_ms < self._next_save_ms:
             return
-        self._keep_from_ms = monotonic_ms + KEEP_MS
-        state = ClockState(now_ms, self._shell.now_ms())
+        self._next_save_ms = monotonic_ms + SAVE_INTERVAL_MS
+        state = ClockState(now_ms, self._runtime.now_ms())
 
         def kept(_none: None, error: Exception | None) -> None:
             if isinstance(error, LogDirFailed):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
 
-        self._shell.run(
+        self._runtime.run(
             lambda: write_state(self._directory, STATE_NAME, state, format=STATE_FORMAT), kept
         )
 

@@ -21,7 +21,7 @@ import msgspec
 
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import DAMAGE
-from ringlog.broker.runtime.interface import Shell, Timer
+from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.storage.errors import FileMissing, LogDirFailed, StorageError
 from ringlog.storage.fs.interface import Directory
@@ -33,10 +33,10 @@ from ringlog.storage.types import Offset
 STATE_NAME = "scrub-state"
 STATE_FORMAT = 1
 
-SETTLE_MS = 60_000
+STARTUP_DELAY_MS = 60_000
 """Delay of the first pass after startup, when the broker is busy with other work."""
 
-KEEP_MS = 60_000
+SAVE_INTERVAL_MS = 60_000
 """Minimum interval between saves of the scrub position."""
 
 PARTITIONS_AT_ONCE = 64
@@ -71,7 +71,7 @@ class Scrubber:
 
     def __init__(
         self,
-        shell: Shell,
+        shell: Runtime,
         directory: Directory,
         rng: random.Random,
         metrics: CoreMetrics,
@@ -87,7 +87,7 @@ class Scrubber:
         of two passes. `partitions` returns the open partitions. `rng` adds jitter, so that brokers
         that start together do not scrub together.
         """
-        self._shell = shell
+        self._runtime = shell
         self._directory = directory
         self._rng = rng
         self._metrics = metrics
@@ -95,11 +95,11 @@ class Scrubber:
         self._interval_ms = interval_ms
         self._partitions = partitions
         self._on_damage = on_damage
-        self._left: deque[Partition] = deque()
+        self._remaining: deque[Partition] = deque()
         self._offset = 0
         self._until: int | None = None
         self._timer: Timer | None = None
-        self._kept_ms = 0
+        self._saved_ms = 0
         self._stopped = False
         self.state = ScrubState()
 
@@ -114,9 +114,9 @@ class Scrubber:
                     "could not load the scrub position; starting from the first segment: %s", error
                 )
             self.state = state or ScrubState()
-            self._call_in(min(SETTLE_MS, self._interval_ms), self._begin)
+            self._call_in(min(STARTUP_DELAY_MS, self._interval_ms), self._begin_pass)
 
-        self._shell.run(self._load, loaded)
+        self._runtime.run(self._load, loaded)
 
     def stop(self) -> None:
         """Stop scrubbing."""
@@ -129,40 +129,42 @@ class Scrubber:
 
     def _call_in(self, delay_ms: float, callback: Callable[[], None]) -> None:
         if not self._stopped:
-            due_ms = self._shell.monotonic_ms() + round(delay_ms * self._rng.uniform(1.0, 1.5))
-            self._timer = self._shell.call_at(due_ms, callback)
+            due_ms = self._runtime.monotonic_ms() + round(delay_ms * self._rng.uniform(1.0, 1.5))
+            self._timer = self._runtime.call_at(due_ms, callback)
 
     # -- passes
 
-    def _begin(self) -> None:
+    def _begin_pass(self) -> None:
         """Resume the current pass, or start a new one if it is due."""
-        now_ms, state = self._shell.now_ms(), self.state
+        now_ms, state = self._runtime.now_ms(), self.state
         if not state.topic:
             # A clock that was set back must not postpone the next pass for years.
             passed_ms = now_ms - state.begun_ms if state.begun_ms <= now_ms else self._interval_ms
             if passed_ms < self._interval_ms:
-                self._call_in(min(self._interval_ms - passed_ms, DAY_MS), self._begin)
+                self._call_in(min(self._interval_ms - passed_ms, DAY_MS), self._begin_pass)
                 return
             self.state = msgspec.structs.replace(state, begun_ms=now_ms)
-        place = (state.topic, state.partition)
+        position = (state.topic, state.partition)
         parts = [part for part in self._partitions() if not part.settings.in_memory]
-        self._left = deque(sorted((part for part in parts if _place(part) >= place), key=_place))
-        is_under_way = self._left and _place(self._left[0]) == place
-        self._offset, self._until = (state.offset, state.until) if is_under_way else (0, None)
-        self._go_on()
+        self._remaining = deque(
+            sorted((part for part in parts if _sort_key(part) >= position), key=_sort_key)
+        )
+        is_resuming = self._remaining and _sort_key(self._remaining[0]) == position
+        self._offset, self._until = (state.offset, state.until) if is_resuming else (0, None)
+        self._scrub_next()
 
-    def _go_on(self) -> None:
+    def _scrub_next(self) -> None:
         """Scrub the next closed segment, inspecting a bounded number of partitions per call."""
         for _ in range(PARTITIONS_AT_ONCE):
-            if not self._left:
-                self._end()
+            if not self._remaining:
+                self._finish_pass()
                 return
-            partition = self._left[0]
+            partition = self._remaining[0]
             if (closed := self._next_segment(partition)) is not None:
                 self._read(partition, SegmentCheck(closed))
                 return
-            self._end_turn()
-        self._call_in(PAUSE_MS, self._go_on)
+            self._finish_partition()
+        self._call_in(PAUSE_MS, self._scrub_next)
 
     def _next_segment(self, partition: Partition) -> ClosedSegment | None:
         if partition.closed_by is not None:
@@ -173,15 +175,15 @@ class Scrubber:
             return None
         return partition.log.closed_segment(Offset(self._offset))
 
-    def _end_turn(self) -> None:
-        self._left.popleft()
+    def _finish_partition(self) -> None:
+        self._remaining.popleft()
         self._offset, self._until = 0, None
 
-    def _end(self) -> None:
+    def _finish_pass(self) -> None:
         begun_ms = self.state.begun_ms
         self.state = ScrubState(begun_ms=begun_ms, whole_ms=begun_ms)
         self._metrics.scrub_rounds += 1
-        self._keep(self._begin)
+        self._save(self._begin_pass)
 
     # -- one segment
 
@@ -195,7 +197,7 @@ class Scrubber:
                 self._on_damage(partition, error)
             elif isinstance(error, StorageError):
                 _log.warning("partition %s cannot be scrubbed now: %s", partition.key, error)
-                self._end_turn()
+                self._finish_partition()
             elif error is not None:
                 raise error  # a bug: let the event loop log it
             if size_bytes:
@@ -205,37 +207,37 @@ class Scrubber:
                 return
             if size_bytes == 0 or isinstance(error, DAMAGE):
                 self._offset = check.next_offset
-            self._pass_on()
+            self._finish_segment()
 
-        self._shell.run(check.run, read)
+        self._runtime.run(check.run, read)
 
-    def _pass_on(self) -> None:
+    def _finish_segment(self) -> None:
         """Continue with the next segment, first saving the position if a save is due."""
-        now_ms = self._shell.monotonic_ms()
-        if self._left and now_ms - self._kept_ms >= KEEP_MS:
-            topic, partition = _place(self._left[0])
+        now_ms = self._runtime.monotonic_ms()
+        if self._remaining and now_ms - self._saved_ms >= SAVE_INTERVAL_MS:
+            topic, partition = _sort_key(self._remaining[0])
             self.state = msgspec.structs.replace(
                 self.state, topic=topic, partition=partition, offset=self._offset, until=self._until
             )
-            self._keep(self._go_on)
+            self._save(self._scrub_next)
         else:
-            self._call_in(PAUSE_MS, self._go_on)
+            self._call_in(PAUSE_MS, self._scrub_next)
 
-    def _keep(self, then: Callable[[], None]) -> None:
+    def _save(self, then: Callable[[], None]) -> None:
         """Save the scrub position, then call `then`."""
         state = self.state
-        self._kept_ms = self._shell.monotonic_ms()
+        self._saved_ms = self._runtime.monotonic_ms()
 
         def kept(_none: None, error: Exception | None) -> None:
             if isinstance(error, LogDirFailed):
-                self._shell.fatal(error)
+                self._runtime.fatal(error)
             else:  # a save that failed on a full disk is skipped
                 self._call_in(PAUSE_MS, then)
 
-        self._shell.run(
+        self._runtime.run(
             lambda: write_state(self._directory, STATE_NAME, state, format=STATE_FORMAT), kept
         )
 
 
-def _place(partition: Partition) -> tuple[str, int]:
+def _sort_key(partition: Partition) -> tuple[str, int]:
     return partition.key.topic, partition.key.partition

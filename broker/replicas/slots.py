@@ -4,7 +4,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from ringlog.broker.config.topic import TopicSettings
-from ringlog.broker.peers.replica_states import MembersNews
+from ringlog.broker.peers.replica_states import ReconfigurationProgress
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client.errors import BrokerError, Busy
 from ringlog.registry.model import Assignment
@@ -12,16 +12,16 @@ from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.types import Position
 
 
-class Nearest(NamedTuple):
+class LowestLag(NamedTuple):
     """The lowest lag that the slowest new replica has reached, and when it reached it."""
 
-    aim: tuple[int, int]
+    attempt: tuple[int, int]
     """The leader epoch and assignment generation. Tracking restarts when either changes."""
     records: int
     since_ms: int
 
 
-class Slot:
+class ReplicaSlot:
     """A hosted replica: its open partition, or the reason why it is not open.
 
     A slot belongs to one partition of one topic UUID for its whole life.
@@ -39,12 +39,12 @@ class Slot:
     __slots__ = (
         "_broker_id",
         "assignment",
+        "discarded_end",
         "error",
-        "given_up_end",
         "identity",
         "is_dropped",
-        "nearest",
-        "news",
+        "lowest_lag",
+        "membership_report",
         "partition",
     )
 
@@ -55,10 +55,10 @@ class Slot:
         self.identity = identity
         self.assignment = assignment
         self._broker_id = broker_id
-        self.given_up_end: Position | None = None
+        self.discarded_end: Position | None = None
         self.is_dropped = False
-        self.news: MembersNews | None = None
-        self.nearest: Nearest | None = None
+        self.membership_report: ReconfigurationProgress | None = None
+        self.lowest_lag: LowestLag | None = None
         self.partition: Partition | None = None
         self.error: BrokerError = Busy(
             f"partition {identity.topic_partition} is being opened", hint="try again in a moment"
@@ -103,10 +103,10 @@ class Slot:
         """Whether other replicas can restore lost data, both now and after any reassignment."""
         moving = self.assignment.moving
         is_last = self.is_joining and moving is not None and len(moving.target) == 1
-        return len(self.assignment.holders) > 1 and not is_last and not self._is_only
+        return len(self.assignment.holders) > 1 and not is_last and not self._is_sole_replica
 
     @property
-    def _is_only(self) -> bool:
+    def _is_sole_replica(self) -> bool:
         return self.assignment.replicas == (self._broker_id,)
 
 
@@ -119,7 +119,7 @@ class HostedTopic:
         self.name = name
         self.topic_uuid = topic_uuid
         self.settings = settings
-        self.slots: dict[int, Slot] = {}
+        self.slots: dict[int, ReplicaSlot] = {}
 
 
 def identity_of(name: str, topic_uuid: bytes, partition: int, created_ms: int) -> PartitionIdentity:

@@ -18,9 +18,9 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     storage.DamagedLog: wire.PartitionDamaged,
     storage.RemovedFile: wire.PartitionDamaged,
     storage.UnprovenLog: wire.PartitionDamaged,
-    storage.UncutLog: wire.PartitionDamaged,
+    storage.UntruncatableLog: wire.PartitionDamaged,
     storage.DamagedState: wire.PartitionDamaged,
-    storage.GivenUp: wire.PartitionDamaged,
+    storage.LogDiscarded: wire.PartitionDamaged,
     storage.ReadFailed: wire.PartitionDamaged,
     storage.FileMissing: wire.PartitionDamaged,
     storage.WrongDirectory: wire.PartitionDamaged,
@@ -31,7 +31,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     storage.SequenceError: wire.OutOfOrderSequence,
     storage.StorageError: wire.InternalError,
     registry.TopicExists: wire.TopicExists,
-    registry.TopicGoing: wire.LeaderNotAvailable,
+    registry.TopicBeingDeleted: wire.LeaderNotAvailable,
     registry.TopicMissing: wire.UnknownTopic,
     registry.TopicReplaced: wire.StaleTopic,
     registry.BadTopicName: wire.InvalidTopicName,
@@ -42,7 +42,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     registry.PlanMissing: wire.InvalidRequest,
     registry.NeedsCluster: wire.NeedsCluster,
     registry.NotController: wire.NotController,
-    registry.RegistryAway: wire.RegistryUnavailable,
+    registry.RegistryUnreachable: wire.RegistryUnavailable,
     registry.ChangeUnknown: wire.RequestTimedOut,
     registry.RegistryLost: wire.RegistryLost,
     registry.RegistryRefused: wire.RegistryLost,
@@ -73,17 +73,19 @@ def broker_error(error: Exception) -> wire.BrokerError:
     )
 
 
-def once_begun(error: Exception) -> wire.BrokerError:
+def broker_error_after_start(error: Exception) -> wire.BrokerError:
     """Convert an error from a change that has already started and may still complete.
 
     Like `broker_error`, except that DISK_FULL, which promises that nothing was stored, becomes
     REQUEST_TIMED_OUT.
     """
-    told = broker_error(error)
-    if isinstance(told, wire.DiskFull):
-        cause = f"{told.cause}; the change has started and may finish when disk space is available"
-        return wire.RequestTimedOut(cause, hint=told.hint)
-    return told
+    converted = broker_error(error)
+    if isinstance(converted, wire.DiskFull):
+        cause = (
+            f"{converted.cause}; the change has started and may finish when disk space is available"
+        )
+        return wire.RequestTimedOut(cause, hint=converted.hint)
+    return converted
 
 
 def is_known(error: Exception) -> bool:
@@ -91,7 +93,7 @@ def is_known(error: Exception) -> bool:
     return isinstance(error, (wire.BrokerError, storage.StorageError, registry.RegistryError))
 
 
-def too_many_wait(max_waiting: int) -> Busy:
+def too_many_waiting_fetches(max_waiting: int) -> Busy:
     """Return the BUSY error for a long poll that would exceed `max_waiting_fetches`."""
     return Busy(
         f"{max_waiting} fetches are already waiting for records; max_waiting_fetches is "

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from ringlog.broker.runtime.interface import Reply, Shell
+from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import Busy
 
 T = TypeVar("T")
@@ -31,19 +31,19 @@ class _Job(NamedTuple):
     on_done: Callable[[Any, Exception | None], None]
 
 
-class WorkerTurns:
+class FairQueue:
     """Per-connection job queues in front of the worker pool. Reactor thread only."""
 
-    def __init__(self, shell: Shell, *, threads: int) -> None:
-        self._shell = shell
+    def __init__(self, shell: Runtime, *, threads: int) -> None:
+        self._runtime = shell
         self._free = JOBS_PER_THREAD * threads
         self._waiting: dict[bytes, deque[_Job]] = {}
         """The waiting jobs of each connection that has a job in the pool or is in `_ready`."""
-        self._line: deque[bytes] = deque()
+        self._ready: deque[bytes] = deque()
 
     def must_wait(self, reply: Reply) -> bool:
         """Return True if a job for this request could not start immediately."""
-        return not self._free or bool(self._line) or reply.sender in self._waiting
+        return not self._free or bool(self._ready) or reply.sender in self._waiting
 
     def run(
         self,
@@ -63,30 +63,30 @@ class WorkerTurns:
             self._waiting[sender].append(job)
         else:
             self._waiting[sender] = deque([job])
-            self._line.append(sender)
+            self._ready.append(sender)
 
     def _begin(self, job: _Job) -> None:
-        self._shell.run(job.make(), partial(self._ended, job))
+        self._runtime.run(job.make(), partial(self._on_job_done, job))
         self._free -= 1
         self._waiting.setdefault(job.reply.sender, deque())
 
-    def _ended(self, job: _Job, result: object, error: Exception | None) -> None:
+    def _on_job_done(self, job: _Job, result: object, error: Exception | None) -> None:
         # Call back before freeing the slot, so that a follow-up job for the same request has to
         # queue like any other.
         job.on_done(result, error)
         self._free += 1
-        self._to_end_of_line(job.reply.sender)
-        while self._free and self._line:
-            sender = self._line.popleft()
-            following = self._waiting[sender].popleft()
-            if following.reply.is_awaited:
-                self._begin(following)
+        self._requeue(job.reply.sender)
+        while self._free and self._ready:
+            sender = self._ready.popleft()
+            next_job = self._waiting[sender].popleft()
+            if next_job.reply.is_connected:
+                self._begin(next_job)
             else:
-                following.on_done(None, Busy("the connection was closed", hint="retry the request"))
-                self._to_end_of_line(sender)
+                next_job.on_done(None, Busy("the connection was closed", hint="retry the request"))
+                self._requeue(sender)
 
-    def _to_end_of_line(self, sender: bytes) -> None:
+    def _requeue(self, sender: bytes) -> None:
         if self._waiting[sender]:
-            self._line.append(sender)
+            self._ready.append(sender)
         else:
             del self._waiting[sender]

@@ -37,7 +37,7 @@ from ringlog.storage.errors import (
 from ringlog.storage.fs.interface import File
 from ringlog.storage.types import TopicPartition
 
-_ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
+_JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 """Errors that fail only the job that raised them, because other jobs' data is unaffected."""
 
 _log = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class Flusher:
         self._closing = False
         self.failure: Exception | None = None
         """The first fatal error. Nothing is written once it is set."""
-        self._marks_put = False
+        self._marks_dirty = False
         self._marks: concurrent.futures.Future[None] | None = None
         self._pool = concurrent.futures.ThreadPoolExecutor(sync_threads, "ringlog-sync")
         self._thread = threading.Thread(target=self._loop, name="ringlog-flusher", daemon=True)
@@ -119,16 +119,16 @@ class Flusher:
             return False
         self.rounds += 1
         self.jobs += len(entries)
-        refused: dict[int, StorageError] = {}
+        job_errors: dict[int, StorageError] = {}
         if self.failure is None:
             try:
-                refused = self._write_and_sync(entries)
+                job_errors = self._write_and_sync(entries)
             # Any error here, whatever its type, means that data may have been lost.
             except Exception as error:  # noqa: BLE001
                 self._fail(error)
-        for place, entry in enumerate(entries):
-            self._post(entry.completion(self.failure or refused.get(place)))
-        self._flush_marks_put()
+        for index, entry in enumerate(entries):
+            self._post(entry.completion(self.failure or job_errors.get(index)))
+        self._flush_dirty_marks()
         return True
 
     def _take(self, *, wait: bool) -> list[_Entry[FlushJob]]:
@@ -144,15 +144,15 @@ class Flusher:
         self._entries.put(None)  # put the sentinel back for the next round
         return entries
 
-    def _flush_marks_put(self) -> None:
+    def _flush_dirty_marks(self) -> None:
         """Flush this round's marks, in the background if more jobs are already queued.
 
         Otherwise flush them on this thread. Waking another thread would compete for the GIL just as
         the reactor sends the responses, which adds 50 us to a single send.
         """
-        if not self._marks_put or self.failure is not None:
+        if not self._marks_dirty or self.failure is not None:
             return
-        self._marks_put = False
+        self._marks_dirty = False
         if not self._entries.empty():
             self._marks = self._pool.submit(self._flush_marks)
             return
@@ -177,28 +177,28 @@ class Flusher:
 
     def _write_and_sync(self, entries: list[_Entry[FlushJob]]) -> dict[int, StorageError]:
         """Run steps 2 to 4 of a round. Return the errors of single jobs, by index in `entries`."""
-        refused: dict[int, StorageError] = {}
-        for place, entry in enumerate(entries):
+        job_errors: dict[int, StorageError] = {}
+        for index, entry in enumerate(entries):
             try:
                 entry.job.write()
-            except _ALONE as error:
-                refused[place] = error
+            except _JOB_ERRORS as error:
+                job_errors[index] = error
         marked = [
-            (place, entry.job)
-            for place, entry in enumerate(entries)
-            if entry.sync and place not in refused
+            (index, entry.job)
+            for index, entry in enumerate(entries)
+            if entry.sync and index not in job_errors
         ]
         if not marked:
-            return refused
+            return job_errors
         self._sync_all(file for _, job in marked for file in job.files_to_sync())
         self.finish_marks()
-        for place, job in marked:
+        for index, job in marked:
             try:
                 job.mark()
             except DiskFull as error:
-                refused[place] = error
-        self._marks_put = True
-        return refused
+                job_errors[index] = error
+        self._marks_dirty = True
+        return job_errors
 
     def _sync_all(self, files: Iterable[File]) -> None:
         distinct = list({id(file): file for file in files}.values())

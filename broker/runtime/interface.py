@@ -34,11 +34,11 @@ class Reply(Protocol):
         """An identifier of the connection that the request arrived on."""
 
     @property
-    def is_awaited(self) -> bool:
+    def is_connected(self) -> bool:
         """False once the request's connection is known to be closed."""
 
     @property
-    def room_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """Payload bytes that can be sent to the client now without the response being dropped.
 
         A fetch response stays within this size, except that one batch is always allowed unless the
@@ -81,7 +81,7 @@ class FlushJob(Protocol):
         """Write the durable mark. Called after all of `files_to_sync` have been flushed."""
 
 
-class Shell(Protocol):
+class Runtime(Protocol):
     """The services that the core needs: clocks, timers, the flusher, workers and shutdown."""
 
     def now_ms(self) -> int:
@@ -110,7 +110,7 @@ class Shell(Protocol):
     ) -> None:
         """Call `fn` on a worker, then `on_done(result, None)` or `on_done(None, error)`."""
 
-    def behind_ms(self) -> int:
+    def backlog_age_ms(self) -> int:
         """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> Timer:

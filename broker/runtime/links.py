@@ -58,10 +58,10 @@ class PeerEvents(Protocol):
 class PeerLinks(Protocol):
     """The outgoing links to other brokers. No method blocks."""
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         """Open both links to `host:port`, retrying forever and reporting to `PeerEvents`."""
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         """Close both links and stop reconnecting, without reporting an event."""
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
@@ -81,10 +81,10 @@ class Links(PeerLinks, Protocol):
 class NoPeers:
     """The `Links` implementation of a standalone broker, which has no peers."""
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         """Do nothing."""
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         """Do nothing."""
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:

@@ -9,7 +9,7 @@ or control codes into the log.
 
 import logging
 
-from ringlog.client.runtime.log_throttle import Pace
+from ringlog.client.runtime.log_throttle import LogThrottle
 
 MAX_TEXT = 200
 
@@ -27,7 +27,7 @@ class LimitedLog:
         self, logger: logging.Logger, *, burst: int = 5, interval_ms: int = 10_000
     ) -> None:
         self._logger = logger
-        self._pace = Pace(every_ms=interval_ms, at_once=burst)
+        self._throttle = LogThrottle(every_ms=interval_ms, at_once=burst)
 
     def log(self, kind: str, level: int, now_ms: int, text: str, *values: object) -> None:
         """Log `text % values` unless `kind` is over its rate limit. `now_ms` is monotonic."""
@@ -42,7 +42,7 @@ class LimitedLog:
             self._logger.error(text, exc_info=error)
 
     def _take(self, kind: str, now_ms: int) -> bool:
-        count = self._pace.count(kind, now_ms)
+        count = self._throttle.count(kind, now_ms)
         if count > 1:
             self._logger.warning("suppressed %d more log lines (%s)", count - 1, kind)
         return count > 0

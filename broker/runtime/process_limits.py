@@ -46,33 +46,33 @@ def limit_arenas() -> None:
         mallopt(_M_ARENA_MAX, ARENAS)
 
 
-def hear_signals(numbers: Collection[int], hear: Callable[[int], None]) -> None:
+def handle_signals(numbers: Collection[int], handler: Callable[[int], None]) -> None:
     """Start a thread that calls `handler` whenever one of the given signals arrives.
 
     An ordinary signal handler would run on the main thread, which may be stuck in a system call.
     """
-    heard, told = socket.socketpair()
+    reader, writer = socket.socketpair()
 
     def listen() -> None:
-        while came := heard.recv(64):
+        while received := reader.recv(64):
             # Merge duplicates that arrive together, as Python does for ordinary handlers. The
             # `timeout` command sends its signal twice.
-            for number in dict.fromkeys(came):
+            for number in dict.fromkeys(received):
                 if number in numbers:
-                    hear(number)
+                    handler(number)
 
-    told.settimeout(0)  # the wakeup descriptor must be non-blocking
-    signal.set_wakeup_fd(told.detach(), warn_on_full_buffer=False)
+    writer.settimeout(0)  # the wakeup descriptor must be non-blocking
+    signal.set_wakeup_fd(writer.detach(), warn_on_full_buffer=False)
     for number in numbers:
         signal.signal(number, lambda *_: None)
     threading.Thread(target=listen, name="ringlog-signals", daemon=True).start()
 
 
-def end_process_in(wait_s: float, last_words: Callable[[], None] = lambda: None) -> None:
+def force_exit_after(wait_s: float, before_exit: Callable[[], None] = lambda: None) -> None:
     """Terminate the process after `wait_s` seconds, with exit code 1 or, failing that, SIGALRM."""
-    timer = threading.Timer(wait_s, lambda: _end_by_force(last_words))
+    timer = threading.Timer(wait_s, lambda: _force_exit(before_exit))
     timer.daemon = True
-    late_s = wait_s + stdio.LAST_WORDS_S + 0.5
+    late_s = wait_s + stdio.DRAIN_TIMEOUT_S + 0.5
     # SIGALRM is the last resort, because it needs no cooperation from this process.
     signal.alarm(math.ceil(late_s + 0.5))
     with contextlib.suppress(RuntimeError):  # raised if no thread can be started
@@ -82,9 +82,9 @@ def end_process_in(wait_s: float, last_words: Callable[[], None] = lambda: None)
         faulthandler.dump_traceback_later(late_s, exit=True, file=_STANDARD_ERROR)
 
 
-def _end_by_force(last_words: Callable[[], None]) -> None:
+def _force_exit(before_exit: Callable[[], None]) -> None:
     sys.stderr.write("ringlog broker: the stop took longer than stop_timeout_ms; ended by force\n")
-    last_words()
+    before_exit()
     stdio.drain()
     os._exit(1)
 

@@ -12,10 +12,10 @@ class ReadyFile:
     """The ready file at `path`. If `path` is empty, the methods do nothing."""
 
     def __init__(self, path: str, keep_trying: Callable[[], bool] = lambda: False) -> None:
-        folder, _, self._name = path.rpartition("/")
+        parent, _, self._name = path.rpartition("/")
         # "/ready" is in the root directory, and "ready" in the working directory.
-        folder = folder or ("/" if path.startswith("/") else ".")
-        self._directory = RealDirectory(folder, keep_trying=keep_trying)
+        parent = parent or ("/" if path.startswith("/") else ".")
+        self._directory = RealDirectory(parent, keep_trying=keep_trying)
 
     def announce(self, text: str) -> None:
         """Create the file with `text` as its only line. May raise StorageError."""
@@ -30,7 +30,7 @@ class ReadyFile:
             file.close()
         self._directory.rename(temporary, self._name)
 
-    def withdraw(self) -> None:
+    def remove(self) -> None:
         """Remove the file if it exists. May raise StorageError."""
         if self._name:
             self._directory.unlink(self._name)

@@ -22,10 +22,10 @@ import time
 from typing import TextIO
 
 MAX_BYTES = 1 << 20
-LAST_WORDS_S = 1.0
+DRAIN_TIMEOUT_S = 1.0
 
 
-class Outlet(io.TextIOBase):
+class BackgroundWriter(io.TextIOBase):
     """A thread-safe replacement for a text stream, used for the rest of the process's life."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -92,17 +92,17 @@ class Outlet(io.TextIOBase):
         return data
 
 
-def divert() -> None:
+def install() -> None:
     """Permanently replace `sys.stdout` and `sys.stderr` with non-blocking streams."""
     is_one_file = os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    sys.stderr = Outlet(sys.stderr)
-    sys.stdout = sys.stderr if is_one_file else Outlet(sys.stdout)
+    sys.stderr = BackgroundWriter(sys.stderr)
+    sys.stdout = sys.stderr if is_one_file else BackgroundWriter(sys.stdout)
     atexit.register(drain)
 
 
-def drain(timeout_s: float = LAST_WORDS_S) -> None:
+def drain(timeout_s: float = DRAIN_TIMEOUT_S) -> None:
     """Wait up to `timeout_s` for buffered output to be written. Call this before `os._exit`."""
     end_s = time.monotonic() + timeout_s  # noqa: TID251  process exit uses the real clock
     for stream in (sys.stderr, sys.stdout):
-        if isinstance(stream, Outlet):
+        if isinstance(stream, BackgroundWriter):
             stream.wait(end_s - time.monotonic())  # noqa: TID251  as above

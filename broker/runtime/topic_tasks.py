@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ringlog.broker.runtime.fair_queue import JOBS_PER_THREAD
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.runtime.interface import Runtime
 
 T = TypeVar("T")
 
@@ -20,42 +20,42 @@ SLICE = 16
 _OnDone = Callable[[Any, Exception | None], None]
 
 
-class TopicTurns:
+class TopicQueues:
     """Round-robin queues, one per topic, for jobs that may run in parallel. Reactor thread only.
 
     At most `JOBS_PER_THREAD` jobs per thread are in the pool. A topic's jobs start in order, and
     between two of them every other waiting topic gets to start one.
     """
 
-    def __init__(self, shell: Shell, *, threads: int) -> None:
-        self._shell = shell
+    def __init__(self, shell: Runtime, *, threads: int) -> None:
+        self._runtime = shell
         self._free = JOBS_PER_THREAD * threads
-        self._line: OrderedDict[str, deque[tuple[Callable[[], Any], _OnDone]]] = OrderedDict()
+        self._queues: OrderedDict[str, deque[tuple[Callable[[], Any], _OnDone]]] = OrderedDict()
 
     def run(
         self, topic: str, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Like `Runtime.run`, but wait in the queue of `topic` first."""
-        self._line.setdefault(topic, deque()).append((fn, on_done))
+        self._queues.setdefault(topic, deque()).append((fn, on_done))
         self._begin()
 
     def _begin(self) -> None:
-        while self._free and self._line:
-            topic, jobs = self._line.popitem(last=False)
+        while self._free and self._queues:
+            topic, jobs = self._queues.popitem(last=False)
             fn, on_done = jobs.popleft()
             if jobs:
-                self._line[topic] = jobs
+                self._queues[topic] = jobs
             self._free -= 1
-            self._shell.run(fn, partial(self._ended, on_done))
+            self._runtime.run(fn, partial(self._on_job_done, on_done))
 
-    def _ended(self, on_done: _OnDone, result: object, error: Exception | None) -> None:
+    def _on_job_done(self, on_done: _OnDone, result: object, error: Exception | None) -> None:
         self._free += 1
         self._begin()
         on_done(result, error)
 
 
 def run_in_slices(
-    shell: Shell,
+    shell: Runtime,
     items: Sequence[T],
     fn: Callable[[T], None],
     on_done: Callable[[None, Exception | None], None],

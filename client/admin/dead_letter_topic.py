@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogError, error_from
 from ringlog.client.group_info import DeadLetter
-from ringlog.client.network.operations import Ask, Steps
-from ringlog.client.network.requests import Answer, AtLeader
+from ringlog.client.network.operations import SendRequests, Steps
+from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
@@ -44,7 +44,7 @@ FETCH_WAIT_MS = 500
 MAX_EMPTY_FETCHES = 20
 
 
-class LetterBox(NamedTuple):
+class DeadLetterTopic(NamedTuple):
     """A dead-letter topic, with the source `topic` and the group whose failed records it holds."""
 
     name: str
@@ -56,15 +56,15 @@ class LetterBox(NamedTuple):
     @property
     def redrive_group(self) -> str:
         """The id of the group that tracks which of these dead letters were redriven."""
-        room = MAX_TOPIC_NAME_LENGTH - len(REDRIVE_SUFFIX)
-        if len(self.group_id) <= room:
+        max_length = MAX_TOPIC_NAME_LENGTH - len(REDRIVE_SUFFIX)
+        if len(self.group_id) <= max_length:
             return self.group_id + REDRIVE_SUFFIX
         # Add a hash so that ids that differ only in the truncated part stay distinct.
         digest = "-" + hashlib.blake2b(self.group_id.encode(), digest_size=8).hexdigest()
-        return self.group_id[: room - len(digest)] + digest + REDRIVE_SUFFIX
+        return self.group_id[: max_length - len(digest)] + digest + REDRIVE_SUFFIX
 
 
-class Brought(NamedTuple):
+class RedrivenOffsets(NamedTuple):
     """The offsets in one dead-letter partition that have been redriven.
 
     These are all offsets below `committed`, plus the half-open ranges in `settled`, which is a flat
@@ -80,27 +80,27 @@ class Brought(NamedTuple):
             return False
         return offset < self.committed or bisect_right(self.settled, offset) % 2 == 1
 
-    def left_of(self, start: int, end: int) -> int:
+    def count_pending(self, start: int, end: int) -> int:
         """Return the number of offsets in [start, end) that have not been redriven."""
         start = min(end, max(start, self.committed))
         edges = [min(end, max(start, edge)) for edge in self.settled]
         return end - start - sum(edges[1::2]) + sum(edges[::2])
 
 
-class Piece(NamedTuple):
+class FetchedRecords(NamedTuple):
     """Records fetched from one partition, from the requested offset up to `end` (exclusive)."""
 
     records: list[Record]
     end: int
 
 
-Ends = Mapping[int, tuple[int, int]]
+OffsetBounds = Mapping[int, tuple[int, int]]
 """The log start offset and the end offset (exclusive), by partition number."""
-Faults = dict[int, RinglogError]
+PartitionErrors = dict[int, RinglogError]
 """The error of each failed partition, by partition number."""
 
 
-def box_name(setting: str | int | None, topic: str, group_id: str) -> str:
+def dead_letter_topic_name(setting: str | int | None, topic: str, group_id: str) -> str:
     """Return the dead-letter topic name for a group's `dead_letter_topic` setting.
 
     A disabled setting yields the default name, because dead-lettering may have been enabled
@@ -111,9 +111,9 @@ def box_name(setting: str | int | None, topic: str, group_id: str) -> str:
     return f"{topic}.{group_id}{DEAD_LETTER_SUFFIX}"
 
 
-def boxes_of(
+def find_dead_letter_topics(
     topics: Sequence[TopicMetadata], topic: str, group_id: str, timeout_ms: int
-) -> Steps[list[LetterBox]]:
+) -> Steps[list[DeadLetterTopic]]:
     """Return those of `topics` that hold the dead letters of `topic` and `group_id`.
 
     There can be several if the group's setting was changed or the source topic was recreated.
@@ -122,15 +122,15 @@ def boxes_of(
     for row in topics:
         source, _, owner = row.dead_letter_of.partition(":")
         if source and owner == group_id:
-            box = yield from box_of(row, topics, timeout_ms)
-            if box.topic == topic:
-                found.append(box)
+            dlq = yield from resolve_dead_letter_topic(row, topics, timeout_ms)
+            if dlq.topic == topic:
+                found.append(dlq)
     return found
 
 
-def box_of(
+def resolve_dead_letter_topic(
     row: TopicMetadata, topics: Sequence[TopicMetadata], timeout_ms: int
-) -> Steps[LetterBox]:
+) -> Steps[DeadLetterTopic]:
     """Identify the source topic and the group of the dead-letter topic `row`.
 
     If the source topic was deleted, its name is read from the headers of a dead letter. If there is
@@ -138,39 +138,41 @@ def box_of(
     """
     source, _, owner = row.dead_letter_of.partition(":")
     name = next((one.name for one in topics if one.topic_uuid.hex() == source), "")
-    box = LetterBox(row.name, row.topic_uuid, len(row.partitions), name, owner)
-    return box if name else box._replace(topic=(yield from _source_of(box, timeout_ms)))
+    dlq = DeadLetterTopic(row.name, row.topic_uuid, len(row.partitions), name, owner)
+    return dlq if name else dlq._replace(topic=(yield from _read_source_topic(dlq, timeout_ms)))
 
 
-def _source_of(box: LetterBox, timeout_ms: int) -> Steps[str]:
+def _read_source_topic(dlq: DeadLetterTopic, timeout_ms: int) -> Steps[str]:
     """Return the source topic named in a dead letter's headers, or "" if there is none."""
-    ends = yield from ends_of(box, timeout_ms)
+    ends = yield from list_offset_bounds(dlq, timeout_ms)
     for number, (start, end) in enumerate(ends):
         if start < end:
-            pieces = yield from read_pieces(box, {number: start}, timeout_ms)
-            letters = map(DeadLetter.of, pieces[number].records)
+            fetched_by_partition = yield from fetch_records(dlq, {number: start}, timeout_ms)
+            letters = map(DeadLetter.of, fetched_by_partition[number].records)
             letter = next(filter(None, letters), None)
             if letter is not None:
                 return letter.topic
     return ""
 
 
-def ends_of(box: LetterBox, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
+def list_offset_bounds(dlq: DeadLetterTopic, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
     """Return the start and end offset of each partition, or raise the first partition error."""
-    ends, faults = yield from ask_ends(box.name, box.topic_uuid, range(box.partitions), timeout_ms)
-    if faults:
-        raise faults[min(faults)]
+    ends, errors = yield from try_list_offset_bounds(
+        dlq.name, dlq.topic_uuid, range(dlq.partitions), timeout_ms
+    )
+    if errors:
+        raise errors[min(errors)]
     return list(ends.values())
 
 
-def ask_ends(
+def try_list_offset_bounds(
     topic: str, topic_uuid: bytes, numbers: Sequence[int], timeout_ms: int
-) -> Steps[tuple[Ends, Faults]]:
+) -> Steps[tuple[OffsetBounds, PartitionErrors]]:
     """Return the start and end offsets of partitions, and the errors of those that failed.
 
     The requests run in parallel, so all unavailable partitions together cost one `timeout_ms`.
     """
-    answers = yield Ask(
+    responses = yield SendRequests(
         [
             (
                 AtLeader(topic, number),
@@ -186,20 +188,22 @@ def ask_ends(
         timeout_ms,
     )
     ends: dict[int, tuple[int, int]] = {}
-    faults: Faults = {}
-    for number, answer in zip(numbers, answers, strict=True):
-        if answer.error is not None:
-            faults[number] = answer.error
+    errors: PartitionErrors = {}
+    for number, response in zip(numbers, responses, strict=True):
+        if response.error is not None:
+            errors[number] = response.error
             continue
-        start, end = answer.expect(ListOffsetsResponse).results
+        start, end = response.expect(ListOffsetsResponse).results
         if info := start.error or end.error:
-            faults[number] = error_from(info)
+            errors[number] = error_from(info)
         else:
             ends[number] = start.offset, end.offset
-    return ends, faults
+    return ends, errors
 
 
-def read_pieces(box: LetterBox, places: dict[int, int], timeout_ms: int) -> Steps[dict[int, Piece]]:
+def fetch_records(
+    dlq: DeadLetterTopic, offsets: dict[int, int], timeout_ms: int
+) -> Steps[dict[int, FetchedRecords]]:
     """Fetch at least one batch from each given partition and offset, in parallel.
 
     Raises:
@@ -207,51 +211,57 @@ def read_pieces(box: LetterBox, places: dict[int, int], timeout_ms: int) -> Step
         CorruptRecord: A batch could not be verified or decoded.
         RinglogError: A partition leader returned an error.
     """
-    pieces: dict[int, Piece] = {}
+    fetched_by_partition: dict[int, FetchedRecords] = {}
     for _ in range(MAX_EMPTY_FETCHES):
-        missing = {number: at for number, at in places.items() if number not in pieces}
+        missing = {
+            number: at for number, at in offsets.items() if number not in fetched_by_partition
+        }
         if not missing:
-            return pieces
-        answers = yield Ask(
+            return fetched_by_partition
+        responses = yield SendRequests(
             [
-                (AtLeader(box.name, number), _fetch(box, number, offset))
+                (AtLeader(dlq.name, number), _fetch_request(dlq, number, offset))
                 for number, offset in missing.items()
             ],
             timeout_ms,
         )
-        for (number, offset), answer in zip(missing.items(), answers, strict=True):
-            piece = _piece(box, number, offset, answer)
-            if piece is not None:
-                pieces[number] = piece
-    if len(pieces) < len(places):
-        number = min(places.keys() - pieces.keys())
+        for (number, offset), response in zip(missing.items(), responses, strict=True):
+            fetched = _parse_fetch_response(dlq, number, offset, response)
+            if fetched is not None:
+                fetched_by_partition[number] = fetched
+    if len(fetched_by_partition) < len(offsets):
+        number = min(offsets.keys() - fetched_by_partition.keys())
         raise OffsetNotAvailable(
-            f"{box.name}-{number} returned no records at offset {places[number]}", hint="try again"
+            f"{dlq.name}-{number} returned no records at offset {offsets[number]}", hint="try again"
         )
-    return pieces
+    return fetched_by_partition
 
 
-def _fetch(box: LetterBox, number: int, offset: int) -> FetchRequest:
-    target = FetchPartition(box.name, box.topic_uuid, number, offset, FETCH_BYTES)
+def _fetch_request(dlq: DeadLetterTopic, number: int, offset: int) -> FetchRequest:
+    target = FetchPartition(dlq.name, dlq.topic_uuid, number, offset, FETCH_BYTES)
     return FetchRequest(FETCH_WAIT_MS, 1, FETCH_BYTES, [target])
 
 
-def _piece(box: LetterBox, number: int, offset: int, answer: Answer) -> Piece | None:
-    result = answer.expect(FetchResponse).results[0]
+def _parse_fetch_response(
+    dlq: DeadLetterTopic, number: int, offset: int, response: Response
+) -> FetchedRecords | None:
+    result = response.expect(FetchResponse).results[0]
     if result.error is not None:
         raise error_from(result.error)
     if result.frame < 0:
         return None
     try:
-        return _decoded(box, number, offset, answer.frames[result.frame])
+        return _decode_batches(dlq, number, offset, response.frames[result.frame])
     except (CorruptBatch, CodecMissing) as error:
         raise CorruptRecord(
-            f"{box.name}-{number} at offset {offset}: {error}", hint=error.hint
+            f"{dlq.name}-{number} at offset {offset}: {error}", hint=error.hint
         ) from error
 
 
-def _decoded(box: LetterBox, number: int, offset: int, frame: Buffer) -> Piece | None:
-    make = partial(Record, box.name, number)
+def _decode_batches(
+    dlq: DeadLetterTopic, number: int, offset: int, frame: Buffer
+) -> FetchedRecords | None:
+    make = partial(Record, dlq.name, number)
     records: list[Record] = []
     at, end = 0, offset
     while at < len(frame):
@@ -259,4 +269,4 @@ def _decoded(box: LetterBox, number: int, offset: int, frame: Buffer) -> Piece |
         records += decode_as(make, frame, at, header, from_offset=offset)
         at += header.size_bytes
         end = max(end, header.next_offset)
-    return Piece(records, end) if end > offset else None
+    return FetchedRecords(records, end) if end > offset else None

@@ -14,22 +14,22 @@ from collections.abc import Callable, Sequence
 from msgspec import structs
 
 from ringlog.client.admin.dead_letter_topic import (
-    Brought,
-    Ends,
-    Faults,
-    LetterBox,
-    ask_ends,
-    box_of,
-    boxes_of,
-    ends_of,
-    read_pieces,
+    DeadLetterTopic,
+    OffsetBounds,
+    PartitionErrors,
+    RedrivenOffsets,
+    fetch_records,
+    find_dead_letter_topics,
+    list_offset_bounds,
+    resolve_dead_letter_topic,
+    try_list_offset_bounds,
 )
 from ringlog.client.admin.groups import GroupAdminCalls
-from ringlog.client.admin.redrive import Counts, Limits, Redrive
-from ringlog.client.admin.redrive_member import Kept, RedriveMember
+from ringlog.client.admin.redrive import Redrive, RedriveOptions, RedriveTotals
+from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
 from ringlog.client.errors import InvalidArgument, UnknownGroup, UnknownTopic
 from ringlog.client.group_info import DeadLetter, GroupInfo, RedriveResult
-from ringlog.client.network.operations import Ask, Steps, ask
+from ringlog.client.network.operations import SendRequests, Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AtLeader
 from ringlog.client.protocol.groups import FetchCommittedRequest, FetchCommittedResponse
 from ringlog.client.protocol.messages import (
@@ -46,8 +46,8 @@ from ringlog.client.runtime.config import check_functions, check_number, check_t
 
 log = logging.getLogger("ringlog.client")
 
-MOST_LETTERS = 1_000_000
-USUAL_LETTERS = 500
+MAX_LIST_LIMIT = 1_000_000
+DEFAULT_LIST_LIMIT = 500
 
 
 class DeadLetterCalls(GroupAdminCalls):
@@ -61,31 +61,31 @@ class DeadLetterCalls(GroupAdminCalls):
         self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> Steps[list[DeadLetter]]:
         """Implement `Admin.list_dead_letters`."""
-        most = USUAL_LETTERS if max_records is None else max_records
-        check_number("max_records", most, 1, MOST_LETTERS)
+        limit = DEFAULT_LIST_LIMIT if max_records is None else max_records
+        check_number("max_records", limit, 1, MAX_LIST_LIMIT)
         letters: list[DeadLetter] = []
-        boxes = yield from self._letter_boxes(topic, group_id)
-        for box in boxes:
-            letters += yield from self._letters_in(box, most, pending=pending)
-        if max_records is None and len(letters) >= most:
-            count = yield from self._count(boxes, pending=pending)
-            if count > most:
+        dlqs = yield from self._dead_letter_topics(topic, group_id)
+        for dlq in dlqs:
+            letters += yield from self._read_dead_letters(dlq, limit, pending=pending)
+        if max_records is None and len(letters) >= limit:
+            count = yield from self._count(dlqs, pending=pending)
+            if count > limit:
                 text = (
                     "listing only the oldest %d of %d dead letters of %s; pass max_records for more"
                 )
-                log.warning(text, most, count, topic)
-        return sorted(letters, key=lambda letter: letter.parked_ms)[:most]
+                log.warning(text, limit, count, topic)
+        return sorted(letters, key=lambda letter: letter.parked_ms)[:limit]
 
     def count_dead_letters(self, topic: str, group_id: str, *, pending: bool = False) -> Steps[int]:
         """Implement `Admin.count_dead_letters`."""
-        boxes = yield from self._letter_boxes(topic, group_id)
-        return (yield from self._count(boxes, pending=pending))
+        dlqs = yield from self._dead_letter_topics(topic, group_id)
+        return (yield from self._count(dlqs, pending=pending))
 
     def purge_dead_letters(self, topic: str, group_id: str) -> Steps[int]:
         """Implement `Admin.purge_dead_letters`."""
         count = 0
-        for box in (yield from self._letter_boxes(topic, group_id, "purge")):
-            count += yield from self._purge(box)
+        for dlq in (yield from self._dead_letter_topics(topic, group_id, "purge")):
+            count += yield from self._purge(dlq)
         return count
 
     def redrive(
@@ -99,74 +99,82 @@ class DeadLetterCalls(GroupAdminCalls):
         on_progress: Callable[[int, int], object] | None = None,
     ) -> Steps[RedriveResult]:
         """Implement `Admin.redrive`."""
-        _refuse_text(match)
+        _reject_string_match(match)
         check_functions(match=match, on_progress=on_progress)
         if rate is not None and (isinstance(rate, bool) or not 1e-9 < rate < 1e9):
             raise InvalidArgument(
                 f"rate is {rate!r}", hint="pass a number of records per second between 1e-9 and 1e9"
             )
-        boxes = yield from self._letter_boxes(topic, group_id, "redrive")
-        if not boxes:
+        dlqs = yield from self._dead_letter_topics(topic, group_id, "redrive")
+        if not dlqs:
             return RedriveResult(0, 0, 0, 0)
-        found = yield from self._described(topic)  # raises if the source topic was deleted
+        found = yield from self._topic_description(topic)  # raises if the source topic was deleted
         largest = int(found.config["max.message.bytes"])
-        limits = Limits(match, rate, len(found.partitions), largest)
-        ends: dict[LetterBox, Ends] = {}
-        unread: Faults = {}
-        for box in boxes:
-            numbers = range(box.partitions)
-            ends[box], away = yield from ask_ends(
-                box.name, box.topic_uuid, numbers, self._timeout_ms
+        options = RedriveOptions(match, rate, len(found.partitions), largest)
+        ends: dict[DeadLetterTopic, OffsetBounds] = {}
+        unread: PartitionErrors = {}
+        for dlq in dlqs:
+            numbers = range(dlq.partitions)
+            ends[dlq], unavailable = yield from try_list_offset_bounds(
+                dlq.name, dlq.topic_uuid, numbers, self._timeout_ms
             )
-            unread |= away
+            unread |= unavailable
         total = sum(end - start for rows in ends.values() for start, end in rows.values())
-        counts = Counts(total, on_progress)
-        counts.faults |= unread
-        for box, rows in ends.items():
+        totals = RedriveTotals(total, on_progress)
+        totals.errors |= unread
+        for dlq, rows in ends.items():
             if not rows:
                 continue
             # A real run needs this request too: it makes the coordinator rewind the redrive group's
             # offsets if the dead-letter topic has lost records.
-            brought = yield from self._brought(box)
+            redriven = yield from self._redriven_offsets(dlq)
             if dry_run:
-                kept = [Kept(brought[number], 0) for number in range(box.partitions)]
-                yield from self._redrive(box, None, limits, counts).run(rows, kept, {})
+                checkpoints = [
+                    PartitionCheckpoint(redriven[number], 0) for number in range(dlq.partitions)
+                ]
+                yield from self._new_redrive(dlq, None, options, totals).run(rows, checkpoints, {})
             else:
                 # Probe the target partitions in parallel before joining the group. Otherwise each
                 # unavailable partition would block long enough for the session to expire.
-                due = [n for n in rows if n < limits.partitions and brought[n].left_of(*rows[n])]
-                _, away = yield from ask_ends(topic, b"", due, self._timeout_ms)
-                yield from self._bring_back(box, rows, away, limits, counts)
-        counts.raise_faults(topic, dry_run=dry_run)
-        return counts.result()
+                due = [
+                    n
+                    for n in rows
+                    if n < options.partitions and redriven[n].count_pending(*rows[n])
+                ]
+                _, unavailable = yield from try_list_offset_bounds(
+                    topic, b"", due, self._timeout_ms
+                )
+                yield from self._redrive_as_member(dlq, rows, unavailable, options, totals)
+        totals.raise_errors(topic, dry_run=dry_run)
+        return totals.result()
 
     # -- operations on one dead-letter topic ------------------------------------------------
 
-    def _letters_in(
-        self, box: LetterBox, max_records: int, *, pending: bool
+    def _read_dead_letters(
+        self, dlq: DeadLetterTopic, max_records: int, *, pending: bool
     ) -> Steps[list[DeadLetter]]:
         """Return up to `max_records` dead letters, oldest first across all partitions."""
-        brought = yield from self._brought(box)
-        ends = yield from ends_of(box, self._timeout_ms)
+        redriven = yield from self._redriven_offsets(dlq)
+        ends = yield from list_offset_bounds(dlq, self._timeout_ms)
         if pending:
-            ends = [(max(start, brought[n].committed), end) for n, (start, end) in enumerate(ends)]
-        places = {number: start for number, (start, end) in enumerate(ends) if start < end}
+            ends = [(max(start, redriven[n].committed), end) for n, (start, end) in enumerate(ends)]
+        positions = {number: start for number, (start, end) in enumerate(ends) if start < end}
         waiting: dict[int, deque[DeadLetter]] = {}
         letters: list[DeadLetter] = []
         while len(letters) < max_records:
-            empty = {number: at for number, at in places.items() if not waiting.get(number)}
+            empty = {number: at for number, at in positions.items() if not waiting.get(number)}
             if empty:
-                pieces = yield from read_pieces(box, empty, self._timeout_ms)
-                for number, piece in pieces.items():
+                fetched_by_partition = yield from fetch_records(dlq, empty, self._timeout_ms)
+                for number, fetched in fetched_by_partition.items():
                     end = ends[number][1]
                     waiting[number] = deque(
                         letter
-                        for record in piece.records
+                        for record in fetched.records
                         if record.offset < end and (letter := DeadLetter.of(record)) is not None
                     )
-                    places[number] = piece.end
-                    if piece.end >= end:
-                        del places[number]
+                    positions[number] = fetched.end
+                    if fetched.end >= end:
+                        del positions[number]
                 continue
             ready = [row for row in waiting.values() if row]
             if not ready:
@@ -174,32 +182,37 @@ class DeadLetterCalls(GroupAdminCalls):
             oldest = min(ready, key=lambda row: (row[0].parked_ms, row[0].partition))
             letter = oldest.popleft()
             number, offset = letter.record.partition, letter.record.offset
-            is_back = offset in brought[number]
-            if not (pending and is_back):
-                letters.append(structs.replace(letter, redriven=is_back))
+            is_redriven = offset in redriven[number]
+            if not (pending and is_redriven):
+                letters.append(structs.replace(letter, redriven=is_redriven))
         return letters
 
-    def _purge(self, box: LetterBox) -> Steps[int]:
+    def _purge(self, dlq: DeadLetterTopic) -> Steps[int]:
         """Delete the dead letters that exist now, and return their number."""
-        ends = yield from ends_of(box, self._timeout_ms)
+        ends = yield from list_offset_bounds(dlq, self._timeout_ms)
         # Delete only up to the end offsets just read, so that newer dead letters are kept.
         wanted = {number: end for number, (start, end) in enumerate(ends) if start < end}
-        answers = yield Ask(
+        responses = yield SendRequests(
             [
                 (
-                    AtLeader(box.name, number),
-                    DeleteRecordsRequest(box.name, box.topic_uuid, number, end, self._timeout_ms),
+                    AtLeader(dlq.name, number),
+                    DeleteRecordsRequest(dlq.name, dlq.topic_uuid, number, end, self._timeout_ms),
                 )
                 for number, end in wanted.items()
             ],
             self._timeout_ms,
         )
-        for answer in answers:
-            answer.expect(DeleteRecordsResponse)
+        for response in responses:
+            response.expect(DeleteRecordsResponse)
         return sum(end - ends[number][0] for number, end in wanted.items())
 
-    def _bring_back(
-        self, box: LetterBox, ends: Ends, away: Faults, limits: Limits, counts: Counts
+    def _redrive_as_member(
+        self,
+        dlq: DeadLetterTopic,
+        ends: OffsetBounds,
+        unavailable: PartitionErrors,
+        options: RedriveOptions,
+        totals: RedriveTotals,
     ) -> Steps[None]:
         """Join the redrive group, redrive one dead-letter topic and leave the group.
 
@@ -207,37 +220,43 @@ class DeadLetterCalls(GroupAdminCalls):
         coordinator remember where that batch ended, so the next run can send the same batch.
         """
         member = RedriveMember(
-            box, self._make_id().hex(), timeout_ms=self._timeout_ms, clock=self._clock
+            dlq, self._make_id().hex(), timeout_ms=self._timeout_ms, clock=self._clock
         )
-        run = self._redrive(box, member, limits, counts)
-        kept = None
+        run = self._new_redrive(dlq, member, options, totals)
+        checkpoints = None
         try:
-            kept = yield from member.join({number: start for number, (start, _) in ends.items()})
-            yield from run.run(ends, kept, away)
+            checkpoints = yield from member.join(
+                {number: start for number, (start, _) in ends.items()}
+            )
+            yield from run.run(ends, checkpoints, unavailable)
         except GeneratorExit:
             raise
         except BaseException:
-            if kept is not None:
+            if checkpoints is not None:
                 log.warning(
                     "the redrive of %s ended early after %d records; the next run "
                     "resumes from there",
-                    box.topic,
-                    counts.redriven,
+                    dlq.topic,
+                    totals.redriven,
                 )
-            if not run.unsure:
+            if not run.in_doubt:
                 yield from member.leave()
             raise
-        if not run.unsure:
+        if not run.in_doubt:
             yield from member.leave()
 
-    def _redrive(
-        self, box: LetterBox, member: RedriveMember | None, limits: Limits, counts: Counts
+    def _new_redrive(
+        self,
+        dlq: DeadLetterTopic,
+        member: RedriveMember | None,
+        options: RedriveOptions,
+        totals: RedriveTotals,
     ) -> Redrive:
         return Redrive(
-            box,
+            dlq,
             member,
-            limits,
-            counts,
+            options,
+            totals,
             timeout_ms=self._timeout_ms,
             clock=self._clock,
             wall_ms=self._wall_ms,
@@ -245,18 +264,20 @@ class DeadLetterCalls(GroupAdminCalls):
 
     # -- helpers ----------------------------------------------------------------------------
 
-    def _count(self, boxes: Sequence[LetterBox], *, pending: bool) -> Steps[int]:
+    def _count(self, dlqs: Sequence[DeadLetterTopic], *, pending: bool) -> Steps[int]:
         """Count dead letters from their offsets, without fetching them."""
         count = 0
-        for box in boxes:
-            brought = (yield from self._brought(box)) if pending else {}
-            for number, (start, end) in enumerate((yield from ends_of(box, self._timeout_ms))):
-                count += brought.get(number, Brought()).left_of(start, end)
+        for dlq in dlqs:
+            redriven = (yield from self._redriven_offsets(dlq)) if pending else {}
+            for number, (start, end) in enumerate(
+                (yield from list_offset_bounds(dlq, self._timeout_ms))
+            ):
+                count += redriven.get(number, RedrivenOffsets()).count_pending(start, end)
         return count
 
-    def _letter_boxes(
+    def _dead_letter_topics(
         self, topic: str, group_id: str, command: str = "show"
-    ) -> Steps[list[LetterBox]]:
+    ) -> Steps[list[DeadLetterTopic]]:
         """Return the dead-letter topics of `topic` and `group_id`.
 
         An empty list means that the group reads the topic and has no dead-letter topic for it.
@@ -269,24 +290,26 @@ class DeadLetterCalls(GroupAdminCalls):
         """
         topic_name(topic)
         check_text("group_id", group_id)
-        answer = yield from ask(ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms)
-        topics = answer.expect(MetadataResponse).topics
-        boxes = yield from boxes_of(topics, topic, group_id, self._timeout_ms)
-        if not boxes:
+        response = yield from send_request(
+            ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms
+        )
+        topics = response.expect(MetadataResponse).topics
+        dlqs = yield from find_dead_letter_topics(topics, topic, group_id, self._timeout_ms)
+        if not dlqs:
             try:
-                yield from self._described(topic)
+                yield from self._topic_description(topic)
             except UnknownTopic as error:
-                raise (yield from self._mistaken(error, group_id, first="topic")) from None
+                raise (yield from self._with_group_hint(error, group_id, first="topic")) from None
         try:
             group = yield from self.describe_group(group_id)
         except UnknownGroup:
-            if boxes:
-                return boxes
-            yield from self._refuse_box(topics, topic, command)
+            if dlqs:
+                return dlqs
+            yield from self._reject_dead_letter_topic(topics, topic, command)
             raise
         read = sorted({row.topic for row in group.partitions})
-        if not boxes and topic not in read:
-            yield from self._refuse_box(topics, topic, command)
+        if not dlqs and topic not in read:
+            yield from self._reject_dead_letter_topic(topics, topic, command)
             raise InvalidArgument(
                 f"group {group_id!r} has never read {topic!r} (its topics: "
                 f"{', '.join(read) or 'none'})",
@@ -295,38 +318,40 @@ class DeadLetterCalls(GroupAdminCalls):
                 if len(read) == 1
                 else "ringlog dlq list shows the topics and groups that have dead letters",
             )
-        _tell_of_parking(topic, group)
-        return boxes
+        _warn_if_dead_lettering(topic, group)
+        return dlqs
 
-    def _refuse_box(self, topics: Sequence[TopicMetadata], name: str, command: str) -> Steps[None]:
+    def _reject_dead_letter_topic(
+        self, topics: Sequence[TopicMetadata], name: str, command: str
+    ) -> Steps[None]:
         """Raise InvalidArgument if `name` is a dead-letter topic instead of a source topic."""
         for row in topics:
             if row.name == name and row.dead_letter_of:
-                box = yield from box_of(row, topics, self._timeout_ms)
+                dlq = yield from resolve_dead_letter_topic(row, topics, self._timeout_ms)
                 raise InvalidArgument(
-                    f"{name!r} is the dead-letter topic of group {box.group_id!r}",
+                    f"{name!r} is the dead-letter topic of group {dlq.group_id!r}",
                     hint="name the topic in which the records failed: "
-                    f"ringlog dlq {command} {box.topic or 'TOPIC'} {box.group_id}",
+                    f"ringlog dlq {command} {dlq.topic or 'TOPIC'} {dlq.group_id}",
                 )
 
-    def _described(self, topic: str) -> Steps[DescribeTopicResponse]:
+    def _topic_description(self, topic: str) -> Steps[DescribeTopicResponse]:
         """Describe a topic without auto-creating it. Raise UnknownTopic if it does not exist."""
         body = DescribeTopicRequest(topic)
-        answer = yield from ask(ANY_BROKER, body, timeout_ms=self._timeout_ms)
-        return answer.expect(DescribeTopicResponse)
+        response = yield from send_request(ANY_BROKER, body, timeout_ms=self._timeout_ms)
+        return response.expect(DescribeTopicResponse)
 
-    def _brought(self, box: LetterBox) -> Steps[dict[int, Brought]]:
+    def _redriven_offsets(self, dlq: DeadLetterTopic) -> Steps[dict[int, RedrivenOffsets]]:
         """Return the redriven offsets of each partition of a dead-letter topic."""
-        body = FetchCommittedRequest(box.redrive_group, [box.name], with_settled=True)
-        answer = yield from self._ask_coordinator(box.redrive_group, body)
-        found = dict.fromkeys(range(box.partitions), Brought())
-        for row in answer.expect(FetchCommittedResponse).partitions:
-            if row.topic_uuid == box.topic_uuid:
-                found[row.partition] = Brought(max(0, row.offset), row.settled)
+        body = FetchCommittedRequest(dlq.redrive_group, [dlq.name], with_settled=True)
+        response = yield from self._ask_coordinator(dlq.redrive_group, body)
+        found = dict.fromkeys(range(dlq.partitions), RedrivenOffsets())
+        for row in response.expect(FetchCommittedResponse).partitions:
+            if row.topic_uuid == dlq.topic_uuid:
+                found[row.partition] = RedrivenOffsets(max(0, row.offset), row.settled)
         return found
 
 
-def _tell_of_parking(topic: str, group: GroupInfo) -> None:
+def _warn_if_dead_lettering(topic: str, group: GroupInfo) -> None:
     """Log a warning if failed records have not reached the dead-letter topic yet."""
     count = sum(row.parking for row in group.partitions if row.topic == topic)
     if count:
@@ -340,7 +365,7 @@ def _tell_of_parking(topic: str, group: GroupInfo) -> None:
         )
 
 
-def _refuse_text(match: object) -> None:
+def _reject_string_match(match: object) -> None:
     """Reject a string as `match`, a likely mistake because the CLI's `--match` takes one."""
     if isinstance(match, str):
         raise InvalidArgument(

@@ -21,8 +21,8 @@ from ringlog.client.errors import (
 )
 from ringlog.client.group.config import group_settings
 from ringlog.client.group_info import NO_END_HINT, GroupInfo, GroupListing, behind_end
-from ringlog.client.network.operations import Ask, Steps, ask
-from ringlog.client.network.requests import ANY_BROKER, ATTEMPTS_IN_TIME, Answer, AtLeader
+from ringlog.client.network.operations import SendRequests, Steps, send_request
+from ringlog.client.network.requests import ANY_BROKER, ATTEMPTS_PER_TIMEOUT, AtLeader, Response
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
@@ -55,7 +55,7 @@ log = logging.getLogger("ringlog.client")
 ResetTarget: TypeAlias = str | int | datetime | Mapping[int, int]
 """`earliest`, `latest`, a time (datetime or Unix milliseconds), or offsets by partition."""
 
-WHOLE = {"earliest": EARLIEST, "latest": LATEST}
+NAMED_TARGETS = {"earliest": EARLIEST, "latest": LATEST}
 
 
 class GroupAdminCalls:
@@ -66,23 +66,23 @@ class GroupAdminCalls:
     def list_groups(self) -> Steps[list[GroupListing]]:
         """Implement `Admin.list_groups`."""
         try:
-            yield from self._known(GROUPS_TOPIC)
+            yield from self._require_topic(GROUPS_TOPIC)
         except UnknownTopic:
             return []  # the groups topic is created when the first consumer joins a group
-        answers = yield Ask(
+        responses = yield SendRequests(
             [
                 (AtLeader(GROUPS_TOPIC, number), ListGroupsRequest(number))
                 for number in range(GROUP_PARTITIONS)
             ],
             self._timeout_ms,
         )
-        rows = [row for answer in answers for row in answer.expect(ListGroupsResponse).groups]
+        rows = [row for response in responses for row in response.expect(ListGroupsResponse).groups]
         return sorted(map(GroupListing.of, rows), key=lambda row: row.group_id)
 
     def describe_group(self, group_id: str) -> Steps[GroupInfo]:
         """Implement `Admin.describe_group`."""
-        answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
-        found = answer.expect(DescribeGroupResponse)
+        response = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
+        found = response.expect(DescribeGroupResponse)
         # The coordinator tracks end offsets only for partitions that members read, so ask the
         # leaders for the others. Also ask again when the end is below the committed offset, because
         # the coordinator's value may be stale. Skip leaders that the coordinator has already failed
@@ -93,14 +93,16 @@ class GroupAdminCalls:
             if (not row.trouble if row.high_watermark < 0 else row.high_watermark < row.committed)
         ]
         if unknown:
-            for row, answer in zip(unknown, (yield from self._ends(unknown)), strict=True):
-                row.log_start, row.high_watermark = _, end = _ends_of(answer)
-                words = _damage_in(answer)
+            for row, response in zip(
+                unknown, (yield from self._request_offset_bounds(unknown)), strict=True
+            ):
+                row.log_start, row.high_watermark = _, end = _parse_offset_bounds(response)
+                problem = _parse_damage(response)
                 if 0 <= end < row.committed:
-                    words = behind_end(group_id, row.topic, row.partition, row.committed, end)
-                if words is not None:
-                    row.trouble, row.hint = words
-                    found.health, (found.why, found.hint) = "stuck", words
+                    problem = behind_end(group_id, row.topic, row.partition, row.committed, end)
+                if problem is not None:
+                    row.trouble, row.hint = problem
+                    found.health, (found.why, found.hint) = "stuck", problem
         # The coordinator's health covers only subscribed partitions. Include the partitions that no
         # member reads, and the leaders that this client could not reach.
         for row in found.partitions:
@@ -118,11 +120,11 @@ class GroupAdminCalls:
 
     def delete_group(self, group_id: str) -> Steps[None]:
         """Implement `Admin.delete_group`."""
-        answer = yield from self._ask_coordinator(group_id, DeleteGroupRequest(group_id))
-        if isinstance(answer.error, UnknownGroup) and answer.lost:
+        response = yield from self._ask_coordinator(group_id, DeleteGroupRequest(group_id))
+        if isinstance(response.error, UnknownGroup) and response.lost:
             # An earlier attempt got no response. It deleted the group, or the group never existed.
             return
-        answer.expect(Done)
+        response.expect(Done)
 
     def reset_group(
         self,
@@ -137,17 +139,17 @@ class GroupAdminCalls:
         _check_target(to)
         check_text("group_id", group_id)
         try:
-            found = yield from self._known(topic_name(topic))
+            found = yield from self._require_topic(topic_name(topic))
         except UnknownTopic as error:
-            raise (yield from self._mistaken(error, group_id, first="group")) from None
-        offsets = yield from self._targets(found, to)
+            raise (yield from self._with_group_hint(error, group_id, first="group")) from None
+        offsets = yield from self._resolve_target(found, to)
         try:
-            answer = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
-            read = {row.topic for row in answer.expect(DescribeGroupResponse).partitions}
+            response = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
+            read = {row.topic for row in response.expect(DescribeGroupResponse).partitions}
         except UnknownGroup as error:
-            raise UnknownGroup(error.cause, hint=_how_to_begin(group_id, topic, to)) from None
+            raise UnknownGroup(error.cause, hint=_new_group_hint(group_id, topic, to)) from None
         if dry_run:
-            _refuse_behind(topic, offsets, (yield from self._offsets(found, [LATEST])))
+            _check_not_past_end(topic, offsets, (yield from self._list_offsets(found, [LATEST])))
             return offsets
         body = ResetGroupRequest(
             group_id,
@@ -156,13 +158,13 @@ class GroupAdminCalls:
             [ResetPartition(number, offset) for number, offset in sorted(offsets.items())],
             force,
         )
-        answer = yield from self._ask_coordinator(group_id, body)
-        if answer.error is not None and answer.lost:
+        response = yield from self._ask_coordinator(group_id, body)
+        if response.error is not None and response.lost:
             raise OutcomeUnknown(
-                f"{answer.error.cause}; it may have been carried out",
+                f"{response.error.cause}; it may have been carried out",
                 hint=f"check with ringlog group describe {group_id} before you retry",
             )
-        answer.expect(Done)
+        response.expect(Done)
         if topic not in read:
             # This is allowed: it sets the start position in a topic that the group will read later.
             log.warning(
@@ -176,42 +178,46 @@ class GroupAdminCalls:
 
     # -- helpers ----------------------------------------------------------------------------
 
-    def _ask_coordinator(self, group_id: str, body: Message) -> Steps[Answer]:
+    def _ask_coordinator(self, group_id: str, body: Message) -> Steps[Response]:
         check_text("group_id", group_id)
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
-        answer = yield from ask(route, body, timeout_ms=self._timeout_ms)
-        if isinstance(answer.error, UnknownTopic):
+        response = yield from send_request(route, body, timeout_ms=self._timeout_ms)
+        if isinstance(response.error, UnknownTopic):
             raise UnknownGroup(
                 f"group {group_id!r} does not exist: no consumer has joined any group yet",
                 hint="list the groups with ringlog group list",
             )
-        return answer
+        return response
 
-    def _known(self, name: str) -> Steps[TopicMetadata]:
+    def _require_topic(self, name: str) -> Steps[TopicMetadata]:
         body = MetadataRequest([name], for_use=True)
-        answer = yield from ask(ANY_BROKER, body, timeout_ms=self._timeout_ms)
-        topic = answer.expect(MetadataResponse).topics[0]
+        response = yield from send_request(ANY_BROKER, body, timeout_ms=self._timeout_ms)
+        topic = response.expect(MetadataResponse).topics[0]
         if topic.error is not None:
             raise error_from(topic.error)
         return topic
 
-    def _mistaken(self, error: UnknownTopic, group_id: str, *, first: str) -> Steps[UnknownTopic]:
+    def _with_group_hint(
+        self, error: UnknownTopic, group_id: str, *, first: str
+    ) -> Steps[UnknownTopic]:
         """Return `error` with a hint for group calls, where creating the topic would not help.
 
         If `group_id` is the name of a topic, the caller probably swapped the two arguments. `first`
         says which of them comes first.
         """
-        answer = yield from ask(ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms)
+        response = yield from send_request(
+            ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms
+        )
         hint = "list the topics with ringlog topic list"
-        if any(row.name == group_id for row in answer.expect(MetadataResponse).topics):
+        if any(row.name == group_id for row in response.expect(MetadataResponse).topics):
             hint = (
                 f"{group_id!r} is a topic, so the arguments may be swapped: name the {first} first"
             )
         return UnknownTopic(error.cause, hint=hint)
 
-    def _ends(self, rows: Sequence[GroupPartition]) -> Steps[list[Answer]]:
+    def _request_offset_bounds(self, rows: Sequence[GroupPartition]) -> Steps[list[Response]]:
         """Ask the leaders for the start and end offsets of partitions, without retrying."""
-        answers = yield Ask(
+        responses = yield SendRequests(
             [
                 (
                     AtLeader(row.topic, row.partition),
@@ -224,12 +230,12 @@ class GroupAdminCalls:
                 )
                 for row in rows
             ],
-            max(1, self._timeout_ms // ATTEMPTS_IN_TIME),
+            max(1, self._timeout_ms // ATTEMPTS_PER_TIMEOUT),
             retry=False,
         )
-        return list(answers)
+        return list(responses)
 
-    def _targets(self, topic: TopicMetadata, to: ResetTarget) -> Steps[dict[int, int]]:
+    def _resolve_target(self, topic: TopicMetadata, to: ResetTarget) -> Steps[dict[int, int]]:
         """Resolve a reset target to an offset for each partition."""
         if isinstance(to, Mapping):
             for number, offset in to.items():
@@ -238,16 +244,16 @@ class GroupAdminCalls:
             return dict(to)
         if isinstance(to, datetime):
             to = max(0, round(to.timestamp() * 1000))
-        target = WHOLE[to] if isinstance(to, str) else check_number("to", to, 0, 2**48 - 1)
+        target = NAMED_TARGETS[to] if isinstance(to, str) else check_number("to", to, 0, 2**48 - 1)
         # Fall back to the end offset if no record is that recent. Both are looked up in one
         # request, so no record can arrive in between. Only a confirmed leader reports the end
         # offset.
-        return (yield from self._offsets(topic, [target] if target < 0 else [target, LATEST]))
+        return (yield from self._list_offsets(topic, [target] if target < 0 else [target, LATEST]))
 
-    def _offsets(self, topic: TopicMetadata, targets: Sequence[int]) -> Steps[dict[int, int]]:
+    def _list_offsets(self, topic: TopicMetadata, targets: Sequence[int]) -> Steps[dict[int, int]]:
         """Return each partition's offset for `targets[0]`, or for `targets[-1]` if it has none."""
         name, topic_uuid = topic.name, topic.topic_uuid
-        answers = yield Ask(
+        responses = yield SendRequests(
             [
                 (
                     AtLeader(name, number),
@@ -260,8 +266,8 @@ class GroupAdminCalls:
             self._timeout_ms,
         )
         found = {}
-        for number, answer in enumerate(answers):
-            rows = answer.expect(ListOffsetsResponse).results
+        for number, response in enumerate(responses):
+            rows = response.expect(ListOffsetsResponse).results
             for row in rows:
                 if row.error is not None:
                     raise error_from(row.error)
@@ -270,10 +276,14 @@ class GroupAdminCalls:
 
 
 def _check_target(to: object) -> None:
-    if to not in WHOLE if isinstance(to, str) else not isinstance(to, int | datetime | Mapping):
+    if (
+        to not in NAMED_TARGETS
+        if isinstance(to, str)
+        else not isinstance(to, int | datetime | Mapping)
+    ):
         raise InvalidArgument(
             f"to is {to!r}",
-            hint=f"pass {' or '.join(WHOLE)}, a timestamp in ms, or offsets by partition",
+            hint=f"pass {' or '.join(NAMED_TARGETS)}, a timestamp in ms, or offsets by partition",
         )
     if isinstance(to, int) and is_too_early(to):
         raise InvalidArgument(
@@ -282,20 +292,20 @@ def _check_target(to: object) -> None:
         )
 
 
-def _how_to_begin(group_id: str, topic: str, to: ResetTarget) -> str:
+def _new_group_hint(group_id: str, topic: str, to: ResetTarget) -> str:
     """Return a hint on how to start a group that does not exist yet at the position `to`.
 
     A reset does not create a group, because the first member to join sets the group's settings.
     """
     member = f"a group is created by its first consumer: Consumer({topic!r}, group_id={group_id!r}"
     if isinstance(to, str):
-        way = f"{member}, auto_offset_reset={to!r}) starts at that position"
+        advice = f"{member}, auto_offset_reset={to!r}) starts at that position"
     else:
-        way = f"{member}, auto_offset_reset='latest').close(), then reset it"
-    return f"{way}; list the groups with ringlog group list"
+        advice = f"{member}, auto_offset_reset='latest').close(), then reset it"
+    return f"{advice}; list the groups with ringlog group list"
 
 
-def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:
+def _check_not_past_end(topic: str, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:
     """Raise OffsetOutOfRange for an offset past the end, as a real reset would."""
     for number, offset in offsets.items():
         if offset > ends[number]:
@@ -306,19 +316,19 @@ def _refuse_behind(topic: str, offsets: Mapping[int, int], ends: Mapping[int, in
             )
 
 
-def _damage_in(answer: Answer) -> tuple[str, str] | None:
+def _parse_damage(response: Response) -> tuple[str, str] | None:
     """Return the cause and hint if a ListOffsets response reports a damaged partition."""
-    error = answer.error
-    if isinstance(answer.body, ListOffsetsResponse) and (info := answer.body.results[0].error):
+    error = response.error
+    if isinstance(response.body, ListOffsetsResponse) and (info := response.body.results[0].error):
         error = error_from(info)
     return (error.cause, error.hint) if isinstance(error, PartitionDamaged) else None
 
 
-def _ends_of(answer: Answer) -> tuple[int, int]:
+def _parse_offset_bounds(response: Response) -> tuple[int, int]:
     """Return the start and end offset from a ListOffsets response, or -1 where unknown."""
-    if not isinstance(answer.body, ListOffsetsResponse):
+    if not isinstance(response.body, ListOffsetsResponse):
         return -1, -1
-    start, end = answer.body.results
+    start, end = response.body.results
     return start.offset, end.offset
 
 

@@ -3,8 +3,8 @@
 Each operation validates its arguments, yields requests and interprets the responses. It does no I/O
 itself; see `client.network.operations`.
 
-- An operation returns or raises within `request_timeout_ms`, plus `PARTITION_MS` for each partition
-  that it creates or deletes.
+- An operation returns or raises within `request_timeout_ms`, plus `TIMEOUT_PER_PARTITION_MS` for
+  each partition that it creates or deletes.
 - A retry never applies a change twice, and never fails because the first attempt succeeded.
 - If a change gets no response, the error says that it may have been carried out.
 """
@@ -31,15 +31,15 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.network.metadata_refresh import ELECTION_MS
-from ringlog.client.network.operations import Ask, Steps, ask
+from ringlog.client.network.operations import SendRequests, Steps, send_request
 from ringlog.client.network.requests import (
     ANY_BROKER,
     AT_CONTROLLER,
-    ATTEMPTS_IN_TIME,
-    Answer,
+    ATTEMPTS_PER_TIMEOUT,
     AtAddress,
     AtBroker,
     AtLeader,
+    Response,
     Route,
 )
 from ringlog.client.protocol.cluster import (
@@ -84,14 +84,14 @@ from ringlog.client.runtime.arguments import check_mapping, topic_name
 from ringlog.client.runtime.config import check_number, check_text, parse_address
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
 
-NOT_HERE = -1
+UNKNOWN_LOG_START = -1
 """The `log_start` that a broker reports for a partition that it does not lead."""
 
-ROUNDS = 2
+LEADER_ROUNDS = 2
 """Rounds of requests to partition leaders. The second round follows leaders that have moved."""
 
 
-def survey_topic(
+def describe_topic_from_leaders(
     name: str, timeout_ms: int, clock: Callable[[], int]
 ) -> Steps[DescribeTopicResponse]:
     """Describe a topic, with each partition's offsets and size taken from its leader.
@@ -109,53 +109,53 @@ def survey_topic(
     """
     until_ms = clock() + timeout_ms
     body = DescribeTopicRequest(name)
-    answer = yield from ask(ANY_BROKER, body, timeout_ms=timeout_ms)
-    found = answer.expect(DescribeTopicResponse)
-    for _ in range(ROUNDS):
-        wanted = _elsewhere(found.partitions)
+    response = yield from send_request(ANY_BROKER, body, timeout_ms=timeout_ms)
+    found = response.expect(DescribeTopicResponse)
+    for _ in range(LEADER_ROUNDS):
+        wanted = _incomplete_rows_by_leader(found.partitions)
         left_ms = until_ms - clock()
         if not wanted or left_ms <= 0:
             break
-        answers = yield Ask(
+        responses = yield SendRequests(
             [(AtBroker(leader), body) for leader in wanted],
-            min(left_ms, max(1, timeout_ms // ATTEMPTS_IN_TIME)),
+            min(left_ms, max(1, timeout_ms // ATTEMPTS_PER_TIMEOUT)),
             retry=False,
         )
-        for (leader, places), answer in zip(wanted.items(), answers, strict=True):
-            _take_over(found, leader, places, answer)
+        for (leader, indexes), response in zip(wanted.items(), responses, strict=True):
+            _merge_leader_response(found, leader, indexes, response)
     moved = NotLeader("its leader changed during the request", hint="try again").info()
-    for places in _elsewhere(found.partitions).values():
-        for place in places:
-            found.partitions[place].error = moved
+    for indexes in _incomplete_rows_by_leader(found.partitions).values():
+        for index in indexes:
+            found.partitions[index].error = moved
     return found
 
 
-def _elsewhere(rows: list[PartitionDescription]) -> dict[int, list[int]]:
+def _incomplete_rows_by_leader(rows: list[PartitionDescription]) -> dict[int, list[int]]:
     """Return the indexes of the rows that still lack offsets, grouped by leader id."""
     wanted: dict[int, list[int]] = defaultdict(list)
-    for place, row in enumerate(rows):
-        if row.log_start == NOT_HERE and row.leader >= 0 and row.error is None:
-            wanted[row.leader].append(place)
+    for index, row in enumerate(rows):
+        if row.log_start == UNKNOWN_LOG_START and row.leader >= 0 and row.error is None:
+            wanted[row.leader].append(index)
     return wanted
 
 
-def _take_over(
-    found: DescribeTopicResponse, leader: int, places: list[int], answer: Answer
+def _merge_leader_response(
+    found: DescribeTopicResponse, leader: int, indexes: list[int], response: Response
 ) -> None:
-    body = answer.body
-    theirs: dict[int, PartitionDescription] = {}
+    body = response.body
+    leader_rows: dict[int, PartitionDescription] = {}
     if isinstance(body, DescribeTopicResponse) and body.topic_uuid == found.topic_uuid:
-        theirs = {row.partition: row for row in body.partitions}
-    for place in places:
-        row = found.partitions[place]
-        if row.partition in theirs:
-            found.partitions[place] = theirs[row.partition]
+        leader_rows = {row.partition: row for row in body.partitions}
+    for index in indexes:
+        row = found.partitions[index]
+        if row.partition in leader_rows:
+            found.partitions[index] = leader_rows[row.partition]
         else:
-            row.error = _no_numbers(leader, answer).info()
+            row.error = _leader_error(leader, response).info()
 
 
-def _no_numbers(leader: int, answer: Answer) -> BrokerError:
-    error = answer.error
+def _leader_error(leader: int, response: Response) -> BrokerError:
+    error = response.error
     if isinstance(error, BrokerError):
         return error
     if error is None:
@@ -169,7 +169,7 @@ CLUSTER_DEFAULT = -1
 HIGH_WATERMARK = -1
 """The `before_offset` that makes `delete_records` delete all committed records."""
 
-PARTITION_MS = 50
+TIMEOUT_PER_PARTITION_MS = 50
 """Extra timeout, in milliseconds, for each partition that a call creates or deletes."""
 
 _MAX_INT32 = 2**31 - 1
@@ -233,7 +233,7 @@ class AdminCalls(DeadLetterCalls):
             self._make_id(),
             self._timeout_for(partitions),
         )
-        created = (yield from self._change(AT_CONTROLLER, body)).expect(CreateTopicResponse)
+        created = (yield from self._send_change(AT_CONTROLLER, body)).expect(CreateTopicResponse)
         return CreatedTopic(
             name,
             created.topic_uuid,
@@ -249,7 +249,9 @@ class AdminCalls(DeadLetterCalls):
 
     def describe_topic(self, name: str) -> Steps[TopicInfo]:
         """Implement `Admin.describe_topic`."""
-        found = yield from survey_topic(topic_name(name), self._timeout_ms, self._clock)
+        found = yield from describe_topic_from_leaders(
+            topic_name(name), self._timeout_ms, self._clock
+        )
         return TopicInfo.of(found)
 
     def alter_topic(self, name: str, config: Mapping[str, object]) -> Steps[None]:
@@ -259,7 +261,7 @@ class AdminCalls(DeadLetterCalls):
             for key, value in _settings(config).items()
         }
         body = AlterTopicRequest(topic_name(name), changes, self._timeout_ms)
-        (yield from self._change(AT_CONTROLLER, body)).expect(Done)
+        (yield from self._send_change(AT_CONTROLLER, body)).expect(Done)
 
     def delete_topic(self, name: str) -> Steps[None]:
         """Implement `Admin.delete_topic`."""
@@ -268,22 +270,22 @@ class AdminCalls(DeadLetterCalls):
             raise error_from(topic.error)
         # A topic can be deleted even if its creation is still in progress or stuck.
         body = DeleteTopicRequest(name, topic.topic_uuid, self._timeout_for(len(topic.partitions)))
-        answer = yield from self._change(AT_CONTROLLER, body)
-        if isinstance(answer.error, UnknownTopic) and answer.lost:
+        response = yield from self._send_change(AT_CONTROLLER, body)
+        if isinstance(response.error, UnknownTopic) and response.lost:
             # The topic existed above, so an earlier attempt that got no response deleted it.
             return
-        answer.expect(Done)
+        response.expect(Done)
 
     def add_partitions(self, name: str, total: int) -> Steps[None]:
         """Implement `Admin.add_partitions`."""
         check_number("total", total, 1, _MAX_INT32)
         body = AddPartitionsRequest(topic_name(name), total, self._timeout_for(total))
-        answer = yield from self._change(AT_CONTROLLER, body)
-        grown = isinstance(answer.error, InvalidPartitions) and answer.lost
+        response = yield from self._send_change(AT_CONTROLLER, body)
+        grown = isinstance(response.error, InvalidPartitions) and response.lost
         # An earlier attempt may have succeeded. Check with the controller, as other brokers may
         # lag.
         if not grown or len((yield from self._metadata(name, AT_CONTROLLER)).partitions) != total:
-            answer.expect(Done)
+            response.expect(Done)
 
     def delete_records(self, topic: str, partition: int, before_offset: int) -> Steps[int]:
         """Implement `Admin.delete_records`."""
@@ -291,8 +293,8 @@ class AdminCalls(DeadLetterCalls):
         check_number("before_offset", before_offset, HIGH_WATERMARK, 2**63 - 1)
         uuid = (yield from self._metadata(topic)).topic_uuid
         body = DeleteRecordsRequest(topic, uuid, partition, before_offset, self._timeout_ms)
-        answer = yield from self._change(AtLeader(topic, partition), body)
-        return answer.expect(DeleteRecordsResponse).log_start
+        response = yield from self._send_change(AtLeader(topic, partition), body)
+        return response.expect(DeleteRecordsResponse).log_start
 
     def transfer_leader(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
         """Implement `Admin.transfer_leader`."""
@@ -304,15 +306,15 @@ class AdminCalls(DeadLetterCalls):
         if leaderless is not None:  # wait for one election; after that, a majority must be down
             timeout_ms = min(timeout_ms, ELECTION_MS)
         body = TransferLeaderRequest(topic, found.topic_uuid, partition, broker_id, timeout_ms)
-        answer = yield from self._change(AtLeader(topic, partition), body)
-        if leaderless is not None and isinstance(answer.error, DeadlineExceeded):
+        response = yield from self._send_change(AtLeader(topic, partition), body)
+        if leaderless is not None and isinstance(response.error, DeadlineExceeded):
             raise error_from(leaderless)
-        if isinstance(answer.error, InvalidRequest | PartitionDamaged) and answer.lost:
+        if isinstance(response.error, InvalidRequest | PartitionDamaged) and response.lost:
             raise OutcomeUnknown(
-                f"{answer.error.cause}; an earlier attempt may still make it the leader",
-                hint=answer.error.hint,
+                f"{response.error.cause}; an earlier attempt may still make it the leader",
+                hint=response.error.hint,
             )
-        answer.expect(Done)
+        response.expect(Done)
 
     def digest_replica(
         self,
@@ -338,14 +340,14 @@ class AdminCalls(DeadLetterCalls):
     def refetch_replica(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
         """Implement `Admin.refetch_replica`."""
         check_number("partition", partition, 0, _MAX_INT32)
-        yield from self._named(check_number("broker_id", broker_id, 0, _MAX_INT32))
+        yield from self._route_to_live_broker(check_number("broker_id", broker_id, 0, _MAX_INT32))
         found = yield from self._metadata(topic)
         if partition < len(found.partitions) and (error := found.partitions[partition].error):
             raise error_from(error)  # there is no leader to copy the replica from
         body = RefetchReplicaRequest(
             topic, found.topic_uuid, partition, broker_id, self._timeout_ms
         )
-        (yield from self._change(AtLeader(topic, partition), body)).expect(Done)
+        (yield from self._send_change(AtLeader(topic, partition), body)).expect(Done)
 
     def force_replica(
         self, topic: str, partition: int, broker_id: int, seen: DigestReplicaResponse, reason: str
@@ -361,7 +363,7 @@ class AdminCalls(DeadLetterCalls):
             self._timeout_ms,
         )
         route = AtBroker(check_number("broker_id", broker_id, 0, _MAX_INT32))
-        return (yield from self._change(route, body, retry=False)).expect(ForceReplicaResponse)
+        return (yield from self._send_change(route, body, retry=False)).expect(ForceReplicaResponse)
 
     # -- brokers ----------------------------------------------------------------------------
 
@@ -422,51 +424,57 @@ class AdminCalls(DeadLetterCalls):
         """Implement `Admin.republish`."""
         body = RepublishRequest(self._timeout_ms)
         if isinstance(broker, str):
-            answer = yield from self._change(AtAddress(parse_address(broker)), body, retry=False)
+            response = yield from self._send_change(
+                AtAddress(parse_address(broker)), body, retry=False
+            )
         else:
-            route = yield from self._named(check_number("broker", broker, 0, _MAX_INT32))
-            answer = yield from self._change(route, body)
-        answer.expect(Done)
+            route = yield from self._route_to_live_broker(
+                check_number("broker", broker, 0, _MAX_INT32)
+            )
+            response = yield from self._send_change(route, body)
+        response.expect(Done)
 
     def describe_broker(self, broker: str | int) -> Steps[DescribeBrokerResponse]:
         """Implement `Admin.describe_broker`."""
         if isinstance(broker, str):
             route: Route = AtAddress(parse_address(broker))
-            answer = yield from self._ask(route, DescribeBrokerRequest(), retry=False)
+            response = yield from self._ask(route, DescribeBrokerRequest(), retry=False)
         else:
-            route = yield from self._named(check_number("broker", broker, 0, _MAX_INT32))
-            answer = yield from self._ask(route, DescribeBrokerRequest())
-        return answer.expect(DescribeBrokerResponse)
+            route = yield from self._route_to_live_broker(
+                check_number("broker", broker, 0, _MAX_INT32)
+            )
+            response = yield from self._ask(route, DescribeBrokerRequest())
+        return response.expect(DescribeBrokerResponse)
 
     # -- helpers ----------------------------------------------------------------------------
 
     def _timeout_for(self, partitions: int) -> int:
         """Return the timeout in ms for a call that creates or deletes this many partitions."""
-        return self._timeout_ms + partitions * PARTITION_MS
+        return self._timeout_ms + partitions * TIMEOUT_PER_PARTITION_MS
 
-    def _named(self, broker_id: int) -> Steps[AtBroker]:
+    def _route_to_live_broker(self, broker_id: int) -> Steps[AtBroker]:
         """Return the route to a user-supplied broker id, failing at once if it is not live."""
-        there = sorted(row.broker_id for row in (yield from self.describe_cluster()).brokers)
-        if broker_id not in there:
+        live = sorted(row.broker_id for row in (yield from self.describe_cluster()).brokers)
+        if broker_id not in live:
             raise InvalidRequest(
-                f"broker {broker_id} is not live; live brokers: {', '.join(map(str, there))}",
+                f"broker {broker_id} is not live; live brokers: {', '.join(map(str, live))}",
                 hint="choose a live broker, or start this one",
             )
         return AtBroker(broker_id)
 
-    def _ask(self, route: Route, body: Message, *, retry: bool = True) -> Steps[Answer]:
-        return ask(route, body, timeout_ms=self._timeout_ms, retry=retry)
+    def _ask(self, route: Route, body: Message, *, retry: bool = True) -> Steps[Response]:
+        return send_request(route, body, timeout_ms=self._timeout_ms, retry=retry)
 
-    def _change(self, route: Route, body: _Change, *, retry: bool = True) -> Steps[Answer]:
-        answer = yield from ask(route, body, timeout_ms=body.timeout_ms, retry=retry)
-        error = answer.error
+    def _send_change(self, route: Route, body: _Change, *, retry: bool = True) -> Steps[Response]:
+        response = yield from send_request(route, body, timeout_ms=body.timeout_ms, retry=retry)
+        error = response.error
         # DiskFull describes only the last attempt; an earlier one may have succeeded.
-        if isinstance(error, DeadlineExceeded | NoBrokerReachable | DiskFull) and answer.lost:
+        if isinstance(error, DeadlineExceeded | NoBrokerReachable | DiskFull) and response.lost:
             raise OutcomeUnknown(
                 f"{error.cause}; it may have been carried out",
                 hint="check the current state before you retry",
             )
-        return answer
+        return response
 
     def _metadata(self, name: str, route: Route = ANY_BROKER) -> Steps[TopicMetadata]:
         topic = yield from self._look_up(name, route)
@@ -475,8 +483,8 @@ class AdminCalls(DeadLetterCalls):
         return topic
 
     def _look_up(self, name: str, route: Route = ANY_BROKER) -> Steps[TopicMetadata]:
-        answer = yield from self._ask(route, MetadataRequest([topic_name(name)]))
-        return answer.expect(MetadataResponse).topics[0]
+        response = yield from self._ask(route, MetadataRequest([topic_name(name)]))
+        return response.expect(MetadataResponse).topics[0]
 
 
 def _settings(config: object) -> Mapping[Any, object]:

@@ -26,14 +26,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from ringlog.client.admin.dead_letter_topic import (
-    Brought,
-    Ends,
-    Faults,
-    LetterBox,
-    Piece,
-    read_pieces,
+    DeadLetterTopic,
+    FetchedRecords,
+    OffsetBounds,
+    PartitionErrors,
+    RedrivenOffsets,
+    fetch_records,
 )
-from ringlog.client.admin.redrive_member import Kept, RedriveMember
+from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
 from ringlog.client.errors import (
     InvalidArgument,
     OffsetOutOfRange,
@@ -44,7 +44,7 @@ from ringlog.client.errors import (
     some_of,
 )
 from ringlog.client.group_info import DeadLetter, RedriveResult
-from ringlog.client.network.operations import Ask, Steps
+from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.requests import UNKNOWN_OUTCOME, AtLeader
 from ringlog.client.protocol.messages import (
     ACKS_ALL,
@@ -52,7 +52,7 @@ from ringlog.client.protocol.messages import (
     ProduceRequest,
     ProduceResponse,
 )
-from ringlog.client.runtime.config import refuse_unrun
+from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.records.codec import encode_batch
 
 PREFIX = "ringlog.redrive."
@@ -70,7 +70,7 @@ OnProgress = Callable[[int, int], object]
 """Progress callback, called with (dead letters examined, total dead letters)."""
 
 
-class Limits(NamedTuple):
+class RedriveOptions(NamedTuple):
     """The caller's redrive options, and the source topic's partition count and batch size limit."""
 
     match: Match | None
@@ -79,59 +79,68 @@ class Limits(NamedTuple):
     max_batch_bytes: int
 
 
-class Counts:
+class RedriveTotals:
     """Running totals of one redrive across all dead-letter topics. See `RedriveResult`."""
 
     __slots__ = (
-        "_looked_at", "_on_progress", "_total", "already", "faults", "redriven", "refused",
-        "stopped", "strange", "unmatched", "why",
+        "_examined",
+        "_on_progress",
+        "_total",
+        "already_redriven",
+        "errors",
+        "foreign",
+        "redriven",
+        "refusal_reason",
+        "refused",
+        "stopped",
+        "unmatched",
     )  # fmt: skip
 
     def __init__(self, total: int, on_progress: OnProgress | None) -> None:
         self._total = total
         self._on_progress = on_progress
-        self._looked_at = 0
-        self.redriven = self.unmatched = self.already = self.strange = self.refused = 0
-        self.stopped = self.why = ""
-        self.faults: Faults = {}
+        self._examined = 0
+        self.redriven = self.unmatched = self.already_redriven = self.foreign = self.refused = 0
+        self.stopped = self.refusal_reason = ""
+        self.errors: PartitionErrors = {}
 
     def fail(self, number: int, error: RinglogError) -> None:
         """Record the error of a partition. An earlier OutcomeUnknown is never replaced."""
-        if not isinstance(self.faults.get(number), OutcomeUnknown):
-            self.faults[number] = error
+        if not isinstance(self.errors.get(number), OutcomeUnknown):
+            self.errors[number] = error
 
-    def raise_faults(self, topic: str, *, dry_run: bool) -> None:
+    def raise_errors(self, topic: str, *, dry_run: bool) -> None:
         """Raise one error that names all failed partitions, if there are any.
 
         OutcomeUnknown takes priority, because its hint says how the next run must be made.
         """
-        if self.faults:
-            error = max(self.faults.values(), key=lambda one: isinstance(one, OutcomeUnknown))
-            names = some_of([f"{topic}-{number}" for number in sorted(self.faults)])
+        if self.errors:
+            error = max(self.errors.values(), key=lambda one: isinstance(one, OutcomeUnknown))
+            names = some_of([f"{topic}-{number}" for number in sorted(self.errors)])
             done = f"{'would redrive' if dry_run else 'redrove'} {self.redriven} record(s)"
             raise reworded(error, about=f"{done}; could not finish {names}")
 
     def refuse(self, letters: int, why: str) -> None:
         """Count dead letters that the topic cannot accept. `why` gives the cause and the remedy."""
         self.refused += letters
-        self.why = self.why or why
+        self.refusal_reason = self.refusal_reason or why
 
-    def looked_at(self, letters: int) -> None:
+    def add_examined(self, letters: int) -> None:
         """Count examined dead letters and call the progress callback."""
-        self._looked_at += letters
+        self._examined += letters
         if letters and self._on_progress is not None:
-            refuse_unrun("on_progress", self._on_progress(self._looked_at, self._total))
+            check_callback_result("on_progress", self._on_progress(self._examined, self._total))
 
     def result(self) -> RedriveResult:
         """Return the current totals."""
         return RedriveResult(
             self.redriven,
             self.unmatched,
-            self.already,
-            self.strange,
+            self.already_redriven,
+            self.foreign,
             self.stopped,
             self.refused,
-            self.why,
+            self.refusal_reason,
         )
 
 
@@ -140,93 +149,106 @@ class Redrive:
 
     def __init__(
         self,
-        box: LetterBox,
+        dlq: DeadLetterTopic,
         member: RedriveMember | None,
-        limits: Limits,
-        counts: Counts,
+        limits: RedriveOptions,
+        totals: RedriveTotals,
         *,
         timeout_ms: int,
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
     ) -> None:
         """Prepare a run. `member` is None for a dry run, and `clock` returns monotonic ms."""
-        self._box = box
+        self._dlq = dlq
         self._member = member
-        self._limits = limits
+        self._options = limits
         self._timeout_ms = timeout_ms
         self._clock = clock
         self._wall_ms = wall_ms
-        self.unsure: set[int] = set()
+        self.in_doubt: set[int] = set()
         """Partitions with a batch that was sent but is not known to be stored or rejected."""
-        self._away: Faults = {}
+        self._unavailable: PartitionErrors = {}
         self._has_failed = False
         """True if the previous partition failed, possibly slowly enough to expire the session."""
-        self._counts = counts
+        self._totals = totals
         self._due_ms = clock()
 
-    def run(self, ends: Ends, kept: Sequence[Kept], away: Faults) -> Steps[None]:
+    def run(
+        self,
+        ends: OffsetBounds,
+        checkpoints: Sequence[PartitionCheckpoint],
+        unavailable: PartitionErrors,
+    ) -> Steps[None]:
         """Redrive each partition. `unavailable` holds the source partitions not to send to."""
-        self._away = away
+        self._unavailable = unavailable
         for number, (start, end) in ends.items():
             if self._has_failed and self._member is not None:
                 self._has_failed = False
                 try:
-                    kept = (yield from self._member.rejoin()) or kept
+                    checkpoints = (yield from self._member.rejoin()) or checkpoints
                 except RinglogError as error:
                     for left in (one for one in ends if one >= number):
                         self._fail(left, error)
                     return
-            yield from self._partition(number, start, end, kept[number])
+            yield from self._redrive_partition(number, start, end, checkpoints[number])
 
     def _fail(self, number: int, error: RinglogError) -> None:
         if isinstance(error, OffsetOutOfRange):
-            self._counts.stopped = (
-                f"dead letters in {self._box.name}-{number} were deleted during the "
+            self._totals.stopped = (
+                f"dead letters in {self._dlq.name}-{number} were deleted during the "
                 "redrive; run it again"
             )
         else:
             self._has_failed = True
-            self._counts.fail(number, error)
+            self._totals.fail(number, error)
 
-    def _partition(self, number: int, start: int, end: int, known: Kept) -> Steps[None]:
-        at = min(end, max(start, known.brought.committed))
-        self._counts.already += at - start
-        self._counts.looked_at(at - start)
-        piece = Piece([], at)
+    def _redrive_partition(
+        self, number: int, start: int, end: int, checkpoint: PartitionCheckpoint
+    ) -> Steps[None]:
+        at = min(end, max(start, checkpoint.brought.committed))
+        self._totals.already_redriven += at - start
+        self._totals.add_examined(at - start)
+        fetched = FetchedRecords([], at)
         while at < end:
             stop = min(end, (at // BLOCK + 1) * BLOCK)
-            if at < known.careful_until < stop:
-                stop = known.careful_until
-            while piece.end < stop:
+            if at < checkpoint.careful_until < stop:
+                stop = checkpoint.careful_until
+            while fetched.end < stop:
                 try:
-                    more = yield from read_pieces(self._box, {number: piece.end}, self._timeout_ms)
+                    more = yield from fetch_records(
+                        self._dlq, {number: fetched.end}, self._timeout_ms
+                    )
                 except RinglogError as error:
                     self._fail(number, error)
                     return
-                piece = Piece(piece.records + more[number].records, more[number].end)
-            chosen = yield from self._choose(piece, stop, known.brought)
-            piece = Piece([one for one in piece.records if one.offset >= stop], piece.end)
+                fetched = FetchedRecords(fetched.records + more[number].records, more[number].end)
+            chosen = yield from self._choose(fetched, stop, checkpoint.brought)
+            fetched = FetchedRecords(
+                [one for one in fetched.records if one.offset >= stop], fetched.end
+            )
             for letters, batch in self._batches(number, chosen):
-                if (yield from self._bring_back(number, letters, batch, stop)):
+                if (yield from self._redrive_batch(number, letters, batch, stop)):
                     return
-            self._counts.looked_at(stop - at)
+            self._totals.add_examined(stop - at)
             if self._member is not None:
                 yield from self._member.wait(0)
             at = stop
 
-    def _choose(self, piece: Piece, stop: int, brought: Brought) -> Steps[list[DeadLetter]]:
+    def _choose(
+        self, fetched: FetchedRecords, stop: int, redriven: RedrivenOffsets
+    ) -> Steps[list[DeadLetter]]:
         chosen = []
-        counts, match = self._counts, self._limits.match
-        for record in piece.records:
+        totals, match = self._totals, self._options.match
+        for record in fetched.records:
             if record.offset >= stop:
                 break
             letter = DeadLetter.of(record)
-            if record.offset in brought:
-                counts.already += 1
+            if record.offset in redriven:
+                totals.already_redriven += 1
             elif letter is None or not self._is_ours(letter):
-                counts.strange += 1
-            elif match is not None and not _is_yes(match(letter)):
-                counts.unmatched += 1
+                totals.foreign += 1
+            elif match is not None and not _is_match(match(letter)):
+                totals.unmatched += 1
             else:
                 chosen.append(letter)
             if match is not None and self._member is not None:
@@ -234,8 +256,8 @@ class Redrive:
         return chosen
 
     def _is_ours(self, letter: DeadLetter) -> bool:
-        box = self._box
-        return (letter.topic, letter.group_id) == (box.topic, box.group_id) and (
+        dlq = self._dlq
+        return (letter.topic, letter.group_id) == (dlq.topic, dlq.group_id) and (
             letter.partition == letter.record.partition
         )
 
@@ -243,32 +265,34 @@ class Redrive:
         self, number: int, letters: list[DeadLetter]
     ) -> Iterator[tuple[list[DeadLetter], bytes]]:
         """Yield (dead letters, encoded batch) pairs, and count what the topic cannot accept."""
-        if number < self._limits.partitions:
-            for lot in self._lots(letters):
-                yield from self._fitting(lot)
+        if number < self._options.partitions:
+            for chunk in self._chunks(letters):
+                yield from self._split_to_fit(chunk)
         elif letters:
-            topic = self._box.topic
-            self._counts.refuse(
+            topic = self._dlq.topic
+            self._totals.refuse(
                 len(letters),
                 f"topic {topic!r} no longer has partition {number}; run ringlog topic "
-                f"add-partitions {topic} {self._box.partitions}",
+                f"add-partitions {topic} {self._dlq.partitions}",
             )
 
-    def _fitting(self, letters: list[DeadLetter]) -> Iterator[tuple[list[DeadLetter], bytes]]:
+    def _split_to_fit(self, letters: list[DeadLetter]) -> Iterator[tuple[list[DeadLetter], bytes]]:
         """Yield batches within the topic's size limit, splitting or compressing as needed."""
-        largest = self._limits.max_batch_bytes
-        batch = self._batch(letters)
+        largest = self._options.max_batch_bytes
+        batch = self._encode_batch(letters)
         if len(batch) > largest and len(letters) == 1:
-            batch = self._batch(letters, compression="lz4")  # the original may have been compressed
+            batch = self._encode_batch(
+                letters, compression="lz4"
+            )  # the original may have been compressed
         if len(batch) <= largest:
             yield letters, batch
         elif len(letters) > 1:
             half = len(letters) // 2
-            yield from self._fitting(letters[:half])
-            yield from self._fitting(letters[half:])
+            yield from self._split_to_fit(letters[:half])
+            yield from self._split_to_fit(letters[half:])
         else:
-            topic, record = self._box.topic, letters[0].record
-            self._counts.refuse(
+            topic, record = self._dlq.topic, letters[0].record
+            self._totals.refuse(
                 1,
                 f"the dead letter at offset {record.offset} of "
                 f"{record.topic}-{record.partition} is {len(batch)} bytes including the "
@@ -276,15 +300,15 @@ class Redrive:
                 f"ringlog topic alter {topic} --config max.message.bytes={len(batch)}",
             )
 
-    def _lots(self, letters: list[DeadLetter]) -> Iterator[list[DeadLetter]]:
+    def _chunks(self, letters: list[DeadLetter]) -> Iterator[list[DeadLetter]]:
         """Split dead letters into chunks, limited by `BATCH_BYTES` and by the rate."""
-        rate = self._limits.rate
-        most = BLOCK if rate is None else max(1, int(rate / BATCHES_PER_SECOND))
+        rate = self._options.rate
+        limit = BLOCK if rate is None else max(1, int(rate / BATCHES_PER_SECOND))
         batch: list[DeadLetter] = []
         size_bytes = 0
         for letter in letters:
             letter_bytes = _size_of(letter)
-            if batch and (len(batch) >= most or size_bytes + letter_bytes > BATCH_BYTES):
+            if batch and (len(batch) >= limit or size_bytes + letter_bytes > BATCH_BYTES):
                 yield batch
                 batch, size_bytes = [], 0
             batch.append(letter)
@@ -292,19 +316,19 @@ class Redrive:
         if batch:
             yield batch
 
-    def _bring_back(
+    def _redrive_batch(
         self, number: int, letters: list[DeadLetter], batch: bytes, handed_end: int
     ) -> Steps[bool]:
         """Produce and ack one batch. Return True if work on this partition must stop."""
-        member, counts = self._member, self._counts
+        member, totals = self._member, self._totals
         if member is None:
-            counts.redriven += len(letters)
+            totals.redriven += len(letters)
             return False
-        if number in self._away:
-            self._fail(number, self._away[number])
+        if number in self._unavailable:
+            self._fail(number, self._unavailable[number])
             return True
         yield from member.wait(self._due_ms)
-        yield from member.settle(number, (), handed_end)
+        yield from member.ack(number, (), handed_end)
         try:
             outcome = yield from self._send(number, letters, batch, handed_end)
         except (GeneratorExit, RinglogError):
@@ -319,15 +343,15 @@ class Redrive:
         if isinstance(outcome, RinglogError):
             self._fail(number, outcome)
             return True
-        if self._limits.rate is not None:
+        if self._options.rate is not None:
             due_ms = max(self._clock(), self._due_ms)
-            self._due_ms = due_ms + round(1_000 * len(letters) / self._limits.rate)
+            self._due_ms = due_ms + round(1_000 * len(letters) / self._options.rate)
         # The coordinator limits the number of gaps between acked ranges. A run that skips nothing
         # only closes gaps, so it can continue at the limit.
-        is_full = outcome and bool(counts.unmatched or counts.strange or counts.refused)
+        is_full = outcome and bool(totals.unmatched or totals.foreign or totals.refused)
         if is_full:
-            counts.stopped = (
-                f"too many dead letters in {self._box.name}-{number} were skipped "
+            totals.stopped = (
+                f"too many dead letters in {self._dlq.name}-{number} were skipped "
                 "between redriven ones; redrive or purge the skipped ones"
             )
         return is_full
@@ -341,50 +365,54 @@ class Redrive:
             The error if the produce request failed. Otherwise, whether the coordinator's limit on
                 unacked ranges has been reached.
         """
-        topic, member = self._box.topic, self._member
+        topic, member = self._dlq.topic, self._member
         assert member is not None, "a dry run sends nothing"
         body = ProduceRequest(ACKS_ALL, self._timeout_ms, [ProducePartition(topic, b"", number)])
-        was_sent = number in self.unsure
-        self.unsure.add(number)
-        (answer,) = yield Ask([(AtLeader(topic, number), body, (batch,))], self._timeout_ms)
-        refusal = answer.error
-        if refusal is None and (info := answer.expect(ProduceResponse).results[0].error):
-            refusal = error_from(info)
-        if refusal is not None:
-            if was_sent or answer.lost or isinstance(refusal, UNKNOWN_OUTCOME):
+        was_sent = number in self.in_doubt
+        self.in_doubt.add(number)
+        (response,) = yield SendRequests(
+            [(AtLeader(topic, number), body, (batch,))], self._timeout_ms
+        )
+        error = response.error
+        if error is None and (info := response.expect(ProduceResponse).results[0].error):
+            error = error_from(info)
+        if error is not None:
+            if was_sent or response.lost or isinstance(error, UNKNOWN_OUTCOME):
                 return OutcomeUnknown(
-                    f"{refusal.cause}; the dead letters from offset "
-                    f"{letters[0].record.offset} of {self._box.name}-{number} may have "
+                    f"{error.cause}; the dead letters from offset "
+                    f"{letters[0].record.offset} of {self._dlq.name}-{number} may have "
                     "been redriven",
                     hint="run it again with the same options: the same batch is not stored twice",
                 )
-            self.unsure.remove(number)
-            return refusal
+            self.in_doubt.remove(number)
+            return error
         offsets = [letter.record.offset for letter in letters]
-        is_full = yield from member.settle(number, offsets, handed_end)
-        self.unsure.remove(number)
-        self._counts.redriven += len(letters)
+        is_full = yield from member.ack(number, offsets, handed_end)
+        self.in_doubt.remove(number)
+        self._totals.redriven += len(letters)
         return is_full
 
-    def _batch(self, letters: list[DeadLetter], compression: str | None = None) -> bytes:
-        mark = "" if self._member is None else self._member.marks[letters[0].record.partition]
+    def _encode_batch(self, letters: list[DeadLetter], compression: str | None = None) -> bytes:
+        generation = (
+            "" if self._member is None else self._member.generations[letters[0].record.partition]
+        )
         return encode_batch(
             [letter.record.value for letter in letters],
             keys=[letter.record.key for letter in letters],
             headers=[redriven_headers(letter) for letter in letters],
             timestamps=self._wall_ms(),
             compression=compression,
-            producer_id=number_of(self._box, letters, mark),
+            producer_id=batch_producer_id(self._dlq, letters, generation),
             producer_epoch=0,
             base_sequence=0,
         )
 
 
-def number_of(box: LetterBox, letters: Sequence[DeadLetter], mark: str) -> int:
+def batch_producer_id(dlq: DeadLetterTopic, letters: Sequence[DeadLetter], generation: str) -> int:
     """Return a batch's producer id, a hash of its dead letters' positions and `generation`."""
     record = letters[0].record
     offsets = ",".join(str(letter.record.offset) for letter in letters)
-    what = f"{box.topic_uuid.hex()}:{record.partition}:{offsets}:{mark}"
+    what = f"{dlq.topic_uuid.hex()}:{record.partition}:{offsets}:{generation}"
     digest = hashlib.blake2b(what.encode(), digest_size=8, person=b"redrive").digest()
     return int.from_bytes(digest, "big") >> 1
 
@@ -396,26 +424,26 @@ def redriven_headers(letter: DeadLetter) -> list[tuple[str, bytes | None]]:
     record = letter.record
     place = f"{record.topic}-{record.partition}@{record.offset}"
     first = before.get(TIMESTAMP) or str(letter.timestamp_ms).encode()
-    count = _count(before.get(COUNT)) + 1
+    count = _parse_count(before.get(COUNT)) + 1
     return [*own, (COUNT, str(count).encode()), (FROM, place.encode()), (TIMESTAMP, first)]
 
 
-def _is_yes(said: object) -> bool:
+def _is_match(result: object) -> bool:
     """Convert the result of `match` to a bool.
 
     Raises:
         InvalidArgument: The result is an awaitable or a generator, which would always be true.
     """
-    refuse_unrun("match", said)
-    if inspect.isawaitable(said):
+    check_callback_result("match", result)
+    if inspect.isawaitable(result):
         raise InvalidArgument(
-            f"match returned a {type(said).__name__}, which would never be awaited",
+            f"match returned a {type(result).__name__}, which would never be awaited",
             hint="pass a synchronous function that returns True or False",
         )
-    return bool(said)
+    return bool(result)
 
 
-def _count(text: bytes | None) -> int:
+def _parse_count(text: bytes | None) -> int:
     return int(text) if text is not None and text.isdigit() and len(text) < 10 else 0
 
 

@@ -16,7 +16,7 @@ from itertools import pairwise
 
 import msgspec
 
-from ringlog.client.admin.dead_letter_topic import Brought, LetterBox
+from ringlog.client.admin.dead_letter_topic import DeadLetterTopic, RedrivenOffsets
 from ringlog.client.errors import (
     DeadlineExceeded,
     GroupTaken,
@@ -25,8 +25,8 @@ from ringlog.client.errors import (
     error_from,
     reworded,
 )
-from ringlog.client.network.operations import Steps, ask
-from ringlog.client.network.requests import Answer, AtLeader
+from ringlog.client.network.operations import Steps, send_request
+from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.groups import (
     GROUPS_TOPIC,
     JOINING,
@@ -50,17 +50,17 @@ from ringlog.client.protocol.groups import (
 from ringlog.client.protocol.messages import Message
 
 SESSION_MS = 30_000
-SILENCE_MS = 5_000
+HEARTBEAT_INTERVAL_MS = 5_000
 """A heartbeat is due after this many milliseconds without a request to the coordinator."""
 JOIN_WAIT_MS = 200
-LONGEST_WAIT_MS = 5_000
+MAX_WAIT_MS = 5_000
 CLIENT_ID = "ringlog-redrive"
 
 
-class Kept(msgspec.Struct, frozen=True):
+class PartitionCheckpoint(msgspec.Struct, frozen=True):
     """The progress of earlier redrives in one dead-letter partition."""
 
-    brought: Brought
+    brought: RedrivenOffsets
     careful_until: int
     """A killed redrive may have sent dead letters below this offset, and ended a batch here."""
 
@@ -69,27 +69,27 @@ class RedriveMember:
     """The only member of a redrive group. Its methods are generators that yield requests."""
 
     def __init__(
-        self, box: LetterBox, member_id: str, *, timeout_ms: int, clock: Callable[[], int]
+        self, dlq: DeadLetterTopic, member_id: str, *, timeout_ms: int, clock: Callable[[], int]
     ) -> None:
         """Prepare a member that has not joined yet. `clock` returns monotonic ms."""
-        self._box = box
-        self._group_id = box.redrive_group
+        self._dlq = dlq
+        self._group_id = dlq.redrive_group
         self._member_id = member_id
         self._timeout_ms = timeout_ms
         self._clock = clock
         self._epoch = JOINING
-        self._may_be_in = False
+        self._may_have_joined = False
         self._starts: Mapping[int, int] = {}
-        self.marks: dict[int, str] = {}
+        self.generations: dict[int, str] = {}
         """A token for each partition that changes when the redrive group is reset or deleted.
 
         It is hashed into the producer id, so that dead letters redriven again after a reset are not
         dropped as duplicates.
         """
         self._ledgers: dict[int, LedgerView] = {}
-        self._heard_ms = clock()
+        self._last_request_ms = clock()
 
-    def join(self, starts: Mapping[int, int]) -> Steps[list[Kept]]:
+    def join(self, starts: Mapping[int, int]) -> Steps[list[PartitionCheckpoint]]:
         """Join the group, wait for all partitions and return the progress of each.
 
         `starts` holds the log start offset of each partition to be redriven.
@@ -103,11 +103,13 @@ class RedriveMember:
         settings = GroupSettings(
             group_mode="exclusive", session_timeout_ms=SESSION_MS, dead_letter_topic=""
         )
-        self._may_be_in = True  # set first, so that an interrupted join still leaves the group
+        self._may_have_joined = (
+            True  # set first, so that an interrupted join still leaves the group
+        )
         try:
-            yield from self._beat(0, topics=[self._box.name], settings=settings)
+            yield from self._heartbeat(0, topics=[self._dlq.name], settings=settings)
         except RinglogError as error:
-            self._may_be_in = False
+            self._may_have_joined = False
             if isinstance(error, GroupTaken):
                 about = f"another redrive is using group {self._group_id!r}"
                 hint = (
@@ -115,42 +117,42 @@ class RedriveMember:
                 )
                 raise reworded(error, about=about, hint=hint) from None
             raise
-        while len(self._ledgers) < self._box.partitions:
+        while len(self._ledgers) < self._dlq.partitions:
             if self._clock() >= until_ms:
                 raise DeadlineExceeded(
                     f"group {self._group_id!r} assigned only {len(self._ledgers)} of "
-                    f"{self._box.partitions} partitions in time",
+                    f"{self._dlq.partitions} partitions in time",
                     hint=f"inspect it with ringlog group describe {self._group_id}",
                 )
-            yield from self._beat(JOIN_WAIT_MS)
-        numbers = list(range(self._box.partitions))
-        yield from self._beat(
-            0, owned=[PartitionSet(self._box.name, self._box.topic_uuid, numbers)]
+            yield from self._heartbeat(JOIN_WAIT_MS)
+        numbers = list(range(self._dlq.partitions))
+        yield from self._heartbeat(
+            0, owned=[PartitionSet(self._dlq.name, self._dlq.topic_uuid, numbers)]
         )
-        yield from self._begin()
-        yield from self._mark()
-        return [_kept(self._ledgers[number]) for number in numbers]
+        yield from self._commit_start_offsets()
+        yield from self._load_generations()
+        return [_checkpoint_of(self._ledgers[number]) for number in numbers]
 
-    def rejoin(self) -> Steps[list[Kept] | None]:
+    def rejoin(self) -> Steps[list[PartitionCheckpoint] | None]:
         """Join again and return the progress if the session has expired. Otherwise return None."""
         try:
-            yield from self._beat(0)
+            yield from self._heartbeat(0)
         except UnknownMember:
             return (yield from self.join(self._starts))
         return None
 
-    def settle(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
+    def ack(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
         """Ack `offsets` as redriven, and report that offsets below `handed_end` may be sent.
 
         Returns:
             True if the partition has reached the coordinator's limit on unacked ranges.
         """
         row = SettlePartition(
-            self._box.topic_uuid, number, ranges_of(offsets), [], handed_end=handed_end
+            self._dlq.topic_uuid, number, ranges_of(offsets), [], handed_end=handed_end
         )
         body = SettleRequest(self._group_id, self._member_id, self._epoch, [row])
-        answer = yield from self._ask(body)
-        (result,) = answer.expect(SettleResponse).results
+        response = yield from self._ask(body)
+        (result,) = response.expect(SettleResponse).results
         if result.error is not None:
             raise error_from(result.error)
         return result.is_full
@@ -161,43 +163,43 @@ class RedriveMember:
         If that time has already passed, only send a heartbeat if one is due.
         """
         while (left_ms := until_ms - self._clock()) > 0:
-            yield from self._beat(min(left_ms, LONGEST_WAIT_MS))
-        if (silent_ms := self._clock() - self._heard_ms) >= SILENCE_MS:
+            yield from self._heartbeat(min(left_ms, MAX_WAIT_MS))
+        if (silent_ms := self._clock() - self._last_request_ms) >= HEARTBEAT_INTERVAL_MS:
             try:
-                yield from self._beat(0)
+                yield from self._heartbeat(0)
             except UnknownMember as error:
                 raise DeadlineExceeded(
                     f"the redrive stalled for {silent_ms // 1000} s and its group session expired",
                     hint="run it again; each call of match or on_progress must return "
-                    f"within {(SESSION_MS - SILENCE_MS) // 1000} s",
+                    f"within {(SESSION_MS - HEARTBEAT_INTERVAL_MS) // 1000} s",
                 ) from error
 
     def leave(self) -> Steps[None]:
         """Leave the group. A failed request is ignored, because the session then expires."""
-        if self._may_be_in:
+        if self._may_have_joined:
             self._epoch = LEAVING
-            yield from self._ask(self._body(0))
+            yield from self._ask(self._heartbeat_request(0))
 
-    def _begin(self) -> Steps[None]:
+    def _commit_start_offsets(self) -> Steps[None]:
         rows = [
-            CommitPartition(self._box.name, self._box.topic_uuid, number, start)
+            CommitPartition(self._dlq.name, self._dlq.topic_uuid, number, start)
             for number, start in self._starts.items()
             if self._ledgers[number].committed == NO_OFFSET
         ]
         yield from self._commit(rows, only_first=True)
 
-    def _mark(self) -> Steps[None]:
+    def _load_generations(self) -> Steps[None]:
         """Load `generations` from the metadata of the committed offsets.
 
         Where an offset has no metadata yet, commit this member's id as its metadata.
         """
-        answer = yield from self._ask(FetchCommittedRequest(self._group_id, [self._box.name]))
+        response = yield from self._ask(FetchCommittedRequest(self._group_id, [self._dlq.name]))
         found = [
             row
-            for row in answer.expect(FetchCommittedResponse).partitions
-            if row.topic_uuid == self._box.topic_uuid
+            for row in response.expect(FetchCommittedResponse).partitions
+            if row.topic_uuid == self._dlq.topic_uuid
         ]
-        self.marks = {row.partition: row.metadata or self._member_id for row in found}
+        self.generations = {row.partition: row.metadata or self._member_id for row in found}
         rows = [
             CommitPartition(
                 row.topic, row.topic_uuid, row.partition, row.offset, metadata=self._member_id
@@ -213,15 +215,15 @@ class RedriveMember:
         body = CommitOffsetsRequest(
             self._group_id, self._member_id, self._epoch, rows, only_first=only_first
         )
-        answer = yield from self._ask(body)
-        results = answer.expect(CommitOffsetsResponse).results
+        response = yield from self._ask(body)
+        results = response.expect(CommitOffsetsResponse).results
         for row, result in zip(rows, results, strict=True):
             if result.error is not None:
                 raise error_from(result.error)
             if result.ledger is not None:
                 self._ledgers[row.partition] = result.ledger
 
-    def _beat(
+    def _heartbeat(
         self,
         wait_ms: int,
         *,
@@ -229,14 +231,14 @@ class RedriveMember:
         settings: GroupSettings | None = None,
         owned: list[PartitionSet] | None = None,
     ) -> Steps[None]:
-        body = self._body(wait_ms, topics=topics, settings=settings, owned=owned)
-        answer = (yield from self._ask(body)).expect(GroupHeartbeatResponse)
-        self._epoch = answer.member_epoch
-        for grant in answer.assignment or ():
-            if grant.ledger is not None and grant.topic_uuid == self._box.topic_uuid:
+        body = self._heartbeat_request(wait_ms, topics=topics, settings=settings, owned=owned)
+        response = (yield from self._ask(body)).expect(GroupHeartbeatResponse)
+        self._epoch = response.member_epoch
+        for grant in response.assignment or ():
+            if grant.ledger is not None and grant.topic_uuid == self._dlq.topic_uuid:
                 self._ledgers[grant.partition] = grant.ledger
 
-    def _body(
+    def _heartbeat_request(
         self,
         wait_ms: int,
         *,
@@ -255,11 +257,11 @@ class RedriveMember:
             owned,
         )
 
-    def _ask(self, body: Message) -> Steps[Answer]:
+    def _ask(self, body: Message) -> Steps[Response]:
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(self._group_id))
-        answer = yield from ask(route, body, timeout_ms=self._timeout_ms)
-        self._heard_ms = self._clock()
-        return answer
+        response = yield from send_request(route, body, timeout_ms=self._timeout_ms)
+        self._last_request_ms = self._clock()
+        return response
 
 
 def ranges_of(offsets: Sequence[int]) -> list[int]:
@@ -272,6 +274,6 @@ def ranges_of(offsets: Sequence[int]) -> list[int]:
     return flat
 
 
-def _kept(ledger: LedgerView) -> Kept:
-    brought = Brought(max(0, ledger.committed), tuple(ledger.settled))
-    return Kept(brought, ledger.careful_until)
+def _checkpoint_of(ledger: LedgerView) -> PartitionCheckpoint:
+    redriven = RedrivenOffsets(max(0, ledger.committed), tuple(ledger.settled))
+    return PartitionCheckpoint(redriven, ledger.careful_until)

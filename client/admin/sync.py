@@ -21,13 +21,13 @@ from ringlog.client.network.io_thread import Client, monotonic_ms
 from ringlog.client.protocol.messages import DescribeBrokerResponse
 from ringlog.client.protocol.replicas import DigestReplicaResponse, ForceReplicaResponse
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
-from ringlog.client.runtime.no_copy import Uncopied
+from ringlog.client.runtime.no_copy import NotCopyable
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
 
 T = TypeVar("T")
 
 
-class Admin(Uncopied):
+class Admin(NotCopyable):
     """Admin client for a broker or cluster. It is thread-safe and works as a context manager."""
 
     def __init__(

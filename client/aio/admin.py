@@ -20,13 +20,13 @@ from ringlog.client.aio.operations import run
 from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
-from ringlog.client.runtime.no_copy import Uncopied
+from ringlog.client.runtime.no_copy import NotCopyable
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _awaited(
+def _async_method(
     method: Callable[Concatenate[Admin, P], T],
 ) -> Callable[Concatenate["AsyncAdmin", P], Coroutine[Any, Any, T]]:
     """Make the coroutine version of an `Admin` method, with its signature, types and docstring.
@@ -44,7 +44,7 @@ def _awaited(
     return call
 
 
-class AsyncAdmin(Uncopied):
+class AsyncAdmin(NotCopyable):
     """Asyncio admin client. It belongs to one event loop and works as a context manager.
 
     Each method has the same behaviour and errors as the `Admin` method of the same name. The
@@ -108,38 +108,38 @@ class AsyncAdmin(Uncopied):
         """Close all connections. Calling this again has no effect."""
         await self._client.close()
 
-    create_topic = _awaited(Admin.create_topic)
-    list_topics = _awaited(Admin.list_topics)
-    describe_topic = _awaited(Admin.describe_topic)
-    alter_topic = _awaited(Admin.alter_topic)
-    delete_topic = _awaited(Admin.delete_topic)
-    add_partitions = _awaited(Admin.add_partitions)
-    delete_records = _awaited(Admin.delete_records)
-    transfer_leader = _awaited(Admin.transfer_leader)
-    digest_replica = _awaited(Admin.digest_replica)
-    refetch_replica = _awaited(Admin.refetch_replica)
-    force_replica = _awaited(Admin.force_replica)
+    create_topic = _async_method(Admin.create_topic)
+    list_topics = _async_method(Admin.list_topics)
+    describe_topic = _async_method(Admin.describe_topic)
+    alter_topic = _async_method(Admin.alter_topic)
+    delete_topic = _async_method(Admin.delete_topic)
+    add_partitions = _async_method(Admin.add_partitions)
+    delete_records = _async_method(Admin.delete_records)
+    transfer_leader = _async_method(Admin.transfer_leader)
+    digest_replica = _async_method(Admin.digest_replica)
+    refetch_replica = _async_method(Admin.refetch_replica)
+    force_replica = _async_method(Admin.force_replica)
 
-    describe_cluster = _awaited(Admin.describe_cluster)
-    cluster_status = _awaited(Admin.cluster_status)
-    make_plan = _awaited(Admin.make_plan)
-    apply_plan = _awaited(Admin.apply_plan)
-    cancel_plan = _awaited(Admin.cancel_plan)
-    list_plans = _awaited(Admin.list_plans)
-    republish = _awaited(Admin.republish)
-    describe_broker = _awaited(Admin.describe_broker)
+    describe_cluster = _async_method(Admin.describe_cluster)
+    cluster_status = _async_method(Admin.cluster_status)
+    make_plan = _async_method(Admin.make_plan)
+    apply_plan = _async_method(Admin.apply_plan)
+    cancel_plan = _async_method(Admin.cancel_plan)
+    list_plans = _async_method(Admin.list_plans)
+    republish = _async_method(Admin.republish)
+    describe_broker = _async_method(Admin.describe_broker)
 
-    list_groups = _awaited(Admin.list_groups)
-    describe_group = _awaited(Admin.describe_group)
+    list_groups = _async_method(Admin.list_groups)
+    describe_group = _async_method(Admin.describe_group)
     # mypy objects that `**settings` could contain "self", but it still infers the right type.
-    alter_group = _awaited(Admin.alter_group)  # type: ignore[arg-type]  # see above
-    reset_group = _awaited(Admin.reset_group)
-    delete_group = _awaited(Admin.delete_group)
+    alter_group = _async_method(Admin.alter_group)  # type: ignore[arg-type]  # see above
+    reset_group = _async_method(Admin.reset_group)
+    delete_group = _async_method(Admin.delete_group)
 
-    list_dead_letters = _awaited(Admin.list_dead_letters)
-    count_dead_letters = _awaited(Admin.count_dead_letters)
-    purge_dead_letters = _awaited(Admin.purge_dead_letters)
-    redrive = _awaited(Admin.redrive)
+    list_dead_letters = _async_method(Admin.list_dead_letters)
+    count_dead_letters = _async_method(Admin.count_dead_letters)
+    purge_dead_letters = _async_method(Admin.purge_dead_letters)
+    redrive = _async_method(Admin.redrive)
 
     async def _run(self, call: Steps[T]) -> T:
         return await run(self._client, None, call)

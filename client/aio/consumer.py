@@ -27,18 +27,18 @@ from typing import Self, TypeVar, cast
 from ringlog.client.aio import operations as loop_waits
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.io_loop import AsyncClient
-from ringlog.client.aio.waiting import TURN_S, clock_s, give_up
+from ringlog.client.aio.waiting import YIELD_INTERVAL_S, cancel_task, clock_s
 from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.consumer.config import (
-    AS_THE_GROUP_HAS,
+    GROUP_DEFAULT,
     ConsumerConfig,
     DeserializationErrors,
     Deserializer,
     OffsetReset,
     configure,
 )
-from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, Reader
-from ringlog.client.consumer.iterations import Loop
+from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
+from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.replay import Replay
 from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch.fetcher import Lost
@@ -47,7 +47,7 @@ from ringlog.client.group.config import AckPolicy
 from ringlog.client.health import Health
 from ringlog.client.network import shutdown as at_exit
 from ringlog.client.network.engine import monotonic_ms, wall_ms
-from ringlog.client.network.operations import Waits
+from ringlog.client.network.operations import Operation
 from ringlog.client.producer.topic_lookup import FRESH_MS
 from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
@@ -61,7 +61,7 @@ T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Awaitable[None]])
 
 
-class _Amid:
+class _CallerExceptionMethod:
     def __init__(self, method: Callable[..., Awaitable[None]]) -> None:
         self._method = method
 
@@ -73,21 +73,25 @@ class _Amid:
     def __get__(self, instance: object, owner: type) -> Callable[..., Awaitable[None]]:
         method: Callable[..., Awaitable[None]] = self._method.__get__(instance, owner)
         error = sys.exception()
-        return method if instance is None or error is None else partial(_run, error, method)
+        return (
+            method
+            if instance is None or error is None
+            else partial(_call_with_exception, error, method)
+        )
 
 
-async def _run(
-    error: BaseException, method: Callable[..., Awaitable[None]], *given: object, **named: object
+async def _call_with_exception(
+    error: BaseException, method: Callable[..., Awaitable[None]], *args: object, **kwargs: object
 ) -> None:
-    before = at_exit.called_amid.get()
-    at_exit.called_amid.set(error)
+    before = at_exit.caller_exception.get()
+    at_exit.caller_exception.set(error)
     try:
-        await method(*given, **named)
+        await method(*args, **kwargs)
     finally:
-        at_exit.called_amid.set(before)
+        at_exit.caller_exception.set(before)
 
 
-def knows_its_error(method: Method) -> Method:
+def captures_caller_exception(method: Method) -> Method:
     """Decorate an async method to capture the exception that its caller is handling.
 
     `gather`, `shield` and `wait_for` run a coroutine in a new task, where `sys.exception()` is
@@ -95,11 +99,11 @@ def knows_its_error(method: Method) -> Method:
     `client.network.shutdown` reads it. If no exception is being handled, the method is called
     directly.
     """
-    return cast("Method", _Amid(method))
+    return cast("Method", _CallerExceptionMethod(method))
 
 
 def _after_fork_in_child() -> None:
-    for consumer in list(at_loop_end.members):
+    for consumer in list(at_loop_end.consumers):
         if isinstance(consumer, AsyncConsumer):
             consumer.on_forked()
 
@@ -108,7 +112,7 @@ def _after_fork_in_child() -> None:
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
-class AsyncConsumer(Reader):
+class AsyncConsumer(ConsumerCore):
     """Asyncio consumer. It belongs to one event loop and supports `async with` and `async for`.
 
     Example::
@@ -141,7 +145,7 @@ class AsyncConsumer(Reader):
         ack_timeout_ms: int | None = None,
         max_processing_ms: int | None = None,
         session_timeout_ms: int | None = None,
-        dead_letter_topic: str | None = AS_THE_GROUP_HAS,
+        dead_letter_topic: str | None = GROUP_DEFAULT,
         ack_policy: AckPolicy = "manual",
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
@@ -167,53 +171,57 @@ class AsyncConsumer(Reader):
             InvalidArgument: An address or setting is invalid.
         """
         config, io_config = configure(locals())
-        wanted = topic_names(topics) if topics else ()
-        self._begin(config, AsyncClient(io_config), on_lost, wanted)
+        initial_topics = topic_names(topics) if topics else ()
+        self._begin(config, AsyncClient(io_config), on_lost, initial_topics)
 
     def _begin(
         self,
         config: ConsumerConfig,
         client: AsyncClient,
         on_lost: Callable[[Lost], object] | None = None,
-        wanted: tuple[str, ...] = (),
+        initial_topics: tuple[str, ...] = (),
     ) -> None:
         self._client = client
-        self._word = loop_waits.LoopChanged()
-        self._set_up(client, config, on_lost, changed=self._word)
-        self._wanted = wanted
+        self._condition = loop_waits.AsyncMonitor()
+        self._set_up(client, config, on_lost, changed=self._condition)
+        self._initial_topics = initial_topics
         """The constructor's topics, until the subscription succeeds or is replaced."""
         self._subscribing: asyncio.Task[tuple[RinglogError | None, int]] | None = None
         """The task that subscribes to the initial topics, kept until a call reads its result."""
-        self._hindered: Health | None = None
+        self._subscribe_failure: Health | None = None
         """The health to report after the initial subscription has failed."""
         self._cancels: list[Callable[[], None]] = []
         """One function for each active `run` call, which cancels its handlers."""
-        self._decided = asyncio.Event()
-        self._decided.set()
-        client.open_work = self._word.crowd
-        at_loop_end.enlist(self, at_loop_end.members, client)
+        self._replacement_done = asyncio.Event()
+        self._replacement_done.set()
+        client.pending_work = self._condition.waiting_tasks
+        at_loop_end.register(self, at_loop_end.consumers, client)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
             return  # module globals may already be cleared
         if not getattr(self, "_closed", True):
-            at_loop_end.abandoned(self, at_loop_end.members, self._client)
+            at_loop_end.close_abandoned(self, at_loop_end.consumers, self._client)
 
-    async def _run(self, call: Waits[T]) -> T:
+    async def _run(self, call: Operation[T]) -> T:
         self._client.check_loop()
-        while (self._wanted or self._is_undecided()) and not self._closed:
-            await (self._await_subscription() if self._wanted else self._decided.wait())
-        return await self._go(call)
+        while (self._initial_topics or self._is_replacing_topics()) and not self._closed:
+            await (
+                self._await_subscription()
+                if self._initial_topics
+                else self._replacement_done.wait()
+            )
+        return await self._run_operation(call)
 
-    def _is_undecided(self) -> bool:
+    def _is_replacing_topics(self) -> bool:
         """Return True while `subscribe` or `assign` is replacing the constructor's topics.
 
         Without a group, this ends as soon as partitions are assigned, so that `on_assign` can call
         the consumer without a deadlock.
         """
-        if self._group is None and self._fetcher.slots:
-            self._decided.set()
-        return not self._decided.is_set()
+        if self._group is None and self._fetcher.states:
+            self._replacement_done.set()
+        return not self._replacement_done.is_set()
 
     async def _await_subscription(self) -> None:
         """Wait for one attempt to subscribe to the constructor's topics, and raise its error.
@@ -242,41 +250,45 @@ class AsyncConsumer(Reader):
         The error is returned instead of raised, because this task may never be awaited.
         """
         try:
-            await self._go(self._do_subscribe(self._wanted, None, None))
+            await self._run_operation(self._do_subscribe(self._initial_topics, None, None))
         except RinglogError as error:
-            since_ms = wall_ms() if self._hindered is None else self._hindered.since_ms
+            since_ms = (
+                wall_ms() if self._subscribe_failure is None else self._subscribe_failure.since_ms
+            )
             state = "waiting" if error.retriable else "stuck"
-            self._hindered = Health(state, since_ms, f"not subscribed: {error.cause}", error.hint)
+            self._subscribe_failure = Health(
+                state, since_ms, f"not subscribed: {error.cause}", error.hint
+            )
             return error, monotonic_ms()
-        self._wanted = ()
+        self._initial_topics = ()
         return None, monotonic_ms()
 
-    def _want_nothing(self) -> None:
-        self._wanted = ()
+    def _drop_initial_topics(self) -> None:
+        self._initial_topics = ()
         if self._subscribing is not None and not self._client.forked:
-            give_up(self._subscribing)
+            cancel_task(self._subscribing)
 
-    async def _run_instead(self, call: Waits[None]) -> None:
+    async def _run_replacing_topics(self, call: Operation[None]) -> None:
         """Run a call that replaces the constructor's topics. Restore them if it has no effect."""
         self._client.check_loop()
-        while self._is_undecided():
-            await self._decided.wait()
-        if not (wanted := self._wanted):
-            await self._go(call)
+        while self._is_replacing_topics():
+            await self._replacement_done.wait()
+        if not (initial_topics := self._initial_topics):
+            await self._run_operation(call)
             return
-        self._want_nothing()
-        self._decided.clear()
+        self._drop_initial_topics()
+        self._replacement_done.clear()
         try:
-            await self._go(call)
+            await self._run_operation(call)
         except BaseException:
-            if self._is_undecided() and not self._closed:
-                self._wanted = wanted
+            if self._is_replacing_topics() and not self._closed:
+                self._initial_topics = initial_topics
             raise
         finally:
-            self._decided.set()
+            self._replacement_done.set()
 
-    async def _go(self, call: Waits[T]) -> T:
-        return await loop_waits.run(self._client, self._word, call)
+    async def _run_operation(self, call: Operation[T]) -> T:
+        return await loop_waits.run(self._client, self._condition, call)
 
     async def __aenter__(self) -> Self:
         try:
@@ -303,11 +315,11 @@ class AsyncConsumer(Reader):
         on_revoke: Callback | None = None,
     ) -> None:
         """See `Consumer.subscribe`. The callbacks may be coroutine functions."""
-        await self._run_instead(self._do_subscribe(topics, on_assign, on_revoke))
+        await self._run_replacing_topics(self._do_subscribe(topics, on_assign, on_revoke))
 
     async def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """See `Consumer.assign`."""
-        await self._run_instead(self._do_assign(partitions))
+        await self._run_replacing_topics(self._do_assign(partitions))
 
     # -- Reading -----------------------------------------------------------------------------
 
@@ -318,7 +330,7 @@ class AsyncConsumer(Reader):
         returns them. If the cancellation interrupts `on_assign`, `on_revoke` or `on_lost`, the next
         poll first calls that callback again.
         """
-        await self._client.let_others_run()
+        await self._client.yield_to_loop()
         return await self._run(self._do_poll(timeout, max_records))
 
     def __aiter__(self) -> AsyncIterator[Record]:
@@ -330,10 +342,10 @@ class AsyncConsumer(Reader):
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 
     async def _iterate(self) -> AsyncIterator[Record]:
-        pop, turn_s = self._ahead.pop, clock_s() + TURN_S
+        pop, next_yield_s = self._prefetched.pop, clock_s() + YIELD_INTERVAL_S
         while not self._closed:
-            if clock_s() >= turn_s:
-                turn_s = await self._client.let_others_run()
+            if clock_s() >= next_yield_s:
+                next_yield_s = await self._client.yield_to_loop()
                 continue
             try:
                 record = pop()
@@ -348,33 +360,33 @@ class AsyncConsumer(Reader):
     async def _iterate_in_group(self) -> AsyncIterator[Record]:
         group = self._group
         assert group is not None, "the consumer is in a group"
-        pop, held, core = self._ahead.pop, self._marks, group.core
-        acks, loop = group.acks_after, _loop_here()
+        pop, held, core = self._prefetched.pop, self._in_flight, group.core
+        acks, loop = group.acks_after, _current_task_loop()
         self._begin_loop(group, loop)
-        turn_s = clock_s() + TURN_S
+        next_yield_s = clock_s() + YIELD_INTERVAL_S
         while not self._closed:
-            if clock_s() >= turn_s:
-                turn_s = await self._client.let_others_run()
+            if clock_s() >= next_yield_s:
+                next_yield_s = await self._client.yield_to_loop()
                 continue
-            if core.attention:
+            if core.has_events:
                 await self._run(self._poller.report())
             try:
                 record = pop()
             except IndexError:
                 pass  # wait outside this block, so errors are not chained to IndexError
             else:
-                held.current = loop.at = record
+                held.current = loop.last_record = record
                 yield record
                 if acks:
                     self.ack(record)
-                    if group.unsettled:
-                        self._ack_last_list(group)
+                    if group.last_batch:
+                        self._ack_last_batch(group)
                 continue
             if not await self._fill():
                 return
 
     async def _fill(self) -> bool:
-        await self._client.let_others_run()
+        await self._client.yield_to_loop()
         return await self._run(self._do_fill())
 
     def replay(
@@ -385,27 +397,27 @@ class AsyncConsumer(Reader):
     ) -> AsyncIterator[Record]:
         """See `Consumer.replay`. Use the result in `async for`."""
         self._check_open()
-        patience_ms = self._client.config.request_timeout_ms
-        return self._replay(Replay(topic, start, end, patience_ms=patience_ms))
+        timeout_ms = self._client.config.request_timeout_ms
+        return self._replay(Replay(topic, start, end, timeout_ms=timeout_ms))
 
     async def _replay(self, replay: Replay) -> AsyncIterator[Record]:
         async with self._reader() as reader:
             run, client = reader._run, reader._client  # noqa: SLF001 same class
-            with self._closing_with_it(reader):
+            with self._track_replay(reader):
                 await run(replay.begin(reader))
-                turn_s = clock_s() + TURN_S
-                while (records := await run(replay.go_on(reader))) is not None:
+                next_yield_s = clock_s() + YIELD_INTERVAL_S
+                while (records := await run(replay.next_records(reader))) is not None:
                     for record in records:
-                        if clock_s() >= turn_s:
-                            turn_s = await client.let_others_run()
+                        if clock_s() >= next_yield_s:
+                            next_yield_s = await client.yield_to_loop()
                         yield record
 
     def _reader(self) -> "AsyncConsumer":
         """Return a new consumer with the same connection settings and no assignment."""
         reader = AsyncConsumer.__new__(AsyncConsumer)
         client = AsyncClient(self._client.config)
-        client.session.metadata.begin_with(self._client.session.metadata)
-        reader._begin(self._reader_config(), client)  # noqa: SLF001 same class
+        client.network.metadata.copy_brokers_from(self._client.network.metadata)
+        reader._begin(self._replay_config(), client)  # noqa: SLF001 same class
         return reader
 
     async def run(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
@@ -426,12 +438,12 @@ class AsyncConsumer(Reader):
         group = self._in_group("run")
         check_function("handler", handler, awaited=True)
         check_number("concurrency", concurrency, 1, 1_000)
-        self._begin_loop(group, _loop_here())
-        workers = AsyncWorkers(self, handler, concurrency, self._make_crew)
+        self._begin_loop(group, _current_task_loop())
+        workers = AsyncWorkers(self, handler, concurrency, self._make_scheduler)
         self._cancels.append(workers.cancel)
         try:
-            async with workers as crew:
-                await self._run(self._do_feed(crew))
+            async with workers as scheduler:
+                await self._run(self._do_feed(scheduler))
         finally:
             self._cancels.remove(workers.cancel)
 
@@ -439,11 +451,11 @@ class AsyncConsumer(Reader):
 
     async def seek_to_beginning(self, *partitions: TopicPartition) -> None:
         """See `Consumer.seek_to_beginning`."""
-        await self._run(self._do_look_for(partitions, EARLIEST))
+        await self._run(self._do_seek_to(partitions, EARLIEST))
 
     async def seek_to_end(self, *partitions: TopicPartition) -> None:
         """See `Consumer.seek_to_end`."""
-        await self._run(self._do_look_for(partitions, LATEST))
+        await self._run(self._do_seek_to(partitions, LATEST))
 
     async def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
         """See `Consumer.seek_to_timestamp`."""
@@ -476,8 +488,12 @@ class AsyncConsumer(Reader):
     def health(self) -> Health:
         """See `Consumer.health`. This also reports a failure of the initial subscription."""
         health = super().health()
-        is_hindered = self._wanted and health.state != "stuck"
-        return self._hindered if is_hindered and self._hindered is not None else health
+        is_subscribing = self._initial_topics and health.state != "stuck"
+        return (
+            self._subscribe_failure
+            if is_subscribing and self._subscribe_failure is not None
+            else health
+        )
 
     # -- Group offsets -----------------------------------------------------------------------
 
@@ -495,34 +511,34 @@ class AsyncConsumer(Reader):
 
     # -- Closing -----------------------------------------------------------------------------
 
-    @knows_its_error
+    @captures_caller_exception
     async def close(self, timeout: float | None = None) -> None:
         """See `Consumer.close`. Cancelling this call has the same effect as its timeout."""
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
-        self._want_nothing()
+        self._drop_initial_topics()
         if self._is_waited_for():
-            if not self._leaves:
+            if not self._is_closing:
                 at_loop_end.close_soon(self, timeout)
             return
         until_ms = monotonic_ms() + int(timeout * 1000)
         in_group = self._group is not None and not self._client.forked
-        if in_group and not self._is_first_to_leave():
-            await self._go(self._await_end(until_ms))
+        if in_group and not self._claim_close():
+            await self._run_operation(self._await_end(until_ms))
             return
         try:
             if in_group:
-                await self._go(self._leave_group(until_ms, self._cancels))
+                await self._run_operation(self._leave_group(until_ms, self._cancels))
         finally:
-            self._close_to_others()
+            self._mark_closed()
             try:
                 await self._client.close()
                 for reader in list(self._replaying):
                     await reader.close(0)
             finally:
-                self._tell_end()
+                self._notify_closed()
 
 
-def _loop_here() -> "Loop[asyncio.Task[object]]":
+def _current_task_loop() -> "Iteration[asyncio.Task[object]]":
     task = asyncio.current_task()
     assert task is not None, "a coroutine always runs in a task"
-    return Loop(task, lambda task: not task.done())
+    return Iteration(task, lambda task: not task.done())

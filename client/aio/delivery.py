@@ -10,8 +10,8 @@ from functools import partial
 
 import msgspec
 
-from ringlog.client.aio.shutdown import call_back
-from ringlog.client.aio.waiting import ended
+from ringlog.client.aio.shutdown import run_callback
+from ringlog.client.aio.waiting import wait_for_completion
 from ringlog.client.errors import RinglogError
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.delivery import (
@@ -23,7 +23,7 @@ from ringlog.client.producer.delivery import (
     state,
 )
 from ringlog.client.runtime.arguments import optional_timeout
-from ringlog.client.runtime.config import check_function, refuse_unrun
+from ringlog.client.runtime.config import check_callback_result, check_function
 
 
 class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
@@ -44,7 +44,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
     def __await__(self) -> Generator[object, None, RecordMetadata]:
         batch = self.batch
         if not batch.done:
-            yield from ended(batch, None).__await__()
+            yield from wait_for_completion(batch, None).__await__()
         return outcome(batch, self.index)
 
     def done(self) -> bool:
@@ -61,7 +61,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
                 Catch the two errors above first, because they are subclasses of this one.
             RinglogError: Any other error means that the record was definitely not stored.
         """
-        if not await ended(self.batch, optional_timeout(timeout)):
+        if not await wait_for_completion(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
         return outcome(self.batch, self.index)
 
@@ -71,7 +71,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         Raises:
             DeadlineExceeded: This wait timed out. The delivery continues.
         """
-        if not await ended(self.batch, optional_timeout(timeout)):
+        if not await wait_for_completion(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
         return failure(self.batch, self.index)
 
@@ -87,6 +87,6 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         context = copy_context()
 
         def call() -> None:
-            refuse_unrun("callback", context.run(callback, self))
+            check_callback_result("callback", context.run(callback, self))
 
-        call_at_end(self.batch, call if self.batch.done else partial(call_back, call))
+        call_at_end(self.batch, call if self.batch.done else partial(run_callback, call))

@@ -36,7 +36,15 @@ from contextlib import closing, suppress
 from functools import partial
 
 from ringlog.client.aio import shutdown as at_loop_end
-from ringlog.client.aio.waiting import TURN_S, aside, begun, clock_s, give_up, running_loop, within
+from ringlog.client.aio.waiting import (
+    YIELD_INTERVAL_S,
+    call_in_loop,
+    cancel_task,
+    clock_s,
+    run_in_thread,
+    running_loop,
+    started_coroutine,
+)
 from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -44,28 +52,37 @@ from ringlog.client.errors import (
     InvalidArgument,
     RinglogError,
 )
-from ringlog.client.network.dial import Dialled, Progress, attempt, in_order, unresolved
 from ringlog.client.network.engine import (
     Agent,
     Engine,
-    Question,
+    RequestSpec,
     closed_error,
     forked_error,
     monotonic_ms,
     request_of,
 )
-from ringlog.client.network.requests import Answer, Request, Route
-from ringlog.client.network.zmq_transport import Wire, WireMaker
+from ringlog.client.network.probe import (
+    ProbeResult,
+    ProbeState,
+    attempt,
+    dns_failure,
+    order_addresses,
+)
+from ringlog.client.network.requests import Request, Response, Route
+from ringlog.client.network.zmq_transport import Transport, TransportFactory
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import ClientConfig, split_address
-from ringlog.client.runtime.interpreter import refuse_at_shutdown
+from ringlog.client.runtime.interpreter import check_not_finalizing
 from ringlog.storage.types import Buffer
 
 
 async def dial(
-    address: str, timeout_s: float, in_vain: Sequence[str] = (), progress: Progress | None = None
-) -> Dialled:
-    """Resolve `host:port` and try to connect, like `client.network.dial.dial` but with asyncio.
+    address: str,
+    timeout_s: float,
+    failed_endpoints: Sequence[str] = (),
+    progress: ProbeState | None = None,
+) -> ProbeResult:
+    """Resolve `host:port` and try to connect, like `client.network.probe.dial` but with asyncio.
 
     Cancellation stops everything except the DNS lookup, which cannot be interrupted. The lookup
     runs in a daemon thread, so it does not delay program exit.
@@ -74,12 +91,14 @@ async def dial(
     host, port = split_address(address)
     try:
         resolve = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-        with (progress or Progress()).looking_up(host):
-            found = await aside(loop, resolve, daemon=True)
+        with (progress or ProbeState()).resolving(host):
+            found = await run_in_thread(loop, resolve, daemon=True)
     except (OSError, UnicodeError) as error:
-        return unresolved(host, error)
-    with closing(attempt(in_order(found, port, in_vain), port, timeout_s, loop.time)) as steps:
-        while not isinstance(step := next(steps), Dialled):
+        return dns_failure(host, error)
+    with closing(
+        attempt(order_addresses(found, port, failed_endpoints), port, timeout_s, loop.time)
+    ) as steps:
+        while not isinstance(step := next(steps), ProbeResult):
             await _writable(loop, *step)
     return step
 
@@ -99,12 +118,12 @@ async def _writable(
             loop.remove_writer(descriptor)
 
 
-LEAVING_S = 2.0
+CLOSE_WAIT_S = 2.0
 """Seconds that `close` waits for the sockets to close, which is longer than their linger time.
 
 The wait needs a limit because threads cannot wake a loop that a forked child has closed.
 """
-CALLS_AT_ONCE = 64
+MAX_CONCURRENT_CALLS = 64
 """Limit on calls in flight. Thousands at once would time out, be retried and add more load."""
 
 CONNECTING_SHARE, CONNECTING_S = 0.05, 0.1
@@ -133,29 +152,29 @@ class AsyncClient(Engine):
         super().__init__(config, rng)
         self.forked = False
         """True in a forked child, if the parent had already started this client."""
-        self.open_records: Callable[[], int] = int
+        self.pending_records: Callable[[], int] = int
         """Returns the number of undelivered records. Set by a producer."""
-        self.open_work: Sized = ()
+        self.pending_work: Sized = ()
         """Pending work other than calls: a producer's batches or a consumer's waiting tasks."""
-        self.begin_anew: Callable[[], None] | None = None
+        self.restart_pending: Callable[[], None] | None = None
         """Restarts the pending batches after an interrupted I/O iteration. Set by a producer."""
-        self._is_cut = False
+        self._was_interrupted = False
         """True after an I/O iteration was interrupted, until the client has recovered."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._spare: asyncio.Handle | None = None
+        self._backup_handle: asyncio.Handle | None = None
         """A duplicate of the scheduled I/O callback, in case an interrupt makes the loop drop it.
         """
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
-        self._turn_s = float("inf")
+        self._next_yield_s = float("inf")
         self._due_ms: int | None = None
         """When the next I/O iteration is due, in monotonic ms. Used to detect a blocked loop."""
-        self._files: dict[Wire, tuple[int, int]] = {}
-        self._dials: set[asyncio.Task[Dialled]] = set()
-        self._left: asyncio.Future[None] | None = None
+        self._files: dict[Transport, tuple[int, int]] = {}
+        self._connect_tasks: set[asyncio.Task[ProbeResult]] = set()
+        self._context_closed: asyncio.Future[None] | None = None
         """Completes when the sockets have finished lingering and the ZeroMQ context is closed."""
-        self._calls: set[asyncio.Future[Answer]] = set()
-        self._turns = asyncio.Semaphore(CALLS_AT_ONCE)
+        self._calls: set[asyncio.Future[Response]] = set()
+        self._call_slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         _clients.add(self)
 
     @property
@@ -176,11 +195,11 @@ class AsyncClient(Engine):
             self._start()
         assert self._loop is not None, "the client has started"
         self._inbox.append(fn)
-        within(self._loop, self._soon)
+        call_in_loop(self._loop, self._schedule_iteration)
 
     def submit(self, request: Request) -> None:
         """Start a request. A later I/O iteration calls `request.on_done` with the response."""
-        self.post(lambda now_ms: self.session.submit(request, now_ms))
+        self.post(lambda now_ms: self.network.submit(request, now_ms))
 
     async def call(
         self,
@@ -190,63 +209,66 @@ class AsyncClient(Engine):
         *,
         timeout_ms: int | None = None,
         retry: bool = True,
-    ) -> Answer:
+    ) -> Response:
         """Send a request and return its response. Errors are returned in it, not raised."""
         wait_ms = self.config.request_timeout_ms if timeout_ms is None else timeout_ms
-        (answer,) = await self.call_all([(route, body, frames)], timeout_ms=wait_ms, retry=retry)
-        return answer
+        (response,) = await self.call_all([(route, body, frames)], timeout_ms=wait_ms, retry=retry)
+        return response
 
     async def call_all(
-        self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
-    ) -> list[Answer]:
+        self, requests: Sequence[RequestSpec], *, timeout_ms: int, retry: bool = True
+    ) -> list[Response]:
         """Send requests in parallel, and return their responses or errors in the same order."""
         self.check_loop()
-        if not self._turns.locked():
-            await self._turns.acquire()
+        if not self._call_slots.locked():
+            await self._call_slots.acquire()
         else:
             until_ms = monotonic_ms() + timeout_ms
             try:
                 async with asyncio.timeout(timeout_ms / 1000):
-                    await self._turns.acquire()
+                    await self._call_slots.acquire()
             except TimeoutError:
-                return [Answer(error=self._no_turn(timeout_ms), sent=False) for _ in questions]
+                return [
+                    Response(error=self._queue_timeout_error(timeout_ms), sent=False)
+                    for _ in requests
+                ]
             timeout_ms = max(1, until_ms - monotonic_ms())
-        waiting = [asyncio.get_running_loop().create_future() for _ in questions]
+        waiting = [asyncio.get_running_loop().create_future() for _ in requests]
         try:
             self._calls.update(waiting)
-            for future, question in zip(waiting, questions, strict=True):
-                on_done = partial(_answered, future)
-                self.submit(request_of(question, on_done, timeout_ms=timeout_ms, retry=retry))
+            for future, request in zip(waiting, requests, strict=True):
+                on_done = partial(_complete_future, future)
+                self.submit(request_of(request, on_done, timeout_ms=timeout_ms, retry=retry))
             # No timeout is needed here: every request completes by its own deadline.
             return [await future for future in waiting]
         finally:
-            self._turns.release()
+            self._call_slots.release()
             self._calls.difference_update(waiting)
 
-    async def let_others_run(self) -> float:
+    async def yield_to_loop(self) -> float:
         """Yield to the event loop, and return the `clock_s` time at which to yield next.
 
         Normally this yields for one loop iteration. While a connection is being set up it also
         sleeps briefly. Connecting takes many iterations, and with only one after each slow record
         it would never finish within `connect_timeout_ms`.
         """
-        pause_s = min((clock_s() - self._turn_s) * CONNECTING_SHARE, CONNECTING_S)
+        pause_s = min((clock_s() - self._next_yield_s) * CONNECTING_SHARE, CONNECTING_S)
         await asyncio.sleep(0)
-        if pause_s > 0.001 and (self._probes or self._ungreeted):  # timer resolution is 1 ms
+        if pause_s > 0.001 and (self._probes or self._handshaking):  # timer resolution is 1 ms
             await asyncio.sleep(pause_s)
-        self._turn_s = clock_s() + TURN_S
+        self._next_yield_s = clock_s() + YIELD_INTERVAL_S
         asyncio.get_running_loop().call_soon(self._on_loop_ran)
-        return self._turn_s
+        return self._next_yield_s
 
     def _on_loop_ran(self) -> None:
-        self._turn_s = float("inf")  # time spent awaiting does not count as run time
+        self._next_yield_s = float("inf")  # time spent awaiting does not count as run time
 
-    def _no_turn(self, timeout_ms: int) -> DeadlineExceeded:
+    def _queue_timeout_error(self, timeout_ms: int) -> DeadlineExceeded:
         text = (
-            f"request not sent within {timeout_ms} ms: {CALLS_AT_ONCE} earlier calls are "
+            f"request not sent within {timeout_ms} ms: {MAX_CONCURRENT_CALLS} earlier calls are "
             "still in flight"
         )
-        if (error := self.session.out_of_reach) is not None:
+        if (error := self.network.unreachable_error) is not None:
             return DeadlineExceeded(f"{text}: {error.cause}", hint=error.hint)
         return DeadlineExceeded(text, hint="make fewer concurrent calls, or increase the timeout")
 
@@ -271,7 +293,7 @@ class AsyncClient(Engine):
                 hint="create a separate client in each event loop",
             )
 
-    def refuse_io_thread(self, what: str) -> None:
+    def check_not_io_thread(self, what: str) -> None:
         """Check only that the caller is in the right loop, since there is no I/O thread."""
         del what
         self.check_loop()
@@ -288,9 +310,9 @@ class AsyncClient(Engine):
         send their last messages, for at most one second.
         """
         self.end(closed_error())
-        left = self._left
+        left = self._context_closed
         if left is not None and not left.done() and left.get_loop() is running_loop():
-            await asyncio.wait([left], timeout=LEAVING_S)
+            await asyncio.wait([left], timeout=CLOSE_WAIT_S)
 
     def end(self, error: RinglogError) -> None:
         """Close now with `error`. The sockets send their last messages in the background."""
@@ -304,11 +326,11 @@ class AsyncClient(Engine):
         """
         if self.loop is None:
             return
-        at_loop_end.tell_of_loss(self.config.client_id, self)
-        if not self._is_cut:
-            for address in list(self._wires):
+        at_loop_end.log_undelivered(self.config.client_id, self)
+        if not self._was_interrupted:
+            for address in list(self._transports):
                 self._drop(address)
-            self._maker.close()
+            self._transport_factory.close()
         hint = "create a separate client in each event loop, and close it before the loop ends"
         self._end(ClientClosed("the client is closed because its event loop was closed", hint=hint))
 
@@ -320,47 +342,47 @@ class AsyncClient(Engine):
         if self._failure is not None and not self.forked:
             raise self._failure.with_traceback(None)
         self.check_loop()
-        refuse_at_shutdown()
+        check_not_finalizing()
         self._loop = asyncio.get_running_loop()
         at_loop_end.watch(self)
 
     # -- I/O iterations -------------------------------------------------------------------------
 
-    def _soon(self) -> None:
-        if self._spare is None:
+    def _schedule_iteration(self) -> None:
+        if self._backup_handle is None:
             assert self._loop is not None, "the client has started"
             self._due_ms = min(self._due_ms or sys.maxsize, monotonic_ms())
-            self._loop.call_soon(self._round)
-            self._spare = self._loop.call_soon(self._round)
+            self._loop.call_soon(self._run_iteration)
+            self._backup_handle = self._loop.call_soon(self._run_iteration)
 
-    def _round(self) -> None:
-        spare, self._spare = self._spare, None
+    def _run_iteration(self) -> None:
+        spare, self._backup_handle = self._backup_handle, None
         if spare is not None:
             spare.cancel()
         if self._failure is not None or self.forked:
             return
         try:
-            if self._is_cut:
-                self._put_right()
+            if self._was_interrupted:
+                self._recover_from_interrupt()
             now_ms = monotonic_ms()
-            self._tell_of_stall(now_ms)
-            for address, wire in list(self._wires.items()):
-                self._receive(address, wire, now_ms)
-                if self._wires.get(address) is wire:
-                    self._look_for_end(address, wire, now_ms)
-            self._arm(self._settle(now_ms), now_ms)
+            self._warn_if_stalled(now_ms)
+            for address, connection in list(self._transports.items()):
+                self._receive(address, connection, now_ms)
+                if self._transports.get(address) is connection:
+                    self._check_disconnect(address, connection, now_ms)
+            self._arm(self._run_due(now_ms), now_ms)
             # A send, or the read limit per iteration, may have consumed the descriptor's
             # edge-triggered event while messages are still waiting.
-            if any(wire.has_message() for wire in self._wires.values()):
-                self._soon()
+            if any(connection.has_message() for connection in self._transports.values()):
+                self._schedule_iteration()
         except Exception as error:
             log.exception("the client %s failed", self.config.client_id)
-            self._is_cut = True
+            self._was_interrupted = True
             self._end(InternalError(f"the client failed: {error!r}", hint="report this as a bug"))
         except BaseException as error:
-            self._is_cut = True
-            if self.begin_anew is not None:
-                self._soon()
+            self._was_interrupted = True
+            if self.restart_pending is not None:
+                self._schedule_iteration()
                 raise
             closed = ClientClosed(
                 f"the client is closed because {error!r} interrupted its network I/O",
@@ -372,12 +394,12 @@ class AsyncClient(Engine):
             raise
 
     @property
-    def _is_at_work(self) -> bool:
-        return bool(self._calls or self.open_work or self._probes or self._ungreeted)
+    def _has_pending_work(self) -> bool:
+        return bool(self._calls or self.pending_work or self._probes or self._handshaking)
 
-    def _tell_of_stall(self, now_ms: int) -> None:
+    def _warn_if_stalled(self, now_ms: int) -> None:
         late_ms, self._due_ms = now_ms - (self._due_ms or now_ms), None
-        if late_ms >= STALLED_MS and self._is_at_work:
+        if late_ms >= STALLED_MS and self._has_pending_work:
             log.warning(
                 "%s: the event loop was blocked for at least %.0f s, so requests may "
                 "time out even if the brokers are healthy; move blocking calls to "
@@ -386,35 +408,38 @@ class AsyncClient(Engine):
                 late_ms / 1000,
             )
 
-    def _put_right(self) -> None:
+    def _recover_from_interrupt(self) -> None:
         """Drop all connections after an interrupted I/O iteration, and restart a producer.
 
         This is safe to run again if it is interrupted itself.
         """
-        for wire in list(self._files):
-            self._unwatch(wire)
-        for address in [*self._wires, *self._probes]:
+        for connection in list(self._files):
+            self._unwatch(connection)
+        for address in [*self._transports, *self._probes]:
             self._drop(address)
-        maker, self._maker = self._maker, WireMaker(self.config.connect_timeout_ms)
+        maker, self._transport_factory = (
+            self._transport_factory,
+            TransportFactory(self.config.connect_timeout_ms),
+        )
         if maker.is_open and self._loop is not None:
             # Close in a daemon thread: a half-created or half-closed socket can block its ZeroMQ
             # context forever.
-            aside(self._loop, maker.close, daemon=True)
-        if self.begin_anew is not None:
+            run_in_thread(self._loop, maker.close, daemon=True)
+        if self.restart_pending is not None:
             # Discard all earlier requests without completing them.
             self._effects.clear()
-            self.session = self._new_session(self.session.metadata)
-            self.begin_anew()
-        self._is_cut = False
+            self.network = self._new_network_client(self.network.metadata)
+            self.restart_pending()
+        self._was_interrupted = False
 
     def _arm(self, deadline_ms: int | None, now_ms: int) -> None:
         """Schedule an I/O iteration no later than `deadline_ms`."""
         if deadline_ms is None:
             return
         if deadline_ms <= now_ms:
-            self._soon()
+            self._schedule_iteration()
             return
-        if self._due_ms is None and self._is_at_work:
+        if self._due_ms is None and self._has_pending_work:
             self._due_ms = deadline_ms
         if self._timer is not None:
             if now_ms < self._timer_ms <= deadline_ms:
@@ -429,63 +454,73 @@ class AsyncClient(Engine):
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._round()
+        self._run_iteration()
 
-    def _watch(self, wire: Wire) -> None:
+    def _watch(self, connection: Transport) -> None:
         assert self._loop is not None, "the client has started"
-        self._files[wire] = files = wire.files()
+        self._files[connection] = files = connection.descriptors()
         for file in files:
-            self._loop.add_reader(file, self._round)
+            self._loop.add_reader(file, self._run_iteration)
         # The descriptors are edge-triggered and will not report earlier events.
-        self._soon()
+        self._schedule_iteration()
 
-    def _unwatch(self, wire: Wire) -> None:
-        for file in self._files.get(wire, ()):
+    def _unwatch(self, connection: Transport) -> None:
+        for file in self._files.get(connection, ()):
             if self._loop is not None and not self._loop.is_closed():
                 self._loop.remove_reader(file)
-        self._files.pop(wire, None)
+        self._files.pop(connection, None)
 
-    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
+    def _start_probe(
+        self, address: str, token: ProbeState, failed_endpoints: Sequence[str]
+    ) -> None:
         assert self._loop is not None, "the client has started"
-        attempt = partial(dial, address, self.config.connect_timeout_ms / 1000, in_vain, token)
-        task = self._loop.create_task(begun(attempt), name=f"dial {address}")
-        self._dials.add(task)
-        task.add_done_callback(partial(self._on_dialled, address, token))
+        attempt = partial(
+            dial, address, self.config.connect_timeout_ms / 1000, failed_endpoints, token
+        )
+        task = self._loop.create_task(started_coroutine(attempt), name=f"dial {address}")
+        self._connect_tasks.add(task)
+        task.add_done_callback(partial(self._on_connect_done, address, token))
 
-    def _on_dialled(self, address: str, token: Progress, task: asyncio.Task[Dialled]) -> None:
-        self._dials.discard(task)
+    def _on_connect_done(
+        self, address: str, token: ProbeState, task: asyncio.Task[ProbeResult]
+    ) -> None:
+        self._connect_tasks.discard(task)
         if self._failure is None:
             # `asyncio.run` cancels all tasks before the clients are closed, so treat a cancellation
             # as a failed attempt. Do the same for KeyboardInterrupt and SystemExit: they have
             # already propagated out of the loop, and raising them again would interrupt the
             # shutdown.
-            is_cut = task.cancelled() or not isinstance(task.exception(), Exception | None)
+            was_interrupted = task.cancelled() or not isinstance(task.exception(), Exception | None)
             found = (
-                Dialled(None, "the connection attempt was cancelled") if is_cut else task.result()
+                ProbeResult(None, "the connection attempt was cancelled")
+                if was_interrupted
+                else task.result()
             )
-            self.post(lambda now_ms: self._dialled(address, token, found, now_ms))
+            self.post(lambda now_ms: self._on_probed(address, token, found, now_ms))
 
     def _end(self, error: RinglogError) -> None:
         """Fail all pending calls with `error` and release all resources."""
-        if self._is_cut:
-            self._last_call(self._put_right)
+        if self._was_interrupted:
+            self._call_logging_errors(self._recover_from_interrupt)
         super()._end(error)
         for future in self._calls:  # an interrupted iteration may have lost track of some calls
-            _answered(future, Answer(error=error, lost=True), 0)
-        for task in list(self._dials):
-            give_up(task)
+            _complete_future(future, Response(error=error, lost=True), 0)
+        for task in list(self._connect_tasks):
+            cancel_task(task)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._loop is None:
             return
         at_loop_end.unwatch(self, self._loop)
-        if self._maker.is_open:
+        if self._transport_factory.is_open:
             # Closing the context blocks while sockets linger, so use a thread. Prefer the running
             # loop, because `close` may be awaited in a different loop from the client's own.
-            self._left = aside(running_loop() or self._loop, self._maker.close, daemon=False)
+            self._context_closed = run_in_thread(
+                running_loop() or self._loop, self._transport_factory.close, daemon=False
+            )
 
 
-def _answered(future: "asyncio.Future[Answer]", answer: Answer, _now_ms: int) -> None:
+def _complete_future(future: "asyncio.Future[Response]", response: Response, _now_ms: int) -> None:
     if not (future.done() or future.get_loop().is_closed()):
-        future.set_result(answer)
+        future.set_result(response)

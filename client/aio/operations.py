@@ -10,11 +10,11 @@ A cancellation is thrown into the operation at its `yield`, so that it can relea
 import inspect
 from typing import Protocol
 
-from ringlog.client.aio.waiting import Crowd
-from ringlog.client.network.engine import Question, monotonic_ms
-from ringlog.client.network.operations import Ask, T, Told, Until, Waits
-from ringlog.client.network.requests import Answer
-from ringlog.client.runtime.config import refuse_unrun
+from ringlog.client.aio.waiting import WaiterSet
+from ringlog.client.network.engine import RequestSpec, monotonic_ms
+from ringlog.client.network.operations import Operation, RunCallback, SendRequests, T, WaitUntil
+from ringlog.client.network.requests import Response
+from ringlog.client.runtime.config import check_callback_result
 from ringlog.client.runtime.signal_safe import Monitor
 
 
@@ -22,12 +22,12 @@ class AsyncCaller(Protocol):
     """A client that sends requests asynchronously."""
 
     async def call_all(
-        self, questions: list[Question], *, timeout_ms: int, retry: bool = True
-    ) -> list[Answer]:
+        self, requests: list[RequestSpec], *, timeout_ms: int, retry: bool = True
+    ) -> list[Response]:
         """Send requests in parallel, and return their responses in the same order."""
 
 
-class LoopChanged(Monitor):  # type: ignore[misc]  # typeshed marks RLock as final
+class AsyncMonitor(Monitor):  # type: ignore[misc]  # typeshed marks RLock as final
     """A consumer's lock and condition variable, with a wait that tasks can await.
 
     It inherits the C lock, because a counter kept in Python could be left wrong by an interrupt.
@@ -35,40 +35,42 @@ class LoopChanged(Monitor):  # type: ignore[misc]  # typeshed marks RLock as fin
 
     def __init__(self) -> None:
         super().__init__()
-        self.crowd = Crowd()
+        self.waiting_tasks = WaiterSet()
 
     def notify_all(self) -> None:
         """Wake all tasks that are waiting for a change."""
-        self.crowd.wake()
+        self.waiting_tasks.wake()
 
-    async def word(self, until_ms: int) -> None:
+    async def wait_async(self, until_ms: int) -> None:
         """Release the lock, wait for a notification or until `until_ms`, and reacquire it."""
         try:
             try:
-                await self.crowd.wait(max(0, until_ms - monotonic_ms()) / 1000, self.release)
+                await self.waiting_tasks.wait(
+                    max(0, until_ms - monotonic_ms()) / 1000, self.release
+                )
             finally:
-                self._take_back()
+                self._reacquire()
         finally:
-            self._take_back()  # an interrupt may have hit the first attempt
+            self._reacquire()  # an interrupt may have hit the first attempt
 
     def wait(self, timeout: float | None = None) -> bool:
         """Fail, because a blocking wait would stall the event loop. Use `wait_async`."""
         raise AssertionError(f"a blocking wait of {timeout} s would stall the event loop")
 
 
-async def run(client: AsyncCaller, changed: LoopChanged | None, waits: Waits[T]) -> T:
+async def run(client: AsyncCaller, changed: AsyncMonitor | None, waits: Operation[T]) -> T:
     """Run an operation and return its result. `changed` may be None if it only sends requests."""
     try:
-        wanted = next(waits)
+        step = next(waits)
         while True:
             try:
-                got = await _wait(client, changed, wanted)
+                got = await _wait(client, changed, step)
             except GeneratorExit:
                 raise  # the loop is gone, so the operation cannot await any cleanup
             except BaseException as error:  # noqa: BLE001 re-raised inside the operation
-                wanted = waits.throw(error)
+                step = waits.throw(error)
             else:
-                wanted = waits.send(got)
+                step = waits.send(got)
     except StopIteration as end:
         result: T = end.value
         return result
@@ -77,17 +79,17 @@ async def run(client: AsyncCaller, changed: LoopChanged | None, waits: Waits[T])
 
 
 async def _wait(
-    client: AsyncCaller, changed: LoopChanged | None, wanted: Ask | Until | Told
+    client: AsyncCaller, changed: AsyncMonitor | None, step: SendRequests | WaitUntil | RunCallback
 ) -> object:
-    match wanted:
-        case Ask(questions, timeout_ms, retry):
-            return await client.call_all(list(questions), timeout_ms=timeout_ms, retry=retry)
-        case Until(until_ms):
+    match step:
+        case SendRequests(requests, timeout_ms, retry):
+            return await client.call_all(list(requests), timeout_ms=timeout_ms, retry=retry)
+        case WaitUntil(until_ms):
             assert changed is not None, "only a consumer waits for changes"
-            await changed.word(until_ms)
-        case Told(call):
-            told = call()
-            if inspect.isawaitable(told):
-                told = await told
-            refuse_unrun("a callback", told)
+            await changed.wait_async(until_ms)
+        case RunCallback(call):
+            result = call()
+            if inspect.isawaitable(result):
+                result = await result
+            check_callback_result("a callback", result)
     return None

@@ -25,7 +25,13 @@ from typing import Self
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.io_loop import AsyncClient
-from ringlog.client.aio.waiting import TURN_S, LoopWaiter, clock_s, ended, released
+from ringlog.client.aio.waiting import (
+    YIELD_INTERVAL_S,
+    LoopWaiter,
+    clock_s,
+    wait_for_completion,
+    wait_for_release,
+)
 from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
 from ringlog.client.network import shutdown
@@ -36,10 +42,10 @@ from ringlog.client.producer.buffer_pool import Ticket
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
-from ringlog.client.producer.send_path import Intake, closed_error, still_open
+from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.runtime.arguments import existing_topic, optional_timeout
-from ringlog.client.runtime.no_copy import Uncopied
+from ringlog.client.runtime.no_copy import NotCopyable
 
 BATCHES_A_TURN = 3
 """The number of batches that a task opens before it yields to the event loop.
@@ -52,7 +58,7 @@ RECORDS_A_TURN = 4096
 """Limit on the records between two yields, which bounds the delay at about 0.3 us per record."""
 
 
-class AsyncBatchProducer(Uncopied):
+class AsyncBatchProducer(NotCopyable):
     """Asyncio batching producer. It belongs to one event loop and supports `async with`.
 
     Example::
@@ -97,7 +103,7 @@ class AsyncBatchProducer(Uncopied):
         """
         config, connections = configure(locals())
         self._client = AsyncClient(connections)
-        intake = Intake(
+        send_path = SendPath(
             self._client,
             config,
             # Used only for jitter and partition choice, so it need not be cryptographic.
@@ -107,19 +113,19 @@ class AsyncBatchProducer(Uncopied):
             key_serializer=key_serializer,
             value_serializer=value_serializer,
         )
-        self._assemble(intake, batch_size)
+        self._assemble(send_path, batch_size)
 
-    def _assemble(self, intake: Intake, batch_size: int) -> None:
-        self._intake = intake
-        self._agent, self._accumulator = intake.agent, intake.accumulator
+    def _assemble(self, send_path: SendPath, batch_size: int) -> None:
+        self._send_path = send_path
+        self._agent, self._accumulator = send_path.agent, send_path.accumulator
         # Cached so that the fast path needs only one attribute lookup for each.
         self._sticky = self._accumulator.sticky
-        self._plain_type: type | None = intake.plain_type
-        self._turn_s = 0.0
+        self._plain_type: type | None = send_path.plain_type
+        self._next_yield_s = 0.0
         """The `clock_s` time at which `send` next considers yielding to the event loop."""
         self._sender: Callable[[], object] = lambda: None
         """Weak reference to the task that was sending at the last yield check."""
-        self._batches_a_turn = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
+        self._batches_per_yield = max(1, min(BATCHES_A_TURN, RECORDS_A_TURN // batch_size))
         self._opened = 0
         """The number of consecutive batches that one task has opened since the last yield."""
         self._opener: Callable[[], object] = lambda: None
@@ -132,16 +138,16 @@ class AsyncBatchProducer(Uncopied):
         """Tasks that have waited for buffer space. One that waits again is sending in a loop."""
         self._closed = False
         self._client.attach(self._agent)
-        batches = self._client.open_work = self._accumulator.live
-        self._client.open_records = lambda: sum(one.taken() for one in batches if not one.done)
-        at_loop_end.enlist(self, at_loop_end.producers, self._client)
-        self._client.begin_anew = intake.outlook.begin_anew
+        batches = self._client.pending_work = self._accumulator.live
+        self._client.pending_records = lambda: sum(one.claimed() for one in batches if not one.done)
+        at_loop_end.register(self, at_loop_end.producers, self._client)
+        self._client.restart_pending = send_path.state.recover
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():
             return  # module globals may already be cleared
         if not getattr(self, "_closed", True):
-            at_loop_end.abandoned(self, at_loop_end.producers, self._client, self.flush)
+            at_loop_end.close_abandoned(self, at_loop_end.producers, self._client, self.flush)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"{len(self._accumulator.live)} open batches"
@@ -156,18 +162,18 @@ class AsyncBatchProducer(Uncopied):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = shutdown.timeout_of_with(error)
+        timeout = shutdown.with_exit_timeout(error)
         try:
             if not shutdown.is_cancellation(error):
                 # Flush before `close`, because cancelling `close` abandons the pending records.
                 with contextlib.suppress(DeadlineExceeded, ClientForked):
                     await self.flush(timeout)
-                with shutdown.yielding_to(error, self):
+                with shutdown.preserve_interrupt(error, self):
                     await self.close(None if timeout is None else 0)
         finally:
             if not self._closed:  # cancelled, either in the block or during the flush
-                self._accumulator.refuse(closed_error())
-                leaving = at_loop_end.leave(self, self.flush)
+                self._accumulator.close(closed_error())
+                leaving = at_loop_end.close_in_background(self, self.flush)
                 await asyncio.wait([leaving], timeout=shutdown.CANCELLED_S)
 
     # -- sending ------------------------------------------------------------------------------
@@ -226,7 +232,7 @@ class AsyncBatchProducer(Uncopied):
             if len(value) <= batch.slot_bytes:  # type: ignore[arg-type]  # value is bytes
                 for index in batch.slots:
                     batch.values[index] = value  # type: ignore[call-overload]  # value is bytes
-                    if not index & 7 and clock_s() >= self._turn_s:
+                    if not index & 7 and clock_s() >= self._next_yield_s:
                         self._plain_type = None  # the next send takes the slow path and may yield
                     return AsyncDelivery(batch, index)
         return await self._send(topic, value, key, headers, partition, timestamp_ms)
@@ -240,53 +246,55 @@ class AsyncBatchProducer(Uncopied):
         partition: int | None,
         timestamp_ms: int | None,
     ) -> AsyncDelivery:
-        intake = self._intake
+        send_path = self._send_path
         self._client.check_loop()
-        if clock_s() >= self._turn_s:
-            await self._take_turns()
+        if clock_s() >= self._next_yield_s:
+            await self._maybe_yield()
         else:
-            self._plain_type = intake.plain_type  # sends are fast again: restore the fast path
-        record = intake.take(topic, value, key, headers, partition, timestamp_ms)
+            self._plain_type = send_path.plain_type  # sends are fast again: restore the fast path
+        record = send_path.try_append(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
         # Only the task that opened the batches yields. Any other task has just been scheduled, and
         # yielding would let later tasks overtake it.
-        if self._opened >= self._batches_a_turn and self._opener() is asyncio.current_task():
+        if self._opened >= self._batches_per_yield and self._opener() is asyncio.current_task():
             self._opened = 0
-            self._turn_s = await self._client.let_others_run()
-        place = intake.known(topic, record, partition)
-        place = place or await self._look_up(topic, record, partition)
-        chosen = intake.place(place, record, partition)
-        delivery = self._accumulator.offer(place, chosen, record)
+            self._next_yield_s = await self._client.yield_to_loop()
+        topic_state = send_path.cached_topic(topic, record, partition)
+        topic_state = topic_state or await self._look_up(topic, record, partition)
+        chosen = send_path.choose_partition(topic_state, record, partition)
+        delivery = self._accumulator.offer(topic_state, chosen, record)
         if delivery is None:
-            delivery = await self._send_with_room(place, chosen, record)
+            delivery = await self._send_when_space_is_free(topic_state, chosen, record)
         if delivery.index == 0 and (task := asyncio.current_task()) is not None:
             # This record opened a new batch.
             self._opened = self._opened + 1 if self._opener() is task else 1
             self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
 
-    async def _take_turns(self) -> None:
+    async def _maybe_yield(self) -> None:
         """Yield to the event loop if the same task was sending at the previous check.
 
         A task never yields on its first record, because later tasks would overtake it.
         """
-        self._plain_type, self._turn_s = None, clock_s() + TURN_S
+        self._plain_type, self._next_yield_s = None, clock_s() + YIELD_INTERVAL_S
         if (task := asyncio.current_task()) is self._sender():
-            self._turn_s = await self._client.let_others_run()
+            self._next_yield_s = await self._client.yield_to_loop()
         elif task is not None:
             self._sender = weakref.ref(task)
 
-    async def _send_with_room(self, place: Topic, partition: int, record: Record) -> Delivery:
-        until_ms = monotonic_ms() + self._intake.max_block_ms
+    async def _send_when_space_is_free(
+        self, topic_state: Topic, partition: int, record: Record
+    ) -> Delivery:
+        until_ms = monotonic_ms() + self._send_path.max_block_ms
         accumulator, waiter, task = self._accumulator, LoopWaiter(), asyncio.current_task()
         ticket = Ticket(waiter, keeps_order=task not in self._have_waited)
         if task is not None:
             self._have_waited.add(task)
         try:
-            while (delivery := accumulator.offer(place, partition, record, ticket)) is None:
-                await released(waiter, (until_ms - monotonic_ms()) / 1000)
-                if ticket not in accumulator.room.granted:
+            while (delivery := accumulator.offer(topic_state, partition, record, ticket)) is None:
+                await wait_for_release(waiter, (until_ms - monotonic_ms()) / 1000)
+                if ticket not in accumulator.pool.granted:
                     break
                 ticket.waiter = waiter = LoopWaiter()
         finally:
@@ -297,18 +305,18 @@ class AsyncBatchProducer(Uncopied):
 
     async def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)
-        if self._accumulator.refusal is not None:
+        if self._accumulator.closed_error is not None:
             raise closed_error()
-        intake = self._intake
-        until_ms = monotonic_ms() + intake.max_block_ms
-        look, is_own = intake.looks.join(name)
-        await ended(look, intake.max_block_ms / 1000)
-        if not (is_own or look.is_final):
-            if place := intake.known(name, record, partition):
-                return place
-            look, _ = intake.looks.join(name)
-            await ended(look, (until_ms - monotonic_ms()) / 1000)
-        return intake.looks.topic_of(look)
+        send_path = self._send_path
+        until_ms = monotonic_ms() + send_path.max_block_ms
+        lookup, is_own = send_path.lookups.join(name)
+        await wait_for_completion(lookup, send_path.max_block_ms / 1000)
+        if not (is_own or lookup.is_final):
+            if topic_state := send_path.cached_topic(name, record, partition):
+                return topic_state
+            lookup, _ = send_path.lookups.join(name)
+            await wait_for_completion(lookup, (until_ms - monotonic_ms()) / 1000)
+        return send_path.lookups.topic_of(lookup)
 
     def health(self) -> Health:
         """Return whether records are being delivered and, if not, since when, why and the fix.
@@ -318,7 +326,7 @@ class AsyncBatchProducer(Uncopied):
         and succeed once it has space. Everything else that is being retried is `waiting`, including
         a broker that is down, so also alert on the age of `since_ms`.
         """
-        return self._intake.outlook.health()
+        return self._send_path.state.health()
 
     # -- flushing and closing -----------------------------------------------------------------
 
@@ -343,12 +351,14 @@ class AsyncBatchProducer(Uncopied):
         if not batches:
             return
         self._client.check_loop()
-        self._agent.hurry_all()
+        self._agent.expedite_all()
         until_ms = None if timeout is None else monotonic_ms() + int(timeout * 1000)
         for batch in batches:
             left_s = None if until_ms is None else max(0, until_ms - monotonic_ms()) / 1000
-            if not await ended(batch, left_s):
-                raise still_open(sum(one.taken() for one in batches if not one.done), timeout)
+            if not await wait_for_completion(batch, left_s):
+                raise flush_timeout_error(
+                    sum(one.claimed() for one in batches if not one.done), timeout
+                )
 
     async def close(self, timeout: float | None = None) -> None:
         """Stop accepting records, flush, and release all resources. Idempotent.
@@ -371,7 +381,7 @@ class AsyncBatchProducer(Uncopied):
                 await self.flush(timeout)
             return
         self._closed = True
-        self._accumulator.refuse(closed_error())
+        self._accumulator.close(closed_error())
         try:
             await self.flush(timeout)
         except ClientForked:
@@ -386,7 +396,7 @@ class AsyncBatchProducer(Uncopied):
         """Disable the producer in a forked child, unless the parent had not started it yet."""
         if self._client.forked:
             self._agent.forked = True
-            self._accumulator.forked(forked_error())
+            self._accumulator.on_forked(forked_error())
 
 
 def _after_fork_in_child() -> None:

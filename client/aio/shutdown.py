@@ -28,7 +28,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import Context
 from typing import Protocol, cast
 
-from ringlog.client.aio.waiting import begun, give_up, quiet, running_loop
+from ringlog.client.aio.waiting import (
+    cancel_task,
+    running_loop,
+    started_coroutine,
+    suppress_destroy_warning,
+)
 from ringlog.client.errors import RinglogError
 from ringlog.client.network import shutdown
 
@@ -37,37 +42,37 @@ log = shutdown.log
 DAY_S = 86_400
 
 
-class Closing(Protocol):
+class Closeable(Protocol):
     """A producer or consumer that can be closed at shutdown."""
 
     async def close(self, timeout: float | None = None) -> None:
         """Close within `timeout` seconds. Idempotent."""
 
 
-class AtWork(Protocol):
+class LoopClient(Protocol):
     """The network client (`AsyncClient`) that a producer or consumer uses."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The client's event loop, or None before it starts and after it closes."""
 
-    def open_records(self) -> int:
+    def pending_records(self) -> int:
         """Return the number of undelivered records that closing now would lose."""
 
     def on_loop_closed(self) -> None:
         """Stop immediately and release all resources. Idempotent."""
 
 
-Clients = weakref.WeakKeyDictionary[Closing, AtWork]
+Clients = weakref.WeakKeyDictionary[Closeable, LoopClient]
 Flush = Callable[[float], Awaitable[None]]
 
-members: Clients = weakref.WeakKeyDictionary()
+consumers: Clients = weakref.WeakKeyDictionary()
 """Open consumers. They are closed before producers, because their callbacks may send records."""
 
 producers: Clients = weakref.WeakKeyDictionary()
 
 
-class _Kept:
+class _LoopSentinel:
     """Stops a loop's remaining clients when the loop is closed.
 
     asyncio has no hook for `loop.close()`, but a closed loop drops its timers. This object is
@@ -77,24 +82,24 @@ class _Kept:
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        self.works: set[AtWork] = set()
-        self.leaving: dict[Closing, asyncio.Task[None]] = {}
+        self.network_clients: set[LoopClient] = set()
+        self.closing: dict[Closeable, asyncio.Task[None]] = {}
         """The clients that are closing in the background, and the task that closes each."""
 
-    def stay(self) -> None:
+    def keep_alive(self) -> None:
         """Keep this object alive with a timer, renewed daily because some loops use 32-bit time."""
-        asyncio.get_running_loop().call_later(DAY_S, self.stay, context=Context())
+        asyncio.get_running_loop().call_later(DAY_S, self.keep_alive, context=Context())
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing() or os.getpid() != self._pid:
             return  # module globals may already be cleared, or the clients belong to the parent
-        for work in list(self.works):
-            work.on_loop_closed()
-        for task in self.leaving.values():
-            give_up(task)
+        for network_client in list(self.network_clients):
+            network_client.on_loop_closed()
+        for task in self.closing.values():
+            cancel_task(task)
 
 
-class LoopEnd:
+class LoopShutdownHook:
     """Closes a loop's clients while the loop can still do I/O.
 
     It registers as an async generator, so that `loop.shutdown_asyncgens()` calls its `aclose`.
@@ -113,9 +118,11 @@ class LoopEnd:
         self._is_closing = True
         try:
             if generators := [task for task in asyncio.all_tasks() if _closes_generator(task)]:
-                await asyncio.wait(generators, timeout=shutdown.GOODBYES_S)
-            for clients, timeout in ((members, shutdown.GOODBYES_S), (producers, drain_s)):
-                await asyncio.gather(*(_close(client, timeout) for client in self._here(clients)))
+                await asyncio.wait(generators, timeout=shutdown.LEAVE_GROUPS_S)
+            for clients, timeout in ((consumers, shutdown.LEAVE_GROUPS_S), (producers, drain_s)):
+                await asyncio.gather(
+                    *(_close(client, timeout) for client in self._clients_of_this_loop(clients))
+                )
         finally:
             self._is_closing, self._has_closed = False, True
         # Raise a deferred exit from a callback. In this task, asyncio would log it as never
@@ -143,7 +150,7 @@ class LoopEnd:
             asyncio.get_running_loop().call_soon(self._exit)
 
     def _exit(self) -> None:
-        is_to_close = self._is_closing or (not self._has_closed and _is_ending())
+        is_to_close = self._is_closing or (not self._has_closed and _is_shutting_down())
         if self._exits and not is_to_close:
             raise self._exits.pop()
 
@@ -153,34 +160,40 @@ class LoopEnd:
         if loop is not None and loop.is_running():
             with contextlib.suppress(TimeoutError):  # undelivered records are logged below
                 asyncio.run_coroutine_threadsafe(self.aclose(), loop).result(timeout)
-        for producer, work in self._here(producers).items():
-            tell_of_loss(repr(producer), work)
+        for producer, network_client in self._clients_of_this_loop(producers).items():
+            log_undelivered(repr(producer), network_client)
 
-    def _here(self, clients: Clients) -> dict[Closing, AtWork]:
+    def _clients_of_this_loop(self, clients: Clients) -> dict[Closeable, LoopClient]:
         loop = self._loop()
-        return {client: work for client, work in list(clients.items()) if work.loop is loop}
+        return {
+            client: network_client
+            for client, network_client in list(clients.items())
+            if network_client.loop is loop
+        }
 
 
-_ends: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopEnd]" = weakref.WeakKeyDictionary()
+_hooks: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopShutdownHook]" = (
+    weakref.WeakKeyDictionary()
+)
 # The parent's loops do not run in a forked child.
-os.register_at_fork(after_in_child=_ends.clear)
+os.register_at_fork(after_in_child=_hooks.clear)
 
-_kept: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_Kept]]"
-_kept = weakref.WeakKeyDictionary()
-os.register_at_fork(after_in_child=_kept.clear)
-
-
-def _kept_by(loop: asyncio.AbstractEventLoop) -> _Kept | None:
-    return _kept[loop]() if loop in _kept else None
+_sentinels: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_LoopSentinel]]"
+_sentinels = weakref.WeakKeyDictionary()
+os.register_at_fork(after_in_child=_sentinels.clear)
 
 
-def _kept_here() -> _Kept:
+def _sentinel_of(loop: asyncio.AbstractEventLoop) -> _LoopSentinel | None:
+    return _sentinels[loop]() if loop in _sentinels else None
+
+
+def _current_sentinel() -> _LoopSentinel:
     loop = asyncio.get_running_loop()
-    if (kept := _kept_by(loop)) is None:
-        kept = _Kept()
-        kept.stay()
-        _kept[loop] = weakref.ref(kept)
-    return kept
+    if (sentinel := _sentinel_of(loop)) is None:
+        sentinel = _LoopSentinel()
+        sentinel.keep_alive()
+        _sentinels[loop] = weakref.ref(sentinel)
+    return sentinel
 
 
 def _closes_generator(task: "asyncio.Task[object]") -> bool:
@@ -188,27 +201,27 @@ def _closes_generator(task: "asyncio.Task[object]") -> bool:
     return type(task.get_coro()).__name__ == "async_generator_athrow"
 
 
-def _is_ending() -> bool:
+def _is_shutting_down() -> bool:
     """Return True if `shutdown_asyncgens` has started. It calls `aclose` two iterations later."""
     names = (getattr(task.get_coro(), "__name__", "") for task in asyncio.all_tasks())
     return asyncio.AbstractEventLoop.shutdown_asyncgens.__name__ in names
 
 
-def watch(work: AtWork) -> None:
+def watch(network_client: LoopClient) -> None:
     """Register a network client with the running loop, so that it is closed when the loop ends."""
-    _kept_here().works.add(work)
-    _await_end()
+    _current_sentinel().network_clients.add(network_client)
+    _install_hook()
 
 
-def _await_end() -> None:
+def _install_hook() -> None:
     """Install the shutdown hook in the running loop, if there is one.
 
     This has no effect once the loop has started to close its async generators.
     """
     loop = running_loop()
-    if loop is None or loop in _ends:
+    if loop is None or loop in _hooks:
         return
-    end = _ends[loop] = LoopEnd(loop)
+    end = _hooks[loop] = LoopShutdownHook(loop)
     shutdown.producers.add(end)
     # A real async generator would keep the loop alive forever. The loop only calls `aclose`.
     on_first = sys.get_asyncgen_hooks().firstiter
@@ -216,13 +229,13 @@ def _await_end() -> None:
         on_first(cast("AsyncGenerator[None]", end))
 
 
-def unwatch(work: AtWork, loop: asyncio.AbstractEventLoop) -> None:
+def unwatch(network_client: LoopClient, loop: asyncio.AbstractEventLoop) -> None:
     """Unregister a network client that has closed."""
-    if (kept := _kept_by(loop)) is not None:
-        kept.works.discard(work)
+    if (sentinel := _sentinel_of(loop)) is not None:
+        sentinel.network_clients.discard(network_client)
 
 
-def call_back(callback: Callable[[], object]) -> None:
+def run_callback(callback: Callable[[], object]) -> None:
     """Run a delivery callback, deferring its SystemExit so that network I/O is not interrupted."""
     try:
         callback()
@@ -231,39 +244,41 @@ def call_back(callback: Callable[[], object]) -> None:
         if threading.current_thread() is not threading.main_thread():
             raise
         try:
-            _ends[asyncio.get_running_loop()].exit_soon(error)
+            _hooks[asyncio.get_running_loop()].exit_soon(error)
         except (RuntimeError, KeyError):  # called from a finalizer, after the loop closed
             log.warning(
                 "ignoring sys.exit(%r) in a delivery callback: its event loop is closed", error.code
             )
 
 
-def enlist(client: Closing, clients: Clients, work: AtWork) -> None:
+def register(client: Closeable, clients: Clients, network_client: LoopClient) -> None:
     """Register a client to be closed when its loop ends.
 
     Only a weak reference to `network_client` is stored, so the client must keep it alive.
     """
-    clients[client] = weakref.proxy(work)
-    _await_end()  # now, because the client's first call may come during generator cleanup
+    clients[client] = weakref.proxy(network_client)
+    _install_hook()  # now, because the client's first call may come during generator cleanup
 
 
-def abandoned(client: Closing, clients: Clients, work: AtWork, flush: Flush | None = None) -> None:
+def close_abandoned(
+    client: Closeable, clients: Clients, network_client: LoopClient, flush: Flush | None = None
+) -> None:
     """Close a garbage-collected client in the background and warn. Safe in any thread."""
-    loop = work.loop
+    loop = network_client.loop
     if loop is None or loop.is_closed():
         return
-    enlist(client, clients, work)
+    register(client, clients, network_client)
 
     def begin() -> None:
-        if work.loop is not None:
-            leave(client, flush)
+        if network_client.loop is not None:
+            close_in_background(client, flush)
 
     loop.call_soon_threadsafe(begin)
     text = f"{client!r} was not closed: use it in `async with`, or await its close()"
     warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
 
 
-def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
+def close_in_background(client: Closeable, flush: Flush | None) -> "asyncio.Task[None]":
     """Start a task that flushes and closes a client, and keep the client alive until then."""
 
     async def flush_and_close() -> None:
@@ -272,29 +287,33 @@ def leave(client: Closing, flush: Flush | None) -> "asyncio.Task[None]":
             # the records, whereas a cancelled `close` would abandon them.
             with contextlib.suppress(RinglogError):
                 await flush(shutdown.DRAIN_S)
-        await _close(client, shutdown.GOODBYES_S if flush is None else 0)
+        await _close(client, shutdown.LEAVE_GROUPS_S if flush is None else 0)
 
-    task = _kept_here().leaving[client] = quiet(asyncio.create_task(begun(flush_and_close)))
+    task = _current_sentinel().closing[client] = suppress_destroy_warning(
+        asyncio.create_task(started_coroutine(flush_and_close))
+    )
     return task
 
 
-def close_soon(client: Closing, timeout: float) -> None:
+def close_soon(client: Closeable, timeout: float) -> None:
     """Close a client in a new task, for a caller that `close` would otherwise wait for."""
-    if client not in (leaving := _kept_here().leaving):
-        closing = begun(lambda: _close(client, timeout))
-        leaving[client] = quiet(asyncio.create_task(closing, context=Context()))
+    if client not in (closing_tasks := _current_sentinel().closing):
+        closing = started_coroutine(lambda: _close(client, timeout))
+        closing_tasks[client] = suppress_destroy_warning(
+            asyncio.create_task(closing, context=Context())
+        )
 
 
-def tell_of_loss(name: str, work: AtWork) -> None:
+def log_undelivered(name: str, network_client: LoopClient) -> None:
     """Log an error if the client still has undelivered records."""
-    if count := work.open_records():
+    if count := network_client.pending_records():
         log.error(
             "%s: its event loop ended with %d undelivered records, which may be lost; "
             "use it in `async with`, or await its close()", name, count,
         )  # fmt: skip
 
 
-async def _close(client: Closing, timeout: float) -> None:
+async def _close(client: Closeable, timeout: float) -> None:
     try:
         await client.close(timeout)
     except RinglogError as error:
@@ -302,4 +321,4 @@ async def _close(client: Closing, timeout: float) -> None:
     except Exception:
         # Raised by an application callback.
         log.exception("%r", client)
-    _kept_here().leaving.pop(client, None)
+    _current_sentinel().closing.pop(client, None)

@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 clock_s = time.monotonic  # noqa: TID251 I/O code; read for every record
 
-TURN_S = 0.02
+YIELD_INTERVAL_S = 0.02
 """Seconds that a task may run non-blocking client calls before it yields to the event loop.
 
 A record count would not work, because the application can spend any amount of time on a record, and
@@ -38,9 +38,9 @@ class LoopWaiter:
     def release(self) -> None:
         """Wake the task. Thread-safe."""
         if not self.future.done():
-            within(self.future.get_loop(), self._go_on)
+            call_in_loop(self.future.get_loop(), self._wake)
 
-    def _go_on(self) -> None:
+    def _wake(self) -> None:
         if not self.future.done():
             self.future.set_result(None)
 
@@ -53,7 +53,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def within(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
+def call_in_loop(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
     """Call `call` now if `loop` is running in this thread, or else schedule it in `loop`.
 
     Nothing is called if the loop is closed.
@@ -65,7 +65,7 @@ def within(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> None:
             loop.call_soon_threadsafe(call)
 
 
-async def ended(completion: Completion, timeout: float | None) -> bool:
+async def wait_for_completion(completion: Completion, timeout: float | None) -> bool:
     """Wait for `completion`, and return True if it completed before the timeout.
 
     Args:
@@ -78,13 +78,13 @@ async def ended(completion: Completion, timeout: float | None) -> bool:
     completion.waiters[waiter] = None
     try:
         completion.on_wait()
-        await released(waiter, timeout)
+        await wait_for_release(waiter, timeout)
     finally:
         completion.waiters.pop(waiter, None)
     return completion.has_ended()
 
 
-class Crowd:
+class WaiterSet:
     """A set of tasks that wait for the same notification."""
 
     __slots__ = ("_waiters",)
@@ -104,7 +104,7 @@ class Crowd:
         self._waiters[waiter] = None
         try:
             unlock()
-            await released(waiter, timeout)
+            await wait_for_release(waiter, timeout)
         finally:
             self._waiters.pop(waiter, None)
 
@@ -114,7 +114,7 @@ class Crowd:
             waiter.release()
 
 
-async def released(waiter: LoopWaiter, timeout: float | None) -> None:
+async def wait_for_release(waiter: LoopWaiter, timeout: float | None) -> None:
     """Wait until `waiter` is released, for at most `timeout` seconds.
 
     This yields even if the waiter is already released, so that tasks resume in release order.
@@ -132,13 +132,13 @@ async def released(waiter: LoopWaiter, timeout: float | None) -> None:
         timer.cancel()
 
 
-def quiet(task: "asyncio.Task[T]") -> "asyncio.Task[T]":
+def suppress_destroy_warning(task: "asyncio.Task[T]") -> "asyncio.Task[T]":
     """Suppress "Task was destroyed but it is pending" for a task that is internal to the client."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
     return task
 
 
-def begun(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
+def started_coroutine(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
     """Return an already started coroutine that awaits `work()` when a task runs it.
 
     The coroutine has taken one empty step. This avoids a "never awaited" warning if the loop is
@@ -154,17 +154,17 @@ def begun(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
     return coroutine
 
 
-def give_up(task: "asyncio.Task[T]") -> None:
+def cancel_task(task: "asyncio.Task[T]") -> None:
     """Cancel an internal task. If its loop is closed, close its coroutine directly instead."""
     if not task.get_loop().is_closed():
         task.cancel()
     elif not task.done() and (coroutine := task.get_coro()) is not None:
-        quiet(task)
+        suppress_destroy_warning(task)
         with contextlib.suppress(RuntimeError):  # its cleanup may call the closed loop
             coroutine.close()
 
 
-def aside(
+def run_in_thread(
     loop: asyncio.AbstractEventLoop, call: Callable[[], T], *, daemon: bool
 ) -> asyncio.Future[T]:
     """Run a blocking call in a new thread, and return a future for its result.

@@ -21,15 +21,15 @@ import sys
 import types
 from collections.abc import Awaitable, Callable
 
-from ringlog.client.aio.waiting import quiet
-from ringlog.client.consumer.scheduler import Crew
-from ringlog.client.consumer.worker_threads import Judge, ack_if_run
-from ringlog.client.fetch.prefetch import Turn
+from ringlog.client.aio.waiting import suppress_destroy_warning
+from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.consumer.worker_threads import Acknowledger, ack_if_run
+from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
 
-LOOK_MS = 1_000
+CHECK_INTERVAL_MS = 1_000
 
 
 class _Worker(asyncio.Task[None]):
@@ -38,22 +38,22 @@ class _Worker(asyncio.Task[None]):
     They look like any other cancellation, so they are identified by inspecting the calling frame.
     """
 
-    _of_groups = 0
+    _task_group_cancels = 0
 
     def cancel(self, msg: object = None) -> bool:
         """Request cancellation, and count the request if it comes from a `TaskGroup`."""
-        self._of_groups += _is_called_by_group()
+        self._task_group_cancels += _is_called_by_group()
         return super().cancel(msg)
 
     def uncancel(self) -> int:
         """Withdraw a cancellation request, and uncount it if the caller is a `TaskGroup`."""
-        self._of_groups -= _is_called_by_group()
+        self._task_group_cancels -= _is_called_by_group()
         return super().uncancel()
 
     @property
     def cancels(self) -> int:
         """The number of pending cancellation requests that did not come from a `TaskGroup`."""
-        return self.cancelling() - self._of_groups
+        return self.cancelling() - self._task_group_cancels
 
 
 def _is_called_by_group() -> bool:
@@ -66,25 +66,27 @@ class AsyncWorkers:
 
     def __init__(
         self,
-        judge: Judge,
+        acknowledger: Acknowledger,
         handler: Callable[[Record], object],
         concurrency: int,
-        make_crew: Callable[[asyncio.Semaphore, int], Crew],
+        make_scheduler: Callable[[asyncio.Semaphore, int], HandlerScheduler],
     ) -> None:
         """Prepare the workers without starting them. `handler` may return an awaitable."""
-        self._judge = judge
+        self._acknowledger = acknowledger
         self._handler = handler
         self._concurrency = concurrency
-        self._bell = asyncio.Semaphore(0)
-        self._crew = make_crew(self._bell, concurrency)
+        self._work_available = asyncio.Semaphore(0)
+        self._scheduler = make_scheduler(self._work_available, concurrency)
         self._tasks: list[asyncio.Task[None]] = []
         self._owner = asyncio.current_task()
         self._owner_cancels = _cancels(self._owner)
         self._has_cancelled = False
 
-    async def __aenter__(self) -> Crew:
-        self._tasks = [quiet(_Worker(self._work())) for _ in range(self._concurrency)]
-        return self._crew
+    async def __aenter__(self) -> HandlerScheduler:
+        self._tasks = [
+            suppress_destroy_warning(_Worker(self._work())) for _ in range(self._concurrency)
+        ]
+        return self._scheduler
 
     async def __aexit__(
         self,
@@ -92,11 +94,11 @@ class AsyncWorkers:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        with self._crew.changed:
-            self._crew.end()
+        with self._scheduler.changed:
+            self._scheduler.end()
         if isinstance(error, GeneratorExit):
             return  # the loop is gone, so nothing can be awaited
-        with self._crew.putting_off(error):
+        with self._scheduler.deferring_error(error):
             await self._finish(error)
 
     def cancel(self) -> None:
@@ -111,48 +113,52 @@ class AsyncWorkers:
         try:
             if error is None or isinstance(error, Exception):
                 waiting = set(self._tasks)
-                while waiting and (left_ms := self._patience_ms()):
+                while waiting and (left_ms := self._next_check_ms()):
                     _, waiting = await asyncio.wait(
                         waiting, timeout=left_ms / 1000, return_when=asyncio.FIRST_COMPLETED
                     )
         finally:
             self.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._crew.error is not None and not isinstance(error, asyncio.CancelledError):
-            raise self._crew.error
+        if self._scheduler.error is not None and not isinstance(error, asyncio.CancelledError):
+            raise self._scheduler.error
 
-    def _patience_ms(self) -> int:
+    def _next_check_ms(self) -> int:
         """Return the ms to wait before checking the handlers again, or 0 to cancel them now."""
-        crew = self._crew
-        with crew.changed:
-            return 0 if crew.is_closed else min(LOOK_MS, crew.patience_ms(monotonic_ms()))
+        scheduler = self._scheduler
+        with scheduler.changed:
+            return (
+                0
+                if scheduler.is_closed
+                else min(CHECK_INTERVAL_MS, scheduler.time_until_late_ms(monotonic_ms()))
+            )
 
     async def _work(self) -> None:
-        self._crew.enter()
+        self._scheduler.enter()
         task = asyncio.current_task()
         assert isinstance(task, _Worker), "workers run in _Worker tasks"
-        turn: Turn | None = None
+        job: RunningRecord | None = None
         try:
-            while (turn := await self._next(turn, task)) is not None:
-                await self._handle(turn.record, task)
+            while (job := await self._next(job, task)) is not None:
+                await self._handle(job.record, task)
                 await self._between_records(lambda: asyncio.sleep(0), task)
         except BaseException as error:
-            with self._crew.changed:
+            with self._scheduler.changed:
                 if isinstance(error, asyncio.CancelledError) or _is_dropped(task):
-                    self._crew.let_go(turn)
+                    self._scheduler.abandon(job)
                     raise
-                self._crew.end(error)  # re-raised by `__aexit__`
-                self._crew.leave(turn)
+                self._scheduler.end(error)  # re-raised by `__aexit__`
+                self._scheduler.leave(job)
 
-    async def _next(self, before: Turn | None, task: _Worker) -> Turn | None:
+    async def _next(self, before: RunningRecord | None, task: _Worker) -> RunningRecord | None:
         """Mark `before` as done and wait for the next record. Return None to stop the worker."""
         while True:
-            with self._crew.changed:  # other threads may pause, seek or ack
-                turn = self._crew.next(before, monotonic_ms())
-            if turn is not None or self._crew.is_over:
-                return turn
+            with self._scheduler.changed:  # other threads may pause, seek or ack
+                job = self._scheduler.next(before, monotonic_ms())
+            if job is not None or self._scheduler.is_over:
+                return job
             before = None
-            await self._between_records(self._bell.acquire, task)
+            await self._between_records(self._work_available.acquire, task)
 
     async def _between_records(self, wait: Callable[[], Awaitable[object]], task: _Worker) -> None:
         """Await `wait()`, ignoring a cancellation unless all workers are being cancelled."""
@@ -176,33 +182,33 @@ class AsyncWorkers:
                     # The handler swallowed the cancellation and returned without finishing.
                     raise asyncio.CancelledError
             if task.cancels > cancels:
-                self._judge.nack(record, reason="the handler was cancelled, and returned")
+                self._acknowledger.nack(record, reason="the handler was cancelled, and returned")
                 return
         except asyncio.CancelledError:
             if self._is_cancelled():
                 raise
             # The workers are not stopping: only this handler, or something it awaited, was
             # cancelled.
-            self._judge.nack(record, reason="the handler was cancelled")
+            self._acknowledger.nack(record, reason="the handler was cancelled")
         except BaseException as error:
             if _is_dropped(task):
                 raise GeneratorExit from error
             self._on_raised(record, error)
         else:
-            ack_if_run(self._judge, record, done)
+            ack_if_run(self._acknowledger, record, done)
 
     def _on_raised(self, record: Record, error: BaseException) -> None:
         if self._is_cancelled():
             # The handler's cleanup failed during cancellation, which is not the record's fault.
-            self._crew.tell(record, error, monotonic_ms(), counts=False)
+            self._scheduler.log_error(record, error, monotonic_ms(), counts=False)
             if not isinstance(error, Exception):
-                with self._crew.changed:
-                    self._crew.end(error)
+                with self._scheduler.changed:
+                    self._scheduler.end(error)
             raise asyncio.CancelledError from error
-        counts = self._judge.nack(record, reason=reason_of(error))
+        counts = self._acknowledger.nack(record, reason=reason_of(error))
         if not isinstance(error, Exception):
             raise error
-        self._crew.tell(record, error, monotonic_ms(), counts=counts)
+        self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)
 
     def _is_cancelled(self) -> bool:
         """Return True if the current task is being cancelled because all workers are stopping."""

@@ -7,9 +7,9 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.fetch.fetcher import OWNER, RESETS, Fetcher
+from ringlog.client.fetch.fetcher import RESET_BY_OWNER, RESETS, Fetcher
 from ringlog.client.fetch.requests import FetchLimits
-from ringlog.client.group.config import GroupConfig, group_settings, refuse_without_group
+from ringlog.client.group.config import GroupConfig, group_settings, reject_group_settings
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.messages import LATEST
 from ringlog.client.runtime.backoff import Backoff
@@ -35,7 +35,7 @@ class _Default(str):
     __slots__ = ()
 
 
-AS_THE_GROUP_HAS = _Default("auto")
+GROUP_DEFAULT = _Default("auto")
 """The default for `dead_letter_topic`: use the group's setting. None would disable dead letters."""
 
 
@@ -159,17 +159,19 @@ class ConsumerConfig:
             min_bytes=1,
         )
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
-        return Fetcher(limits, reset=OWNER, backoff=backoff, rng=rng)
+        return Fetcher(limits, reset=RESET_BY_OWNER, backoff=backoff, rng=rng)
 
 
-_OF_CLIENT = (
+_CLIENT_SETTINGS = (
     "client_id",
     "request_timeout_ms",
     "bootstrap_timeout_ms",
     "connect_timeout_ms",
     "metadata_max_age_ms",
 )
-_OF_GROUP = tuple(one for one in GroupSettings.__struct_fields__ if one != "dead_letter_topic")
+_GROUP_SETTINGS = tuple(
+    one for one in GroupSettings.__struct_fields__ if one != "dead_letter_topic"
+)
 
 
 def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfig]:
@@ -187,17 +189,17 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfi
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
         retry_backoff_ms=arguments["reconnect_backoff_ms"],
         retry_backoff_max_ms=arguments["reconnect_backoff_max_ms"],
-        **{name: arguments[name] for name in _OF_CLIENT},
+        **{name: arguments[name] for name in _CLIENT_SETTINGS},
     )
     return ConsumerConfig(group=group, **values), io_config
 
 
 def _group_of(arguments: Mapping[str, Any]) -> GroupConfig | None:
-    named = {name: arguments[name] for name in _OF_GROUP if arguments[name] is not None}
-    if arguments["dead_letter_topic"] is not AS_THE_GROUP_HAS:
+    named = {name: arguments[name] for name in _GROUP_SETTINGS if arguments[name] is not None}
+    if arguments["dead_letter_topic"] is not GROUP_DEFAULT:
         named["dead_letter_topic"] = arguments["dead_letter_topic"]
     settings = group_settings(named)
     if arguments["group_id"] is None:
-        refuse_without_group(settings, arguments["ack_policy"])
+        reject_group_settings(settings, arguments["ack_policy"])
         return None
     return GroupConfig(arguments["group_id"], settings, arguments["ack_policy"])

@@ -21,9 +21,9 @@ from typing import Any, Self
 
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.group_operations import MAX_DELAY_MS, Group
-from ringlog.client.consumer.iterations import LEFT, Loop, follow
+from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, replace_abandoned
 from ringlog.client.consumer.poller import Poller
-from ringlog.client.consumer.scheduler import Bell, Crew, serving
+from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, serving
 from ringlog.client.errors import (
     ClientClosed,
     InvalidArgument,
@@ -36,26 +36,33 @@ from ringlog.client.fetch.health import health_of
 from ringlog.client.fetch.io_driver import Callback, FetchAgent
 from ringlog.client.fetch.offsets import (
     await_positions,
+    check_partitions_exist,
     find_offsets,
-    refuse_unknown,
     unknown_topics,
 )
-from ringlog.client.fetch.partition_state import NO_OFFSET, Slot, SlotState
+from ringlog.client.fetch.partition_state import NO_OFFSET, FetchState, FetchStatus
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.config import GroupConfig
 from ringlog.client.group.failure_reasons import Reason, text_of
-from ringlog.client.group.health import health_in_group, side_slots
-from ringlog.client.group.in_flight import Held
+from ringlog.client.group.health import health_in_group, range_fetch_states
+from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member
 from ringlog.client.group.rebalance_listener import Callbacks
-from ringlog.client.group.watchdog import Overseer
+from ringlog.client.group.watchdog import DeserializerWatchdog
 from ringlog.client.group_info import for_group
 from ringlog.client.health import Health, dated
 from ringlog.client.network.engine import Driver, forked_error, monotonic_ms, new_rng, wall_ms
-from ringlog.client.network.operations import Changed, Told, Until, Waits, ask, is_cut
-from ringlog.client.network.requests import ANY_BROKER, PATIENCE_MS
+from ringlog.client.network.operations import (
+    Operation,
+    RunCallback,
+    StateCondition,
+    WaitUntil,
+    is_interruption,
+    send_request,
+)
+from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS
 from ringlog.client.protocol.groups import NACK, REJECT
 from ringlog.client.protocol.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.record import Record
@@ -71,7 +78,7 @@ from ringlog.client.runtime.arguments import (
 )
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.client.runtime.config import check_functions, check_number, check_text
-from ringlog.client.runtime.no_copy import Uncopied
+from ringlog.client.runtime.no_copy import NotCopyable
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
@@ -85,11 +92,11 @@ CLOSE_TIMEOUT_S = 5.0
 """The default timeout of `close`."""
 
 
-class Reader(Uncopied):
+class ConsumerCore(NotCopyable):
     """The base class of the blocking and asyncio consumers."""
 
     _client: Driver
-    _has_doubted_time = False
+    _has_warned_of_timestamp = False
     _is_dropped = False
     """Whether the consumer is being closed because it was garbage-collected."""
     _awaits = False
@@ -101,7 +108,7 @@ class Reader(Uncopied):
         config: ConsumerConfig,
         on_lost: Callable[[Lost], object] | None = None,
         *,
-        changed: Changed | None = None,
+        changed: StateCondition | None = None,
     ) -> None:
         """Create the fetcher, poller and group state. `changed` is the lock and its condition."""
         check_functions(awaited=self._awaits, on_lost=on_lost)
@@ -120,7 +127,7 @@ class Reader(Uncopied):
             check_open=self._check_open,
             fails=config.deserialization_errors == "fail",
         )
-        self._ahead = self._poller.ahead
+        self._prefetched = self._poller.prefetched
         self._on_revoke: Callback | None = None
         self._known_topics: dict[str, int] = {}
         """The partition count of each topic, from the latest metadata response."""
@@ -129,11 +136,11 @@ class Reader(Uncopied):
         self._replaying: set[Self] = set()
         """The internal consumers of running replays, which are closed with this one."""
         self._closed = False
-        self._leaves = False
+        self._is_closing = False
         """Whether a call has started to close the consumer. Only that call leaves the group."""
-        self._has_left = False
+        self._has_finished_closing = False
         self._group: Group | None = None
-        self._marks = Held()
+        self._in_flight = InFlightRecords()
         if config.group is not None:
             self._enter_group(config.group, rng)
         client.attach(self._agent)
@@ -157,30 +164,32 @@ class Reader(Uncopied):
             reset_ms=LATEST if RESETS[self._config.auto_offset_reset] == LATEST else EARLIEST,
             request_timeout_ms=io_config.request_timeout_ms,
         )
-        core.held.rejects_spoiled = self._config.deserialization_errors == "dead-letter"
+        core.in_flight.rejects_undecodable = self._config.deserialization_errors == "dead-letter"
         if self._config.key_deserializer is not None:
-            core.held.keeps_keys = True
-            self._ahead.key_of = core.held.stored_key
-        self._marks, core.stock.ahead = core.held, self._ahead
+            core.in_flight.keeps_keys = True
+            self._prefetched.key_of = core.in_flight.stored_key
+        self._in_flight, core.backlog.prefetched = core.in_flight, self._prefetched
         self._agent.finders.append(ranges)
         group = self._group = Group(
             client,
             self._agent,
             core,
-            self._ahead,
+            self._prefetched,
             self._check_open,
             acks_after=config.ack_policy == "after",
         )
-        self._poller.join(group.driver, member.group_id, ranges, group.presence)
+        self._poller.join(group.driver, member.group_id, ranges, group.liveness)
         # The liveness check must run before the group driver, which times records out one by one.
-        client.attach(group.presence)
+        client.attach(group.liveness)
         client.attach(group.driver)
         if self._poller.deserializes:
             shown = self._poller.deserializing
-            client.attach(Overseer(core, self._ahead, shown, self._changed, group.wake))
+            client.attach(
+                DeserializerWatchdog(core, self._prefetched, shown, self._changed, group.wake)
+            )
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else ", ".join(map(str, sorted(self._fetcher.slots)))
+        state = "closed" if self._closed else ", ".join(map(str, sorted(self._fetcher.states)))
         servers = ", ".join(self._client.config.bootstrap)
         return f"<{type(self).__name__} of {servers}: {state or 'nothing assigned'}>"
 
@@ -191,28 +200,28 @@ class Reader(Uncopied):
         topics: str | Sequence[str],
         on_assign: Callback | None,
         on_revoke: Callback | None,
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         names = topic_names(topics)
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
-        found = yield from self._learn(names)
+        found = yield from self._fetch_partitions(names)
         if self._group is not None:
             self._rng.seed()  # a C server may fork without Python's hooks, and ids must be unique
             group = self._in_group("subscribe")
             counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in names}
             yield from group.join(names, counts, Callbacks(on_assign, on_revoke))
             if RESETS[self._config.auto_offset_reset] == LATEST:
-                yield from group.await_beginnings(found)
+                yield from group.await_initial_offsets(found)
         else:
             yield from self._assign(found, names, on_assign, on_revoke)
 
-    def _do_assign(self, partitions: Iterable[TopicPartition]) -> Waits[None]:
+    def _do_assign(self, partitions: Iterable[TopicPartition]) -> Operation[None]:
         wanted = several_partitions(partitions)
         if self._group is not None:
             raise InvalidArgument(
                 "assign() cannot be used with a group, because the group assigns the partitions",
                 hint="call subscribe() instead, or omit group_id",
             )
-        yield from self._learn_new(wanted)
+        yield from self._check_partitions(wanted)
         yield from self._assign(wanted, (), None, None)
 
     def _assign(
@@ -221,39 +230,39 @@ class Reader(Uncopied):
         subscribed: tuple[str, ...],
         on_assign: Callback | None,
         on_revoke: Callback | None,
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         on_revoke_before = self._on_revoke
         with self._changed:
             self._check_open()
-            before = set(self._fetcher.slots)
+            before = set(self._fetcher.states)
             reset = RESETS[self._config.auto_offset_reset]
             self._fetcher.assign(wanted, EARLIEST if reset is None else reset)
             self._agent.subscribed = subscribed
             self._poller.on_assign, self._on_revoke = on_assign, on_revoke
-            gone = before - self._fetcher.slots.keys()
-            new = [one for one in self._fetcher.slots if one not in before]
-            self._ahead.drop(gone)
-            untold = self._agent.gained
-            untold[:] = [one for one in untold if one not in gone]
+            gone = before - self._fetcher.states.keys()
+            new = [one for one in self._fetcher.states if one not in before]
+            self._prefetched.drop(gone)
+            unreported = self._agent.new_partitions
+            unreported[:] = [one for one in unreported if one not in gone]
         self._agent.wake()
         try:
             if gone and on_revoke_before is not None:
-                yield Told(partial(on_revoke_before, sorted(gone)))
+                yield RunCallback(partial(on_revoke_before, sorted(gone)))
             yield from self._await_positions(wanted, leave_errors=True)
             if new and on_assign is not None:
-                yield Told(partial(on_assign, new))
+                yield RunCallback(partial(on_assign, new))
         except BaseException as error:
-            if is_cut(error) and on_assign is not None:
+            if is_interruption(error) and on_assign is not None:
                 with self._changed:
-                    untold += new  # they stay assigned, so the next poll calls on_assign again
+                    unreported += new  # they stay assigned, so the next poll calls on_assign again
             raise
 
-    def _learn(self, topics: Sequence[str]) -> Waits[list[TopicPartition]]:
+    def _fetch_partitions(self, topics: Sequence[str]) -> Operation[list[TopicPartition]]:
         """Fetch the metadata of `topics` and return all of their partitions."""
         self._check_open()
         body = MetadataRequest(list(topics), for_use=True)
         timeout_ms = self._client.config.request_timeout_ms
-        answer = yield from ask(ANY_BROKER, body, timeout_ms=timeout_ms)
+        answer = yield from send_request(ANY_BROKER, body, timeout_ms=timeout_ms)
         found: list[TopicPartition] = []
         for topic in answer.expect(MetadataResponse).topics:
             if topic.error is not None:
@@ -263,7 +272,7 @@ class Reader(Uncopied):
             self._topic_uuids[topic.name] = topic.topic_uuid
         return found
 
-    def _learn_new(self, partitions: Collection[TopicPartition]) -> Waits[None]:
+    def _check_partitions(self, partitions: Collection[TopicPartition]) -> Operation[None]:
         """Fetch metadata for unknown partitions, so that a wrong name or address fails early.
 
         Raises:
@@ -271,8 +280,8 @@ class Reader(Uncopied):
         """
         new = unknown_topics(partitions, self._known_topics)
         if new:
-            yield from self._learn(new)
-        refuse_unknown(partitions, self._known_topics)
+            yield from self._fetch_partitions(new)
+        check_partitions_exist(partitions, self._known_topics)
 
     @property
     def assignment(self) -> set[TopicPartition]:
@@ -280,56 +289,60 @@ class Reader(Uncopied):
         with self._changed:
             if self._group is not None:
                 return self._group.core.assignment
-            return set(self._fetcher.slots)
+            return set(self._fetcher.states)
 
     # -- Reading -----------------------------------------------------------------------------
 
-    def _do_poll(self, timeout: float, max_records: int) -> Waits[list[Record]]:
+    def _do_poll(self, timeout: float, max_records: int) -> Operation[list[Record]]:
         check_number("max_records", max_records, 1, 2**31 - 1)
-        self._client.refuse_io_thread("poll()")
+        self._client.check_not_io_thread("poll()")
         wait_ms = int(min(check_timeout(timeout), MAX_WAIT_S) * 1000)
         if self._group is None:
             return (yield from self._poller.poll(max_records, monotonic_ms() + wait_ms))
         group = self._in_group("poll")
-        group.core.stock.list_size = max_records
-        group.give()
-        self._ack_last_list(group)
+        group.core.backlog.poll_size = max_records
+        group.apply_deferred_acks()
+        self._ack_last_batch(group)
         return (yield from group.poll(self._poller, max_records, wait_ms))
 
-    def _begin_loop(self, group: Group, loop: Loop[Any]) -> None:
+    def _begin_loop(self, group: Group, loop: Iteration[Any]) -> None:
         """Acknowledge what earlier loops and polls left, when an iteration or `run` starts.
 
         This applies only with `ack_policy="after"`. The record at which an earlier loop was exited
         is nacked first, or records that must wait for its retry would overtake it.
         """
         if group.acks_after:
-            group.give()
+            group.apply_deferred_acks()
             with self._changed:
-                left = list(filter(self._marks.is_open_alone, follow(group.loops, loop)))
+                left = list(
+                    filter(
+                        self._in_flight.is_open_outside_batch, replace_abandoned(group.loops, loop)
+                    )
+                )
             for record in left:
-                self.nack(record, reason=LEFT)
-            self._ack_last_list(group)
+                self.nack(record, reason=LOOP_EXITED)
+            self._ack_last_batch(group)
 
-    def _ack_last_list(self, group: Group) -> None:
+    def _ack_last_batch(self, group: Group) -> None:
         """Ack the records of the previous poll, for `ack_policy="after"`.
 
         This must happen before more records are taken, because they may be the same records again.
         """
-        for record in group.unsettled:
+        for record in group.last_batch:
             self.ack(record)
-        group.unsettled = ()
+        group.last_batch = ()
 
     @property
-    def _passed_over(self) -> int:
-        return self._poller.deserializing.passed_over
+    def _skipped_count(self) -> int:
+        return self._poller.deserializing.skipped
 
-    def _do_fill(self) -> Waits[bool]:
+    def _do_fill(self) -> Operation[bool]:
         """Wait until records are prefetched for an iteration. Return False once closed."""
         try:
-            self._client.refuse_io_thread("an iteration")
+            self._client.check_not_io_thread("an iteration")
             if self._group is not None:
-                self._ack_last_list(self._group)
-                self._group.core.stock.list_size = 0
+                self._ack_last_batch(self._group)
+                self._group.core.backlog.poll_size = 0
             yield from self._poller.fill(monotonic_ms() + MAX_WAIT_S * 1000)
         except ClientClosed:
             if not self._closed:
@@ -337,8 +350,8 @@ class Reader(Uncopied):
             return False
         return True
 
-    def _make_crew(self, bell: Bell, size: int) -> Crew:
-        if serving.get() is self._ahead:
+    def _make_scheduler(self, idle_semaphore: IdleSemaphore, size: int) -> HandlerScheduler:
+        if serving.get() is self._prefetched:
             raise InvalidArgument(
                 "run() was called by a handler of the same consumer, which would deadlock",
                 hint="return from the handler instead; the outer run() continues with the "
@@ -347,29 +360,37 @@ class Reader(Uncopied):
         core = self._in_group("run").core
         config = self._config
         with self._changed:
-            self._ahead.max_aside_bytes, self._ahead.size_of = config.buffer_memory, stored_bytes
+            self._prefetched.max_deferred_bytes, self._prefetched.size_of = (
+                config.buffer_memory,
+                stored_bytes,
+            )
             if self._poller.deserializes:
-                core.held.keeps_sizes, self._ahead.size_of = size > 1, core.held.stored_size
-            return Crew(core, self._ahead, self._changed, bell, size)
+                core.in_flight.keeps_sizes, self._prefetched.size_of = (
+                    size > 1,
+                    core.in_flight.stored_size,
+                )
+            return HandlerScheduler(core, self._prefetched, self._changed, idle_semaphore, size)
 
-    def _do_feed(self, crew: Crew) -> Waits[None]:
+    def _do_feed(self, scheduler: HandlerScheduler) -> Operation[None]:
         """Prefetch records for the handlers of `run` until it ends or the consumer is closed."""
         group = self._in_group("run")
         core = group.core
-        self._client.refuse_io_thread("run()")
-        self._ack_last_list(group)
+        self._client.check_not_io_thread("run()")
+        self._ack_last_batch(group)
         try:
-            while not crew.is_over:
+            while not scheduler.is_over:
                 with self._changed:
                     self._check_open()
-                    until_ms = crew.look(monotonic_ms())
-                    group.driver.nudge()
-                    crew.wake_one()
-                    is_enough = bool(self._ahead) and not (core.attention or crew.is_over)
+                    until_ms = scheduler.check_handlers(monotonic_ms())
+                    group.driver.note_request()
+                    scheduler.wake_one()
+                    is_enough = bool(self._prefetched) and not (
+                        core.has_events or scheduler.is_over
+                    )
                     if is_enough:
-                        yield Until(until_ms)
+                        yield WaitUntil(until_ms)
                 if not is_enough:
-                    yield from self._poller.fill(until_ms, lambda: crew.is_over)
+                    yield from self._poller.fill(until_ms, lambda: scheduler.is_over)
         except ClientClosed:
             if not self._closed:
                 raise  # the client stopped although close() was not called
@@ -379,7 +400,7 @@ class Reader(Uncopied):
             yield from self._await_end(monotonic_ms() + int(CLOSE_TIMEOUT_S * 1000))
 
     @contextmanager
-    def _closing_with_it(self, reader: Self) -> Iterator[None]:
+    def _track_replay(self, reader: Self) -> Iterator[None]:
         self._replaying.add(reader)
         try:
             self._check_open()
@@ -387,7 +408,7 @@ class Reader(Uncopied):
         finally:
             self._replaying.discard(reader)
 
-    def _reader_config(self) -> ConsumerConfig:
+    def _replay_config(self) -> ConsumerConfig:
         """Return the settings for the internal consumer of a replay."""
         config = self._config
         if config.deserialization_errors == "dead-letter":
@@ -403,20 +424,20 @@ class Reader(Uncopied):
         """
         with self._changed:
             now_ms = monotonic_ms()
-            late_ms = now_ms - self._config.fetch_max_wait_ms - PATIENCE_MS
-            slots, since_ms = [*self._fetcher.slots.values()], self._poller.last_record_ms
-            slots += side_slots(self._group.core) if self._group is not None else ()
+            late_ms = now_ms - self._config.fetch_max_wait_ms - LEADER_CHECK_MS
+            fetch_states, since_ms = [*self._fetcher.states.values()], self._poller.last_record_ms
+            fetch_states += range_fetch_states(self._group.core) if self._group is not None else ()
             failure = forked_error() if self._client.forked else self._agent.failure
-            health = health_of(slots, failure, since_ms, late_ms)
-            patience_ms = self._client.config.request_timeout_ms
+            health = health_of(fetch_states, failure, since_ms, late_ms)
+            timeout_ms = self._client.config.request_timeout_ms
             if self._group is not None:
-                away = self._client.session.out_of_reach
+                away = self._client.network.unreachable_error
                 health = health_in_group(self._group.core, health, now_ms, away)
-                patience_ms = self._group.core.max_processing_ms
+                timeout_ms = self._group.core.max_processing_ms
                 group_id = self._group.core.member.group_id
                 health = health._replace(hint=for_group(health.hint, group_id))
             if failure is None:
-                health = self._poller.deserializing.judge(health, now_ms, patience_ms)
+                health = self._poller.deserializing.health(health, now_ms, timeout_ms)
             return dated(health, now_ms, wall_ms())
 
     # -- Acknowledgements --------------------------------------------------------------------
@@ -430,8 +451,8 @@ class Reader(Uncopied):
         Returns:
             False if the record was already acknowledged or no longer belongs to this consumer.
         """
-        held = self._marks
-        block = held.last
+        in_flight = self._in_flight
+        block = in_flight.last
         try:
             place = record.offset - block.base
         except (AttributeError, TypeError):
@@ -446,19 +467,19 @@ class Reader(Uncopied):
             and record.attempt == 1  # after an offset reset, an old retry may still be running
         ):
             block.marks[place] = ACKED
-            if held.last is block:
+            if in_flight.last is block:
                 return True
             # Another thread acknowledged a different block, or dropped this partition.
             with self._agent.changed:
-                return held.confirm(block, place)
+                return in_flight.confirm(block, place)
         check_record("ack", record)
         group = self._in_group("ack")
-        if self._agent.changed.is_mine:
-            return group.give_later(partial(self.ack, record))
+        if self._agent.changed.is_owned:
+            return group.defer_ack(partial(self.ack, record))
         with self._agent.changed:
-            done = held.ack(record)
-            hurried = held.hurried
-        if hurried:
+            done = in_flight.ack(record)
+            is_urgent = in_flight.is_urgent
+        if is_urgent:
             group.wake()
         return done
 
@@ -475,7 +496,7 @@ class Reader(Uncopied):
         """
         check_record("nack", record)
         if delay_ms is not None:
-            _refuse_reason(delay_ms)
+            _reject_positional_reason(delay_ms)
             check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         return self._fail("nack", record, NACK, -1 if delay_ms is None else delay_ms, reason)
 
@@ -503,18 +524,18 @@ class Reader(Uncopied):
         check_record("extend", record)
         check_number("time_ms", time_ms, 0, MAX_DELAY_MS)
         group = self._in_group("extend")
-        if self._agent.changed.is_mine:
-            return group.give_later(partial(self.extend, record, time_ms))
+        if self._agent.changed.is_owned:
+            return group.defer_ack(partial(self.extend, record, time_ms))
         with self._agent.changed:
-            return self._marks.extend(record, monotonic_ms(), time_ms)
+            return self._in_flight.extend(record, monotonic_ms(), time_ms)
 
     def _fail(self, call: str, record: Record, kind: int, delay_ms: int, reason: Reason) -> bool:
         reason = text_of(reason)
         group = self._in_group(call)
-        if self._agent.changed.is_mine:
-            return group.give_later(partial(self._fail, call, record, kind, delay_ms, reason))
+        if self._agent.changed.is_owned:
+            return group.defer_ack(partial(self._fail, call, record, kind, delay_ms, reason))
         with self._agent.changed:
-            done = self._marks.fail(record, kind, delay_ms, reason)
+            done = self._in_flight.fail(record, kind, delay_ms, reason)
             if done:
                 group.core.failed(record)
         group.wake()
@@ -524,13 +545,13 @@ class Reader(Uncopied):
 
     def _do_commit(
         self, offsets: Mapping[TopicPartition, int] | None, metadata: str
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         if offsets is not None:
             offsets = partition_numbers("offsets", offsets, 2**63 - 1)
         check_text("metadata", metadata)
         yield from self._in_group("commit").commit(offsets, metadata)
 
-    def _do_committed(self, topic: object, partition: int | None) -> Waits[int | None]:
+    def _do_committed(self, topic: object, partition: int | None) -> Operation[int | None]:
         where = named_partition(topic, partition)
         return (yield from self._in_group("committed").committed_in([where.topic])).get(where)
 
@@ -557,70 +578,78 @@ class Reader(Uncopied):
         where = named_partition(topic, partition)
         offset = check_number("offset", offset, 0, 2**63 - 1)
         with self._changed:
-            slot = self._slot(*where)
-            self._sought(slot)
-            self._fetcher.seek(slot, offset)
-            self._landed([slot])
+            fetch_state = self._fetch_state(*where)
+            self._start_seek(fetch_state)
+            self._fetcher.seek(fetch_state, offset)
+            self._on_seeks_resolved([fetch_state])
         self._agent.wake()
 
-    def _do_position(self, topic: str | TopicPartition, partition: int | None) -> Waits[int]:
+    def _do_position(self, topic: str | TopicPartition, partition: int | None) -> Operation[int]:
         where = named_partition(topic, partition)
         with self._changed:
-            self._slot(*where)
+            self._fetch_state(*where)
         yield from self._await_positions([where])
         with self._changed:
-            offset = self._position(self._slot(*where))
-            trouble = self._fetcher.slots[where].trouble
-        if offset == NO_OFFSET and trouble is not None:
-            raise trouble
+            offset = self._position(self._fetch_state(*where))
+            last_error = self._fetcher.states[where].current_error
+        if offset == NO_OFFSET and last_error is not None:
+            raise last_error
         return offset
 
     def _known_positions(self) -> dict[TopicPartition, int]:
         with self._changed:
-            slots = self._fetcher.slots.items()
-            return {one: self._position(slot) for one, slot in slots if slot.position != NO_OFFSET}
+            fetch_states = self._fetcher.states.items()
+            return {
+                one: self._position(fetch_state)
+                for one, fetch_state in fetch_states
+                if fetch_state.position != NO_OFFSET
+            }
 
-    def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+    def _possibly_at_end(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         """Return the partitions that may have reached their offset in `ends`, without waiting."""
         with self._changed:
-            slots, ready = self._fetcher.slots, SlotState.READY
+            fetch_states, ready = self._fetcher.states, FetchStatus.READY
             return [
                 one
                 for one, end in ends.items()
-                if (slot := slots.get(one)) is None
-                or slot.position >= end
-                or slot.state is not ready
+                if (fetch_state := fetch_states.get(one)) is None
+                or fetch_state.position >= end
+                or fetch_state.status is not ready
             ]
 
     def _do_find_each(
         self, partitions: Iterable[TopicPartition], target: int
-    ) -> Waits[dict[TopicPartition, int]]:
+    ) -> Operation[dict[TopicPartition, int]]:
         return self._do_find(dict.fromkeys(several_partitions(partitions), target))
 
     def _do_find_times(
         self, times: Mapping[TopicPartition, int]
-    ) -> Waits[dict[TopicPartition, int | None]]:
+    ) -> Operation[dict[TopicPartition, int | None]]:
         times = partition_numbers("times", times, MAX_TIMESTAMP_MS)
-        self._doubt(times.values())
+        self._warn_if_too_early(times.values())
         found = yield from self._do_find(times)
         return {partition: None if offset < 0 else offset for partition, offset in found.items()}
 
-    def _do_lag(self) -> Waits[dict[TopicPartition, int]]:
+    def _do_lag(self) -> Operation[dict[TopicPartition, int]]:
         # Read the positions before the end offsets, so that a position cannot overtake its end.
         if self._group is not None:
             group = self._in_group("lag")
-            yield from group.await_share()
+            yield from group.await_assignment_for_lag()
             known = yield from group.committed_here()
         else:
             with self._changed:
-                assigned = list(self._fetcher.slots)
+                assigned = list(self._fetcher.states)
             yield from self._await_positions(assigned, leave_errors=True)
             with self._changed:
-                slots = self._fetcher.slots
-                known = {one: self._position(slot) for one, slot in slots.items()}
-                for one, slot in slots.items():
-                    if known[one] == NO_OFFSET and slot.trouble is not None:
-                        raise reworded(slot.trouble, about=f"the lag of {one} is not known")
+                fetch_states = self._fetcher.states
+                known = {
+                    one: self._position(fetch_state) for one, fetch_state in fetch_states.items()
+                }
+                for one, fetch_state in fetch_states.items():
+                    if known[one] == NO_OFFSET and fetch_state.current_error is not None:
+                        raise reworded(
+                            fetch_state.current_error, about=f"the lag of {one} is not known"
+                        )
         positions = {one: offset for one, offset in known.items() if offset != NO_OFFSET}
         ends = yield from self._do_find_each(positions, LATEST)
         return {one: max(0, ends[one] - offset) for one, offset in positions.items()}
@@ -635,23 +664,25 @@ class Reader(Uncopied):
         with self._changed:
             if self._group is not None:
                 core = self._group.core
-                core.paused.update(self._held(partitions))
+                core.paused.update(self._assigned_or_all(partitions))
                 core.pauses_all |= not partitions
-                core.shut(self._ahead)
+                core.suspend_inactive(self._prefetched)
                 self._group.wake()
                 return
-            slots = self._slots(partitions)
+            fetch_states = self._fetch_states(partitions)
             self._fetcher.pauses_all |= not partitions
-            for slot in slots:
-                slot.paused = True
+            for fetch_state in fetch_states:
+                fetch_state.paused = True
             # Rewind over the prefetched records, so that they are delivered after `resume`.
             back: dict[TopicPartition, list[int]] = {}
-            for record in self._ahead.drop({slot.partition for slot in slots}):
+            for record in self._prefetched.drop(
+                {fetch_state.partition for fetch_state in fetch_states}
+            ):
                 where = TopicPartition(record.topic, record.partition)
                 back.setdefault(where, []).append(record.offset)
             for partition, offsets in back.items():
-                self._fetcher.turns.take_back(self._fetcher.slots[partition], len(offsets))
-                self._fetcher.rewind(self._fetcher.slots[partition], offsets[0])
+                self._fetcher.scheduler.refund(self._fetcher.states[partition], len(offsets))
+                self._fetcher.rewind(self._fetcher.states[partition], offsets[0])
 
     def resume(self, *partitions: TopicPartition) -> None:
         """Resume delivery from `partitions` (default: all) after `pause`."""
@@ -659,12 +690,12 @@ class Reader(Uncopied):
             if self._group is not None:
                 # Accept paused partitions that another member now owns, since they may return.
                 paused, named = self.paused, set(map(one_partition, partitions))
-                self._held(list(named - paused))
+                self._assigned_or_all(list(named - paused))
                 self._group.core.paused = paused - named if named else set()
                 self._group.core.pauses_all = False
             else:
-                for slot in self._slots(partitions):
-                    slot.paused = False
+                for fetch_state in self._fetch_states(partitions):
+                    fetch_state.paused = False
                 self._fetcher.pauses_all = False
                 self._changed.notify_all()  # no response would wake a poll for buffered records
         self._agent.wake()
@@ -675,53 +706,53 @@ class Reader(Uncopied):
         with self._changed:
             if self._group is not None:
                 core = self._group.core
-                return core.paused.union(core.holdings if core.pauses_all else ())
-            return {one for one, slot in self._fetcher.slots.items() if slot.paused}
+                return core.paused.union(core.partitions if core.pauses_all else ())
+            return {one for one, fetch_state in self._fetcher.states.items() if fetch_state.paused}
 
     # -- Closing -----------------------------------------------------------------------------
 
     def _is_waited_for(self) -> bool:
         """Return True, and stop delivery, if called from a handler that `close` waits for."""
-        if self._group is None or serving.get() is not self._ahead:
+        if self._group is None or serving.get() is not self._prefetched:
             return False
         with self._agent.changed:
             self._group.core.stop()
         return True
 
-    def _is_first_to_leave(self) -> bool:
+    def _claim_close(self) -> bool:
         """Claim the job of closing the consumer. Return False if another call already has it."""
         with self._agent.changed:
-            is_first, self._leaves = not self._leaves, True
+            is_first, self._is_closing = not self._is_closing, True
         return is_first
 
-    def _await_end(self, until_ms: int) -> Waits[None]:
+    def _await_end(self, until_ms: int) -> Operation[None]:
         """Wait until another thread or task has finished closing the consumer."""
         with self._agent.changed:
-            while not self._has_left and monotonic_ms() < until_ms:
-                yield Until(until_ms)
+            while not self._has_finished_closing and monotonic_ms() < until_ms:
+                yield WaitUntil(until_ms)
 
-    def _tell_end(self) -> None:
+    def _notify_closed(self) -> None:
         with self._agent.changed:
-            self._has_left = True
+            self._has_finished_closing = True
             self._agent.changed.notify_all()
 
     def _leave_group(
         self, until_ms: int, cancels: Iterable[Callable[[], None]] = ()
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         mark_closed = partial(setattr, self, "_closed", True)  # noqa: FBT003 the value to set
         group = self._in_group("close")
         return group.leave(until_ms, cancels, mark_closed, is_dropped=self._is_dropped)
 
-    def _close_to_others(self) -> None:
+    def _mark_closed(self) -> None:
         self._closed = True
         with self._changed:
-            self._marks.end()
+            self._in_flight.end()
             self._changed.notify_all()
 
     def on_forked(self) -> None:
         """Disable the consumer in a forked child, unless it had not started before the fork."""
         if self._client.forked:
-            self._marks.end()
+            self._in_flight.end()
             self._agent.on_forked()
             self._poller.on_forked()
 
@@ -746,44 +777,50 @@ class Reader(Uncopied):
         return self._group
 
     @property
-    def _changed(self) -> Changed:
+    def _changed(self) -> StateCondition:
         return self._agent.changed
 
-    def _held(self, partitions: Sequence[TopicPartition]) -> list[TopicPartition]:
+    def _assigned_or_all(self, partitions: Sequence[TopicPartition]) -> list[TopicPartition]:
         """Check that the group assigned `partitions` and return them, or all if none are given."""
         assert self._group is not None, "only called for a group member"
-        assigned = self._group.core.holdings
+        assigned = self._group.core.partitions
         for partition in partitions:
             if one_partition(partition) not in assigned:
                 raise self._not_assigned(*one_partition(partition))
         return [one_partition(one) for one in partitions] or list(assigned)
 
-    def _sought(self, slot: Slot) -> None:
+    def _start_seek(self, fetch_state: FetchState) -> None:
         if self._group is not None:
-            self._group.core.sought(slot.partition, self._ahead.drop((slot.partition,)))
+            self._group.core.start_seek(
+                fetch_state.partition, self._prefetched.drop((fetch_state.partition,))
+            )
         else:
-            self._ahead.drop((slot.partition,))
+            self._prefetched.drop((fetch_state.partition,))
 
-    def _do_find(self, targets: Mapping[TopicPartition, int]) -> Waits[dict[TopicPartition, int]]:
-        self._client.refuse_io_thread("waiting for an offset")
+    def _do_find(
+        self, targets: Mapping[TopicPartition, int]
+    ) -> Operation[dict[TopicPartition, int]]:
+        self._client.check_not_io_thread("waiting for an offset")
         self._check_open()
-        yield from self._learn_new(several_partitions(targets))
+        yield from self._check_partitions(several_partitions(targets))
         timeout_ms = self._client.config.request_timeout_ms
         return (yield from find_offsets(self._agent, targets, timeout_ms, self._check_open))
 
-    def _do_seek_time(self, timestamp_ms: int, partitions: Sequence[TopicPartition]) -> Waits[None]:
+    def _do_seek_time(
+        self, timestamp_ms: int, partitions: Sequence[TopicPartition]
+    ) -> Operation[None]:
         check_number("timestamp_ms", timestamp_ms, 0, MAX_TIMESTAMP_MS)
-        self._doubt([timestamp_ms])
-        return self._do_look_for(partitions, timestamp_ms)
+        self._warn_if_too_early([timestamp_ms])
+        return self._do_seek_to(partitions, timestamp_ms)
 
-    def _doubt(self, times_ms: Iterable[int]) -> None:
+    def _warn_if_too_early(self, times_ms: Iterable[int]) -> None:
         """Warn once about a timestamp that looks like seconds or an offset.
 
         It is not rejected, because records may really have such timestamps.
         """
         early_ms = next(filter(is_too_early, times_ms), None)
-        if early_ms is not None and not self._has_doubted_time:
-            self._has_doubted_time = True
+        if early_ms is not None and not self._has_warned_of_timestamp:
+            self._has_warned_of_timestamp = True
             log.warning(
                 "%d is interpreted as milliseconds since 1970, which is a time before "
                 "1974; if it is in seconds, multiply it by 1000; if it is an offset, "
@@ -791,37 +828,41 @@ class Reader(Uncopied):
                 early_ms,
             )
 
-    def _do_look_for(self, partitions: Sequence[TopicPartition], target_ms: int) -> Waits[None]:
+    def _do_seek_to(self, partitions: Sequence[TopicPartition], target_ms: int) -> Operation[None]:
         if self._group is not None and not partitions:
-            yield from self._in_group("seek").await_some()
+            yield from self._in_group("seek").await_assignment_for_seek()
         with self._changed:
-            slots = self._slots(partitions)
-            for slot in slots:
-                self._sought(slot)
-                self._fetcher.look_for(slot, target_ms)
+            fetch_states = self._fetch_states(partitions)
+            for fetch_state in fetch_states:
+                self._start_seek(fetch_state)
+                self._fetcher.seek_to_target(fetch_state, target_ms)
         self._agent.wake()
-        yield from self._await_positions([slot.partition for slot in slots], leave_errors=True)
+        yield from self._await_positions(
+            [fetch_state.partition for fetch_state in fetch_states], leave_errors=True
+        )
         with self._changed:
-            self._landed(slots)
+            self._on_seeks_resolved(fetch_states)
 
-    def _landed(self, slots: Iterable[Slot]) -> None:
-        holdings = {} if self._group is None else self._group.core.holdings
-        for partition in {slot.partition for slot in slots} & holdings.keys():
-            holdings[partition].landed()
+    def _on_seeks_resolved(self, fetch_states: Iterable[FetchState]) -> None:
+        partitions = {} if self._group is None else self._group.core.partitions
+        for partition in {
+            fetch_state.partition for fetch_state in fetch_states
+        } & partitions.keys():
+            partitions[partition].on_seek_resolved()
 
-    def _slots(self, partitions: Sequence[TopicPartition]) -> list[Slot]:
+    def _fetch_states(self, partitions: Sequence[TopicPartition]) -> list[FetchState]:
         if not partitions:
             self._refuse_shared()
-            return list(self._fetcher.slots.values())
-        return [self._slot(*one_partition(partition)) for partition in partitions]
+            return list(self._fetcher.states.values())
+        return [self._fetch_state(*one_partition(partition)) for partition in partitions]
 
-    def _slot(self, topic: str, partition: int) -> Slot:
+    def _fetch_state(self, topic: str, partition: int) -> FetchState:
         self._check_open()
         self._refuse_shared()
-        slot = self._fetcher.slots.get(one_partition((topic, partition)))
-        if slot is None:
+        fetch_state = self._fetcher.states.get(one_partition((topic, partition)))
+        if fetch_state is None:
             raise self._not_assigned(topic, partition)
-        return slot
+        return fetch_state
 
     def _refuse_shared(self) -> None:
         if self._group is not None and self._group.core.is_shared:
@@ -840,17 +881,20 @@ class Reader(Uncopied):
             )
         return UnknownPartition(f"{topic}-{partition} is not assigned to this consumer", hint=hint)
 
-    def _position(self, slot: Slot) -> int:
+    def _position(self, fetch_state: FetchState) -> int:
         """Return the position, which is safe to commit: it never passes an undelivered record."""
-        position, ahead = slot.position, self._ahead.first_of(slot.partition)
+        position, prefetched = (
+            fetch_state.position,
+            self._prefetched.first_offset(fetch_state.partition),
+        )
         if self._group is not None and position != NO_OFFSET:
-            position = self._group.core.holdings[slot.partition].first_unseen(position)
-        return position if ahead is None else min(position, ahead)
+            position = self._group.core.partitions[fetch_state.partition].first_unseen(position)
+        return position if prefetched is None else min(position, prefetched)
 
     def _await_positions(
         self, partitions: Sequence[TopicPartition], *, leave_errors: bool = False
-    ) -> Waits[None]:
-        self._client.refuse_io_thread("waiting for a position")
+    ) -> Operation[None]:
+        self._client.check_not_io_thread("waiting for a position")
         return await_positions(
             self._agent,
             self._fetcher,
@@ -861,7 +905,7 @@ class Reader(Uncopied):
         )
 
 
-def _refuse_reason(delay_ms: object) -> None:
+def _reject_positional_reason(delay_ms: object) -> None:
     if isinstance(delay_ms, str | BaseException):
         raise InvalidArgument(
             f"delay_ms is {delay_ms!r}, not an integer",

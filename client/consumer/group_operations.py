@@ -34,8 +34,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Self
 
-from ringlog.client.consumer.iterations import Loop
-from ringlog.client.consumer.poll_liveness import Presence
+from ringlog.client.consumer.iterations import Iteration
+from ringlog.client.consumer.poll_liveness import PollLiveness
 from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.scheduler import serving
 from ringlog.client.errors import (
@@ -47,20 +47,21 @@ from ringlog.client.errors import (
     reworded,
 )
 from ringlog.client.fetch.io_driver import FetchAgent
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.ack_sender import unflushed, unstored
-from ringlog.client.group.assigned_partition import Holding
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.ack_sender import describe_unstored, unflushed
+from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import MemberState
-from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group.rebalance_listener import Callbacks
 from ringlog.client.network import shutdown as at_exit
 from ringlog.client.network.engine import Driver, monotonic_ms
-from ringlog.client.network.operations import Told, Until, Waits, ask
-from ringlog.client.network.requests import PATIENCE_MS, Answer, AtLeader
+from ringlog.client.network.operations import Operation, RunCallback, send_request
+from ringlog.client.network.operations import WaitUntil as Until
+from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Response
 from ringlog.client.network.shutdown import is_cancellation
-from ringlog.client.protocol.chunking import portions
+from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.protocol.groups import (
     GROUPS_TOPIC,
@@ -76,24 +77,24 @@ from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
 
-LAST_WORD_MS = 250
+LEAVE_GRACE_MS = 250
 """The minimum time that a closing member gets to flush acknowledgements, and again to send its
 leave request. Without that request, the group would wait for the session to expire.
 """
 
-BEGINNINGS_MS = 1_000
+INITIAL_OFFSETS_WAIT_MS = 1_000
 """The maximum time that `close` waits for initial offsets to be stored, as a leader may be down."""
 
 MAX_DELAY_MS = 7 * 86_400_000
 """The longest delay that `nack` accepts, and the longest time that `extend` accepts."""
 
-FAR_MS = 2**62
+NEVER_MS = 2**62
 """The timeout start of a poll batch that is still being built."""
 
-WaitUntil = Callable[[Callable[[], bool], int], Waits[bool]]
+WaitUntil = Callable[[Callable[[], bool], int], Operation[bool]]
 
 
-class LastWaits:
+class ShutdownWaits:
     """A context manager that defers cancellation while a member is closing.
 
     After a cancellation, each wait lasts at most its `grace_ms`, however many more cancellations
@@ -116,7 +117,7 @@ class LastWaits:
         if self._cancelled is not None and isinstance(error, Exception | None):
             raise self._cancelled
 
-    def until(self, done: Callable[[], bool], until_ms: int, *, grace_ms: int) -> Waits[bool]:
+    def until(self, done: Callable[[], bool], until_ms: int, *, grace_ms: int) -> Operation[bool]:
         """Wait until `done()` is true. Return False on timeout."""
         while True:
             if self._cancelled is not None:
@@ -129,23 +130,25 @@ class LastWaits:
                 self._cancelled = self._cancelled or error
 
 
-def last_word(core: GroupCore, waits: LastWaits, until_ms: int) -> Waits[None]:
+def flush_and_leave(core: GroupCore, waits: ShutdownWaits, until_ms: int) -> Operation[None]:
     """Flush the acknowledgements and leave the group. The caller holds the consumer's lock."""
-    until_ms = max(until_ms - LAST_WORD_MS, monotonic_ms() + LAST_WORD_MS)
-    open_ones = partial(unflushed, core.holdings, core.flush(monotonic_ms()))
-    yield from waits.until(lambda: not open_ones(), until_ms, grace_ms=LAST_WORD_MS)
-    if left := [one for one in open_ones() if one.has_own_verdicts]:
-        log.warning("records may be redelivered: %s", unstored(left, core.line.trouble))
+    until_ms = max(until_ms - LEAVE_GRACE_MS, monotonic_ms() + LEAVE_GRACE_MS)
+    open_ones = partial(unflushed, core.partitions, core.flush(monotonic_ms()))
+    yield from waits.until(lambda: not open_ones(), until_ms, grace_ms=LEAVE_GRACE_MS)
+    if left := [one for one in open_ones() if one.has_unstored_acks]:
+        log.warning(
+            "records may be redelivered: %s", describe_unstored(left, core.coordinator.last_error)
+        )
     # Wait for the initial offsets. Without them, a new group reports no lag or lost records.
-    soon_ms = min(until_ms, monotonic_ms() + BEGINNINGS_MS)
-    yield from waits.until(lambda: _has_begun(core), soon_ms, grace_ms=0)
+    soon_ms = min(until_ms, monotonic_ms() + INITIAL_OFFSETS_WAIT_MS)
+    yield from waits.until(lambda: _has_initial_offsets(core), soon_ms, grace_ms=0)
     core.member.leave()
-    until_ms += LAST_WORD_MS
-    yield from waits.until(lambda: core.member.is_out, until_ms, grace_ms=LAST_WORD_MS)
+    until_ms += LEAVE_GRACE_MS
+    yield from waits.until(lambda: core.member.is_out, until_ms, grace_ms=LEAVE_GRACE_MS)
 
 
-def _has_begun(core: GroupCore) -> bool:
-    return not any(map(_is_beginning, core.holdings.values()))
+def _has_initial_offsets(core: GroupCore) -> bool:
+    return not any(map(_lacks_initial_offset, core.partitions.values()))
 
 
 class Group:
@@ -160,7 +163,7 @@ class Group:
         client: Driver,
         agent: FetchAgent,
         core: GroupCore,
-        ahead: Ahead,
+        ahead: PrefetchQueue,
         check_open: Callable[[], None],
         *,
         acks_after: bool = False,
@@ -169,44 +172,46 @@ class Group:
         self.core = core
         self.driver = GroupAgent(client, agent, core)
         self.wake = self.driver.wake
-        self.presence = Presence(core, ahead, agent)
-        self.acks_after = core.held.acks_lists = acks_after
+        self.liveness = PollLiveness(core, ahead, agent)
+        self.acks_after = core.in_flight.acks_batches = acks_after
         """Whether `ack_policy` is "after"."""
-        self.unsettled: Sequence[Record] = ()
+        self.last_batch: Sequence[Record] = ()
         """With `ack_policy="after"`, the records of the last poll. The next poll acks them."""
-        self.loops: list[Loop[Any]] = []
+        self.loops: list[Iteration[Any]] = []
         self._client = client
         self._agent = agent
-        self._ahead = ahead
+        self._prefetched = ahead
         self._check_open = check_open
-        self._given_amid: deque[Callable[[], bool]] = deque()
+        self._deferred_acks: deque[Callable[[], bool]] = deque()
         self._leaves_failing = False
-        self._begun_amid = at_exit.error_in_flight()
+        self._error_at_creation = at_exit.current_exception()
         """The exception being handled when the consumer was created, which no record can have
         caused. The object is kept until close, because a later exception could reuse its `id`.
         """
 
     # -- Acknowledgements --------------------------------------------------------------------
 
-    def give_later(self, verdict: Callable[[], bool]) -> bool:
+    def defer_ack(self, acknowledge: Callable[[], bool]) -> bool:
         """Defer an acknowledgement that interrupted another consumer call on this thread."""
-        self._given_amid.append(verdict)
+        self._deferred_acks.append(acknowledge)
         # The next consumer call or the I/O thread applies it, whichever comes first.
-        self._client.post(self.give)
+        self._client.post(self.apply_deferred_acks)
         return True
 
-    def give(self, _now_ms: int = 0) -> None:
+    def apply_deferred_acks(self, _now_ms: int = 0) -> None:
         """Apply the deferred acknowledgements before another call can ack the same records."""
-        for _ in range(len(self._given_amid)):
+        for _ in range(len(self._deferred_acks)):
             with contextlib.suppress(IndexError):  # another thread took it first
-                self._given_amid.popleft()()
+                self._deferred_acks.popleft()()
 
     # -- Offsets -----------------------------------------------------------------------------
 
-    def commit(self, offsets: Mapping[TopicPartition, int] | None, metadata: str) -> Waits[None]:
+    def commit(
+        self, offsets: Mapping[TopicPartition, int] | None, metadata: str
+    ) -> Operation[None]:
         """Implement `Consumer.commit`."""
         self._check_open()
-        self._client.refuse_io_thread("commit()")
+        self._client.check_not_io_thread("commit()")
         if offsets and self.core.is_shared:
             raise InvalidArgument(
                 "explicit offsets cannot be committed in `shared` mode, because other "
@@ -214,14 +219,14 @@ class Group:
                 hint="ack each record or call commit() without offsets; use reset_group() "
                 "to move the group",
             )
-        self.give()
+        self.apply_deferred_acks()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         if offsets is None:
             self._ack_for_commit()
         with self._agent.changed:
             if wanted := self.core.flush(monotonic_ms()):
                 yield from self.driver.wait_until(lambda: self.core.is_flushed(wanted), until_ms)
-            if left := unflushed(self.core.holdings, wanted):
+            if left := unflushed(self.core.partitions, wanted):
                 if (failure := self._agent.failure) is not None:
                     hint = (
                         "if the coordinator did not receive them, their records will be redelivered"
@@ -230,7 +235,7 @@ class Group:
                         failure, about="some acknowledgements are not confirmed", hint=hint
                     )
                 raise DeadlineExceeded(
-                    unstored(left, self.core.line.trouble),
+                    describe_unstored(left, self.core.coordinator.last_error),
                     hint="the consumer keeps retrying; call commit() again to wait for them",
                 )
         if offsets:
@@ -241,22 +246,30 @@ class Group:
 
     def _ack_for_commit(self) -> None:
         """Ack the delivered records for `commit()`, except those that may have failed."""
-        is_amid = sys.exception() is not None and sys.exception() is not self._begun_amid
-        if self._leaves_failing or (self.acks_after and is_amid):
+        is_handling_error = (
+            sys.exception() is not None and sys.exception() is not self._error_at_creation
+        )
+        if self._leaves_failing or (self.acks_after and is_handling_error):
             return
         with self._agent.changed:
-            held = self.core.held
-            older = (one.at for one in self.loops if one.at and one.at is not held.current)
-            held.ack_seen([*self._ahead.out_of_turn, *filter(held.is_open_alone, older)])
+            in_flight = self.core.in_flight
+            older = (
+                one.last_record
+                for one in self.loops
+                if one.last_record and one.last_record is not in_flight.current
+            )
+            in_flight.ack_seen(
+                [*self._prefetched.overtaken, *filter(in_flight.is_open_outside_batch, older)]
+            )
 
-    def committed_here(self) -> Waits[dict[TopicPartition, int]]:
+    def committed_here(self) -> Operation[dict[TopicPartition, int]]:
         """Fetch the committed offset of each assigned partition that has one."""
         with self._agent.changed:
             assigned = self.core.assignment
         found = yield from self.committed_in({one.topic for one in assigned})
         return {one: offset for one, offset in found.items() if one in assigned}
 
-    def committed_in(self, topics: Iterable[str]) -> Waits[dict[TopicPartition, int]]:
+    def committed_in(self, topics: Iterable[str]) -> Operation[dict[TopicPartition, int]]:
         """Fetch the committed offset of each partition of `topics` that has one."""
         body = FetchCommittedRequest(self.core.member.group_id, sorted(topics))
         rows = (yield from self._ask_coordinator(body)).expect(FetchCommittedResponse).partitions
@@ -264,24 +277,26 @@ class Group:
             TopicPartition(row.topic, row.partition): row.offset for row in rows if row.offset >= 0
         }
 
-    def _commit_at(self, offsets: Mapping[TopicPartition, int], metadata: str) -> Waits[None]:
+    def _commit_at(self, offsets: Mapping[TopicPartition, int], metadata: str) -> Operation[None]:
         member, named = self.core.member, []
         with self._agent.changed:
             for place, offset in offsets.items():
-                named.append((self.core.holding_of(TopicPartition(*place)), offset))
+                named.append((self.core.assigned_partition(TopicPartition(*place)), offset))
                 named[-1][0].check_commit(offset)
-            rows = [one.commit_row(offset, metadata) for one, offset in named]
+            rows = [one.commit_entry(offset, metadata) for one, offset in named]
         refusal = None
-        for part in portions(rows):
+        for part in chunk_slices(rows):
             body = CommitOffsetsRequest(member.group_id, member.member_id, member.epoch, rows[part])
             answer = yield from self._ask_coordinator(body)
             results = answer.expect(CommitOffsetsResponse).results
             with self._agent.changed:
                 for (one, _), row, result in zip(named[part], rows[part], results, strict=True):
-                    one.commits_to = 0
+                    one.committing_offset = 0
                     if result.error is not None:
                         refusal = refusal or error_from(result.error)
-                    elif result.ledger is not None and self.core.holdings.get(one.partition) is one:
+                    elif (
+                        result.ledger is not None and self.core.partitions.get(one.partition) is one
+                    ):
                         one.on_committed(row, result.ledger, monotonic_ms())
         if refusal is not None:
             raise refusal
@@ -290,9 +305,9 @@ class Group:
 
     def join(
         self, topics: tuple[str, ...], counts: dict[bytes, int], callbacks: Callbacks
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         """Subscribe to `topics`; `counts` has their partition counts by topic UUID."""
-        self._client.refuse_io_thread("subscribe()")
+        self._client.check_not_io_thread("subscribe()")
         core, member = self.core, self.core.member
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         with self._agent.changed:
@@ -306,7 +321,7 @@ class Group:
                     "subscription was not changed",
                     hint="wait for one subscribe() to return before calling it again",
                 )
-            self.driver.callbacks.offer(topics, callbacks)
+            self.driver.callbacks.register(topics, callbacks)
             core.join(topics, counts)
 
             def is_over() -> bool:
@@ -326,8 +341,8 @@ class Group:
                 self._check_open()
                 why = (
                     "the coordinator did not respond"
-                    if member.trouble is None
-                    else member.trouble.cause
+                    if member.last_error is None
+                    else member.last_error.cause
                 )
                 raise DeadlineExceeded(
                     f"timed out joining group {member.group_id!r}: {why}",
@@ -336,10 +351,10 @@ class Group:
             if member.failure is not None:
                 raise member.failure
             # Stop delivering from unsubscribed topics now, as the coordinator revokes them later.
-            core.shut(self._ahead)
+            core.suspend_inactive(self._prefetched)
         self.wake()
 
-    def await_beginnings(self, partitions: list[TopicPartition]) -> Waits[None]:
+    def await_initial_offsets(self, partitions: list[TopicPartition]) -> Operation[None]:
         """Wait for the group's initial offsets, so that records produced later are not skipped.
 
         The I/O thread of each partition's owner stores them, without the need for a poll.
@@ -357,31 +372,36 @@ class Group:
             with self._agent.changed:
                 self._check_open()
                 yield Until(min(until_ms, monotonic_ms() + pause_ms))
-            pause_ms = min(2 * pause_ms, PATIENCE_MS)
+            pause_ms = min(2 * pause_ms, LEADER_CHECK_MS)
 
-    def await_share(self) -> Waits[None]:
+    def await_assignment_for_lag(self) -> Operation[None]:
         """Wait until the member's partitions have committed offsets, or it is assigned none.
 
         Raise if an offset cannot be determined, because the reported lag would be too small.
         """
         core = self.core
-        beginning: list[Holding] = []
+        beginning: list[AssignedPartition] = []
 
         def is_known() -> bool:
-            beginning[:] = filter(_is_beginning, core.holdings.values())
+            beginning[:] = filter(_lacks_initial_offset, core.partitions.values())
             for one in beginning:
-                if one.slot is not None and one.slot.trouble and not one.slot.trouble.retriable:
+                if (
+                    one.fetch_state is not None
+                    and one.fetch_state.current_error
+                    and not one.fetch_state.current_error.retriable
+                ):
                     raise reworded(
-                        one.slot.trouble, about=f"the lag of {one.partition} is not known"
+                        one.fetch_state.current_error,
+                        about=f"the lag of {one.partition} is not known",
                     )
-            return bool(core.holdings) and not beginning
+            return bool(core.partitions) and not beginning
 
         if not (yield from self._await_grant("lag", is_known)):
             if beginning:
-                raise _not_begun(beginning[0], core.line.trouble)
-            raise _not_handed_out(core.member.group_id, "retry")
+                raise _no_initial_offset_error(beginning[0], core.coordinator.last_error)
+            raise _no_assignment_error(core.member.group_id, "retry")
 
-    def await_some(self) -> Waits[None]:
+    def await_assignment_for_seek(self) -> Operation[None]:
         """Wait until the member has partitions to seek in, and raise if it gets none.
 
         Also wait for their initial offsets. Otherwise timing would decide whether the seek becomes
@@ -389,14 +409,18 @@ class Group:
         """
         core, member = self.core, self.core.member
 
-        def held() -> list[Holding]:
+        def held() -> list[AssignedPartition]:
             topics = set(member.topics)
-            return [one for one in core.holdings.values() if one.partition.topic in topics]
+            return [one for one in core.partitions.values() if one.partition.topic in topics]
 
         def has_begun() -> bool:
             mine = held()
-            waiting = (one for one in mine if one.slot is not None and not one.slot.trouble)
-            return bool(mine) and not any(map(_is_beginning, waiting))
+            waiting = (
+                one
+                for one in mine
+                if one.fetch_state is not None and not one.fetch_state.current_error
+            )
+            return bool(mine) and not any(map(_lacks_initial_offset, waiting))
 
         if core.is_shared or not member.topics:
             return
@@ -406,7 +430,7 @@ class Group:
                 return
         advice = "no position was changed: seek in on_assign, or reset the group"
         if not is_in_time:
-            raise _not_handed_out(member.group_id, advice)
+            raise _no_assignment_error(member.group_id, advice)
         raise UnknownPartition(
             f"group {member.group_id!r} has no partition for this member: other members "
             "own them all, and a crashed member keeps its partitions for "
@@ -414,13 +438,13 @@ class Group:
             hint=advice,
         )
 
-    def _await_grant(self, call: str, is_enough: Callable[[], bool]) -> Waits[bool]:
+    def _await_grant(self, call: str, is_enough: Callable[[], bool]) -> Operation[bool]:
         """Wait until `is_enough()` or the assignment is final and empty. False means timeout.
 
         An empty assignment is final only once the group is stable, because another member may still
         be releasing partitions.
         """
-        self._client.refuse_io_thread(f"{call}()")
+        self._client.check_not_io_thread(f"{call}()")
         core, member = self.core, self.core.member
         until_ms, pause_ms = monotonic_ms() + self._client.config.request_timeout_ms, 10
 
@@ -436,7 +460,7 @@ class Group:
                     )
                 ):
                     return True
-                has_some = bool(core.holdings)
+                has_some = bool(core.partitions)
             if not (has_some or core.is_shared):
                 answer = yield from self._ask_coordinator(DescribeGroupRequest(member.group_id))
                 found = answer.expect(DescribeGroupResponse)
@@ -445,7 +469,7 @@ class Group:
                     return True
             if monotonic_ms() >= until_ms:
                 return False
-            pause_ms = min(2 * pause_ms, PATIENCE_MS)
+            pause_ms = min(2 * pause_ms, LEADER_CHECK_MS)
 
     def leave(
         self,
@@ -454,115 +478,121 @@ class Group:
         mark_closed: Callable[[], None],
         *,
         is_dropped: bool,
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         """Stop the handlers, call `on_revoke`, flush the acknowledgements and leave the group.
 
         `cancels` are called to cancel the handlers of `run`. `mark_closed` is called after
         `on_revoke`, which may still use the consumer.
         """
-        self.give()
+        self.apply_deferred_acks()
         core = self.core
-        reason = self.presence.why_left(self._begun_amid, is_dropped=is_dropped)
+        reason = self.liveness.failure_reason(self._error_at_creation, is_dropped=is_dropped)
         self._leaves_failing = reason is not None
-        with LastWaits(self.driver.wait_until) as waits:
+        with ShutdownWaits(self.driver.wait_until) as waits:
             with self._agent.changed:
                 core.stop()
-                if self._ahead.running and not self._client.is_io_thread:
+                if self._prefetched.running and not self._client.is_io_thread:
                     # Give the handlers of `run` half of the timeout to finish and acknowledge.
                     half_ms = (monotonic_ms() + until_ms) // 2
-                    yield from waits.until(lambda: not self._ahead.running, half_ms, grace_ms=0)
+                    yield from waits.until(
+                        lambda: not self._prefetched.running, half_ms, grace_ms=0
+                    )
                 for cancel in cancels:
                     cancel()  # before `on_revoke`, which may need resources that they hold
                 assigned, on_revoke = (
                     sorted(core.assignment),
-                    self.driver.callbacks.in_force().on_revoke,
+                    self.driver.callbacks.active().on_revoke,
                 )
             before = serving.get()
             try:
                 if assigned and on_revoke is not None:
-                    serving.set(self._ahead)
-                    yield Told(partial(on_revoke, assigned))
+                    serving.set(self._prefetched)
+                    yield RunCallback(partial(on_revoke, assigned))
             finally:
                 serving.set(before)
                 mark_closed()
-                self._begun_amid = None
+                self._error_at_creation = None
                 if core.member.state is not MemberState.OUT and not self._client.is_io_thread:
                     with self._agent.changed:
                         self._agent.changed.notify_all()
-                        self.presence.leave(reason)
+                        self.liveness.leave(reason)
                         # Refuse new acknowledgements before the final flush, so that none is lost.
-                        self.core.held.end()
-                        yield from last_word(core, waits, until_ms)
+                        self.core.in_flight.end()
+                        yield from flush_and_leave(core, waits, until_ms)
 
-    def _ask_coordinator(self, body: Message) -> Waits[Answer]:
+    def _ask_coordinator(self, body: Message) -> Operation[Response]:
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(self.core.member.group_id))
-        return ask(route, body, timeout_ms=self._client.config.request_timeout_ms)
+        return send_request(route, body, timeout_ms=self._client.config.request_timeout_ms)
 
     # -- Polling -----------------------------------------------------------------------------
 
-    def poll(self, poller: Poller, max_records: int, wait_ms: int) -> Waits[list[Record]]:
+    def poll(self, poller: Poller, max_records: int, wait_ms: int) -> Operation[list[Record]]:
         """Take a list of records from `poller` and start its ack timeout."""
-        listing = Listing(FAR_MS, is_returned=False)
+        poll_batch = PollBatch(NEVER_MS, is_returned=False)
         try:
-            return (yield from self._take_list(poller, listing, max_records, wait_ms))
+            return (yield from self._take_batch(poller, poll_batch, max_records, wait_ms))
         except (Exception, KeyboardInterrupt, SystemExit):
             with self._agent.changed:
-                self.core.give_back_list(listing, self._ahead)
+                self.core.take_back_batch(poll_batch, self._prefetched)
             raise
 
-    def _take_list(
-        self, poller: Poller, listing: Listing, max_records: int, wait_ms: int
-    ) -> Waits[list[Record]]:
-        held = self.core.held
+    def _take_batch(
+        self, poller: Poller, poll_batch: PollBatch, max_records: int, wait_ms: int
+    ) -> Operation[list[Record]]:
+        in_flight = self.core.in_flight
 
         def note(begins: bool) -> None:  # noqa: FBT001 the poller passes it positionally
-            held.listing = listing if begins else None
-            listing.since_ms = FAR_MS if begins else monotonic_ms()
+            in_flight.poll_batch = poll_batch if begins else None
+            poll_batch.since_ms = NEVER_MS if begins else monotonic_ms()
 
         until_ms = monotonic_ms() + wait_ms
         while records := (yield from poller.poll(max_records, until_ms, note)):
             if poller.was_slow:
                 with self._agent.changed:
-                    records = _still_held(self.core, records)
+                    records = _still_deliverable(self.core, records)
             if records:
                 break
         if records:
             with self._agent.changed:
-                held.put_in(listing, records)
-            listing.since_ms = monotonic_ms()
-            listing.is_single = len(records) == 1
-            held.current = records[-1]
+                in_flight.move_to_batch(poll_batch, records)
+            poll_batch.since_ms = monotonic_ms()
+            poll_batch.is_single = len(records) == 1
+            in_flight.current = records[-1]
             if self.acks_after:
-                self.unsettled = tuple(records)  # copy, as the application may modify the list
-            if held.acks_lists:
+                self.last_batch = tuple(records)  # copy, as the application may modify the list
+            if in_flight.acks_batches:
                 # The batch is acked as a whole, so it gets the combined timeout of its records.
-                listing.since_ms += (len(records) - 1) * self.core.ack_timeout_ms
-        listing.is_returned = True
+                poll_batch.since_ms += (len(records) - 1) * self.core.ack_timeout_ms
+        poll_batch.is_returned = True
         return records
 
 
-def _still_held(core: GroupCore, records: list[Record]) -> list[Record]:
+def _still_deliverable(core: GroupCore, records: list[Record]) -> list[Record]:
     """Return the records that may still be delivered, and take back the others."""
-    wanted = set() if core.is_still(monotonic_ms()) else core.assignment - core.unwanted
-    core.give_back([one for one in records if (one.topic, one.partition) not in wanted])
-    return list(filter(core.held.is_open, records))
+    wanted = (
+        set() if core.is_suspended(monotonic_ms()) else core.assignment - core.inactive_partitions
+    )
+    core.take_back([one for one in records if (one.topic, one.partition) not in wanted])
+    return list(filter(core.in_flight.is_open, records))
 
 
-def _is_beginning(holding: Holding) -> bool:
+def _lacks_initial_offset(assigned: AssignedPartition) -> bool:
     """Return True if the group has yet to store an initial offset for this partition."""
-    return not (holding.begun or holding.is_revoked)
+    return not (assigned.is_initialized or assigned.is_revoked)
 
 
-def _not_handed_out(group_id: str, advice: str) -> DeadlineExceeded:
+def _no_assignment_error(group_id: str, advice: str) -> DeadlineExceeded:
     return DeadlineExceeded(
         f"group {group_id!r} has not assigned its partitions yet",
         hint=f"{advice}; ringlog group describe {group_id} shows the current owners",
     )
 
 
-def _not_begun(holding: Holding, trouble: RinglogError | None) -> DeadlineExceeded:
-    why = (holding.slot and holding.slot.trouble) or trouble
+def _no_initial_offset_error(
+    assigned: AssignedPartition, last_error: RinglogError | None
+) -> DeadlineExceeded:
+    why = (assigned.fetch_state and assigned.fetch_state.current_error) or last_error
     return DeadlineExceeded(
-        f"the lag of {holding.partition} is not known: {why.cause if why else 'no response'}",
+        f"the lag of {assigned.partition} is not known: {why.cause if why else 'no response'}",
         hint="retry; ringlog group describe shows the lag of the other partitions",
     )

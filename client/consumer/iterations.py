@@ -11,29 +11,29 @@ from typing import Generic, TypeVar
 
 from ringlog.client.record import Record
 
-LEFT = "the loop exited without acknowledging this record"
+LOOP_EXITED = "the loop exited without acknowledging this record"
 
 Runner = TypeVar("Runner")
 
 
-class Loop(Generic[Runner]):
+class Iteration(Generic[Runner]):
     """One `for` loop over a consumer."""
 
     def __init__(self, runner: Runner, lives: Callable[[Runner], bool]) -> None:
         """`runner` is the loop's thread or task. `lives(runner)` says whether it is running."""
         self.runner = weakref.ref(runner)  # weak, because the runner may reference the consumer
-        self._lives = lives
-        self.at: Record | None = None
+        self._is_alive = lives
+        self.last_record: Record | None = None
         """The last record that the loop yielded."""
 
-    def is_left_for(self, new: "Loop[Runner]") -> bool:
+    def is_abandoned_for(self, new: "Iteration[Runner]") -> bool:
         """Return True if this loop's thread or task has ended or has started the loop `new`."""
         runner = self.runner()
-        return runner is None or runner is new.runner() or not self._lives(runner)
+        return runner is None or runner is new.runner() or not self._is_alive(runner)
 
 
-def follow(loops: list[Loop[Runner]], new: Loop[Runner]) -> list[Record]:
+def replace_abandoned(loops: list[Iteration[Runner]], new: Iteration[Runner]) -> list[Record]:
     """Replace the abandoned `loops` with `new`, and return the records at which they stopped."""
-    left = [one for one in loops if one.is_left_for(new)]
+    left = [one for one in loops if one.is_abandoned_for(new)]
     loops[:] = [*(one for one in loops if one not in left), new]
-    return [one.at for one in left if one.at is not None]
+    return [one.last_record for one in left if one.last_record is not None]

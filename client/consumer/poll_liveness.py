@@ -22,11 +22,11 @@ import types
 import weakref
 from collections.abc import Sequence
 
-from ringlog.client.consumer.iterations import LEFT
+from ringlog.client.consumer.iterations import LOOP_EXITED
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.ack_timeout import promised_ms
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.ack_timeout import latest_deadline_ms
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import MAX_ATTEMPTS
@@ -42,10 +42,10 @@ _HINT = (
 )
 
 
-class Presence:
+class PollLiveness:
     """Tracks the polling thread. A thread enters this context for the duration of a poll."""
 
-    def __init__(self, core: GroupCore, ahead: Ahead, agent: FetchAgent) -> None:
+    def __init__(self, core: GroupCore, ahead: PrefetchQueue, agent: FetchAgent) -> None:
         """Start with no polling thread.
 
         Args:
@@ -54,16 +54,16 @@ class Presence:
             agent: The fetch driver, which owns the consumer's lock.
         """
         self._core = core
-        self._ahead = ahead
+        self._prefetched = ahead
         self._agent = agent
-        self._here: list[threading.Thread] = []
+        self._polling: list[threading.Thread] = []
         """The threads that are currently inside a poll."""
         self._last: weakref.ref[threading.Thread] | None = None
         """The last thread to poll. The reference is weak because it may hold the consumer."""
         self._name = ""
-        self._left_ms = 0
+        self._last_poll_ms = 0
         """The time at which the last poll returned."""
-        self._take_turns = False
+        self._uses_short_lived_threads = False
         self._was_busy = False
         """Whether records were in flight when the member left the group."""
 
@@ -71,7 +71,7 @@ class Presence:
 
     def __enter__(self) -> None:
         thread = threading.current_thread()
-        self._here.append(thread)
+        self._polling.append(thread)
         if not self.is_last(thread) and self._has_ended:
             with self._agent.changed:
                 self._take_over()
@@ -83,15 +83,19 @@ class Presence:
         traceback: types.TracebackType | None,
     ) -> None:
         thread = threading.current_thread()
-        self._last, self._name, self._left_ms = weakref.ref(thread), thread.name, monotonic_ms()
-        self._here.remove(thread)
+        self._last, self._name, self._last_poll_ms = (
+            weakref.ref(thread),
+            thread.name,
+            monotonic_ms(),
+        )
+        self._polling.remove(thread)
 
     def is_last(self, thread: threading.Thread) -> bool:
         """Return True if `thread` was the last to poll."""
         return self._last is not None and self._last() is thread
 
     @property
-    def is_of_main(self) -> bool:
+    def is_main_last(self) -> bool:
         """Whether the main thread was the last to poll."""
         return self.is_last(threading.main_thread())
 
@@ -102,7 +106,7 @@ class Presence:
         return last is not None and (thread is None or not thread.is_alive())
 
     @property
-    def end(self) -> str | None:
+    def end_reason(self) -> str | None:
         """A message saying that the last polling thread has ended, or None if it has not."""
         if not self._has_ended:
             return None
@@ -112,35 +116,38 @@ class Presence:
 
     def _take_over(self) -> None:
         member = self._core.member
-        if not (self._was_busy if member.is_deserted else self._is_busy):
-            self._take_turns = True
+        if not (self._was_busy if member.is_abandoned else self._is_busy):
+            self._uses_short_lived_threads = True
         self._was_busy = False
-        if member.is_deserted:
+        if member.is_abandoned:
             member.join(member.topics)
             self._agent.wake()
 
     @property
     def _is_busy(self) -> bool:
-        return any(one.has_open for one in self._core.held.partitions.values())
+        return any(one.has_open for one in self._core.in_flight.partitions.values())
 
     # -- Called when closing -----------------------------------------------------------------
 
-    def why_left(self, begun_amid: BaseException | None, *, is_dropped: bool) -> str | None:
+    def failure_reason(
+        self, error_at_creation: BaseException | None, *, is_dropped: bool
+    ) -> str | None:
         """Return the application failure that is closing the consumer, or None.
 
         Args:
-            begun_amid: The exception being handled when the consumer was created. It is ignored.
+            error_at_creation: The exception being handled when the consumer was created. It is
+                ignored.
             is_dropped: Whether the consumer is being closed because it was garbage-collected.
         """
         if is_dropped:
-            return self.end
-        error = shutdown.error_in_flight(of_main=self.is_of_main)
+            return self.end_reason
+        error = shutdown.current_exception(of_main=self.is_main_last)
         if isinstance(error, GeneratorExit):
-            return LEFT  # the code that consumed the generator may have failed
+            return LOOP_EXITED  # the code that consumed the generator may have failed
         if isinstance(error, SystemExit):
             # With `sys.exit` in an `except` block, the caught exception is the real cause.
             error = error.__context__
-        is_older = error is begun_amid
+        is_older = error is error_at_creation
         return reason_of(error) if isinstance(error, Exception) and not is_older else None
 
     def leave(self, reason: str | None) -> None:
@@ -149,36 +156,38 @@ class Presence:
         Records that handlers of `run` still hold never fail here, since a handler's error is a
         nack.
         """
-        core, in_hand = self._core, [turn.record for turn in self._ahead.in_hand]
-        _tell_of_unfinished([one for one in in_hand if core.held.late_ms(one) is not None])
-        core.give_back(in_hand)
-        give_up(core, self._ahead, reason)
+        core, in_progress = self._core, [job.record for job in self._prefetched.in_progress]
+        _warn_of_unfinished([one for one in in_progress if core.in_flight.late_ms(one) is not None])
+        core.take_back(in_progress)
+        abandon_records(core, self._prefetched, reason)
 
     # -- Called on the I/O thread ------------------------------------------------------------
 
-    def turn(self, now_ms: int) -> int | None:
+    def tick(self, now_ms: int) -> int | None:
         """Leave the group if polling has stopped. Return the time of the next check, or None."""
-        if self._take_turns or not self._has_ended:
+        if self._uses_short_lived_threads or not self._has_ended:
             return None
         with self._agent.changed:
             core = self._core
-            if self._here or core.member.is_gone:
+            if self._polling or core.member.is_gone:
                 return None
-            heard_ms = max(self._left_ms, core.held.timing.heard_ms)
+            heard_ms = max(self._last_poll_ms, core.in_flight.timeouts.last_ack_ms)
             time_ms = core.ack_timeout_ms
-            until_ms = max(heard_ms + time_ms, promised_ms(core.held.partitions.values(), time_ms))
+            until_ms = max(
+                heard_ms + time_ms, latest_deadline_ms(core.in_flight.partitions.values(), time_ms)
+            )
             if now_ms < until_ms:
                 return until_ms
-            self._desert()
+            self._abandon_group()
             return None
 
     def on_client_ended(self, error: RinglogError) -> None:
         """Stop deliveries and acknowledgements, and warn if the member did not leave cleanly."""
         core = self._core
         with self._agent.changed:
-            is_abrupt = not core.held.is_over and bool(core.holdings)
-            core.held.end()
-            self._ahead.drop(core.holdings.keys())
+            is_abrupt = not core.in_flight.is_over and bool(core.partitions)
+            core.in_flight.end()
+            self._prefetched.drop(core.partitions.keys())
         if is_abrupt:
             text = (
                 "group %s: this member stopped as if it had crashed, and its last "
@@ -186,18 +195,18 @@ class Presence:
             )
             log.warning(text, core.member.group_id, error)
 
-    def _desert(self) -> None:
-        core, why = self._core, self.end
+    def _abandon_group(self) -> None:
+        core, why = self._core, self.end_reason
         assert why is not None, "the polling thread has ended"
         self._was_busy = self._was_busy or self._is_busy
-        is_known = give_up(core, self._ahead, why)
-        if is_known and not all(one.is_settled for one in core.holdings.values()):
+        is_known = abandon_records(core, self._prefetched, why)
+        if is_known and not all(one.is_settled for one in core.partitions.values()):
             return  # wait until the failure is stored
-        core.member.desert(why, _HINT)
+        core.member.abandon(why, _HINT)
         log.warning("group %s: this member is leaving: %s; %s", core.member.group_id, why, _HINT)
 
 
-def give_up(core: GroupCore, ahead: Ahead, reason: str | None) -> bool:
+def abandon_records(core: GroupCore, prefetched: PrefetchQueue, reason: str | None) -> bool:
     """Take back the prefetched records of an application that has stopped.
 
     If it stopped because of an error (`reason`), the record being processed is charged an attempt.
@@ -206,14 +215,16 @@ def give_up(core: GroupCore, ahead: Ahead, reason: str | None) -> bool:
     Returns:
         False if the failed record is unknown.
     """
-    core.give_back(ahead.drop(core.holdings.keys()))
-    is_known = core.held.give_up(reason, core.member.in_force.max_attempts or MAX_ATTEMPTS)
+    core.take_back(prefetched.drop(core.partitions.keys()))
+    is_known = core.in_flight.fail_current(
+        reason, core.member.group_settings.max_attempts or MAX_ATTEMPTS
+    )
     if not is_known:
         core.member.fail()
     return is_known
 
 
-def _tell_of_unfinished(records: Sequence[Record]) -> None:
+def _warn_of_unfinished(records: Sequence[Record]) -> None:
     """Warn about handlers that outlive `close`, which would otherwise appear to succeed."""
     if records:
         first = records[0]

@@ -25,23 +25,23 @@ from functools import partial
 from typing import Protocol
 
 from ringlog.client.consumer.config import Deserializer
-from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import InvalidArgument, reworded
-from ringlog.client.fetch.deserializing import TAKE_MS, Deserializing
-from ringlog.client.fetch.fetcher import BehindEnd, Fetcher, Lost
+from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, DeserializerMonitor
+from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher, Lost
 from ringlog.client.fetch.io_driver import Callback, FetchAgent
-from ringlog.client.fetch.prefetch import Ahead
+from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group_info import for_group
 from ringlog.client.network.engine import monotonic_ms
-from ringlog.client.network.operations import Until, Waits, is_cut, tell
+from ringlog.client.network.operations import Operation, WaitUntil, is_interruption, run_callback
 from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
 
 ITERATION_RECORDS = 500
 """The number of records that an iteration prefetches at once."""
-MAX_CUTS = 3
-BREATH_MS = 5
+MAX_INTERRUPTIONS = 3
+SKIP_PAUSE_MS = 5
 """The pause between batches of skipped records, long enough to set up a new connection."""
 
 
@@ -50,27 +50,27 @@ def never() -> bool:
     return False
 
 
-class GroupSide(Protocol):
+class GroupHooks(Protocol):
     """The part of a group member that the poller uses."""
 
     @property
-    def attention(self) -> bool:
+    def has_events(self) -> bool:
         """Whether the group has an event for the polling thread to handle."""
 
     @property
     def is_idle(self) -> bool:
         """Whether the member has no subscription and no event left to report."""
 
-    def turns_soon(self, now_ms: int) -> bool:
+    def steps_soon(self, now_ms: int) -> bool:
         """Return True if the I/O thread will notice new deliveries soon. Requires the lock."""
 
-    def attend(self, ahead: Ahead, *, again: bool) -> Waits[None]:
+    def take_event(self, prefetched: PrefetchQueue, *, again: bool) -> Operation[None]:
         """Take one event under the lock, and return an operation to run without the lock.
 
         If `again` is True, the event is requeued when its callback is interrupted.
         """
 
-    def nudge(self) -> None:
+    def note_request(self) -> None:
         """Note that the application is waiting for records, and wake the I/O thread if useful."""
 
     def waited(self, time_ms: int) -> None:
@@ -100,31 +100,31 @@ class Poller:
             check_open: Raises if the consumer is closed or has failed.
             fails: Whether deserializer errors are raised instead of skipped.
         """
-        self.ahead = Ahead()
+        self.prefetched = PrefetchQueue()
         self.on_assign: Callback | None = None
         """Called with the partitions that were added to a subscribed topic."""
         self.last_record_ms = monotonic_ms()
         self._agent = agent
         self._fetcher = agent.fetcher
-        self.deserializing = Deserializing()
+        self.deserializing = DeserializerMonitor()
         self.was_slow = False
         """Whether deserialization ran out of time in the last call, so state may have changed."""
-        self._cuts = 0
-        self._was_crowded = False
+        self._interruptions = 0
+        self._was_filled_by_retries = False
         """Whether retries filled the last call, so first deliveries go first in the next."""
         self.deserializes = key is not None or value is not None
-        self._make = partial(
-            HandOut,
+        self._make_decoder = partial(
+            RecordDecoder,
             lock=agent.changed,
             key=key,
             value=value,
             fails=fails,
             deserializing=self.deserializing,
         )
-        self._sources = [(agent.fetcher, self._make(agent.fetcher))]
-        self.group: GroupSide | None = None
+        self._sources = [(agent.fetcher, self._make_decoder(agent.fetcher))]
+        self.group: GroupHooks | None = None
         self._group_id = "GROUP"
-        self._presence: AbstractContextManager[None] = nullcontext()
+        self._liveness: AbstractContextManager[None] = nullcontext()
         self._on_lost = on_lost or _warn_lost
         self._check_open = check_open
         self._taking = threading.RLock()
@@ -132,7 +132,7 @@ class Poller:
 
     def poll(
         self, max_records: int, until_ms: int, note: Callable[[bool], object] | None = None
-    ) -> Waits[list[Record]]:
+    ) -> Operation[list[Record]]:
         """Return up to `max_records` records, or an empty list on timeout.
 
         `note` is called with True before records are taken from the fetchers, and with False after.
@@ -141,7 +141,7 @@ class Poller:
 
         def take() -> int:
             with self._agent.changed:
-                records.extend(self.ahead.take(max_records))
+                records.extend(self.prefetched.take(max_records))
             if records or note is None:
                 return len(records) or self._take(max_records, records.extend)
             note(True)  # noqa: FBT003 start of taking
@@ -153,85 +153,88 @@ class Poller:
         try:
             yield from self._wait_for(take, until_ms)
         except BaseException:
-            self.ahead.put_back(records)  # Ctrl-C can arrive at any point
+            self.prefetched.put_back(records)  # Ctrl-C can arrive at any point
             raise
         return records
 
     def join(
         self,
-        group: "GroupSide",
+        group: "GroupHooks",
         group_id: str,
         ranges: Fetcher,
-        presence: AbstractContextManager[None],
+        liveness: AbstractContextManager[None],
     ) -> None:
         """Add a group's events, and its `ranges` fetcher as the preferred source of records.
 
-        Threads enter the context manager `presence` while they wait for records.
+        Threads enter the context manager `liveness` while they wait for records.
         """
         self.group, self._group_id = group, group_id
-        self._presence = presence
-        self._sources.insert(0, (ranges, self._make(ranges)))
+        self._liveness = liveness
+        self._sources.insert(0, (ranges, self._make_decoder(ranges)))
 
-    def fill(self, until_ms: int, is_over: Callable[[], bool] = never) -> Waits[None]:
+    def fill(self, until_ms: int, is_over: Callable[[], bool] = never) -> Operation[None]:
         """Wait until the prefetch queue has records, the deadline passes or `is_over()`."""
 
         def take() -> int:
             with self._agent.changed:
-                if self.ahead:
+                if self.prefetched:
                     return 1
-            return self._take(ITERATION_RECORDS, self.ahead.extend)
+            return self._take(ITERATION_RECORDS, self.prefetched.extend)
 
         return self._wait_for(take, until_ms, is_over)
 
     def on_forked(self) -> None:
         """Reset state in a forked child, where the thread that held the lock may not exist."""
-        self.ahead.take(sys.maxsize)  # these records belong to the parent
-        self.deserializing.now = None
+        self.prefetched.take(sys.maxsize)  # these records belong to the parent
+        self.deserializing.current = None
         self._taking = threading.RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:
-        count, until_ms = 0, monotonic_ms() + TAKE_MS if self.deserializes else sys.maxsize
+        count, until_ms = (
+            0,
+            monotonic_ms() + DESERIALIZE_SLICE_MS if self.deserializes else sys.maxsize,
+        )
         try:
-            self.ahead.is_taking = True
-            sources = self._sources[::-1] if self._was_crowded else self._sources
-            self._was_crowded = False
-            for fetcher, hand_out in sources:
-                count += hand_out.take(most - count, sink, raises=not count, until_ms=until_ms)
+            self.prefetched.is_taking = True
+            sources = self._sources[::-1] if self._was_filled_by_retries else self._sources
+            self._was_filled_by_retries = False
+            for fetcher, decoder in sources:
+                count += decoder.take(most - count, sink, raises=not count, until_ms=until_ms)
                 self.was_slow = monotonic_ms() >= until_ms
                 if count and (self.was_slow or count >= most):
-                    self._was_crowded = fetcher is not self._fetcher
+                    self._was_filled_by_retries = fetcher is not self._fetcher
                     break
         finally:
-            self.ahead.is_taking = False
+            self.prefetched.is_taking = False
         return count
 
     def _wait_for(
         self, take: Callable[[], int], until_ms: int, is_over: Callable[[], bool] = never
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         """Call `take` until it returns records, the deadline passes or `is_over()`."""
         self._check_open()
-        with self._presence:
+        with self._liveness:
             self._refuse_idle()
-            yield from self._go_on(take, until_ms, is_over)
+            yield from self._poll_loop(take, until_ms, is_over)
 
-    def _go_on(
+    def _poll_loop(
         self, take: Callable[[], int], until_ms: int, is_over: Callable[[], bool]
-    ) -> Waits[None]:
+    ) -> Operation[None]:
         began_ms = monotonic_ms()
         while True:
             self._check_open()
             yield from self.report()
-            finished, passed_over = self._fetcher.finished, self.deserializing.passed_over
-            count = self._in_turn(take, until_ms)
-            has_passed = self.deserializing.passed_over != passed_over
+            finished, passed_over = self._fetcher.finished, self.deserializing.skipped
+            count = self._take_exclusively(take, until_ms)
+            has_passed = self.deserializing.skipped != passed_over
             if count or has_passed:
-                self._got_on(has_made_room=self._fetcher.finished != finished)
+                self._on_progress(has_freed_space=self._fetcher.finished != finished)
             if count is None or count:
                 return
             with self._agent.changed:
                 self._check_open()
                 if self.group is not None:
-                    self.group.nudge()
+                    self.group.note_request()
                 has_more = self._has_events or any(one.has_records for one, _ in self._sources)
                 if not has_more:
                     self._raise_error()
@@ -241,12 +244,12 @@ class Poller:
                     if self.group is not None and not has_more:
                         self.group.waited(now_ms - began_ms)
                     return
-                yield Until(now_ms + BREATH_MS if has_more else until_ms)
+                yield WaitUntil(now_ms + SKIP_PAUSE_MS if has_more else until_ms)
 
-    def _got_on(self, *, has_made_room: bool) -> None:
+    def _on_progress(self, *, has_freed_space: bool) -> None:
         """Note that records were taken or skipped, and wake the I/O thread if needed."""
         self.last_record_ms = monotonic_ms()
-        if has_made_room or self._needs_turn():
+        if has_freed_space or self._needs_step():
             self._agent.wake()
 
     def _raise_error(self) -> None:
@@ -255,7 +258,7 @@ class Poller:
                 hint = for_group(error.hint, self._group_id)
                 raise error if hint == error.hint else reworded(error, hint=hint)
 
-    def _in_turn(self, take: Callable[[], int], until_ms: int) -> int | None:
+    def _take_exclusively(self, take: Callable[[], int], until_ms: int) -> int | None:
         """Call `take` exclusively. Return None if another thread decodes past the deadline."""
         left_ms = max(0, until_ms - monotonic_ms())
         try:
@@ -266,10 +269,10 @@ class Poller:
             except RuntimeError:
                 pass  # the lock was not acquired
 
-    def _needs_turn(self) -> bool:
+    def _needs_step(self) -> bool:
         """Return True if the buffer is empty or the group must learn of the delivery soon."""
         with self._agent.changed:
-            is_awaited = self.group is not None and not self.group.turns_soon(self.last_record_ms)
+            is_awaited = self.group is not None and not self.group.steps_soon(self.last_record_ms)
             return is_awaited or not self._fetcher.has_records
 
     def _refuse_idle(self) -> None:
@@ -278,7 +281,7 @@ class Poller:
         This is checked only before waiting, because another thread may be changing the assignment.
         """
         with self._agent.changed:
-            is_idle = not self._fetcher.slots and not self._agent.subscribed
+            is_idle = not self._fetcher.states and not self._agent.subscribed
             if is_idle and (self.group is None or self.group.is_idle):
                 raise InvalidArgument(
                     "nothing is assigned to this consumer, so it cannot receive records",
@@ -287,64 +290,64 @@ class Poller:
 
     @property
     def _has_events(self) -> bool:
-        if self.group is not None and self.group.attention:
+        if self.group is not None and self.group.has_events:
             return True
-        return bool(self._lost or self._agent.gained)
+        return bool(self._lost or self._agent.new_partitions)
 
     @property
-    def _lost(self) -> list[Lost | BehindEnd] | None:
+    def _lost(self) -> list[Lost | BeyondEnd] | None:
         """The pending gap events of the first fetcher that has any."""
         for fetcher, _ in self._sources:
             if fetcher.lost:
                 return fetcher.lost
         return None
 
-    def report(self) -> Waits[None]:
+    def report(self) -> Operation[None]:
         """Run the callbacks of all pending events."""
         while True:
-            self._refuse_cuts()
-            again = self._cuts + 1 < MAX_CUTS
+            self._check_interruptions()
+            again = self._interruptions + 1 < MAX_INTERRUPTIONS
             put_back: Callable[[], object] = never  # a group requeues its own events
             with self._agent.changed:
-                if self.group is not None and self.group.attention:
-                    telling = self.group.attend(self.ahead, again=again)
+                if self.group is not None and self.group.has_events:
+                    operation = self.group.take_event(self.prefetched, again=again)
                 elif lost := self._lost:
                     event = lost.pop(0)
                     put_back = partial(lost.insert, 0, event)
-                    telling = tell(
+                    operation = run_callback(
                         partial(self._on_lost, event)
                         if isinstance(event, Lost)
-                        else partial(_warn_behind_end, event)
+                        else partial(_warn_beyond_end, event)
                     )
-                elif gained := self._agent.gained:
+                elif gained := self._agent.new_partitions:
                     put_back = partial(gained.extend, tuple(gained))
-                    telling = tell(partial(self.on_assign or _nobody, list(gained)))
+                    operation = run_callback(partial(self.on_assign or _no_callback, list(gained)))
                     gained.clear()
                 else:
                     return
             try:
-                yield from telling
+                yield from operation
             except BaseException as error:
-                self._cuts = self._cuts + 1 if is_cut(error) else 0
-                if is_cut(error) and again:
+                self._interruptions = self._interruptions + 1 if is_interruption(error) else 0
+                if is_interruption(error) and again:
                     with self._agent.changed:
                         put_back()
                         self._agent.changed.notify_all()
                 raise
-            self._cuts = 0
+            self._interruptions = 0
 
-    def _refuse_cuts(self) -> None:
-        if self._cuts >= MAX_CUTS:
-            self._cuts = 0
+    def _check_interruptions(self) -> None:
+        if self._interruptions >= MAX_INTERRUPTIONS:
+            self._interruptions = 0
             raise InvalidArgument(
-                f"on_assign, on_revoke or on_lost was cancelled {MAX_CUTS} times in a "
+                f"on_assign, on_revoke or on_lost was cancelled {MAX_INTERRUPTIONS} times in a "
                 "row and will not be called again for that event",
                 hint="allow the call more time, or use poll(timeout), which never "
                 "interrupts a callback",
             )
 
 
-def _nobody(_partitions: object) -> None:
+def _no_callback(_partitions: object) -> None:
     """Do nothing. Used when the application gave no callback."""
 
 
@@ -352,5 +355,5 @@ def _warn_lost(event: Lost) -> None:
     log.warning("%s: offsets %d to %d (exclusive) were deleted before they were read", *event)
 
 
-def _warn_behind_end(event: BehindEnd) -> None:
+def _warn_beyond_end(event: BeyondEnd) -> None:
     log.warning("%s: offset %d is beyond the end of the log; continuing at %d", *event)

@@ -37,21 +37,21 @@ from msgspec import structs
 
 from ringlog.client.consumer.config import Deserializer
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
-from ringlog.client.fetch.deserializing import Deserializing
+from ringlog.client.fetch.deserializing import DeserializerMonitor
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.partition_state import CORRUPT_HINT, Chunk
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
-from ringlog.client.runtime.config import refuse_unrun
+from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.errors import CodecMissing, CorruptBatch
 from ringlog.storage.records.batch import check_batch
 from ringlog.storage.records.codec import decode_as
 
 log = logging.getLogger("ringlog.client")
 
-MAX_LEFT = 4
+MAX_DECODED_BATCHES = 4
 """Decoded batches can be many times their stored size and do not count towards `buffer_memory`."""
 
 UNPACKED_BYTES = 16 << 20
@@ -62,7 +62,7 @@ Sink = Callable[[list[Record]], object]
 """Receives records in partition order, under the lock. It must be a built-in, so it is atomic."""
 
 
-class _Choice(NamedTuple):
+class _Selection(NamedTuple):
     """The raw records to consume from a chunk, and the subset of them to deliver."""
 
     raw: list[Record]
@@ -70,16 +70,16 @@ class _Choice(NamedTuple):
     stamp: int
 
 
-class _Made(NamedTuple):
+class _Deserialized(NamedTuple):
     """The result of deserializing the first `processed` records of a selection."""
 
     records: list[Record]
-    passed: int
-    spoiled: list[tuple[Record, str]]
+    processed: int
+    undecodable: list[tuple[Record, str]]
     error: DeserializationFailed | None
 
 
-class HandOut:
+class RecordDecoder:
     """Turns the buffered batches of one fetcher into records."""
 
     def __init__(
@@ -90,7 +90,7 @@ class HandOut:
         value: Deserializer | None,
         *,
         fails: bool = True,
-        deserializing: Deserializing | None = None,
+        deserializing: DeserializerMonitor | None = None,
     ) -> None:
         """Read from `fetcher`. If `fails` is False, deserializer errors skip the record."""
         self._fetcher = fetcher
@@ -98,7 +98,7 @@ class HandOut:
         self._key = key
         self._value = value
         self._fails = fails
-        self._deserializing = deserializing or Deserializing()
+        self._deserializing = deserializing or DeserializerMonitor()
         self._open: list[Chunk] = []
         """The chunks whose current batch may be partly consumed, oldest first."""
         self._unpacked: list[Chunk] = []
@@ -132,7 +132,7 @@ class HandOut:
 
     def _take(self, max_records: int, sink: Sink, until_ms: int, *, raises: bool) -> int:
         count = passed = self._unpacked_bytes = 0
-        while count < max_records and not (passed and self._has_had_enough(until_ms)):
+        while count < max_records and not (passed and self._is_over_budget(until_ms)):
             chunk = self._next_chunk()
             if chunk is None:
                 break
@@ -141,24 +141,26 @@ class HandOut:
             choice = self._choose(chunk, max_records - count)
             if choice is None:
                 continue
-            made = self._deserialized(chunk, choice.records, until_ms)
+            deserialized = self._deserialized(chunk, choice.records, until_ms)
             # Return the good records first. The error is raised by a later call.
-            tells = made.error is not None and raises and not (count or made.records)
-            if not self._commit(chunk, choice, made, sink, tells=tells):
+            raises_error = (
+                deserialized.error is not None and raises and not (count or deserialized.records)
+            )
+            if not self._deliver(chunk, choice, deserialized, sink, raises_error=raises_error):
                 continue
-            count += len(made.records)
-            passed += made.passed
-            self._deserializing.passed_over += len(made.spoiled)
-            if made.error is not None:
+            count += len(deserialized.records)
+            passed += deserialized.processed
+            self._deserializing.skipped += len(deserialized.undecodable)
+            if deserialized.error is not None:
                 with self._lock:
                     self._open.remove(chunk)
-                    self._fetcher.turns.put_last(chunk.slot)
-                if tells:
-                    raise made.error
+                    self._fetcher.scheduler.put_last(chunk.state)
+                if raises_error:
+                    raise deserialized.error
                 break
         return count
 
-    def _has_had_enough(self, until_ms: int) -> bool:
+    def _is_over_budget(self, until_ms: int) -> bool:
         return self._unpacked_bytes >= UNPACKED_BYTES or monotonic_ms() >= until_ms
 
     def _next_chunk(self) -> Chunk | None:
@@ -166,88 +168,98 @@ class HandOut:
             left = self._open = [
                 one
                 for one in self._open
-                if one.index < len(one.batch) and one.is_live and not one.slot.holds_back
+                if one.index < len(one.batch) and one.is_live and not one.state.is_blocked
             ]
-            if len(left) > MAX_LEFT:
+            if len(left) > MAX_DECODED_BATCHES:
                 return left[-1]
             chunk = self._fetcher.next_chunk()
             if chunk is not None and chunk not in left:
                 left.append(chunk)
             return chunk
 
-    def _choose(self, chunk: Chunk, most: int) -> _Choice | None:
+    def _choose(self, chunk: Chunk, most: int) -> _Selection | None:
         """Select the next records of a chunk to deliver, or return None if there are none now."""
         raw = chunk.batch[chunk.index : chunk.index + most]
-        gate = chunk.slot.gate
+        gate = chunk.state.gate
         if gate is None:
-            return _Choice(raw, raw, 0)
+            return _Selection(raw, raw, 0)
         with self._lock:
-            if not chunk.is_live or chunk.slot.holds_back:
+            if not chunk.is_live or chunk.state.is_blocked:
                 return None
             passed, chosen = gate.choose(raw)
             if chosen:
-                return _Choice(raw[:passed], chosen, gate.stamp)
-            self._pass(chunk, raw[:passed])
+                return _Selection(raw[:passed], chosen, gate.stamp)
+            self._advance(chunk, raw[:passed])
             return None
 
-    def _commit(
-        self, chunk: Chunk, choice: _Choice, made: _Made, sink: Sink, *, tells: bool
+    def _deliver(
+        self,
+        chunk: Chunk,
+        choice: _Selection,
+        deserialized: _Deserialized,
+        sink: Sink,
+        *,
+        raises_error: bool,
     ) -> bool:
         """Deliver the records atomically. Return False if the selection has become stale.
 
-        A seek, a pause or a group event makes it stale. `tells` is True if the caller is about to
-        raise the deserialization error.
+        A seek, a pause or a group event makes it stale. `raises_error` is True if the caller is
+        about to raise the deserialization error.
         """
         with self._lock:
-            slot, gate = chunk.slot, chunk.slot.gate
-            if not chunk.is_live or slot.holds_back:
+            fetch_state, gate = chunk.state, chunk.state.gate
+            if not chunk.is_live or fetch_state.is_blocked:
                 return False
             if gate is not None and gate.stamp != choice.stamp:
                 return False
-            index, position, sunk = chunk.index, slot.position, list[object]()
+            index, position, sunk = chunk.index, fetch_state.position, list[object]()
             undo = None if gate is None else gate.checkpoint()
             try:
-                self._hand(chunk, choice, made, tells=tells)
-                sunk.extend(map(sink, (made.records,)))  # calls and records the call atomically
+                self._mark_delivered(chunk, choice, deserialized, raises_error=raises_error)
+                sunk.extend(
+                    map(sink, (deserialized.records,))
+                )  # calls and records the call atomically
             except BaseException:
                 if not sunk:
-                    if chunk not in slot.chunks:
-                        slot.chunks.appendleft(chunk)
+                    if chunk not in fetch_state.chunks:
+                        fetch_state.chunks.appendleft(chunk)
                         self._fetcher.buffered_bytes += len(chunk.data)
-                    chunk.index, slot.position = index, position
+                    chunk.index, fetch_state.position = index, position
                     if undo is not None:
                         undo()
                 raise
             return True
 
-    def _hand(self, chunk: Chunk, choice: _Choice, made: _Made, *, tells: bool) -> None:
-        raw, gate = choice.raw, chunk.slot.gate
-        if made.passed < len(choice.records):
-            left = choice.records[made.passed]
+    def _mark_delivered(
+        self, chunk: Chunk, choice: _Selection, deserialized: _Deserialized, *, raises_error: bool
+    ) -> None:
+        raw, gate = choice.raw, chunk.state.gate
+        if deserialized.processed < len(choice.records):
+            left = choice.records[deserialized.processed]
             raw = [one for one in raw if one.offset < left.offset]
-            if gate is not None and tells:
+            if gate is not None and raises_error:
                 raw.append(left)
-                gate.tell(left)
-        self._pass(chunk, raw)
-        chunk.slot.had += made.passed
-        if gate is not None and made.passed:
-            gate.hand(choice.records[: made.passed], made.spoiled)
+                gate.mark_failed(left)
+        self._advance(chunk, raw)
+        chunk.state.delivered += deserialized.processed
+        if gate is not None and deserialized.processed:
+            gate.mark_delivered(choice.records[: deserialized.processed], deserialized.undecodable)
 
-    def _pass(self, chunk: Chunk, records: list[Record]) -> None:
+    def _advance(self, chunk: Chunk, records: list[Record]) -> None:
         index = chunk.index + len(records)
         if index >= len(chunk.batch) and chunk.position_bytes >= len(chunk.data):
             self._fetcher.finish(chunk)
         elif records:
-            chunk.index, chunk.slot.position = index, records[-1].offset + 1
+            chunk.index, chunk.state.position = index, records[-1].offset + 1
 
     def _decode_next(self, chunk: Chunk) -> bool:
         """Decode the chunk's next batch. Return False if it is corrupt or has no records left."""
-        slot = chunk.slot
+        fetch_state = chunk.state
         problem: CorruptRecord | None = None
         try:
             header = check_batch(chunk.data, chunk.position_bytes, max_bytes=len(chunk.data))
             batch = decode_as(
-                partial(Record, *slot.partition),
+                partial(Record, *fetch_state.partition),
                 chunk.data,
                 chunk.position_bytes,
                 header,
@@ -255,14 +267,14 @@ class HandOut:
             )
         except (CorruptBatch, CodecMissing) as error:
             problem = CorruptRecord(
-                f"{slot.partition} at offset {slot.position}: {error}",
+                f"{fetch_state.partition} at offset {fetch_state.position}: {error}",
                 hint=error.hint or CORRUPT_HINT,
             )
             problem.__cause__ = error
         else:
             if header.codec and len(batch) < FEW_RECORDS:
                 self._unpacked_bytes += sum(map(stored_bytes, batch))
-            ask = slot.generation_of
+            ask = fetch_state.generation_of
             if ask is not None and (generation := ask(header.leader_epoch, header.base_offset)):
                 batch = [structs.replace(one, generation=generation) for one in batch]
             end_bytes = chunk.position_bytes + header.size_bytes
@@ -274,7 +286,7 @@ class HandOut:
         with self._lock:
             if chunk.is_live:
                 if problem is not None:
-                    self._fetcher.fail(slot, problem)
+                    self._fetcher.fail(fetch_state, problem)
                 elif chunk.is_done:
                     self._fetcher.finish(chunk)
         return False
@@ -286,70 +298,72 @@ class HandOut:
                 one for one in self._unpacked if one.batch and one.is_live and one is not chunk
             ]
             self._unpacked = [*others, chunk]
-            idle = [one for one in others if one.slot.holds_back or one.index >= len(one.batch)]
-            for one in idle[:-MAX_LEFT]:
-                one.put_away()
+            idle = [one for one in others if one.state.is_blocked or one.index >= len(one.batch)]
+            for one in idle[:-MAX_DECODED_BATCHES]:
+                one.release_decoded()
 
-    def _hand_up_to(self, chunk: Chunk, record: Record) -> list[Record]:
+    def _mark_in_flight_up_to(self, chunk: Chunk, record: Record) -> list[Record]:
         """Mark `record` and the records before it as in flight, without delivering them.
 
         The watchdog calls this under the lock when a deserializer hangs. Return the records, or an
         empty list if `record` is no longer among the next to deliver.
         """
-        gate = chunk.slot.gate
+        gate = chunk.state.gate
         raw = [one for one in chunk.batch[chunk.index :] if one.offset <= record.offset]
-        if gate is None or not raw or not chunk.is_live or chunk.slot.holds_back:
+        if gate is None or not raw or not chunk.is_live or chunk.state.is_blocked:
             return []
         _, chosen = gate.choose(raw)  # the earlier selection may be stale
         if not chosen or chosen[-1].offset != record.offset:
             return []
-        self._pass(chunk, raw)
-        gate.hand(chosen, [])
+        self._advance(chunk, raw)
+        gate.mark_delivered(chosen, [])
         gate.stamp += 1
         return chosen
 
-    def _deserialized(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Made:
+    def _deserialized(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Deserialized:
         """Deserialize records until the time is up or a deserializer error must be raised."""
         if self._key is None and self._value is None:
-            return _Made(records, len(records), [], None)
+            return _Deserialized(records, len(records), [], None)
         try:
             return self._deserialize_each(chunk, records, until_ms)
         finally:
-            self._deserializing.now = None
+            self._deserializing.current = None
 
-    def _deserialize_each(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Made:
-        shown, hand_up_to = self._deserializing, partial(self._hand_up_to, chunk)
-        hint = _SEEK_HINT if chunk.slot.gate is None else _GROUP_HINT
+    def _deserialize_each(
+        self, chunk: Chunk, records: list[Record], until_ms: int
+    ) -> _Deserialized:
+        shown, hand_up_to = self._deserializing, partial(self._mark_in_flight_up_to, chunk)
+        hint = _SEEK_HINT if chunk.state.gate is None else _GROUP_HINT
         done: list[Record] = []
-        spoiled: list[tuple[Record, str]] = []
+        undecodable: list[tuple[Record, str]] = []
         for count, record in enumerate(records):
             key, value, now_ms = record.key, record.value, monotonic_ms()
             if now_ms >= until_ms and count:
-                return _Made(done, count, spoiled, None)
+                return _Deserialized(done, count, undecodable, None)
             try:
                 if self._key is not None:
-                    shown.now = "key_deserializer", record, now_ms, hand_up_to
+                    shown.current = "key_deserializer", record, now_ms, hand_up_to
                     key, now_ms = self._key(key), monotonic_ms()
                 if self._value is not None:
-                    shown.now = "value_deserializer", record, now_ms, hand_up_to
+                    shown.current = "value_deserializer", record, now_ms, hand_up_to
                     value = self._value(value)
             except Exception as cause:  # noqa: BLE001 a deserializer can raise anything
                 error = _failed(record, cause, hint)
                 if self._fails:
-                    return _Made(done, count, spoiled, error)
+                    return _Deserialized(done, count, undecodable, error)
                 log.warning(
                     "%s; the record was not delivered, according to deserialization_errors",
                     error.cause,
                 )
-                spoiled.append((record, error.cause))
+                undecodable.append((record, error.cause))
             else:
                 # A coroutine is a programming error, so do not skip or dead-letter the record.
                 if isinstance(key, CoroutineType):
-                    refuse_unrun("key_deserializer", key)
+                    check_callback_result("key_deserializer", key)
                 if isinstance(value, CoroutineType):
-                    refuse_unrun("value_deserializer", value)
+                    check_callback_result("value_deserializer", value)
                 done.append(structs.replace(record, key=key, value=value))
-        return _Made(done, len(records), spoiled, None)
+        return _Deserialized(done, len(records), undecodable, None)
 
 
 _SEEK_HINT = "seek to offset {following} to skip it, or set deserialization_errors"

@@ -10,7 +10,7 @@ request timeout. Its operations are generators (see `client.network.operations`)
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from ringlog.client.consumer.core import MAX_TIMESTAMP_MS, Reader
+from ringlog.client.consumer.core import MAX_TIMESTAMP_MS, ConsumerCore
 from ringlog.client.errors import (
     DeadlineExceeded,
     DeserializationFailed,
@@ -20,7 +20,7 @@ from ringlog.client.errors import (
     reworded,
 )
 from ringlog.client.fetch.offsets import MAX_PARTITION
-from ringlog.client.network.operations import Waits
+from ringlog.client.network.operations import Operation
 from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import existing_topic
@@ -35,14 +35,14 @@ RECORDS = 500
 class Replay:
     """The state of one `Consumer.replay` call."""
 
-    def __init__(self, topic: str, start: Bound, end: Bound, *, patience_ms: int) -> None:
+    def __init__(self, topic: str, start: Bound, end: Bound, *, timeout_ms: int) -> None:
         """Validate and store the bounds. Nothing is read until the first record is requested.
 
         Args:
             topic: The topic name.
             start: The inclusive lower bound, as in `Consumer.replay`.
             end: The exclusive upper bound, as in `Consumer.replay`.
-            patience_ms: How long to wait without progress before failing.
+            timeout_ms: How long to wait without progress before failing.
 
         Raises:
             InvalidArgument: A bound is not a mapping, a timestamp or None.
@@ -52,53 +52,55 @@ class Replay:
         self._topic = existing_topic(topic)
         self._start = start
         self._end = end
-        self._patience_polls = max(1, round(patience_ms / 1000 / POLL_S))
+        self._max_empty_polls = max(1, round(timeout_ms / 1000 / POLL_S))
         self._empty_polls = 0
         self._ends: dict[TopicPartition, int] = {}
         self._open: dict[TopicPartition, int] = {}
         """The end offsets of the partitions that are not finished yet."""
 
-    def begin(self, reader: Reader) -> Waits[None]:
+    def begin(self, reader: ConsumerCore) -> Operation[None]:
         """Resolve the bounds to offsets and position `reader`, which has no assignment yet."""
         # Assign instead of subscribing, since a partition added later has no records in range.
-        partitions = sorted((yield from reader._learn([self._topic])))
+        partitions = sorted((yield from reader._fetch_partitions([self._topic])))
         yield from reader._do_assign(partitions)
-        self._check_named(len(partitions))
-        tops = yield from reader._do_find_each(partitions, LATEST)
-        ends = yield from self._places(reader, self._end, partitions, tops)
+        self._check_partitions(len(partitions))
+        log_ends = yield from reader._do_find_each(partitions, LATEST)
+        ends = yield from self._resolve_bound(reader, self._end, partitions, log_ends)
         if self._start is not None:
-            bottoms = yield from reader._do_find_each(partitions, EARLIEST)
-            starts = yield from self._places(reader, self._start, partitions, tops, bottoms)
+            log_starts = yield from reader._do_find_each(partitions, EARLIEST)
+            starts = yield from self._resolve_bound(
+                reader, self._start, partitions, log_ends, log_starts
+            )
             for partition, offset in starts.items():
                 reader.seek(*partition, offset)
-        self._ends = {one: min(ends[one], tops[one]) for one in partitions}
+        self._ends = {one: min(ends[one], log_ends[one]) for one in partitions}
         self._open = dict(self._ends)
         yield from self._pause_ended(reader)
 
-    def go_on(self, reader: Reader) -> Waits[list[Record] | None]:
+    def next_records(self, reader: ConsumerCore) -> Operation[list[Record] | None]:
         """Return the next records, possibly an empty list, or None when the replay is finished."""
         if not self._open:
             return None
-        passed_over = reader._passed_over
-        with self._pointing_at_start(reader):
+        passed_over = reader._skipped_count
+        with self._rewriting_hints(reader):
             records = yield from reader._do_poll(POLL_S, RECORDS)
-        got_on = bool(records) or reader._passed_over != passed_over
-        self._empty_polls = 0 if got_on else self._empty_polls + 1
-        if self._empty_polls > self._patience_polls:
+        has_progress = bool(records) or reader._skipped_count != passed_over
+        self._empty_polls = 0 if has_progress else self._empty_polls + 1
+        if self._empty_polls > self._max_empty_polls:
             why = reader.health().why or "no records arrived"
             raise DeadlineExceeded(
                 f"the replay is making no progress: {why}", hint="retry the replay"
             )
         if (yield from self._pause_ended(reader)):
-            return [one for one in records if one.offset < self._ends[_place(one)]]
+            return [one for one in records if one.offset < self._ends[_partition_of(one)]]
         return records
 
-    def _pause_ended(self, reader: Reader) -> Waits[bool]:
+    def _pause_ended(self, reader: ConsumerCore) -> Operation[bool]:
         """Pause the partitions that have reached their end. Return True if any has passed it."""
         is_beyond = False
         # Check only likely candidates, because one position lookup costs as much as 50 records.
-        for partition in reader._not_short_of(self._open):
-            with self._pointing_at_start(reader):
+        for partition in reader._possibly_at_end(self._open):
+            with self._rewriting_hints(reader):
                 position = yield from reader._do_position(*partition)
             if position >= self._ends[partition]:
                 reader.pause(partition)
@@ -107,7 +109,7 @@ class Replay:
         return is_beyond
 
     @contextmanager
-    def _pointing_at_start(self, reader: Reader) -> Iterator[None]:
+    def _rewriting_hints(self, reader: ConsumerCore) -> Iterator[None]:
         """Rewrite error hints in terms of `start`, since a replay cannot seek or reset offsets."""
         try:
             yield
@@ -120,7 +122,7 @@ class Replay:
                 hint = f"pass an offset within that range as `start`; if you did, {hint}"
             raise reworded(error, hint=hint) from None
         except DeserializationFailed as error:
-            start = self._reached(reader) | {error.record.partition: error.record.offset + 1}
+            start = self._resume_offsets(reader) | {error.record.partition: error.record.offset + 1}
             hint = f"replay with start={start} to skip the record, or set deserialization_errors"
             raise reworded(error, hint=hint) from error.__cause__
         except RinglogError as error:
@@ -129,11 +131,11 @@ class Replay:
                 raise
             hint = (
                 f"{error.hint}; a replay cannot seek, so start a new one with that "
-                f"offset substituted in start={self._reached(reader)}"
+                f"offset substituted in start={self._resume_offsets(reader)}"
             )
             raise reworded(error, hint=hint) from error.__cause__
 
-    def _reached(self, reader: Reader) -> dict[int, int]:
+    def _resume_offsets(self, reader: ConsumerCore) -> dict[int, int]:
         """Return the `start` mapping that would resume this replay.
 
         Finished partitions are included, because an omitted one would be read from its beginning.
@@ -141,24 +143,24 @@ class Replay:
         places = reader._known_positions().items()
         return {one.partition: min(at, self._ends[one]) for one, at in sorted(places)}
 
-    def _check_named(self, count: int) -> None:
+    def _check_partitions(self, count: int) -> None:
         for bound in (self._start, self._end):
-            strange = set(bound).difference(range(count)) if isinstance(bound, Mapping) else ()
-            if strange:
+            unknown = set(bound).difference(range(count)) if isinstance(bound, Mapping) else ()
+            if unknown:
                 raise InvalidArgument(
                     f"topic {self._topic!r} has {count} partitions, so "
-                    f"{sorted(strange)} is out of range",
+                    f"{sorted(unknown)} is out of range",
                     hint="use existing partition numbers as the keys of start and end",
                 )
 
-    def _places(
+    def _resolve_bound(
         self,
-        reader: Reader,
+        reader: ConsumerCore,
         bound: Bound,
         partitions: list[TopicPartition],
         missing: Mapping[TopicPartition, int],
         unnamed: Mapping[TopicPartition, int] | None = None,
-    ) -> Waits[dict[TopicPartition, int]]:
+    ) -> Operation[dict[TopicPartition, int]]:
         """Resolve `bound` to an offset for each partition.
 
         `missing` supplies the offset where no record is as recent as the timestamp. `unnamed`
@@ -188,5 +190,5 @@ def _check_bound(name: str, bound: object) -> None:
         check_number(name, bound, 0, MAX_TIMESTAMP_MS)
 
 
-def _place(record: Record) -> TopicPartition:
+def _partition_of(record: Record) -> TopicPartition:
     return TopicPartition(record.topic, record.partition)

@@ -20,105 +20,115 @@ from operator import attrgetter
 from typing import Protocol
 
 from ringlog.client.errors import DeserializationFailed
-from ringlog.client.fetch.prefetch import Ahead, Turn
+from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.processing_limits import MAX_ATTEMPTS, Limits, hanging, limits_of
-from ringlog.client.group.watchdog import give_leases_away, partitions_to_keep, report_hanging
-from ringlog.client.network.operations import Changed
+from ringlog.client.group.processing_limits import (
+    MAX_ATTEMPTS,
+    ProcessingLimits,
+    hanging,
+    limits_of,
+)
+from ringlog.client.group.watchdog import partitions_to_keep, report_hanging, return_leases
+from ringlog.client.network.operations import StateCondition
 from ringlog.client.protocol.groups import Hanging
 from ringlog.client.record import Record
-from ringlog.client.runtime.log_throttle import Pace
+from ringlog.client.runtime.log_throttle import LogThrottle
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
 
-serving: ContextVar[Ahead | None] = ContextVar("serving", default=None)
+serving: ContextVar[PrefetchQueue | None] = ContextVar("serving", default=None)
 """The prefetch queue of the consumer whose handler, or closing `on_revoke`, is running in this
 context. Tasks started there inherit it. Used to detect calls that would wait for themselves.
 """
 
 
-class Bell(Protocol):
+class IdleSemaphore(Protocol):
     """A threading or asyncio semaphore on which idle workers wait."""
 
     def release(self) -> None:
         """Wake one waiting worker."""
 
 
-class Crew:
+class HandlerScheduler:
     """The scheduling state of one `run` call."""
 
     def __init__(
-        self, core: GroupCore, ahead: Ahead, changed: Changed, bell: Bell, size: int
+        self,
+        core: GroupCore,
+        ahead: PrefetchQueue,
+        changed: StateCondition,
+        idle_semaphore: IdleSemaphore,
+        size: int,
     ) -> None:
-        """Schedule `size` workers that take records from `ahead` and wait on `bell` when idle."""
+        """Schedule `size` workers that take from `ahead` and wait on `idle_semaphore`."""
         self.changed = changed
         self.is_over = False
         self.error: BaseException | None = None
         """The exception that ended the run, which `run` must raise."""
         self._core = core
-        self._ahead = ahead
-        self._bell = bell
+        self._prefetched = ahead
+        self._idle_semaphore = idle_semaphore
         self._size = core.member.handlers = size
-        self._settings = core.member.in_force
+        self._settings = core.member.group_settings
         self._limits = limits_of(self._settings)
-        self._told = Pace(at_once=5)
+        self._log_throttle = LogThrottle(at_once=5)
         self._idle = 0
-        self._look_ms = 0
+        self._next_check_ms = 0
         """The earliest time at which a handler can become late."""
-        self._left_behind = ahead.in_hand
+        self._abandoned = ahead.in_progress
         """The jobs that handlers of an earlier `run` are still working on."""
-        core.stock.handlers, core.stock.list_size = size + len(self._left_behind), 0
+        core.backlog.handlers, core.backlog.poll_size = size + len(self._abandoned), 0
 
     def enter(self) -> None:
         """Mark the current thread or task as a worker of this consumer."""
-        serving.set(self._ahead)
+        serving.set(self._prefetched)
 
-    def next(self, before: Turn | None, now_ms: int) -> Turn | None:
+    def next(self, before: RunningRecord | None, now_ms: int) -> RunningRecord | None:
         """Finish the job `before` and return the worker's next one.
 
         Return None if the run has ended or the worker must wait to be woken.
         """
-        core, ahead = self._core, self._ahead
+        core, prefetched = self._core, self._prefetched
         if self.is_over or not core.may_begin(now_ms):
-            turn = None
+            job = None
             self.leave(before)
         else:
-            limits = self._in_force()
-            turn = ahead.next(
+            limits = self._current_limits()
+            job = prefetched.next(
                 before,
-                lambda record: core.held.begin(record, now_ms, limits),
+                lambda record: core.in_flight.begin(record, now_ms, limits),
                 now_ms,
                 in_sequence=core.is_in_sequence,
             )
-        if turn is None:
+        if job is None:
             self._idle += not self.is_over
-        elif ahead:
+        elif prefetched:
             self.wake_one()
-        if not ahead or core.member.hanging is not None:
+        if not prefetched or core.member.hanging is not None:
             # Wake the polling thread to prefetch more, or to report that a hung handler returned.
             self.changed.notify_all()
-        return turn
+        return job
 
-    def leave(self, before: Turn | None) -> None:
+    def leave(self, before: RunningRecord | None) -> None:
         """Finish the job `before`, possibly early, without taking another."""
         if before is not None:
-            self._ahead.done(before)
+            self._prefetched.done(before)
             self.changed.notify_all()
 
-    def let_go(self, before: Turn | None) -> None:
+    def abandon(self, before: RunningRecord | None) -> None:
         """Abandon the job `before`. Its record is redelivered without counting an attempt."""
         self.leave(before)
         if before is not None:
-            self.give_back(before.record)
+            self.take_back(before.record)
 
-    def give_back(self, record: Record) -> None:
+    def take_back(self, record: Record) -> None:
         """Take back a record and its partition's unstarted records, to redeliver them in order."""
-        behind = self._ahead.drop({TopicPartition(record.topic, record.partition)})
-        self._core.give_back([record, *behind])
+        behind = self._prefetched.drop({TopicPartition(record.topic, record.partition)})
+        self._core.take_back([record, *behind])
 
     @contextmanager
-    def putting_off(self, error: BaseException | None) -> Iterator[None]:
+    def deferring_error(self, error: BaseException | None) -> Iterator[None]:
         """Suspend the timeout of a deserialization error's record while the block runs.
 
         `run` raises `error` after the block, unless the block itself raises. Call this without the
@@ -129,105 +139,105 @@ class Crew:
             return
         try:
             with self.changed:
-                self._core.held.set_unheard(error.record, is_unheard=True)
+                self._core.in_flight.set_error_pending(error.record, is_error_pending=True)
             yield
             with self.changed:
-                self._core.held.set_unheard(error.record, is_unheard=False)
+                self._core.in_flight.set_error_pending(error.record, is_error_pending=False)
         except BaseException:
             with self.changed:
-                self.give_back(error.record)  # this error is lost, so let the next call raise it
+                self.take_back(error.record)  # this error is lost, so let the next call raise it
             raise
 
-    def tell(self, record: Record, error: BaseException, now_ms: int, *, counts: bool) -> None:
+    def log_error(self, record: Record, error: BaseException, now_ms: int, *, counts: bool) -> None:
         """Log a handler's exception with its traceback, rate-limited. Call without the lock.
 
         `counts` is True if the nack took effect, meaning that the record was unacknowledged and
         still belonged to this member.
         """
         with self.changed:
-            settings = self._core.member.in_force
+            settings = self._core.member.group_settings
             most = settings.max_attempts or MAX_ATTEMPTS
             is_last = counts and record.attempt >= most and settings.dead_letter_topic != ""
-            times = self._told.count((record.topic, type(error), is_last), now_ms)
+            times = self._log_throttle.count((record.topic, type(error), is_last), now_ms)
         if times:
             others = f" (and for {times - 1} earlier records)" if times > 1 else ""
             # Do not claim that the record is dead-lettered. The coordinator decides that later.
-            fate = f", the last allowed by max_attempts={most}" if is_last else ""
+            last_attempt = f", the last allowed by max_attempts={most}" if is_last else ""
             text = "%s-%d: the handler raised an exception at offset %d, attempt %d%s%s"
             place = record.topic, record.partition, record.offset
-            log.warning(text, *place, record.attempt, fate, others, exc_info=error)
+            log.warning(text, *place, record.attempt, last_attempt, others, exc_info=error)
 
-    def look(self, now_ms: int) -> int:
+    def check_handlers(self, now_ms: int) -> int:
         """Detect and report hung handlers. Return the time of the next check."""
         member = self._core.member
-        if now_ms < self._look_ms and member.hanging is None:
-            return self._look_ms
-        limits = self._in_force()
-        late: list[Turn] = []
+        if now_ms < self._next_check_ms and member.hanging is None:
+            return self._next_check_ms
+        limits = self._current_limits()
+        late: list[RunningRecord] = []
         due = [now_ms + limits.late_ms]
-        for turn in self._ahead.in_hand:
-            late_ms, lost_ms = self._late_ms(turn, limits), turn.since_ms + limits.lost_ms
+        for job in self._prefetched.in_progress:
+            late_ms, lost_ms = self._late_ms(job, limits), job.since_ms + limits.lost_ms
             if late_ms <= now_ms:
-                late.append(turn)
-                if limits.is_lost(turn.since_ms, now_ms):
-                    self._ahead.let_by(turn)
+                late.append(job)
+                if limits.is_lost(job.since_ms, now_ms):
+                    self._prefetched.abandon(job)
             due += (late_ms, lost_ms)
-        self._look_ms = min(when for when in due if when > now_ms)
-        own = [turn for turn in late if all(turn is not one for one in self._left_behind)]
+        self._next_check_ms = min(when for when in due if when > now_ms)
+        own = [job for job in late if all(job is not one for one in self._abandoned)]
         found = self._hanging(late, limits) if len(own) == self._size else None
         if found != member.hanging:
             report_hanging(member, found, is_first=member.hanging is None)
-            self._core.held.wants_turn = True
-        return self._look_ms
+            self._core.in_flight.needs_step = True
+        return self._next_check_ms
 
-    def _hanging(self, late: list[Turn], limits: Limits) -> Hanging:
+    def _hanging(self, late: list[RunningRecord], limits: ProcessingLimits) -> Hanging:
         """Build the hung-handler report. In `shared` mode, also return the unstarted leases."""
         core = self._core
-        give_leases_away(core, self._ahead, also_delivered=False)
-        in_flight = (record for _, record, _ in late if core.held.late_ms(record) is not None)
+        return_leases(core, self._prefetched, also_delivered=False)
+        in_flight = (record for _, record, _ in late if core.in_flight.late_ms(record) is not None)
         first = min(late, key=attrgetter("since_ms"))
         return hanging(first.record, partitions_to_keep(core, in_flight), limits.late_ms)
 
-    def patience_ms(self, now_ms: int) -> int:
+    def time_until_late_ms(self, now_ms: int) -> int:
         """Return the time until all running handlers are late, or 0 if they already are."""
-        limits = self._in_force()
-        times = (self._late_ms(turn, limits) - now_ms for turn in self._ahead.in_hand)
+        limits = self._current_limits()
+        times = (self._late_ms(job, limits) - now_ms for job in self._prefetched.in_progress)
         return max(0, max(times, default=0))
 
     @property
     def is_closed(self) -> bool:
         """Whether the consumer is closed, so that acknowledgements are ignored."""
-        return self._core.held.is_over
+        return self._core.in_flight.is_over
 
     @property
     def busy(self) -> int:
         """The number of handlers that are still running."""
-        return self._ahead.running
+        return self._prefetched.running
 
-    def _in_force(self) -> Limits:
+    def _current_limits(self) -> ProcessingLimits:
         """Return the current limits, recomputed only when the group's settings change."""
-        settings = self._core.member.in_force
+        settings = self._core.member.group_settings
         if settings is not self._settings:
             self._settings, self._limits = settings, limits_of(settings)
         return self._limits
 
-    def _late_ms(self, turn: Turn, limits: Limits) -> int:
-        late_ms = self._core.held.late_ms(turn.record)
-        return turn.since_ms + limits.late_ms if late_ms is None else late_ms
+    def _late_ms(self, job: RunningRecord, limits: ProcessingLimits) -> int:
+        late_ms = self._core.in_flight.late_ms(job.record)
+        return job.since_ms + limits.late_ms if late_ms is None else late_ms
 
     def wake_one(self) -> None:
         """Wake one idle worker, if there is any."""
         if self._idle:
             self._idle -= 1
-            self._bell.release()
+            self._idle_semaphore.release()
 
     def end(self, error: BaseException | None = None) -> None:
         """Stop starting records and wake all idle workers. Only the first `error` is kept."""
         self.is_over = True
         self.error = self.error or error
-        self._core.member.hangs(None)
+        self._core.member.set_hanging(None)
         self._core.member.handlers = 1
-        self._core.stock.handlers = 0
+        self._core.backlog.handlers = 0
         while self._idle:
             self.wake_one()
         self.changed.notify_all()

@@ -16,15 +16,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Self, TypeVar
 
 from ringlog.client.consumer.config import (
-    AS_THE_GROUP_HAS,
+    GROUP_DEFAULT,
     ConsumerConfig,
     DeserializationErrors,
     Deserializer,
     OffsetReset,
     configure,
 )
-from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, Reader
-from ringlog.client.consumer.iterations import Loop
+from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
+from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.replay import Replay
 from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument
@@ -37,7 +37,7 @@ from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
-from ringlog.client.runtime.signal_safe import NotAgain
+from ringlog.client.runtime.signal_safe import ReentryGuard
 from ringlog.storage.types import TopicPartition
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ def _after_fork_in_child() -> None:
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
-class Consumer(Reader):
+class Consumer(ConsumerCore):
     """Reads records from topics, in offset order within each partition.
 
     A consumer is thread-safe, and can be used as a context manager and as an iterator::
@@ -84,7 +84,7 @@ class Consumer(Reader):
         ack_timeout_ms: int | None = None,
         max_processing_ms: int | None = None,
         session_timeout_ms: int | None = None,
-        dead_letter_topic: str | None = AS_THE_GROUP_HAS,
+        dead_letter_topic: str | None = GROUP_DEFAULT,
         ack_policy: AckPolicy = "manual",
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
@@ -131,12 +131,12 @@ class Consumer(Reader):
         on_lost: Callable[[Lost], object] | None = None,
     ) -> None:
         self._client = client
-        self._closing = NotAgain()
+        self._closing = ReentryGuard()
         self._set_up(client, config, on_lost)
         shutdown.members.add(self)
 
-    def _run(self, call: operations.Waits[T]) -> T:
-        if self._changed.is_mine:
+    def _run(self, call: operations.Operation[T]) -> T:
+        if self._changed.is_owned:
             # Waiting would release the lock and expose the interrupted call's half-updated state.
             raise InvalidArgument(
                 "this call interrupted another call on the same consumer and would deadlock",
@@ -149,7 +149,7 @@ class Consumer(Reader):
             return  # module globals may already be cleared
         if hasattr(self, "_closed") and self._client.is_running:  # or `close` was interrupted
             self._is_dropped = True
-            shutdown.abandoned(self, self._client.post)
+            shutdown.close_abandoned(self, self._client.post)
 
     def __enter__(self) -> Self:
         return self
@@ -228,7 +228,7 @@ class Consumer(Reader):
         return self._iterate() if self._group is None else self._iterate_in_group()
 
     def _iterate(self) -> Iterator[Record]:
-        pop = self._ahead.pop
+        pop = self._prefetched.pop
         while not self._closed:
             try:
                 record = pop()
@@ -243,23 +243,23 @@ class Consumer(Reader):
     def _iterate_in_group(self) -> Iterator[Record]:
         group = self._group
         assert group is not None, "only called for a group member"
-        pop, held, core = self._ahead.pop, self._marks, group.core
-        acks, loop = group.acks_after, _loop_here()
+        pop, in_flight, core = self._prefetched.pop, self._in_flight, group.core
+        acks, loop = group.acks_after, _current_iteration()
         self._begin_loop(group, loop)
         while not self._closed:
-            if core.attention:
+            if core.has_events:
                 self._run(self._poller.report())
             try:
                 record = pop()
             except IndexError:
                 pass  # do not wait here, or later exceptions would chain to this IndexError
             else:
-                held.current = loop.at = record
+                in_flight.current = loop.last_record = record
                 yield record
                 if acks:
                     self.ack(record)
-                    if group.unsettled:
-                        self._ack_last_list(group)
+                    if group.last_batch:
+                        self._ack_last_batch(group)
                 continue
             if not self._run(self._do_fill()):
                 return
@@ -294,22 +294,22 @@ class Consumer(Reader):
             ClientClosed: This consumer was closed. Up to 500 more records may be yielded first.
         """
         self._check_open()
-        patience_ms = self._client.config.request_timeout_ms
-        return self._replay(Replay(topic, start, end, patience_ms=patience_ms))
+        timeout_ms = self._client.config.request_timeout_ms
+        return self._replay(Replay(topic, start, end, timeout_ms=timeout_ms))
 
     def _replay(self, replay: Replay) -> Iterator[Record]:
-        with self._reader() as reader, self._closing_with_it(reader):
+        with self._reader() as reader, self._track_replay(reader):
             run = reader._run  # noqa: SLF001 an instance of this class
             run(replay.begin(reader))
-            while (records := run(replay.go_on(reader))) is not None:
+            while (records := run(replay.next_records(reader))) is not None:
                 yield from records
 
     def _reader(self) -> "Consumer":
         """Create the internal consumer for a replay, with nothing assigned."""
         reader = Consumer.__new__(Consumer)
         client = Client(self._client.config)
-        client.session.metadata.begin_with(self._client.session.metadata)
-        reader._begin(self._reader_config(), client)  # noqa: SLF001 same class
+        client.network.metadata.copy_brokers_from(self._client.network.metadata)
+        reader._begin(self._replay_config(), client)  # noqa: SLF001 same class
         return reader
 
     def run(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
@@ -333,10 +333,12 @@ class Consumer(Reader):
         group = self._in_group("run")
         check_function("handler", handler)
         check_number("concurrency", concurrency, 1, 1_000)
-        self._begin_loop(group, _loop_here())
-        workers = Workers(self, handler, concurrency, self._make_crew, lambda: self._closes_soon)
-        with workers as crew:
-            self._run(self._do_feed(crew))
+        self._begin_loop(group, _current_iteration())
+        workers = Workers(
+            self, handler, concurrency, self._make_scheduler, lambda: self._closes_soon
+        )
+        with workers as scheduler:
+            self._run(self._do_feed(scheduler))
 
     # -- Positions ---------------------------------------------------------------------------
 
@@ -352,11 +354,11 @@ class Consumer(Reader):
             UnknownPartition: A partition is not assigned, or the group has none for this member.
             DeadlineExceeded: The group assigned no partitions within `request_timeout_ms`.
         """
-        self._run(self._do_look_for(partitions, EARLIEST))
+        self._run(self._do_seek_to(partitions, EARLIEST))
 
     def seek_to_end(self, *partitions: TopicPartition) -> None:
         """Seek to the end of `partitions` (default: all, as in `seek_to_beginning`)."""
-        self._run(self._do_look_for(partitions, LATEST))
+        self._run(self._do_seek_to(partitions, LATEST))
 
     def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
         """Seek to the first record at or after `timestamp_ms`, or to the end if there is none.
@@ -461,8 +463,8 @@ class Consumer(Reader):
         """
         timeout = CLOSE_TIMEOUT_S if timeout is None else check_timeout(timeout)
         # A process forked by a handler inherits the handler's context, but no `run` waits there.
-        if not self._client.forked and (self._changed.is_mine or self._is_waited_for()):
-            if not self._leaves:
+        if not self._client.forked and (self._changed.is_owned or self._is_waited_for()):
+            if not self._is_closing:
                 self._closes_soon = True
                 shutdown.close_soon(self, self._client.post, timeout)
             return
@@ -473,7 +475,7 @@ class Consumer(Reader):
 
     def _leave_and_end(self, timeout: float) -> None:
         until_ms = monotonic_ms() + int(timeout * 1000)
-        if not self._is_first_to_leave():
+        if not self._claim_close():
             self._run(self._await_end(until_ms))
             if self._closed:
                 self._client.close(0)  # Ctrl-C may have stopped the first call before this step
@@ -484,14 +486,14 @@ class Consumer(Reader):
             self._end(max(0.0, (until_ms - monotonic_ms()) / 1000))
 
     def _end(self, timeout: float) -> None:
-        self._close_to_others()
+        self._mark_closed()
         try:
             for reader in list(self._replaying):
                 reader.close(0)
             self._client.close(timeout)
         finally:
-            self._tell_end()
+            self._notify_closed()
 
 
-def _loop_here() -> Loop[threading.Thread]:
-    return Loop(threading.current_thread(), threading.Thread.is_alive)
+def _current_iteration() -> Iteration[threading.Thread]:
+    return Iteration(threading.current_thread(), threading.Thread.is_alive)

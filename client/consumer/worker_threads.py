@@ -19,9 +19,9 @@ import types
 from collections.abc import Callable
 from typing import Protocol
 
-from ringlog.client.consumer.scheduler import Crew
+from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.errors import InvalidArgument, RinglogError
-from ringlog.client.fetch.prefetch import Turn
+from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.connection import NO_THREAD
 from ringlog.client.network.engine import monotonic_ms
@@ -42,7 +42,7 @@ _UNRUN: dict[type, tuple[str, str, str]] = {
 """Return types showing that a handler's body never ran, as (description, problem, hint)."""
 
 
-class Judge(Protocol):
+class Acknowledger(Protocol):
     """The consumer methods that a worker uses to acknowledge records."""
 
     def ack(self, record: Record) -> bool:
@@ -57,38 +57,38 @@ class Workers:
 
     def __init__(
         self,
-        judge: Judge,
+        consumer: Acknowledger,
         handler: Callable[[Record], object],
         concurrency: int,
-        make_crew: Callable[[threading.Semaphore, int], Crew],
+        make_scheduler: Callable[[threading.Semaphore, int], HandlerScheduler],
         is_closing: Callable[[], bool] = lambda: False,
     ) -> None:
         """Prepare the pool without starting any thread.
 
         Args:
-            judge: The consumer that receives the acks and nacks.
+            consumer: The consumer that receives the acks and nacks.
             handler: The application's handler.
             concurrency: The number of threads.
-            make_crew: Creates the scheduler from the idle semaphore and the thread count.
+            make_scheduler: Creates the scheduler from the idle semaphore and the thread count.
             is_closing: Returns True once a background close has been scheduled.
         """
-        self._judge = judge
+        self._consumer = consumer
         self._handler = handler
         self._is_closing = is_closing
-        self._bell = threading.Semaphore(0)
-        self._crew = make_crew(self._bell, concurrency)
+        self._idle_semaphore = threading.Semaphore(0)
+        self._scheduler = make_scheduler(self._idle_semaphore, concurrency)
         self._concurrency = concurrency
         self._threads: list[threading.Thread] = []
         """The threads that have been started."""
 
-    def __enter__(self) -> Crew:
+    def __enter__(self) -> HandlerScheduler:
         try:
             for _ in range(self._concurrency):
                 self._start_one()
         except BaseException as error:
             self.__exit__(type(error), error, error.__traceback__)
             raise
-        return self._crew
+        return self._scheduler
 
     def _start_one(self) -> None:
         thread = threading.Thread(target=self._work, name="ringlog-handler", daemon=True)
@@ -109,69 +109,69 @@ class Workers:
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        with self._crew.putting_off(error):
+        with self._scheduler.deferring_error(error):
             self._finish()
 
     def _finish(self) -> None:
-        crew = self._crew
-        with crew.changed:
-            crew.end()
-            while left_ms := crew.patience_ms(monotonic_ms()):
-                crew.changed.wait(left_ms / 1000)
-            left_behind = crew.busy
+        scheduler = self._scheduler
+        with scheduler.changed:
+            scheduler.end()
+            while left_ms := scheduler.time_until_late_ms(monotonic_ms()):
+                scheduler.changed.wait(left_ms / 1000)
+            left_behind = scheduler.busy
         if left_behind:
             log.warning(
                 "run() is returning although %d of its handlers are still hung", left_behind
             )
         for thread in () if left_behind else self._threads:
             thread.join()
-        if self._crew.error is not None:
-            raise self._crew.error
+        if self._scheduler.error is not None:
+            raise self._scheduler.error
 
     def _work(self) -> None:
-        self._crew.enter()
-        turn: Turn | None = None
+        self._scheduler.enter()
+        job: RunningRecord | None = None
         try:
-            while (turn := self._next(turn)) is not None:
-                self._handle(turn.record)
+            while (job := self._next(job)) is not None:
+                self._handle(job.record)
         except BaseException as error:  # noqa: BLE001 re-raised when the `with` block exits
-            with self._crew.changed:
-                self._crew.end(error)
-                self._crew.leave(turn)
+            with self._scheduler.changed:
+                self._scheduler.end(error)
+                self._scheduler.leave(job)
 
-    def _next(self, before: Turn | None) -> Turn | None:
+    def _next(self, before: RunningRecord | None) -> RunningRecord | None:
         """Finish the job `before` and wait for the next. Return None when the run has ended."""
         while True:
-            with self._crew.changed:
-                turn = self._crew.next(before, monotonic_ms())
-                if turn is not None or self._crew.is_over or self._is_closing():
-                    return turn
+            with self._scheduler.changed:
+                job = self._scheduler.next(before, monotonic_ms())
+                if job is not None or self._scheduler.is_over or self._is_closing():
+                    return job
             before = None
-            self._bell.acquire()
+            self._idle_semaphore.acquire()
 
     def _handle(self, record: Record) -> None:
         try:
             done = self._handler(record)
         except BaseException as error:
-            counts = self._judge.nack(record, reason=reason_of(error))
+            counts = self._consumer.nack(record, reason=reason_of(error))
             if not isinstance(error, Exception):
                 raise
-            self._crew.tell(record, error, monotonic_ms(), counts=counts)
+            self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)
         else:
-            ack_if_run(self._judge, record, done)
+            ack_if_run(self._consumer, record, done)
 
 
-def ack_if_run(judge: Judge, record: Record, done: object) -> None:
+def ack_if_run(consumer: Acknowledger, record: Record, done: object) -> None:
     """Ack a record whose handler returned `done`, unless the handler's body never ran.
 
     Raises:
         InvalidArgument: `done` is a coroutine or a generator. The record is nacked.
     """
     if (mistake := _UNRUN.get(type(done))) is None:
-        judge.ack(record)
+        consumer.ack(record)
         return
     if isinstance(done, types.CoroutineType):
         done.close()
     what, why, hint = mistake
-    judge.nack(record, reason=f"the handler returned {what}")
+    consumer.nack(record, reason=f"the handler returned {what}")
     raise InvalidArgument(f"the handler returned {what}, but {why}", hint=hint)

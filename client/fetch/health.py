@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from ringlog.client.errors import DeadlineExceeded, RinglogError
-from ringlog.client.fetch.partition_state import Slot, SlotState
+from ringlog.client.fetch.partition_state import FetchState, FetchStatus
 from ringlog.client.health import Health
 
 SLOW_LINK_HINT = (
@@ -13,7 +13,7 @@ SLOW_LINK_HINT = (
 
 
 def health_of(
-    slots: Iterable[Slot], failure: RinglogError | None, since_ms: int, late_ms: int = 0
+    slots: Iterable[FetchState], failure: RinglogError | None, since_ms: int, late_ms: int = 0
 ) -> Health:
     """Return the health of the partition that is in the worst state. Times are monotonic.
 
@@ -27,34 +27,34 @@ def health_of(
         return Health("stuck", since_ms, failure.cause, failure.hint)
     waiting: Health | None = None
     slots = list(slots)
-    is_halted = SlotState.HALTED
-    halted = tuple(one.partition for one in slots if one.state is is_halted and not one.chunks)
-    for slot in slots:
-        trouble = slot.trouble or _late(slot, late_ms)
-        if trouble is None or _may_be_over(slot):
+    is_halted = FetchStatus.HALTED
+    halted = tuple(one.partition for one in slots if one.status is is_halted and not one.chunks)
+    for state in slots:
+        problem = state.current_error or _overdue_error(state, late_ms)
+        if problem is None or _error_may_be_stale(state):
             continue
-        why = f"{slot.partition}: {trouble.cause}"
-        begun_ms = slot.well_ms or since_ms
-        is_lasting = slot.trouble is not None and not slot.trouble.retriable
-        if slot.state is SlotState.HALTED or is_lasting:
-            hint = trouble.hint or "seek to retry the partition"
+        why = f"{state.partition}: {problem.cause}"
+        begun_ms = state.last_success_ms or since_ms
+        is_lasting = state.current_error is not None and not state.current_error.retriable
+        if state.status is FetchStatus.HALTED or is_lasting:
+            hint = problem.hint or "seek to retry the partition"
             return Health("stuck", begun_ms, why, hint, halted)
-        waiting = waiting or Health("waiting", begun_ms, why, trouble.hint)
+        waiting = waiting or Health("waiting", begun_ms, why, problem.hint)
     return waiting or Health("ok", since_ms, "", "")
 
 
-def _may_be_over(slot: Slot) -> bool:
-    is_left_alone = slot.paused and slot.state is SlotState.READY and not slot.fetching
-    return is_left_alone and not slot.has_lasting_trouble
+def _error_may_be_stale(state: FetchState) -> bool:
+    is_idle = state.paused and state.status is FetchStatus.READY and not state.fetching
+    return is_idle and not state.has_non_retriable_error
 
 
-def _late(slot: Slot, late_ms: int) -> RinglogError | None:
-    if not slot.fetching or slot.asked_ms >= late_ms:
+def _overdue_error(state: FetchState, late_ms: int) -> RinglogError | None:
+    if not state.fetching or state.request_ms >= late_ms:
         return None
-    if slot.is_arriving:
-        why = f"the connection to broker {slot.asked_of} is slow: data is still arriving"
+    if state.is_arriving:
+        why = f"the connection to broker {state.request_broker} is slow: data is still arriving"
         return DeadlineExceeded(why, hint=SLOW_LINK_HINT)
     return DeadlineExceeded(
-        f"no response from broker {slot.asked_of}",
+        f"no response from broker {state.request_broker}",
         hint="the request will be retried when the connection closes or the leader changes",
     )

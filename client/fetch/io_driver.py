@@ -14,11 +14,11 @@ from msgspec import structs
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.fetcher import Fetcher
-from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.fetch.requests import LeaderRequest
 from ringlog.client.network.engine import Host
-from ringlog.client.network.flow_control import Gauge
-from ringlog.client.network.operations import Changed
-from ringlog.client.network.requests import ATTEMPTS_IN_TIME, Answer, AtBroker, Request
+from ringlog.client.network.flow_control import BandwidthEstimator
+from ringlog.client.network.operations import StateCondition
+from ringlog.client.network.requests import ATTEMPTS_PER_TIMEOUT, AtBroker, Request, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
     FetchRequest,
@@ -38,43 +38,43 @@ class FetchAgent:
         fetcher: Fetcher,
         *,
         max_wait_ms: int,
-        changed: Changed | None = None,
+        changed: StateCondition | None = None,
     ) -> None:
         """Create an agent for `fetcher`, guarded by `changed` or by default a new condition."""
-        self.changed: Changed = changed or Monitor()
+        self.changed: StateCondition = changed or Monitor()
         self.fetcher = fetcher
         self.finders: list[Fetcher] = []
         """Temporary fetchers for the offset lookups in progress (see the `offsets` module)."""
         self.failure: RinglogError | None = None
         """The error with which the I/O thread stopped."""
         self.subscribed: tuple[str, ...] = ()
-        self.gained: list[TopicPartition] = []
+        self.new_partitions: list[TopicPartition] = []
         """New partitions of subscribed topics that have not been reported to the application."""
         self._client = client
         # Offset lookups get a short timeout and are retried sooner, because a caller is waiting.
-        self._look_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_IN_TIME
+        self._lookup_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_PER_TIMEOUT
         self._fetch_timeout_ms = max_wait_ms + client.config.request_timeout_ms
         self._metadata_seen = -1
-        self._flows: dict[int, Gauge] = defaultdict(Gauge)
-        self._brought: dict[int, int] = defaultdict(int)
+        self._flows: dict[int, BandwidthEstimator] = defaultdict(BandwidthEstimator)
+        self._received_bytes: dict[int, int] = defaultdict(int)
         """Total record bytes received, by broker ID."""
 
-    def turn(self, now_ms: int) -> int | None:
+    def tick(self, now_ms: int) -> int | None:
         """Send the requests that are due and return the next deadline."""
-        session = self._client.session
-        if session.has_answers:
+        session = self._client.network
+        if session.has_completions:
             return None  # handle queued responses first, to avoid scanning all partitions twice
         with self.changed:
-            if session.metadata_answers != self._metadata_seen:
-                self._metadata_seen = session.metadata_answers
-                self._grow()
+            if session.metadata_responses != self._metadata_seen:
+                self._metadata_seen = session.metadata_responses
+                self._add_new_partitions()
                 for fetcher in (self.fetcher, *self.finders):
                     fetcher.on_metadata()
             fetchers = [self.fetcher, *self.finders]
             due = [
                 self._request(fetcher, outgoing, now_ms)
                 for fetcher in fetchers
-                for outgoing in fetcher.turn(now_ms, session.metadata)
+                for outgoing in fetcher.build_requests(now_ms, session.metadata)
             ]
             stale = set().union(*(fetcher.stale_topics for fetcher in fetchers))
             for fetcher in fetchers:
@@ -83,7 +83,7 @@ class FetchAgent:
             if any(fetcher.has_error for fetcher in fetchers):
                 self.changed.notify_all()
         if due:
-            self._measure_trips(now_ms)
+            self._measure_round_trips(now_ms)
         for request in due:
             session.submit(request, now_ms)
         if stale:
@@ -104,72 +104,72 @@ class FetchAgent:
             self.failure = error
             self.changed.notify_all()
 
-    def _request(self, fetcher: Fetcher, outgoing: Outgoing, asked_ms: int) -> Request:
+    def _request(self, fetcher: Fetcher, outgoing: LeaderRequest, sent_ms: int) -> Request:
         body, flow = outgoing.body, self._flows[outgoing.broker_id]
         if isinstance(body, FetchRequest):
-            most_bytes = min(body.max_bytes, max(body.min_bytes, flow.most_bytes))
+            most_bytes = min(body.max_bytes, max(body.min_bytes, flow.max_bytes))
             body = structs.replace(body, max_bytes=most_bytes)
 
-        def on_done(answer: Answer, now_ms: int) -> None:
+        def on_done(response: Response, now_ms: int) -> None:
             if isinstance(body, FetchRequest):
-                size_bytes = sum(map(len, answer.frames))
-                self._brought[outgoing.broker_id] += size_bytes
-                flow.on_answer(size_bytes, asked_ms, now_ms, held_ms=body.max_wait_ms)
+                size_bytes = sum(map(len, response.frames))
+                self._received_bytes[outgoing.broker_id] += size_bytes
+                flow.on_response(size_bytes, sent_ms, now_ms, held_ms=body.max_wait_ms)
             with self.changed:
-                fetcher.on_answer(outgoing, answer, now_ms)
+                fetcher.on_response(outgoing, response, now_ms)
                 self.changed.notify_all()
 
         def on_look(is_arriving: bool) -> None:  # noqa: FBT001 the callback's signature is fixed
             with self.changed:
-                outgoing.note_arriving(is_arriving=is_arriving)
+                outgoing.set_arriving(is_arriving=is_arriving)
 
-        is_look = isinstance(body, ListOffsetsRequest)
+        is_lookup = isinstance(body, ListOffsetsRequest)
         request = Request(
             AtBroker(outgoing.broker_id),
             body,
-            timeout_ms=self._look_timeout_ms if is_look else self._fetch_timeout_ms,
+            timeout_ms=self._lookup_timeout_ms if is_lookup else self._fetch_timeout_ms,
             on_done=on_done,
             retry=False,
         )
-        request.on_look = on_look
+        request.on_transfer_check = on_look
         return request
 
-    def _measure_trips(self, now_ms: int) -> None:
+    def _measure_round_trips(self, now_ms: int) -> None:
         for broker_id, flow in self._flows.items():
-            if flow.wants_trip:
-                flow.wants_trip = False
-                self._client.session.submit(self._trip(broker_id, now_ms), now_ms)
+            if flow.needs_rtt_probe:
+                flow.needs_rtt_probe = False
+                self._client.network.submit(self._round_trip_probe(broker_id, now_ms), now_ms)
 
-    def _trip(self, broker_id: int, asked_ms: int) -> Request:
+    def _round_trip_probe(self, broker_id: int, sent_ms: int) -> Request:
         """Build an empty request that is sent before the fetches to measure round-trip time."""
-        brought_bytes = self._brought[broker_id]
+        received_bytes = self._received_bytes[broker_id]
 
-        def on_done(answer: Answer, now_ms: int) -> None:
+        def on_done(response: Response, now_ms: int) -> None:
             # Discard the measurement if the response was queued behind record data.
-            if answer.error is None and self._brought[broker_id] == brought_bytes:
-                self._flows[broker_id].on_trip(asked_ms, now_ms)
+            if response.error is None and self._received_bytes[broker_id] == received_bytes:
+                self._flows[broker_id].on_rtt_sample(sent_ms, now_ms)
 
         return Request(
             AtBroker(broker_id),
             MetadataRequest([]),
-            timeout_ms=self._look_timeout_ms,
+            timeout_ms=self._lookup_timeout_ms,
             on_done=on_done,
             retry=False,
         )
 
-    def _grow(self) -> None:
-        metadata = self._client.session.metadata
+    def _add_new_partitions(self) -> None:
+        metadata = self._client.network.metadata
         for topic in self.subscribed:
             view = metadata.topic(topic)
             if view is None:
                 continue
-            have = self.fetcher.slots
+            have = self.fetcher.states
             wanted = [TopicPartition(topic, number) for number in range(len(view.partitions))]
             new = [partition for partition in wanted if partition not in have]
             if new and any(partition in have for partition in wanted):
                 for partition in new:  # not `assign`, which would restart halted partitions
-                    self.fetcher.add(partition, b"").look_for(EARLIEST)
-                self.gained += new
+                    self.fetcher.add(partition, b"").resolve(EARLIEST)
+                self.new_partitions += new
 
 
 def _nothing(_now_ms: int) -> None:

@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from ringlog.client.errors import DeadlineExceeded, UnknownPartition
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
-from ringlog.client.fetch.partition_state import Slot, SlotState
+from ringlog.client.fetch.partition_state import FetchState, FetchStatus
 from ringlog.client.network.engine import monotonic_ms
-from ringlog.client.network.operations import Until, Waits
+from ringlog.client.network.operations import Operation, WaitUntil
 from ringlog.client.runtime.config import check_number
 from ringlog.storage.types import TopicPartition
 
@@ -32,7 +32,9 @@ def unknown_topics(partitions: Collection[TopicPartition], counts: Mapping[str, 
     return sorted({topic for topic, number in partitions if number >= counts.get(topic, 0)})
 
 
-def refuse_unknown(partitions: Collection[TopicPartition], counts: Mapping[str, int]) -> None:
+def check_partitions_exist(
+    partitions: Collection[TopicPartition], counts: Mapping[str, int]
+) -> None:
     """Raise `UnknownPartition` if a partition is beyond its topic's partition count."""
     for partition in partitions:
         count = counts.get(partition.topic, 0)
@@ -48,7 +50,7 @@ def find_offsets(
     targets: Mapping[TopicPartition, int],
     timeout_ms: int,
     check_open: CheckOpen,
-) -> Waits[dict[TopicPartition, int]]:
+) -> Operation[dict[TopicPartition, int]]:
     """Look up the offset for `EARLIEST`, `LATEST` or a timestamp in each partition.
 
     The result is -1 for a partition that has no record at or after the timestamp.
@@ -57,7 +59,7 @@ def find_offsets(
         RinglogError: A broker returned an error, or the lookup timed out.
     """
     named = {TopicPartition(*partition): target for partition, target in targets.items()}
-    finder = agent.fetcher.finder(named)
+    finder = agent.fetcher.offset_finder(named)
     with agent.changed:
         agent.finders.append(finder)
     try:
@@ -66,7 +68,7 @@ def find_offsets(
     finally:
         with agent.changed:
             agent.finders.remove(finder)
-    return {partition: slot.found for partition, slot in finder.slots.items()}
+    return {partition: state.found for partition, state in finder.states.items()}
 
 
 def await_positions(
@@ -77,7 +79,7 @@ def await_positions(
     check_open: CheckOpen,
     *,
     leave_errors: bool = False,
-) -> Waits[None]:
+) -> Operation[None]:
     """Wait until each of these partitions has a position, has halted or is no longer assigned.
 
     With `leave_errors`, a partition's error does not fail the wait and is left for `poll` to raise.
@@ -90,28 +92,37 @@ def await_positions(
     with agent.changed:
         while True:
             check_open()
-            slots = [fetcher.slots[one] for one in partitions if one in fetcher.slots]
-            for slot in slots:
-                if slot.state is SlotState.HALTED and slot.error is not None and not leave_errors:
-                    error, slot.error = slot.error, None
+            states = [fetcher.states[one] for one in partitions if one in fetcher.states]
+            for state in states:
+                if (
+                    state.status is FetchStatus.HALTED
+                    and state.error is not None
+                    and not leave_errors
+                ):
+                    error, state.error = state.error, None
                     raise error
-            waiting = [slot for slot in slots if slot.state is SlotState.LOOKING]
+            waiting = [state for state in states if state.status is FetchStatus.RESOLVING]
             if not waiting:
                 return
             if monotonic_ms() >= until_ms:
                 raise _no_position(waiting[0], timeout_ms, is_own=fetcher is agent.fetcher)
-            yield Until(until_ms)
+            yield WaitUntil(until_ms)
 
 
-def _no_position(slot: Slot, waited_ms: int, *, is_own: bool) -> DeadlineExceeded:
+def _no_position(state: FetchState, waited_ms: int, *, is_own: bool) -> DeadlineExceeded:
     """Build the timeout error for the consumer's own position (`is_own`) or an offset query."""
-    why = slot.trouble.cause if slot.trouble is not None else "no response from the broker"
+    why = (
+        state.current_error.cause
+        if state.current_error is not None
+        else "no response from the broker"
+    )
     if not is_own:
         return DeadlineExceeded(
-            f"the offsets of {slot.partition} are not known after {waited_ms} ms: {why}",
-            hint=(slot.trouble and slot.trouble.hint) or "retry, or raise request_timeout_ms",
+            f"the offsets of {state.partition} are not known after {waited_ms} ms: {why}",
+            hint=(state.current_error and state.current_error.hint)
+            or "retry, or raise request_timeout_ms",
         )
     return DeadlineExceeded(
-        f"the position in {slot.partition} is not known after {waited_ms} ms: {why}",
+        f"the position in {state.partition} is not known after {waited_ms} ms: {why}",
         hint="the lookup continues in the background; poll again, or raise request_timeout_ms",
     )

@@ -21,7 +21,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.network.metadata import NO_EPOCH, NO_LEADER, SecondLook
+from ringlog.client.network.metadata import NO_EPOCH, NO_LEADER, FreshnessCheck
 from ringlog.client.protocol.leader_epochs import EpochsRead
 from ringlog.client.protocol.messages import LATEST
 from ringlog.client.record import Record
@@ -31,7 +31,7 @@ from ringlog.storage.types import TopicPartition
 
 NO_OFFSET = -1
 
-GONE = (StaleTopic, UnknownTopic, UnknownPartition)
+MISSING_PARTITION_ERRORS = (StaleTopic, UnknownTopic, UnknownPartition)
 """Errors which mean that a partition does not exist, or no longer does."""
 
 DIVERGED_ATTEMPTS = 30
@@ -40,13 +40,13 @@ DIVERGED_ATTEMPTS = 30
 Until then it waits for the coordinator to correct the position.
 """
 
-REST_MS = 5_000
+ERROR_COOLDOWN_MS = 5_000
 """How long a non-retriable error excludes a partition from isolation batches and leases."""
 
-ARRIVING_MS = 10_000
+ARRIVING_GRACE_MS = 10_000
 """Extra time that a response gets, while its data is arriving, before it counts as stalled."""
 
-READ_ANEW = "if the topic has been recreated, subscribe again or seek to read it"
+RECREATED_HINT = "if the topic has been recreated, subscribe again or seek to read it"
 
 CORRUPT_HINT = "no records of this batch were delivered; seek to it to retry, or past it to skip it"
 """Hint for a batch that arrived intact but fails validation.
@@ -55,7 +55,7 @@ This hint and the previous one must contain "seek", which `Consumer.replay` chec
 """
 
 
-class SlotState(enum.Enum):
+class FetchStatus(enum.Enum):
     """The status of an assigned partition.
 
     - `RESOLVING`: the offset for earliest, latest or a timestamp is being looked up.
@@ -64,7 +64,7 @@ class SlotState(enum.Enum):
     - `HALTED`: a fatal error occurred. A seek or a new assignment restarts the partition.
     """
 
-    LOOKING = enum.auto()
+    RESOLVING = enum.auto()
     READY = enum.auto()
     HALTED = enum.auto()
 
@@ -85,7 +85,7 @@ class Gate(Protocol):
         If the count is 0, the gate must be closed before this method returns.
         """
 
-    def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
+    def mark_delivered(self, records: list[Record], failed: list[tuple[Record, str]]) -> None:
         """Record that chosen records are being delivered.
 
         The second argument lists the records that could not be deserialized, each with the reason.
@@ -94,11 +94,11 @@ class Gate(Protocol):
     def checkpoint(self) -> Callable[[], None]:
         """Return a function that undoes the next `mark_delivered` or `mark_failed`, even midway."""
 
-    def tell(self, record: Record) -> None:
+    def mark_failed(self, record: Record) -> None:
         """Record that the next chosen record is reported to the application as an error."""
 
 
-class Fetched(NamedTuple):
+class FetchedData(NamedTuple):
     """The record batches that one fetch response returned for one partition."""
 
     data: memoryview
@@ -113,10 +113,10 @@ class Fetched(NamedTuple):
 class Chunk:
     """The batches of one fetch response, with a cursor that tracks their delivery."""
 
-    __slots__ = ("batch", "data", "fetched", "index", "offset", "position_bytes", "slot")
+    __slots__ = ("batch", "data", "fetched", "index", "offset", "position_bytes", "state")
 
-    def __init__(self, slot: "Slot", offset: int, fetched: Fetched) -> None:
-        self.slot = slot
+    def __init__(self, state: "FetchState", offset: int, fetched: FetchedData) -> None:
+        self.state = state
         self.offset = offset
         """The first offset to deliver. Earlier records in the first batch are skipped."""
         self.fetched = fetched
@@ -130,34 +130,31 @@ class Chunk:
     @property
     def is_live(self) -> bool:
         """True if this is the partition's first chunk, so no seek has discarded it."""
-        return bool(self.slot.chunks) and self.slot.chunks[0] is self
+        return bool(self.state.chunks) and self.state.chunks[0] is self
 
     @property
     def is_done(self) -> bool:
         """True if all records have been consumed."""
         return self.index >= len(self.batch) and self.position_bytes >= len(self.data)
 
-    def put_away(self) -> None:
+    def release_decoded(self) -> None:
         """Free the decoded records. The rest of the batch is decoded again when it is needed."""
         offset, at_bytes = self.offset, self.position_bytes
         if self.index < len(self.batch):
             offset = self.batch[self.index].offset
-            at_bytes = _place_of(self.data, offset)
+            at_bytes = _batch_position(self.data, offset)
         self.offset, self.position_bytes, self.batch, self.index = offset, at_bytes, [], 0
 
 
-class Slot:
+class FetchState:
     """The fetch state of one assigned partition. Guarded by the fetcher's lock."""
 
     __slots__ = (
-        "ahead_until",
-        "asked_bytes",
-        "asked_epoch",
-        "asked_ms",
-        "asked_of",
         "attempts",
         "batch_bytes",
         "chunks",
+        "current_error",
+        "delivered",
         "epochs",
         "error",
         "fetch_from",
@@ -165,35 +162,38 @@ class Slot:
         "found",
         "gate",
         "generation_of",
-        "had",
-        "has_gone_back",
+        "has_rewound",
         "high_watermark",
-        "hops",
         "is_arriving",
         "is_fresh",
-        "is_shut",
-        "late_ms",
+        "is_gate_closed",
+        "last_success_ms",
+        "leader_check",
         "leader_epoch",
         "log_start",
-        "look",
+        "needs_leader",
         "not_before_ms",
+        "overdue_ms",
         "partition",
         "paused",
         "position",
+        "prefetch_until",
         "read_to",
-        "seeks_leader",
-        "silent_ms",
-        "state",
+        "redirects",
+        "request_broker",
+        "request_epoch",
+        "request_ms",
+        "requested_bytes",
+        "stalled_ms",
+        "status",
         "target_ms",
         "topic_uuid",
-        "trouble",
         "version",
-        "well_ms",
     )
 
     def __init__(self, partition: TopicPartition) -> None:
         self.partition = partition
-        self.state = SlotState.HALTED
+        self.status = FetchStatus.HALTED
         self.position = self.fetch_from = NO_OFFSET
         self.target_ms = 0
         """The target of the offset lookup: `EARLIEST`, `LATEST` or a timestamp in milliseconds."""
@@ -207,51 +207,51 @@ class Slot:
         lost.
         """
         self.topic_uuid = b""
-        self.look = SecondLook()
+        self.leader_check = FreshnessCheck()
         self.version = 0
-        self.paused = self.has_gone_back = False
+        self.paused = self.has_rewound = False
         self.gate: Gate | None = None
         self.generation_of: Callable[[int, int], int] | None = None
         """In a group, maps a batch's leader epoch and base offset to `Record.generation`."""
-        self.is_shut = False
+        self.is_gate_closed = False
         """True if the gate currently blocks delivery. Fetching continues regardless."""
         # Whether a request is in flight, and whether its connection is still receiving data.
         self.fetching = self.is_arriving = False
-        self.ahead_until = sys.maxsize  # no second chunk is prefetched from this offset on
+        self.prefetch_until = sys.maxsize  # no second chunk is prefetched from this offset on
         # The bytes reserved for the in-flight fetch, and the largest batch in the last chunk.
-        self.asked_bytes = self.batch_bytes = 0
+        self.requested_bytes = self.batch_bytes = 0
         self.chunks: deque[Chunk] = deque()
-        self.had = 0  # records delivered, as counted by `FairScheduler`
+        self.delivered = 0  # records delivered, as counted by `FairScheduler`
         self.error: RinglogError | None = None
         """The error to raise to the application. Cleared when it is raised."""
-        self.trouble: RinglogError | None = None
+        self.current_error: RinglogError | None = None
         """The error that currently prevents progress, or None."""
         self.attempts = self.not_before_ms = 0
-        self.asked_of = NO_LEADER
+        self.request_broker = NO_LEADER
         """The broker that received the last request, or `NO_LEADER` if no leader was known."""
         # In order: when the last request and the last successful request were sent (0 if never),
         # when the response becomes overdue, and when a slow network no longer explains the delay.
-        self.asked_ms = self.well_ms = self.late_ms = self.silent_ms = 0
+        self.request_ms = self.last_success_ms = self.overdue_ms = self.stalled_ms = 0
         # The leader epoch at the time of the last request, and the newest leader epoch seen.
-        self.asked_epoch = self.leader_epoch = NO_EPOCH
-        self.seeks_leader = False
+        self.request_epoch = self.leader_epoch = NO_EPOCH
+        self.needs_leader = False
         """True while the partition is waiting for metadata to name a working leader."""
         self.read_to = (NO_OFFSET, NO_EPOCH)
         """The offset after the last fetched batch, and that batch's leader epoch."""
         self.epochs: EpochsRead | None = None
         """In a group, records the leader epochs of fetched batches for the coordinator."""
-        self.hops = 0  # consecutive backoffs that a leader change cut short
+        self.redirects = 0  # consecutive backoffs that a leader change cut short
         self.high_watermark = self.log_start = NO_OFFSET
 
     @property
-    def holds_back(self) -> bool:
+    def is_blocked(self) -> bool:
         """True if delivery is blocked because the partition is paused or its gate is closed."""
-        return self.paused or self.is_shut
+        return self.paused or self.is_gate_closed
 
     @property
-    def has_lasting_trouble(self) -> bool:
+    def has_non_retriable_error(self) -> bool:
         """True if the current error is not retriable. It may affect only the current offset."""
-        return self.trouble is not None and not self.trouble.retriable
+        return self.current_error is not None and not self.current_error.retriable
 
     def is_unreadable(self, now_ms: int) -> bool:
         """Return True if nothing is buffered and the last fetch has failed or stalled.
@@ -259,39 +259,41 @@ class Slot:
         An out-of-range offset does not count. Unless the partition has halted, a non-retriable
         error counts only for `ERROR_COOLDOWN_MS`, since a different offset may be needed by then.
         """
-        if self.chunks or isinstance(self.trouble, OffsetOutOfRange):
+        if self.chunks or isinstance(self.current_error, OffsetOutOfRange):
             return False
-        if self.trouble is not None and (self.trouble.retriable or self.state is SlotState.HALTED):
+        if self.current_error is not None and (
+            self.current_error.retriable or self.status is FetchStatus.HALTED
+        ):
             return True
         if self.fetching:
-            return now_ms >= self.silent_ms + (ARRIVING_MS if self.is_arriving else 0)
-        return self.has_lasting_trouble and now_ms < self.asked_ms + REST_MS
+            return now_ms >= self.stalled_ms + (ARRIVING_GRACE_MS if self.is_arriving else 0)
+        return self.has_non_retriable_error and now_ms < self.request_ms + ERROR_COOLDOWN_MS
 
     @property
-    def is_behind(self) -> bool:
+    def has_backlog(self) -> bool:
         """True unless the fetch offset has reached the last known high watermark."""
         return self.fetch_from != self.high_watermark
 
     @property
     def has_enough(self) -> bool:
         """True if enough chunks are buffered: two, or one once `prefetch_until` is reached."""
-        return len(self.chunks) >= (2 if self.fetch_from < self.ahead_until else 1)
+        return len(self.chunks) >= (2 if self.fetch_from < self.prefetch_until else 1)
 
     @property
     def wants_one(self) -> bool:
         """True if only the next record is needed, so a single batch is enough."""
-        return self.ahead_until == self.fetch_from + 1
+        return self.prefetch_until == self.fetch_from + 1
 
     @property
-    def held_bytes(self) -> int:
+    def reserved_bytes(self) -> int:
         """Bytes that are buffered or requested for this partition."""
-        held = self.asked_bytes if self.fetching else 0
+        held = self.requested_bytes if self.fetching else 0
         for chunk in self.chunks:
             held += len(chunk.data)
         return held
 
     @property
-    def is_granted(self) -> bool:
+    def is_group_assigned(self) -> bool:
         """True if a group coordinator assigned this partition, for this topic UUID.
 
         If a broker does not know the partition, either its metadata is stale or the coordinator
@@ -300,20 +302,20 @@ class Slot:
         return self.gate is not None
 
     @property
-    def epoch_before(self) -> int:
+    def previous_epoch(self) -> int:
         """Leader epoch of the batch before `fetch_from`, or `NO_EPOCH` if it is unknown."""
         end, epoch = self.read_to
         return epoch if end == self.fetch_from else NO_EPOCH
 
-    def comes_to(self, offset: int) -> bool:
+    def reaches(self, offset: int) -> bool:
         """Return True if `offset` should be reached by reading forward rather than by seeking.
 
         The offset must not be before the position, or in a buffered chunk beyond the second.
         """
         is_far = len(self.chunks) > 2 and offset >= self.chunks[2].offset
-        return self.position <= offset and not (is_far and self.state is SlotState.READY)
+        return self.position <= offset and not (is_far and self.status is FetchStatus.READY)
 
-    def take_in(self, data: memoryview) -> None:
+    def add_chunk(self, data: memoryview) -> None:
         """Validate the batches of a fetch response and buffer them as a new chunk.
 
         Raises:
@@ -333,24 +335,24 @@ class Slot:
             end_bytes = position_bytes + header.size_bytes
         if end_bytes != len(data) or not end_bytes:
             raise CorruptBatch(f"the {len(data)} bytes received are not complete batches")
-        read_from, read_to = (self.fetch_from, self.epoch_before), (next_offset, epoch)
-        fetched = Fetched(data, read_header(data, 0).base_offset, read_from, read_to)
+        read_from, read_to = (self.fetch_from, self.previous_epoch), (next_offset, epoch)
+        fetched = FetchedData(data, read_header(data, 0).base_offset, read_from, read_to)
         self.chunks.append(Chunk(self, self.fetch_from, fetched))
         self.batch_bytes = largest_bytes
         self.fetch_from = next_offset
         self.read_to = read_to
         if self.epochs is not None:
-            self.epochs.note(epoch, next_offset)
+            self.epochs.record_batch(epoch, next_offset)
         self.is_fresh = False
 
-    def go_to(self, offset: int, run: list[Fetched]) -> None:
+    def go_to(self, offset: int, run: list[FetchedData]) -> None:
         """Move to `offset` using `run`, consecutive responses of which the first contains it."""
         # Create new chunks, so that a thread that is decoding an old one sees that it is stale.
         chunks = deque(Chunk(self, one.read_from[0], one) for one in run)
         chunks[0].offset = offset
-        chunks[0].position_bytes = _place_of(run[0].data, offset)
+        chunks[0].position_bytes = _batch_position(run[0].data, offset)
         read_to = run[-1].read_to
-        if read_to != (self.fetch_from, self.epoch_before):
+        if read_to != (self.fetch_from, self.previous_epoch):
             self.start_at(offset)  # otherwise an in-flight fetch remains valid
         self.chunks, self.position = chunks, offset
         self.fetch_from, self.read_to = read_to[0], read_to
@@ -364,24 +366,24 @@ class Slot:
         self.fetching = False
         return len(chunk.data)
 
-    def note_leader(self, epoch: int) -> None:
+    def update_leader_epoch(self, epoch: int) -> None:
         """Record a leader epoch, and reset the backoff if the epoch is newer."""
         if epoch > self.leader_epoch:
             self.leader_epoch = epoch
             self.attempts = 0
 
-    def look_for(self, target_ms: int) -> None:
+    def resolve(self, target_ms: int) -> None:
         """Reset the partition to look up `EARLIEST`, `LATEST` or a timestamp."""
-        self._restart(SlotState.LOOKING)
+        self._restart(FetchStatus.RESOLVING)
         self.target_ms = target_ms
         self.position = self.fetch_from = NO_OFFSET
 
     def start_at(self, offset: int) -> None:
         """Reset the partition to read from `offset`."""
-        self._restart(SlotState.READY)
+        self._restart(FetchStatus.READY)
         self.position = self.fetch_from = offset
 
-    def found_at(self, offset: int, end: int) -> None:
+    def on_resolved(self, offset: int, end: int) -> None:
         """Start at the result of an offset lookup, or at `end` if the result is `NO_OFFSET`."""
         self.start_at(end if offset == NO_OFFSET else offset)
         self.found = offset
@@ -390,13 +392,13 @@ class Slot:
 
     def halt(self, error: RinglogError) -> None:
         """Stop fetching this partition until it is restarted, and have `error` raised once."""
-        if isinstance(error, GONE) and self.position != NO_OFFSET:
+        if isinstance(error, MISSING_PARTITION_ERRORS) and self.position != NO_OFFSET:
             # The broker's hint is about the old topic, and could harm a new one of the same name.
-            error = type(error)(error.cause, hint=READ_ANEW)
-        self.state = SlotState.HALTED
-        self.error = self.trouble = error
+            error = type(error)(error.cause, hint=RECREATED_HINT)
+        self.status = FetchStatus.HALTED
+        self.error = self.current_error = error
 
-    def tell_once(self, error: RinglogError) -> None:
+    def report_once(self, error: RinglogError) -> None:
         """Have a non-retriable error raised once, for a group partition that keeps retrying.
 
         A missing topic or partition is not reported, because the broker is stale or the coordinator
@@ -404,50 +406,50 @@ class Slot:
         and is raised only if it persists.
         """
         if isinstance(error, LogDiverged) and self.epochs is not None:
-            self.epochs.is_doubted = True
+            self.epochs.may_have_diverged = True
             if self.attempts == DIVERGED_ATTEMPTS:
                 self.error = error
             return
-        is_told = type(self.trouble) is type(error)
-        if not (is_told or error.retriable or isinstance(error, GONE)):
+        is_reported = type(self.current_error) is type(error)
+        if not (is_reported or error.retriable or isinstance(error, MISSING_PARTITION_ERRORS)):
             self.error = error
 
     def back_off(self, error: RinglogError, not_before_ms: int) -> None:
         """Record an error and delay the next request until `not_before_ms`."""
-        self.trouble = error
+        self.current_error = error
         self.not_before_ms = not_before_ms
 
-    def get_on(self) -> None:
+    def clear_backoff(self) -> None:
         """Clear the current error and the backoff."""
-        self.trouble = None
-        self.well_ms = self.asked_ms
-        self.seeks_leader = False
+        self.current_error = None
+        self.last_success_ms = self.request_ms
+        self.needs_leader = False
         self.attempts = 0
         self.not_before_ms = 0
-        self.look.forget()
+        self.leader_check.reset()
 
-    def _restart(self, state: SlotState) -> None:
-        self.state = state
+    def _restart(self, state: FetchStatus) -> None:
+        self.status = state
         self.version += 1
         self.fetching = False
         self.read_to = (NO_OFFSET, NO_EPOCH)
         self.is_fresh = False
         self.chunks.clear()
         self.error = None
-        self.get_on()
+        self.clear_backoff()
 
 
-def _place_of(data: memoryview, offset: int) -> int:
+def _batch_position(data: memoryview, offset: int) -> int:
     """Return the byte position of the first batch that contains or follows `offset`."""
     return next(at for at, header in iter_batches(data) if offset < header.next_offset)
 
 
 MAX_BYTES = 16 << 20
-MAX_ANSWERS = 256
+MAX_RESPONSES = 256
 """Limit on the number of cached responses, since tiny ones would never reach `MAX_BYTES`."""
 
 
-class Kept:
+class RewindCache:
     """Caches consumed fetch responses, so that rewinding does not download them again.
 
     A partition is cached only after its first rewind. The cache uses only spare buffer space and
@@ -458,45 +460,47 @@ class Kept:
     """
 
     def __init__(self) -> None:
-        self._answers: deque[tuple[Slot, Fetched]] = deque(maxlen=MAX_ANSWERS)
+        self._responses: deque[tuple[FetchState, FetchedData]] = deque(maxlen=MAX_RESPONSES)
 
     @property
     def size_bytes(self) -> int:
         """Total size of the cached responses."""
-        return sum(len(one.data) for _, one in self._answers)
+        return sum(len(one.data) for _, one in self._responses)
 
-    def add(self, slot: Slot, fetched: Fetched) -> None:
+    def add(self, state: FetchState, fetched: FetchedData) -> None:
         """Cache a consumed response if its partition has rewound before."""
-        if slot.has_gone_back:
-            self._answers.append((slot, fetched))
+        if state.has_rewound:
+            self._responses.append((state, fetched))
 
-    def take(self, slot: Slot, offset: int) -> list[Fetched]:
+    def take(self, state: FetchState, offset: int) -> list[FetchedData]:
         """Return the consecutive cached or buffered responses, from the one containing `offset`.
 
         They are removed from the cache, and the partition's other buffered responses are added to
         it.
         """
-        buffered = [chunk.fetched for chunk in slot.chunks]
-        every = [one for owner, one in self._answers if owner is slot] + buffered
+        buffered = [chunk.fetched for chunk in state.chunks]
+        every = [one for owner, one in self._responses if owner is state] + buffered
         by_start = {one.read_from: one for one in every}
         holding = [one for one in every if one.base_offset <= offset < one.read_to[0]]
-        run = holding[-1:] if offset >= slot.log_start else []
+        run = holding[-1:] if offset >= state.log_start else []
         while run and run[-1].read_to in by_start:
             run.append(by_start[run[-1].read_to])
         for one in buffered:
-            self.add(slot, one)
+            self.add(state, one)
         taken = set(map(id, run))
-        left = (row for row in self._answers if id(row[1]) not in taken)
-        self._answers = deque(left, MAX_ANSWERS)
+        left = (row for row in self._responses if id(row[1]) not in taken)
+        self._responses = deque(left, MAX_RESPONSES)
         return run
 
-    def forget(self, slot: Slot) -> None:
+    def forget(self, state: FetchState) -> None:
         """Remove all cached responses of a partition."""
-        if slot.has_gone_back:
-            self._answers = deque((row for row in self._answers if row[0] is not slot), MAX_ANSWERS)
+        if state.has_rewound:
+            self._responses = deque(
+                (row for row in self._responses if row[0] is not state), MAX_RESPONSES
+            )
 
     def fit(self, free_bytes: int) -> None:
         """Evict the oldest responses until the cache fits into `free_bytes` and `MAX_BYTES`."""
         over_bytes = self.size_bytes - min(free_bytes, MAX_BYTES)
-        while over_bytes > 0 and self._answers:
-            over_bytes -= len(self._answers.popleft()[1].data)
+        while over_bytes > 0 and self._responses:
+            over_bytes -= len(self._responses.popleft()[1].data)

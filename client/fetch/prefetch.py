@@ -32,10 +32,10 @@ from typing import NamedTuple
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
-MAX_ASIDE = 2_000
+MAX_DEFERRED = 2_000
 
 
-class Turn(NamedTuple):
+class RunningRecord(NamedTuple):
     """A record that a handler is processing, with the order key that it blocks."""
 
     order: object
@@ -43,21 +43,21 @@ class Turn(NamedTuple):
     since_ms: int
 
 
-class Ahead:
+class PrefetchQueue:
     """Holds prefetched records and assigns them to handlers in key order."""
 
     __slots__ = (
-        "_aside",
-        "_aside_count",
-        "_is_mixed",
+        "_abandoned",
+        "_deferred",
+        "_deferred_count",
+        "_has_deferred",
         "_largest_bytes",
-        "_passed",
         "_records",
         "_running",
         "extend",
         "is_taking",
         "key_of",
-        "max_aside_bytes",
+        "max_deferred_bytes",
         "pop",
         "size_of",
     )
@@ -74,17 +74,17 @@ class Ahead:
         """Returns a record's stored key. Deserialized forms of equal keys may compare unequal."""
         self.size_of: Callable[[Record], int] = lambda _: 0
         """Returns a record's stored size in bytes."""
-        self.max_aside_bytes = sys.maxsize
-        self._running: dict[object, Turn] = {}
+        self.max_deferred_bytes = sys.maxsize
+        self._running: dict[object, RunningRecord] = {}
         """The running record of each order key."""
-        self._passed: list[Turn] = []
+        self._abandoned: list[RunningRecord] = []
         """Records whose handlers were abandoned. They are still running but block nothing."""
-        self._aside: dict[object, deque[Record]] = {}
+        self._deferred: dict[object, deque[Record]] = {}
         """Deferred records, by order key."""
-        self._aside_count = 0
+        self._deferred_count = 0
         self._largest_bytes = 0
         """Size of the largest record deferred since the last time that none was deferred."""
-        self._is_mixed = False
+        self._has_deferred = False
         """True if any record has ever been deferred."""
 
     def __len__(self) -> int:
@@ -94,7 +94,7 @@ class Ahead:
     @property
     def waiting(self) -> list[Record]:
         """All records that have not been started, including deferred ones."""
-        return [*self._records.copy(), *chain(*self._aside.values())]
+        return [*self._records.copy(), *chain(*self._deferred.values())]
 
     def put_back(self, records: list[Record]) -> None:
         """Atomically put records back at the front of the queue."""
@@ -102,7 +102,7 @@ class Ahead:
 
     def take(self, most: int) -> list[Record]:
         """Remove and return up to `most` records, including deferred ones."""
-        self._line_up()
+        self._merge_deferred()
         return self.take_next(most)
 
     def take_next(self, most: int) -> list[Record]:
@@ -115,9 +115,9 @@ class Ahead:
                 break
         return taken
 
-    def first_of(self, partition: TopicPartition) -> int | None:
+    def first_offset(self, partition: TopicPartition) -> int | None:
         """Return the lowest queued offset of a partition, or None if it has no queued record."""
-        self._line_up()
+        self._merge_deferred()
         found = (
             one.offset for one in self._records.copy() if (one.topic, one.partition) == partition
         )
@@ -127,7 +127,7 @@ class Ahead:
         """Remove the records of `partitions` and return them in order."""
         gone: list[Record] = []
         kept: list[Record] = []
-        for record in self.take(len(self._records) + self._aside_count):
+        for record in self.take(len(self._records) + self._deferred_count):
             where = TopicPartition(record.topic, record.partition)
             if where in partitions:
                 gone.append(record)
@@ -140,12 +140,12 @@ class Ahead:
 
     def next(
         self,
-        before: Turn | None,
+        before: RunningRecord | None,
         start: Callable[[Record], bool],
         now_ms: int,
         *,
         in_sequence: bool,
-    ) -> Turn | None:
+    ) -> RunningRecord | None:
         """Return the next record for a free handler, or None if no record can start now.
 
         Args:
@@ -156,19 +156,19 @@ class Ahead:
             in_sequence: True to process the records of each partition one at a time.
         """
         order: object
-        while before is not None and not (self._passed and self._is_passed(before)):
+        while before is not None and not (self._abandoned and self._pop_abandoned(before)):
             order = before.order
-            waiting = self._aside.get(order)
+            waiting = self._deferred.get(order)
             if waiting is None:
                 del self._running[order]
                 break
             record = waiting.popleft()
-            self._aside_count -= 1
+            self._deferred_count -= 1
             if not waiting:
-                del self._aside[order]
+                del self._deferred[order]
             if start(record):
                 return self._begin(order, record, now_ms)
-        while self._records and not (self._aside_count and self._is_full):
+        while self._records and not (self._deferred_count and self._is_full):
             try:
                 record = self._records.popleft()
             except IndexError:
@@ -179,78 +179,78 @@ class Ahead:
                 if start(record):
                     return self._begin(order, record, now_ms)
                 continue
-            if _place_of(running.record) == _place_of(record):
+            if _record_id(running.record) == _record_id(record):
                 # The previous attempt timed out but is still running. Start this attempt's timeout
                 # anyway, so that a hung handler uses up the record's attempts.
                 start(record)
-            self._set_aside(order, record)
+            self._defer(order, record)
         return None
 
-    def _set_aside(self, order: object, record: Record) -> None:
-        before = self._largest_bytes if self._aside_count else 0
+    def _defer(self, order: object, record: Record) -> None:
+        before = self._largest_bytes if self._deferred_count else 0
         self._largest_bytes = max(before, self.size_of(record))
-        line = self._aside.setdefault(order, deque())
+        deferred = self._deferred.setdefault(order, deque())
         if record.attempt == 1:
-            line.append(record)
+            deferred.append(record)
         else:  # a retry has already waited, so it goes before later records
-            earlier = (at for at, one in enumerate(line, 1) if _goes_before(one, record))
-            line.insert(max(earlier, default=0), record)
-        self._aside_count += 1
-        self._is_mixed = True
+            earlier = (at for at, one in enumerate(deferred, 1) if _goes_before(one, record))
+            deferred.insert(max(earlier, default=0), record)
+        self._deferred_count += 1
+        self._has_deferred = True
 
     @property
     def _is_full(self) -> bool:
-        count = self._aside_count
-        return count >= MAX_ASIDE or count * self._largest_bytes >= self.max_aside_bytes
+        count = self._deferred_count
+        return count >= MAX_DEFERRED or count * self._largest_bytes >= self.max_deferred_bytes
 
-    def done(self, turn: Turn) -> None:
+    def done(self, entry: RunningRecord) -> None:
         """Release a finished record's order key and requeue the records deferred behind it."""
-        if self._is_passed(turn):
+        if self._pop_abandoned(entry):
             return
-        self._running.pop(turn.order, None)
-        waiting = self._aside.pop(turn.order, None)
+        self._running.pop(entry.order, None)
+        waiting = self._deferred.pop(entry.order, None)
         if waiting is not None:
-            self._aside_count -= len(waiting)
+            self._deferred_count -= len(waiting)
             self._records.extendleft(reversed(waiting))
 
-    def let_by(self, turn: Turn) -> None:
+    def abandon(self, entry: RunningRecord) -> None:
         """Stop waiting for a handler that is still running, and release its order key."""
-        self.done(turn)
-        self._passed.append(turn)
+        self.done(entry)
+        self._abandoned.append(entry)
 
     @property
-    def in_hand(self) -> list[Turn]:
+    def in_progress(self) -> list[RunningRecord]:
         """The records whose handlers are running, including abandoned handlers."""
-        return [*self._running.values(), *self._passed]
+        return [*self._running.values(), *self._abandoned]
 
     @property
-    def out_of_turn(self) -> list[Record]:
+    def overtaken(self) -> list[Record]:
         """Unstarted records that later ones may have overtaken."""
-        return self.waiting if self._is_mixed else []
+        return self.waiting if self._has_deferred else []
 
     @property
     def running(self) -> int:
         """Number of running handlers, including abandoned ones."""
-        return len(self._running) + len(self._passed)
+        return len(self._running) + len(self._abandoned)
 
-    def _begin(self, order: object, record: Record, now_ms: int) -> Turn:
-        turn = self._running[order] = Turn(order, record, now_ms)
-        return turn
+    def _begin(self, order: object, record: Record, now_ms: int) -> RunningRecord:
+        entry = self._running[order] = RunningRecord(order, record, now_ms)
+        return entry
 
-    def _is_passed(self, turn: Turn) -> bool:
+    def _pop_abandoned(self, entry: RunningRecord) -> bool:
         """Stop tracking a finished handler if it had been abandoned, and return True if so."""
-        if not any(one is turn for one in self._passed):
+        if not any(one is entry for one in self._abandoned):
             return False
-        self._passed = [one for one in self._passed if one is not turn]
+        self._abandoned = [one for one in self._abandoned if one is not entry]
         return True
 
-    def _line_up(self) -> None:
+    def _merge_deferred(self) -> None:
         """Merge the deferred records back into the queue in offset order."""
-        if not self._aside:
+        if not self._deferred:
             return
-        records = list(chain.from_iterable(self._aside.values()))
-        self._aside.clear()
-        self._aside_count = 0
+        records = list(chain.from_iterable(self._deferred.values()))
+        self._deferred.clear()
+        self._deferred_count = 0
         with suppress(IndexError):
             while True:
                 records.append(self._records.popleft())
@@ -265,17 +265,17 @@ def stored_bytes(record: Record) -> int:
     return size
 
 
-def _place_of(record: Record) -> tuple[str, int, int]:
+def _record_id(record: Record) -> tuple[str, int, int]:
     return record.topic, record.partition, record.offset
 
 
 def _goes_before(record: Record, retry: Record) -> bool:
-    is_beside = record.partition == retry.partition and record.topic == retry.topic
-    return is_beside and record.offset < retry.offset
+    is_same_partition = record.partition == retry.partition and record.topic == retry.topic
+    return is_same_partition and record.offset < retry.offset
 
 
 def _order_of(record: Record, key: bytes | None, *, in_sequence: bool) -> object:
     """Return the order key of a record, as defined in the module docstring."""
     if in_sequence:
         return record.topic, record.partition
-    return _place_of(record) if key is None else key
+    return _record_id(record) if key is None else key

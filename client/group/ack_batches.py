@@ -14,7 +14,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from ringlog.client.group.membership import Key
-from ringlog.client.protocol.chunking import PORTION_BYTES, size_of
+from ringlog.client.protocol.chunking import CHUNK_BYTES, size_of
 from ringlog.client.protocol.groups import Failure, SettlePartition
 from ringlog.client.protocol.leader_epochs import EpochOffsets
 
@@ -24,7 +24,7 @@ _RANGE_BYTES = 18
 """Maximum encoded size of one acked range (two 64-bit offsets)."""
 
 
-class Round:
+class PendingAcks:
     """One round of acknowledgements for a partition, sent in one or more requests."""
 
     __slots__ = ("acked", "failed", "part")
@@ -39,14 +39,14 @@ class Round:
         self.part: SettlePartition | None = None
         """The part that has been sent and is awaiting a response."""
 
-    def send(
+    def next_part(
         self, key: Key, handed_end: int, alone: int, *, most: int, read: EpochOffsets = ()
     ) -> SettlePartition:
         """Build the next part, with at most `most` acked or failed ranges.
 
         The other arguments are copied to the fields of `SettlePartition`.
         """
-        edges, count = self._fitting(most)
+        edges, count = self._next_part_size(most)
         acked, failed = self.acked[:edges], self.failed[:count]
         self.part = SettlePartition(*key, acked, failed, handed_end, alone, read)
         return self.part
@@ -59,11 +59,11 @@ class Round:
             len(part.acked) < len(self.acked) or len(part.failed) < len(self.failed)
         )
 
-    def _fitting(self, most: int) -> tuple[int, int]:
+    def _next_part_size(self, most: int) -> tuple[int, int]:
         """Return how many items of `acked` and of `failed` fit in the next part."""
         acked, failed = self.acked, self.failed
         edges = count = 0
-        left_bytes = PORTION_BYTES - _ROW_BYTES
+        left_bytes = CHUNK_BYTES - _ROW_BYTES
         while edges // 2 + count < min(most, len(acked) // 2 + len(failed)):
             is_ack = count == len(failed) or (
                 edges < len(acked) and acked[edges] < failed[count].start
@@ -77,7 +77,7 @@ class Round:
                 count += 1
         return edges, count
 
-    def pass_part(self) -> bool:
+    def mark_part_stored(self) -> bool:
         """Drop the part that the coordinator has stored. Return True if it was the last."""
         if self.part is not None:
             del self.acked[: len(self.part.acked)], self.failed[: len(self.part.failed)]

@@ -16,12 +16,12 @@ from functools import partial
 from typing import Protocol
 
 from ringlog.client.errors import RinglogError, error_from, some_of
-from ringlog.client.group.assigned_partition import Holding
-from ringlog.client.group.coordinator_client import Ask, Line
-from ringlog.client.network.requests import Answer
-from ringlog.client.protocol.chunking import portions
+from ringlog.client.group.assigned_partition import AssignedPartition
+from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
+from ringlog.client.network.requests import Response
+from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.groups import (
-    NO_CARE,
+    END_ISOLATION,
     NO_OFFSET,
     SettlePartition,
     SettleRequest,
@@ -32,115 +32,119 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 
-class OnCare(Protocol):
+class OnIsolationResponse(Protocol):
     """Callback for the coordinator's response to a request to end poison-record isolation."""
 
     def __call__(self, *, is_kept: bool) -> None:
         """Handle the response. `is_kept` is True if the coordinator refused to end isolation."""
 
 
-class Settling:
+class AckSender:
     """Sends the acknowledgements of all assigned partitions."""
 
     def __init__(
         self,
-        line: Line,
-        on_stored: Callable[[Holding, range], None],
-        on_late: Callable[[Holding], None],
-        on_care: OnCare,
+        coordinator: CoordinatorClient,
+        on_stored: Callable[[AssignedPartition, range], None],
+        on_late: Callable[[AssignedPartition], None],
+        on_isolation_response: OnIsolationResponse,
     ) -> None:
         """Set the callbacks, each of which is called once per partition in a response.
 
         `on_stored` receives the partition and the offsets of the isolation batch that may now be
         delivered. `on_late` receives a partition whose acknowledgements were refused for good.
         """
-        self._line = line
+        self._coordinator = coordinator
         self._on_stored = on_stored
         self._on_late = on_late
-        self._on_care = on_care
+        self._on_isolation_response = on_isolation_response
 
-    def turn(
+    def step(
         self,
-        asks: list[Ask],
-        holdings: Mapping[TopicPartition, Holding],
+        requests: list[CoordinatorRequest],
+        partitions: Mapping[TopicPartition, AssignedPartition],
         alone: Mapping[TopicPartition, int],
         now_ms: int,
         *,
-        tells: bool,
+        send_all: bool,
     ) -> None:
         """Create the settle requests that are due.
 
         Args:
-            asks: The list to append the requests to.
-            holdings: All assigned partitions.
+            requests: The list to append the requests to.
+            partitions: All assigned partitions.
             alone: The isolation update to report for a partition (`SettlePartition.alone`).
             now_ms: The current time.
-            tells: True to send all pending acknowledgements, False to send only urgent ones.
+            send_all: True to send all pending acknowledgements, False to send only urgent ones.
         """
-        if now_ms < self._line.not_before_ms:
+        if now_ms < self._coordinator.not_before_ms:
             return
-        kinds: dict[bool, list[tuple[Holding, SettlePartition]]] = {}
-        for holding in holdings.values():
-            named = alone.get(holding.partition, NO_OFFSET)
-            is_urgent = holding.is_revoked or holding.rounds < holding.awaited_rounds
-            row = holding.request(tells=tells or is_urgent, alone=named, now_ms=now_ms)
+        kinds: dict[bool, list[tuple[AssignedPartition, SettlePartition]]] = {}
+        for assigned in partitions.values():
+            named = alone.get(assigned.partition, NO_OFFSET)
+            is_urgent = assigned.is_revoked or assigned.ack_rounds < assigned.awaited_rounds
+            row = assigned.request(send_all=send_all or is_urgent, alone=named, now_ms=now_ms)
             if row is not None:
-                kinds.setdefault(holding.is_refused, []).append((holding, row))
-        member = self._line.member
+                kinds.setdefault(assigned.is_refused, []).append((assigned, row))
+        member = self._coordinator.member
         for kind in kinds.values():
             asked, rows = [one for one, _ in kind], [row for _, row in kind]
-            for part in portions(rows):
+            for part in chunk_slices(rows):
                 body = SettleRequest(
                     member.group_id, member.member_id, member.epoch, rows[part], member.handlers
                 )
-                asks.append(self._line.ask(body, partial(self._on_answer, asked[part], holdings)))
+                requests.append(
+                    self._coordinator.request(
+                        body, partial(self._on_response, asked[part], partitions)
+                    )
+                )
 
-    def _on_answer(
+    def _on_response(
         self,
-        asked: list[Holding],
-        holdings: Mapping[TopicPartition, Holding],
-        answer: Answer,
+        asked: list[AssignedPartition],
+        partitions: Mapping[TopicPartition, AssignedPartition],
+        answer: Response,
         now_ms: int,
     ) -> None:
         body = answer.body
         if not isinstance(body, SettleResponse) or len(body.results) != len(asked):
-            for holding in asked:
-                holding.on_lost()
-            self._line.on_error(answer, now_ms)
+            for assigned in asked:
+                assigned.on_outcome_unknown()
+            self._coordinator.on_error(answer, now_ms)
             return
-        for holding, result in zip(asked, body.results, strict=True):
-            part = holding.sent.part if holding.sent is not None else None
-            holding.refusal = None if result.error is None else error_from(result.error)
-            if holding.refusal is not None:
-                self._refused(holding, holding.refusal, now_ms)
-            elif part is not None and holdings.get(holding.partition) is holding:
-                holding.on_stored(result, now_ms)
-                if part.alone == NO_CARE:
-                    self._on_care(is_kept=result.keeps_care)
+        for assigned, result in zip(asked, body.results, strict=True):
+            part = assigned.sending.part if assigned.sending is not None else None
+            assigned.refusal = None if result.error is None else error_from(result.error)
+            if assigned.refusal is not None:
+                self._on_refused(assigned, assigned.refusal, now_ms)
+            elif part is not None and partitions.get(assigned.partition) is assigned:
+                assigned.on_stored(result, now_ms)
+                if part.alone == END_ISOLATION:
+                    self._on_isolation_response(is_kept=result.keeps_care)
                 is_named = part.alone != NO_OFFSET
                 end = max(part.alone + 1, result.alone_end) if is_named else part.alone
-                self._on_stored(holding, range(part.alone, end))
+                self._on_stored(assigned, range(part.alone, end))
 
-    def _refused(self, holding: Holding, error: RinglogError, now_ms: int) -> None:
+    def _on_refused(self, assigned: AssignedPartition, error: RinglogError, now_ms: int) -> None:
         if error.retriable:
-            holding.on_lost()
-            holding.most = 1
-            self._line.failed(error, now_ms)
+            assigned.on_outcome_unknown()
+            assigned.max_ranges = 1
+            self._coordinator.failed(error, now_ms)
             return
         # Do not warn if the application acknowledged nothing: a request may only report how far
         # records have been delivered.
-        if holding.has_own_verdicts:
+        if assigned.has_unstored_acks:
             log.warning(
                 "%s: acknowledgements came too late, so their records will be "
                 "redelivered if they still exist: %s",
-                holding.partition,
+                assigned.partition,
                 error,
             )
-        holding.on_refused()
-        self._on_late(holding)
+        assigned.on_refused()
+        self._on_late(assigned)
 
 
-def await_rounds(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
+def start_flush(partitions: Iterable[AssignedPartition]) -> dict[TopicPartition, int]:
     """Mark the pending acknowledgements of these partitions for immediate sending.
 
     Returns:
@@ -148,32 +152,33 @@ def await_rounds(holdings: Iterable[Holding]) -> dict[TopicPartition, int]:
             that work is stored.
     """
     wanted = {}
-    for one in holdings:
-        if one.sent is not None or one.handed.has_verdicts or one.is_moving:
-            one.awaited_rounds = one.rounds + (2 if one.sent is not None else 1)
+    for one in partitions:
+        if one.sending is not None or one.deliveries.has_pending_acks or one.may_move_offset:
+            one.awaited_rounds = one.ack_rounds + (2 if one.sending is not None else 1)
             wanted[one.partition] = one.awaited_rounds
     return wanted
 
 
 def unflushed(
-    holdings: Mapping[TopicPartition, Holding], wanted: Mapping[TopicPartition, int]
-) -> list[Holding]:
+    partitions: Mapping[TopicPartition, AssignedPartition], wanted: Mapping[TopicPartition, int]
+) -> list[AssignedPartition]:
     """Return the partitions, if still assigned, whose flush has not completed yet."""
-    held = ((holdings[one], rounds) for one, rounds in wanted.items() if one in holdings)
+    remaining = ((partitions[one], rounds) for one, rounds in wanted.items() if one in partitions)
     return [
         one
-        for one, rounds in held
-        if one.is_moving or (one.rounds < rounds and (one.sent or one.handed.has_verdicts))
+        for one, rounds in remaining
+        if one.may_move_offset
+        or (one.ack_rounds < rounds and (one.sending or one.deliveries.has_pending_acks))
     ]
 
 
-def unstored(left: Sequence[Holding], trouble: RinglogError | None) -> str:
+def describe_unstored(left: Sequence[AssignedPartition], last_error: RinglogError | None) -> str:
     """Describe which partitions have unstored acknowledgements, and why.
 
-    A partition's own error is preferred to `trouble`, the last coordinator error, which a
+    A partition's own error is preferred to `last_error`, the last coordinator error, which a
     successful response for another partition can clear.
     """
-    why = next((one.refusal for one in left if one.refusal), trouble)
+    why = next((one.refusal for one in left if one.refusal), last_error)
     cause = "the coordinator has not responded" if why is None else why.cause
     return (
         f"acknowledgements for {some_of([one.partition for one in left])} are not stored: {cause}"

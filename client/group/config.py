@@ -20,7 +20,7 @@ WORDS_FOR_OFF = ("none", "null", "off", "false")
 """Strings rejected as `dead_letter_topic` in any letter case, because the user likely meant None.
 """
 _SETTINGS = GroupSettings.__struct_fields__
-_TEXTS = ("group_mode", "assignor", "retry_order", "dead_letter_topic")
+_STRING_SETTINGS = ("group_mode", "assignor", "retry_order", "dead_letter_topic")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ def group_settings(named: Mapping[str, object]) -> GroupSettings:
                 f"{name} {value!r} is not allowed as a topic name",
                 hint="to disable dead letters, pass None without quotes",
             )
-        elif name not in _TEXTS:
+        elif name not in _STRING_SETTINGS:
             setattr(settings, name, check_limits(name, check_integer(name, value)))
         elif isinstance(value, str):
             setattr(settings, name, check_text(name, value))
@@ -88,7 +88,7 @@ def group_settings(named: Mapping[str, object]) -> GroupSettings:
     return settings
 
 
-def refuse_without_group(settings: GroupSettings, ack_policy: str) -> None:
+def reject_group_settings(settings: GroupSettings, ack_policy: str) -> None:
     """Raise InvalidArgument if a group-only setting is used without a group."""
     named = [name for name, value in msgspec.structs.asdict(settings).items() if value is not None]
     if ack_policy != "manual":

@@ -8,54 +8,54 @@ from collections.abc import Callable, Sequence
 
 from ringlog.client.errors import InternalError, InvalidGroup, reworded
 from ringlog.client.group.membership import Member
-from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Answer, Route
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
 from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest, PrepareGroupResponse
 from ringlog.client.protocol.messages import Message, MetadataRequest, MetadataResponse
 
-AGAIN_MS = 1_000
+RECHECK_MS = 1_000
 """The minimum interval between repeated checks."""
 
-_NOT_MADE = f"cannot create topic {GROUPS_TOPIC!r}, which stores the offsets of all groups"
+_CANNOT_CREATE = f"cannot create topic {GROUPS_TOPIC!r}, which stores the offsets of all groups"
 
-Row = tuple[Route, Message, int, Callable[[Answer, int], None]]
+RequestFields = tuple[Route, Message, int, Callable[[Response, int], None]]
 """The first four fields of a `CoordinatorRequest`."""
 
 
-class Preparation:
+class GroupsTopicCheck:
     """Checks for the `__groups` topic, creates it if needed, and then joins the group."""
 
     def __init__(self, member: Member, timeout_ms: int) -> None:
         self._member = member
         self._timeout_ms = timeout_ms
         self._topics: tuple[str, ...] = ()
-        self._due: list[Row] = []
-        self._asked_ms = -AGAIN_MS
-        self.is_under_way = False
+        self._due: list[RequestFields] = []
+        self._checked_ms = -RECHECK_MS
+        self.is_running = False
 
     def start(self, topics: Sequence[str]) -> None:
         """Start the check. When it succeeds, the member subscribes to `topics`."""
         self._topics = tuple(topics)
         self._member.failure = self._member.refusal = None
-        self._look()
+        self._request_metadata()
 
-    def again(self, now_ms: int) -> None:
+    def recheck(self, now_ms: int) -> None:
         """Repeat the check because a heartbeat found the `__groups` topic missing."""
-        if not self.is_under_way and now_ms - self._asked_ms >= AGAIN_MS:
-            self._asked_ms = now_ms
+        if not self.is_running and now_ms - self._checked_ms >= RECHECK_MS:
+            self._checked_ms = now_ms
             self._topics = self._member.topics  # the current subscription, never a refused one
-            self._look()
+            self._request_metadata()
 
-    def turn(self) -> list[Row]:
+    def take_requests(self) -> list[RequestFields]:
         """Remove and return the requests that are ready to be sent."""
         due, self._due = self._due, []
         return due
 
-    def _look(self) -> None:
-        self.is_under_way = True
+    def _request_metadata(self) -> None:
+        self.is_running = True
         body = MetadataRequest([GROUPS_TOPIC])
-        self._due.append((ANY_BROKER, body, self._timeout_ms, self._on_looked))
+        self._due.append((ANY_BROKER, body, self._timeout_ms, self._on_metadata))
 
-    def _on_looked(self, answer: Answer, _now_ms: int) -> None:
+    def _on_metadata(self, answer: Response, _now_ms: int) -> None:
         if not isinstance(answer.body, MetadataResponse):
             self._fail(answer)
         elif any(row.error is not None for row in answer.body.topics):
@@ -64,19 +64,21 @@ class Preparation:
         else:
             self._join()
 
-    def _on_prepared(self, answer: Answer, _now_ms: int) -> None:
+    def _on_prepared(self, answer: Response, _now_ms: int) -> None:
         if isinstance(answer.body, PrepareGroupResponse):
             self._join()
         else:
-            self._fail(answer, about="" if isinstance(answer.error, InvalidGroup) else _NOT_MADE)
+            self._fail(
+                answer, about="" if isinstance(answer.error, InvalidGroup) else _CANNOT_CREATE
+            )
 
     def _join(self) -> None:
-        self.is_under_way = False
+        self.is_running = False
         if self._member.topics != self._topics or self._member.is_gone:
             self._member.join(self._topics)
 
-    def _fail(self, answer: Answer, about: str = "") -> None:
-        self.is_under_way = False
+    def _fail(self, answer: Response, about: str = "") -> None:
+        self.is_running = False
         member, error = (
             self._member,
             answer.error or InternalError("the broker sent an unexpected response"),

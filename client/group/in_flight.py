@@ -12,120 +12,129 @@ from collections.abc import Iterable
 from itertools import groupby
 
 from ringlog.client.fetch.prefetch import stored_bytes
-from ringlog.client.group.ack_timeout import Timing
+from ringlog.client.group.ack_timeout import AckTimeouts
 from ringlog.client.group.failure_reasons import sendable
 from ringlog.client.group.in_flight_blocks import (
     ACKED,
     OPEN,
     OPEN_RUNS,
     TAKEN,
-    Allowance,
     Block,
-    Handed,
+    PartitionDeliveries,
+    RecordDeadline,
 )
-from ringlog.client.group.poll_timeout import Listing
-from ringlog.client.group.previous_grants import Past
-from ringlog.client.group.processing_limits import MAX_ATTEMPTS, Limits
+from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.previous_grants import PreviousGrants
+from ringlog.client.group.processing_limits import MAX_ATTEMPTS, ProcessingLimits
 from ringlog.client.protocol.groups import ACK_TIMEOUT, NACK, REJECT
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
-_SPOILED = "the record could not be deserialized and was not acknowledged"
-_NOWHERE = Block(TopicPartition("", -1), 0, 0, attempt=1, serial=0, listing=None, of_ranges=False)
+_UNDECODABLE_REASON = "the record could not be deserialized and was not acknowledged"
+_NO_BLOCK = Block(
+    TopicPartition("", -1), 0, 0, attempt=1, serial=0, poll_batch=None, from_range_reader=False
+)
 
 
-class Held:
+class InFlightRecords:
     """The in-flight records of one consumer, across all of its partitions."""
 
     def __init__(self) -> None:
-        self.partitions: dict[TopicPartition, Handed] = {}
-        self.last = _NOWHERE
+        self.partitions: dict[TopicPartition, PartitionDeliveries] = {}
+        self.last = _NO_BLOCK
         """The first-delivery block that was last acknowledged, cached for the lock-free `ack`."""
         self.current: Record | None = None
         """The last record that the application received."""
-        self.listing: Listing | None = None
+        self.poll_batch: PollBatch | None = None
         """The poll batch that is being built, while a `poll` is taking records."""
-        self.hurried = False
+        self.is_urgent = False
         """Whether pending acknowledgements should be sent now instead of at the next tick."""
-        self.wants_turn = False
+        self.needs_step = False
         """Whether taking records changed state that the I/O thread has to act on."""
         self.is_isolating = False
         """Whether the last lease response said that isolation is active (`shared` mode)."""
-        self.is_asked = False
+        self.is_requested = False
         """Whether the application is waiting for more records."""
-        self.acks_lists = False
+        self.acks_batches = False
         """Whether the application acks whole batches, by `commit()` or `ack_policy="after"`."""
-        self.rejects_spoiled = False
+        self.rejects_undecodable = False
         """Whether records that fail to deserialize are dead-lettered instead of skipped."""
         self.keeps_keys = False
         """Whether raw keys are kept for `stored_key`."""
         self.keeps_sizes = False
         """Whether raw sizes are kept for `stored_size`. They are never kept for a poll batch."""
-        self.timing = Timing()
+        self.timeouts = AckTimeouts()
         self.is_over = False
-        self._careful: set[TopicPartition] = set()
-        self._pasts: dict[TopicPartition, Past] = {}
+        self._with_suspects: set[TopicPartition] = set()
+        self._previous_grants: dict[TopicPartition, PreviousGrants] = {}
         self._serial = 0
         self._reached_by: Record | None = None
         """The value of `current` from which `_reached` was last computed."""
         self._reached = (0, 0)
         """The application's progress: a block serial and the count of records received from it."""
 
-    def hold(self, partition: TopicPartition, topic_uuid: bytes = b"") -> Handed:
+    def add_partition(
+        self, partition: TopicPartition, topic_uuid: bytes = b""
+    ) -> PartitionDeliveries:
         """Start tracking a newly granted partition."""
-        past = self._pasts.setdefault(partition, Past(topic_uuid))
+        past = self._previous_grants.setdefault(partition, PreviousGrants(topic_uuid))
         if past.topic_uuid != topic_uuid:
-            past = self._pasts[partition] = past.made_again(topic_uuid)
-        handed = self.partitions[partition] = Handed(partition, past)
-        return handed
+            past = self._previous_grants[partition] = past.recreated(topic_uuid)
+        deliveries = self.partitions[partition] = PartitionDeliveries(partition, past)
+        return deliveries
 
     def drop(self, partition: TopicPartition) -> None:
         """Stop tracking a partition. Later acknowledgements of its records are ignored."""
         self.reached()
-        if (handed := self.partitions.pop(partition, None)) is not None:
-            handed.past.note_handed(handed.epochs.ends, handed.end)
-            for block in handed.blocks:
-                if block.listing is not None and OPEN in block.marks:
-                    block.listing.has_gaps = True
-        self._careful.discard(partition)
+        if (deliveries := self.partitions.pop(partition, None)) is not None:
+            deliveries.previous_grants.note_delivered(deliveries.epochs.ends, deliveries.end)
+            for block in deliveries.blocks:
+                if block.poll_batch is not None and OPEN in block.marks:
+                    block.poll_batch.has_gaps = True
+        self._with_suspects.discard(partition)
         if self.last.partition == partition:
-            self.last = _NOWHERE
+            self.last = _NO_BLOCK
 
     def end(self) -> None:
         """Ignore all further acknowledgements, because the consumer is closing."""
-        self.is_over, self.last = True, _NOWHERE
+        self.is_over, self.last = True, _NO_BLOCK
 
     @property
     def has_open_retry(self) -> bool:
         """Whether a redelivered record is awaiting acknowledgement."""
         return any(one.has_open_retry for one in self.partitions.values() if one.blocks)
 
-    def be_careful(self, partition: TopicPartition, careful: bool) -> None:  # noqa: FBT001 a value to store
+    def set_has_suspects(self, partition: TopicPartition, has_suspects: bool) -> None:  # noqa: FBT001 a value to store
         """Set whether a partition has suspects, which must be acknowledged before it continues."""
-        (self._careful.add if careful else self._careful.discard)(partition)
+        (self._with_suspects.add if has_suspects else self._with_suspects.discard)(partition)
         if self.last.partition == partition:
-            self.last = _NOWHERE
+            self.last = _NO_BLOCK
 
-    def ask(self) -> bool:
+    def note_request(self) -> bool:
         """Note that the application wants more records. Return True if delivery waited for this."""
-        before, self.is_asked = self.waits, True
+        before, self.is_requested = self.waits_for_request, True
         return before
 
     @property
-    def waits(self) -> bool:
+    def waits_for_request(self) -> bool:
         """Whether delivery is withheld until the application asks for more records.
 
         This applies while there are suspect records. Otherwise a crash before the application asks,
         or after it finishes the last record, would be blamed on a record that it never saw.
         """
-        return bool(self._careful or self.is_isolating) and not self.is_asked
+        return bool(self._with_suspects or self.is_isolating) and not self.is_requested
 
-    def hand(
-        self, handed: Handed, records: list[Record], *, attempt: int = 1, of_ranges: bool = False
+    def add_records(
+        self,
+        deliveries: PartitionDeliveries,
+        records: list[Record],
+        *,
+        attempt: int = 1,
+        from_range_reader: bool = False,
     ) -> None:
         """Mark `records` as in flight. The list must be non-empty and in offset order."""
         self.reached()
-        self.is_asked = False
+        self.is_requested = False
         start, stop = 0, len(records)
         while start < stop:
             base = records[start].offset
@@ -134,27 +143,27 @@ class Held:
                 end = start + 1
                 while end < stop and records[end].offset - base == end - start:
                     end += 1
-            if base < handed.end:
-                handed.forget(base, base + end - start)
+            if base < deliveries.end:
+                deliveries.forget(base, base + end - start)
             self._serial += 1
-            handed.blocks.append(
+            deliveries.blocks.append(
                 Block(
-                    handed.partition,
+                    deliveries.partition,
                     base,
                     end - start,
                     attempt=attempt,
                     serial=self._serial,
-                    listing=self.listing,
-                    of_ranges=of_ranges,
+                    poll_batch=self.poll_batch,
+                    from_range_reader=from_range_reader,
                 )
             )
-            handed.blocks[-1].generation = records[start].generation
+            deliveries.blocks[-1].generation = records[start].generation
             if self.keeps_keys:
-                handed.blocks[-1].keys = [one.key for one in records[start:end]]
-            if self.keeps_sizes and self.listing is None:
-                handed.blocks[-1].sizes = list(map(stored_bytes, records[start:end]))
+                deliveries.blocks[-1].keys = [one.key for one in records[start:end]]
+            if self.keeps_sizes and self.poll_batch is None:
+                deliveries.blocks[-1].sizes = list(map(stored_bytes, records[start:end]))
             start = end
-        handed.end = max(handed.end, records[-1].offset + 1)
+        deliveries.end = max(deliveries.end, records[-1].offset + 1)
 
     def stored_key(self, record: Record) -> bytes | None:
         """Return a record's key before deserialization, or None if it is no longer in flight."""
@@ -169,20 +178,23 @@ class Held:
     # -- Acknowledgements --------------------------------------------------------------------
 
     def _find(self, record: Record) -> Block | None:
-        handed = self.partitions.get(TopicPartition(record.topic, record.partition))
-        return None if handed is None else handed.find(record)
+        deliveries = self.partitions.get(TopicPartition(record.topic, record.partition))
+        return None if deliveries is None else deliveries.find(record)
 
     def block_of(self, record: Record) -> Block | None:
         """Return a delivery's block, or None if it is gone. Cache the block for the next ack."""
         if self.is_over:
             return None
         block = self._find(record)
-        if block is None or block.attempt > 1 or block.partition in self._careful:
+        if block is None or block.attempt > 1 or block.partition in self._with_suspects:
             # Do not cache these. An isolation batch's last ack must be noticed and sent at once.
             return block
         # The lock-free ack does not compare generations, so cache a block only if the application
         # cannot hold older records with the same offsets.
-        if not block.generation or block.base >= self.partitions[block.partition].past.end:
+        if (
+            not block.generation
+            or block.base >= self.partitions[block.partition].previous_grants.end
+        ):
             self.last = block
         return block
 
@@ -190,7 +202,7 @@ class Held:
         """Return the block and index of an unacknowledged in-flight record, otherwise None."""
         block = self.block_of(record)
         if block is not None:
-            place = block.place_of(record)
+            place = block.index_of(record)
             if block.marks[place] == OPEN:
                 return block, place
         return None
@@ -199,32 +211,32 @@ class Held:
         """Return True if this delivery is in flight and unacknowledged."""
         return self._open(record) is not None
 
-    def is_open_alone(self, record: Record) -> bool:
+    def is_open_outside_batch(self, record: Record) -> bool:
         """Return True if this delivery is unacknowledged and not part of a poll batch.
 
         After a seek, a poll batch can contain the same offset as an earlier iteration.
         """
         found = self._open(record)
-        return found is not None and found[0].listing is None
+        return found is not None and found[0].poll_batch is None
 
     def ack(self, record: Record) -> bool:
         """Ack a record. Return False if it is already acknowledged or no longer in flight."""
         found = self._open(record)
         if found is None:
-            self.timing.goes_on = True
+            self.timeouts.has_late_ack = True
             return False
         block, place = found
         block.marks[place] = ACKED
         # Send an isolation batch's last ack at once, since delivery waits until it is stored.
-        self.hurried |= block.partition in self._careful and OPEN not in block.marks
+        self.is_urgent |= block.partition in self._with_suspects and OPEN not in block.marks
         return True
 
     def confirm(self, block: Block, place: int) -> bool:
         """Return True if a lock-free ack counts although `last` changed while it was written."""
         if block.marks[place] != ACKED:
             return True  # already collected for sending
-        handed = self.partitions.get(block.partition)
-        if not self.is_over and handed is not None and block in handed.blocks:
+        deliveries = self.partitions.get(block.partition)
+        if not self.is_over and deliveries is not None and block in deliveries.blocks:
             return True
         block.marks[place] = OPEN
         return False
@@ -233,18 +245,18 @@ class Held:
         """Mark a record as failed. Return False if it is acknowledged or no longer in flight."""
         found = self._open(record)
         if found is None:
-            self.timing.goes_on = True
+            self.timeouts.has_late_ack = True
             return False
         block, place = found
-        handed = self.partitions[block.partition]
-        handed.fail(block, place, place + 1, kind, sendable(reason), delay_ms)
-        if block.listing is not None:
-            block.listing.note_verdict(block.serial, place)
-        self.hurried = True
-        self.timing.hear()
+        deliveries = self.partitions[block.partition]
+        deliveries.fail(block, place, place + 1, kind, sendable(reason), delay_ms)
+        if block.poll_batch is not None:
+            block.poll_batch.note_ack(block.serial, place)
+        self.is_urgent = True
+        self.timeouts.note_ack()
         return True
 
-    def give_up(self, reason: str | None, max_attempts: int = MAX_ATTEMPTS) -> bool:
+    def fail_current(self, reason: str | None, max_attempts: int = MAX_ATTEMPTS) -> bool:
         """Fail the record that was being processed when the application stopped.
 
         Args:
@@ -256,20 +268,22 @@ class Held:
             False if it is unknown which record was being processed.
         """
         blocks = [
-            (handed, block)
-            for handed in self.partitions.values()
-            for block in handed.blocks
-            if OPEN in block.marks and not block.is_unheard
+            (deliveries, block)
+            for deliveries in self.partitions.values()
+            for block in deliveries.blocks
+            if OPEN in block.marks and not block.is_error_pending
         ]
-        failed = [one for one in blocks if one[1].is_spoiled]
+        failed = [one for one in blocks if one[1].is_undecodable]
         if reason is not None and not failed:
             if blocks and not self._is_busy_with([block for _, block in blocks]):
                 return False
             failed = blocks
-        for handed, block in failed:
+        for deliveries, block in failed:
             place = block.marks.find(OPEN)
             delay_ms = 0 if block.attempt < max_attempts else -1
-            handed.fail(block, place, place + 1, NACK, sendable(reason or _SPOILED), delay_ms)
+            deliveries.fail(
+                block, place, place + 1, NACK, sendable(reason or _UNDECODABLE_REASON), delay_ms
+            )
         return True
 
     def _is_busy_with(self, blocks: list[Block]) -> bool:
@@ -280,37 +294,42 @@ class Held:
         block, current = blocks[0], self.current
         if current is None or sum(one.marks.count(OPEN) for one in blocks) > 1:
             return False
-        is_alone = block.listing is None or block.listing.is_single
-        return is_alone and block.marks.find(OPEN) == block.place_of(current)
+        is_alone = block.poll_batch is None or block.poll_batch.is_single
+        return is_alone and block.marks.find(OPEN) == block.index_of(current)
 
     def ack_seen(self, overtaken: Iterable[Record] = ()) -> None:
         """Ack every unacknowledged record that the application received, except `overtaken`."""
         reached, spared = self.reached(), self.take_back(overtaken)
-        for handed in self.partitions.values():
-            for block in handed.blocks:
-                seen = 0 if block.is_spoiled else block.count_seen(reached)
+        for deliveries in self.partitions.values():
+            for block in deliveries.blocks:
+                seen = 0 if block.is_undecodable else block.count_seen(reached)
                 for run in list(OPEN_RUNS.finditer(bytes(block.marks), 0, seen)):
-                    self.acks_lists = True
+                    self.acks_batches = True
                     start, end = run.span()
                     block.marks[start:end] = bytes((ACKED,)) * (end - start)
         for block, offset in spared:
             block.marks[offset - block.base] = OPEN
 
-    def put_in(self, listing: Listing, records: list[Record]) -> None:
+    def move_to_batch(self, poll_batch: PollBatch, records: list[Record]) -> None:
         """Move `records` into a poll batch if an iteration had prefetched them."""
         block = next(filter(None, map(self._find, records)), None)
-        if block is None or block.listing is listing:
+        if block is None or block.poll_batch is poll_batch:
             return
         found = [(block, list(run)) for block, run in groupby(records, self._find)]
         self.take_back(records)
-        self.listing = listing
+        self.poll_batch = poll_batch
         for block, run in found:
             if block is not None:
-                handed = self.partitions[block.partition]
-                self.hand(handed, run, attempt=block.attempt, of_ranges=block.of_ranges)
-        self.listing = None
+                deliveries = self.partitions[block.partition]
+                self.add_records(
+                    deliveries,
+                    run,
+                    attempt=block.attempt,
+                    from_range_reader=block.from_range_reader,
+                )
+        self.poll_batch = None
 
-    def spoil(self, record: Record, why: str) -> None:
+    def discard_undecodable(self, record: Record, why: str) -> None:
         """Skip or reject an in-flight record that could not be deserialized.
 
         The application did not acknowledge it, so this does not count as progress in a poll batch.
@@ -319,19 +338,19 @@ class Held:
         if found is None:
             return
         block, place = found
-        handed = self.partitions[block.partition]
-        if self.rejects_spoiled:
-            handed.fail(block, place, place + 1, REJECT, sendable(why))
+        deliveries = self.partitions[block.partition]
+        if self.rejects_undecodable:
+            deliveries.fail(block, place, place + 1, REJECT, sendable(why))
         else:
             block.marks[place] = TAKEN
-            handed.add_acked(record.offset, record.offset + 1)
-        self.hurried |= self.rejects_spoiled or block.partition in self._careful
+            deliveries.add_acked(record.offset, record.offset + 1)
+        self.is_urgent |= self.rejects_undecodable or block.partition in self._with_suspects
 
-    def set_unheard(self, record: Record, *, is_unheard: bool) -> None:
+    def set_error_pending(self, record: Record, *, is_error_pending: bool) -> None:
         """Set whether a record's deserialization error has yet to be raised. Reset its timeout."""
         block = self._find(record)
-        if block is not None and block.is_spoiled:
-            block.is_unheard, block.seen = is_unheard, []
+        if block is not None and block.is_undecodable:
+            block.is_error_pending, block.seen = is_error_pending, []
 
     def extend(self, record: Record, now_ms: int, time_ms: int) -> bool:
         """Give a record `time_ms` from now, or from when it is next in its poll batch.
@@ -347,29 +366,29 @@ class Held:
         grace_ms = 0 if before is None else before.until_ms - before.late_ms
         kind = ACK_TIMEOUT if before is None else before.kind
         late_ms, all_ms = now_ms + time_ms, time_ms + grace_ms
-        block.extended[place] = Allowance(late_ms, now_ms + all_ms, kind, all_ms)
-        if block.listing is not None and self.acks_lists:
+        block.extended[place] = RecordDeadline(late_ms, now_ms + all_ms, kind, all_ms)
+        if block.poll_batch is not None and self.acks_batches:
             # The batch is acked as a whole, so the record being processed is unknown.
-            block.listing.since_ms += time_ms
+            block.poll_batch.since_ms += time_ms
         return True
 
-    def begin(self, record: Record, now_ms: int, limits: Limits) -> bool:
+    def begin(self, record: Record, now_ms: int, limits: ProcessingLimits) -> bool:
         """Start a handler's time limits for a record. Return False if it is no longer in flight."""
         found = self._open(record)
         if found is None:
             return False
         block, place = found
         late_ms, until_ms = now_ms + limits.late_ms, now_ms + limits.lost_ms
-        block.extended[place] = Allowance(late_ms, until_ms, limits.kind, limits.lost_ms)
+        block.extended[place] = RecordDeadline(late_ms, until_ms, limits.kind, limits.lost_ms)
         return True
 
     def late_ms(self, record: Record) -> int | None:
         """Return when a started record becomes overdue, or None if it is no longer in flight."""
         block = self._find(record)
-        if block is None or block.marks[place := block.place_of(record)] != OPEN:
+        if block is None or block.marks[place := block.index_of(record)] != OPEN:
             return None
-        allowance = block.extended.get(place)
-        return None if allowance is None else allowance.late_ms
+        deadline = block.extended.get(place)
+        return None if deadline is None else deadline.late_ms
 
     def take_back(self, records: Iterable[Record]) -> list[tuple[Block, int]]:
         """Stop tracking records that were prefetched but never reached the application.
@@ -380,24 +399,26 @@ class Held:
         back: list[tuple[Block, int]] = []
         for record in records:
             block = self._find(record)
-            if block is not None and block.marks[place := block.place_of(record)] == OPEN:
+            if block is not None and block.marks[place := block.index_of(record)] == OPEN:
                 block.marks[place] = TAKEN
                 back.append((block, record.offset))
         return back
 
-    def take_back_list(self, listing: Listing) -> list[tuple[Block, int]]:
+    def take_back_batch(self, poll_batch: PollBatch) -> list[tuple[Block, int]]:
         """Take back all records of a poll batch that was never returned to the application."""
-        listed = (one for handed in self.partitions.values() for one in handed.listed_behind(-1))
+        listed = (
+            one for deliveries in self.partitions.values() for one in deliveries.polled_after(-1)
+        )
         return [
             (block, offset)
             for block, offset in listed
-            if block.listing is listing and not block.is_spoiled and block.take(offset)
+            if block.poll_batch is poll_batch and not block.is_undecodable and block.take(offset)
         ]
 
-    def give_away(self, records: Iterable[Record]) -> None:
+    def return_to_group(self, records: Iterable[Record]) -> None:
         """Take back prefetched records and return them to the group for another member."""
         for block, offset in self.take_back(records):
-            self.partitions[block.partition].pass_on(offset, offset + 1, block.attempt)
+            self.partitions[block.partition].return_range(offset, offset + 1, block.attempt)
 
     # -- Timeouts ----------------------------------------------------------------------------
 
@@ -409,18 +430,18 @@ class Held:
             self._reached_by = current
             block = self._find(current)
             # A poll batch can be cut from prefetched records, so it says nothing about the rest.
-            if block is not None and block.listing is None:
-                place = block.place_of(current)
+            if block is not None and block.poll_batch is None:
+                place = block.index_of(current)
                 self._reached = max(self._reached, (block.serial, place + 1))
         return self._reached
 
     def collect(self, now_ms: int, timeout_ms: int, longest_ms: int) -> None:
         """Collect acks into ranges and fail overdue records. See `AckTimeouts.check`."""
         reached = self.reached()
-        busy = [handed for handed in self.partitions.values() if handed.blocks]
-        for handed in busy:
-            for block in handed.blocks:
+        busy = [deliveries for deliveries in self.partitions.values() if deliveries.blocks]
+        for deliveries in busy:
+            for block in deliveries.blocks:
                 block.note_progress(reached, now_ms)
-            if handed.collect():
-                self.timing.hear()
-        self.timing.look(busy, now_ms, timeout_ms, longest_ms, is_asked=self.is_asked)
+            if deliveries.collect():
+                self.timeouts.note_ack()
+        self.timeouts.check(busy, now_ms, timeout_ms, longest_ms, is_requested=self.is_requested)

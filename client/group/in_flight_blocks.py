@@ -14,9 +14,9 @@ import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from ringlog.client.group.poll_timeout import Listing
-from ringlog.client.group.previous_grants import Past
-from ringlog.client.protocol.groups import GIVEN_BACK, Failure
+from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.previous_grants import PreviousGrants
+from ringlog.client.protocol.groups import RELEASED, Failure
 from ringlog.client.protocol.leader_epochs import EpochsRead
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -30,7 +30,7 @@ _ACKED_RUNS = re.compile(b"%c+" % ACKED)
 OPEN_RUNS = re.compile(b"%c+" % OPEN)
 
 
-class Allowance(NamedTuple):
+class RecordDeadline(NamedTuple):
     """The deadlines of a single record, set by `extend` or when a handler starts."""
 
     late_ms: int
@@ -50,15 +50,15 @@ class Block:
         "attempt",
         "base",
         "extended",
+        "from_range_reader",
         "generation",
-        "is_spoiled",
-        "is_unheard",
+        "is_error_pending",
+        "is_undecodable",
         "keys",
-        "listing",
         "marks",
         "number",
-        "of_ranges",
         "partition",
+        "poll_batch",
         "seen",
         "serial",
         "size",
@@ -74,8 +74,8 @@ class Block:
         *,
         attempt: int,
         serial: int,
-        listing: Listing | None,
-        of_ranges: bool,
+        poll_batch: PollBatch | None,
+        from_range_reader: bool,
     ) -> None:
         self.topic, self.number = partition
         self.partition = partition
@@ -88,23 +88,23 @@ class Block:
         """The records' `Record.generation`, which tells apart records that share an offset."""
         self.serial = serial
         """The block's sequence number in delivery order, across all partitions."""
-        self.listing = listing
-        self.of_ranges = of_ranges
+        self.poll_batch = poll_batch
+        self.from_range_reader = from_range_reader
         """Whether the block came from the range reader, as a retry or a lease."""
         self.seen: list[tuple[int, int]] = []
         """Pairs of (number of records the application had received, time in ms)."""
-        self.extended: dict[int, Allowance] = {}
+        self.extended: dict[int, RecordDeadline] = {}
         """Individual deadlines, keyed by index in the block."""
         self.keys: list[bytes | None] = []
         """The raw record keys. Kept only if a key deserializer is set."""
         self.sizes: list[int] = []
         """The raw record sizes in bytes. Kept only if `run` needs them."""
-        self.is_spoiled = False
+        self.is_undecodable = False
         """Whether the block's only record failed to deserialize. It fails unless acknowledged."""
-        self.is_unheard = False
+        self.is_error_pending = False
         """Whether `run` has yet to raise that error. Until then the record cannot time out."""
 
-    def place_of(self, record: Record) -> int:
+    def index_of(self, record: Record) -> int:
         """Return the record's index in this block, or -1 if it is not in the block."""
         place = record.offset - self.base
         here = 0 <= place < self.size and record.partition == self.number
@@ -116,13 +116,13 @@ class Block:
         is_open = self.marks[place] == OPEN
         if is_open:
             self.marks[place] = TAKEN
-            if self.listing is not None:
-                self.listing.has_gaps = True
+            if self.poll_batch is not None:
+                self.poll_batch.has_gaps = True
         return is_open
 
     def note_progress(self, reached: tuple[int, int], now_ms: int) -> None:
         """Start the timeout of newly received records. Poll batches are timed separately."""
-        if self.listing is not None or self.is_unheard:
+        if self.poll_batch is not None or self.is_error_pending:
             return
         seen = self.count_seen(reached)
         if seen > (self.seen[-1][0] if self.seen else 0):
@@ -134,23 +134,23 @@ class Block:
         `reached` is the application's progress as (block serial, count).
         """
         serial, count = reached
-        if self.listing is not None:
-            return self.size if self.listing.is_returned else 0
-        if self.is_spoiled or self.serial < serial:
+        if self.poll_batch is not None:
+            return self.size if self.poll_batch.is_returned else 0
+        if self.is_undecodable or self.serial < serial:
             return self.size
         return count if self.serial == serial else 0
 
-    def overrun(self, now_ms: int) -> Iterator[tuple[int, Allowance]]:
+    def overrun(self, now_ms: int) -> Iterator[tuple[int, RecordDeadline]]:
         """Yield (index, deadline) once for each record whose individual deadline has passed.
 
         Records of a poll batch are left to `client.group.poll_timeout`.
         """
-        for place, allowance in list(self.extended.items()):
+        for place, deadline in list(self.extended.items()):
             if self.marks[place] != OPEN:
                 del self.extended[place]
-            elif self.listing is None and allowance.until_ms <= now_ms:
+            elif self.poll_batch is None and deadline.until_ms <= now_ms:
                 del self.extended[place]
-                yield place, allowance
+                yield place, deadline
 
     def expired(self, now_ms: int, timeout_ms: int) -> Iterator[tuple[int, int]]:
         """Yield each index range [start, end) whose default ack timeout has passed, once."""
@@ -162,20 +162,23 @@ class Block:
 
     def is_late(self, now_ms: int, timeout_ms: int) -> bool:
         """Return True if a record of this block, or its poll batch, is about to time out."""
-        listing, end = self.listing, 0
-        if listing is None:
+        poll_batch, end = self.poll_batch, 0
+        if poll_batch is None:
             end = max((count for count, ms in self.seen if ms + timeout_ms <= now_ms), default=0)
-        elif not (listing.goes_on or listing.is_stuck) and listing.since_ms + timeout_ms <= now_ms:
+        elif (
+            not (poll_batch.has_progress or poll_batch.is_stuck)
+            and poll_batch.since_ms + timeout_ms <= now_ms
+        ):
             end = 0 if self.extended else self.size
-        return not self.is_spoiled and any(self._open_runs(0, end))
+        return not self.is_undecodable and any(self._open_runs(0, end))
 
-    def begin_anew(self, now_ms: int) -> None:
+    def restart_timeout(self, now_ms: int) -> None:
         """Restart the ack timeout of the records that the application has received."""
         self.seen = [(count, now_ms) for count, _ in self.seen[-1:]]
-        if self.listing is not None:
-            self.listing.since_ms = max(self.listing.since_ms, now_ms)
+        if self.poll_batch is not None:
+            self.poll_batch.since_ms = max(self.poll_batch.since_ms, now_ms)
 
-    def passed_over(self, serial: int, place: int) -> Iterator[tuple[int, int]]:
+    def skipped_before(self, serial: int, place: int) -> Iterator[tuple[int, int]]:
         """Yield the unacknowledged index ranges before index `place` of block `serial`."""
         if self.serial <= serial:
             yield from self._open_runs(0, place if self.serial == serial else self.size)
@@ -193,14 +196,14 @@ class Block:
                 yield first, run.end()
 
 
-class Handed:
+class PartitionDeliveries:
     """The in-flight blocks of one partition, and the acknowledgements waiting to be sent."""
 
-    __slots__ = ("acked", "blocks", "end", "epochs", "failures", "partition", "past")
+    __slots__ = ("acked", "blocks", "end", "epochs", "failures", "partition", "previous_grants")
 
-    def __init__(self, partition: TopicPartition, past: Past | None = None) -> None:
+    def __init__(self, partition: TopicPartition, past: PreviousGrants | None = None) -> None:
         self.partition = partition
-        self.past = past or Past()
+        self.previous_grants = past or PreviousGrants()
         self.blocks: list[Block] = []
         self.acked: list[int] = []
         """Flat ranges of acks that have not been sent, in the order they were collected."""
@@ -220,10 +223,10 @@ class Handed:
         places = ((block, offset - block.base) for block in self.blocks)
         return any(0 <= at < block.size and block.marks[at] == OPEN for block, at in places)
 
-    def listed_behind(self, offset: int) -> Iterator[tuple[Block, int]]:
+    def polled_after(self, offset: int) -> Iterator[tuple[Block, int]]:
         """Yield (block, offset) for each poll-batch record after `offset`."""
         for block in self.blocks:
-            if block.listing is not None:
+            if block.poll_batch is not None:
                 for at in range(max(block.base, offset + 1), block.base + block.size):
                     yield block, at
 
@@ -233,23 +236,23 @@ class Handed:
             place = block.marks.find(OPEN, block.count_seen(reached))
             while place in block.extended:  # a handler has already started it
                 place = block.marks.find(OPEN, place + 1)
-            if place >= 0 and not block.of_ranges:
+            if place >= 0 and not block.from_range_reader:
                 yield block.base + place
 
     def open_retries(self) -> Iterator[tuple[int, int]]:
         """Yield (offset, attempt) for each unacknowledged record from the range reader."""
         for block in self.blocks:
-            if block.of_ranges:
+            if block.from_range_reader:
                 for run in OPEN_RUNS.finditer(bytes(block.marks)):
                     yield from ((block.base + at, block.attempt) for at in range(*run.span()))
 
     @property
     def has_open_retry(self) -> bool:
         """Whether a record from the range reader is awaiting acknowledgement."""
-        return any(block.of_ranges and OPEN in block.marks for block in self.blocks)
+        return any(block.from_range_reader and OPEN in block.marks for block in self.blocks)
 
     @property
-    def has_verdicts(self) -> bool:
+    def has_pending_acks(self) -> bool:
         """Whether any acks or failures are waiting to be sent."""
         return bool(self.acked or self.failures)
 
@@ -283,8 +286,8 @@ class Handed:
                     start, end = run.span()
                     self.add_acked(block.base + start, block.base + end)
                     marks[start:end] = bytes((TAKEN,)) * (end - start)
-                    if block.listing is not None:
-                        block.listing.note_verdict(block.serial, end - 1)
+                    if block.poll_batch is not None:
+                        block.poll_batch.note_ack(block.serial, end - 1)
             # Check ACKED again, because a lock-free ack may have been written since the scan.
             through |= OPEN not in marks and ACKED not in marks
         if through:
@@ -310,12 +313,12 @@ class Handed:
 
         return undo
 
-    def tell_spoiled(self) -> None:
+    def mark_undecodable(self) -> None:
         """Mark the last block as a record whose deserialization error is being raised.
 
         Earlier records do not count as received, because they may be waiting for a handler.
         """
-        self.blocks[-1].is_spoiled = True
+        self.blocks[-1].is_undecodable = True
 
     def add_acked(self, start: int, end: int) -> None:
         """Queue an ack for offsets [start, end)."""
@@ -327,7 +330,7 @@ class Handed:
     def find(self, record: Record) -> Block | None:
         """Return the block of this delivery of `record`, or None if it is finished or unknown."""
         for block in reversed(self.blocks):
-            if block.place_of(record) >= 0 and block.generation == record.generation:
+            if block.index_of(record) >= 0 and block.generation == record.generation:
                 # An earlier attempt has timed out, and acknowledging it must not affect this one.
                 return block if block.attempt == record.attempt else None
         return None
@@ -342,15 +345,15 @@ class Handed:
         block.marks[start:end] = bytes((FAILED,)) * (end - start)
         self.failures.append(failure)
 
-    def pass_on(self, start: int, end: int, attempt: int) -> None:
+    def return_range(self, start: int, end: int, attempt: int) -> None:
         """Return the undelivered offsets [start, end) to the group for another member."""
         last = self.failures[-1] if self.failures else None
-        if last and (last.kind, last.end, last.attempt) == (GIVEN_BACK, start, attempt):
+        if last and (last.kind, last.end, last.attempt) == (RELEASED, start, attempt):
             last.end = end
         else:
-            self.failures.append(Failure(start, end, GIVEN_BACK, -1, NOT_SEEN, attempt))
+            self.failures.append(Failure(start, end, RELEASED, -1, NOT_SEEN, attempt))
 
-    def give_back(self, block: Block) -> None:
+    def return_block(self, block: Block) -> None:
         """Return a block's unacknowledged records to the group without counting an attempt."""
         for run in list(OPEN_RUNS.finditer(bytes(block.marks))):
-            self.fail(block, *run.span(), GIVEN_BACK, NOT_SEEN)
+            self.fail(block, *run.span(), RELEASED, NOT_SEEN)

@@ -14,13 +14,13 @@ from functools import partial
 
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.coordinator_client import Ask
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.coordinator_client import CoordinatorRequest
 from ringlog.client.group.member import TICK_MS, GroupCore
-from ringlog.client.group.rebalance_listener import Callbacks, Notice, Offers
+from ringlog.client.group.rebalance_listener import Callbacks, Notice, SubscriptionCallbacks
 from ringlog.client.network.engine import Host, monotonic_ms
-from ringlog.client.network.operations import Told, Until, Waits, is_cut
-from ringlog.client.network.requests import Answer, Request
+from ringlog.client.network.operations import Operation, RunCallback, WaitUntil, is_interruption
+from ringlog.client.network.requests import Request, Response
 
 
 class GroupAgent:
@@ -28,79 +28,85 @@ class GroupAgent:
 
     def __init__(self, client: Host, agent: FetchAgent, core: GroupCore) -> None:
         self.core = core
-        self.callbacks = Offers(core.member.is_taken)
+        self.callbacks = SubscriptionCallbacks(core.member.is_accepted)
         self._client = client
         self._agent = agent
-        self._next_turn_ms: int | None = None
+        self._next_step_ms: int | None = None
 
     # -- Called on the I/O thread ------------------------------------------------------------
 
-    def turn(self, now_ms: int) -> int | None:
+    def tick(self, now_ms: int) -> int | None:
         """Submit the requests that are due, and return the next deadline."""
-        if self._client.session.has_answers:
+        if self._client.network.has_completions:
             return None  # a step visits every partition, and another iteration follows at once
         with self._agent.changed:
-            asks = self.core.turn(now_ms)
-            deadline_ms = self._next_turn_ms = self.core.next_deadline_ms(now_ms)
-            if self.core.woke:
-                self.core.woke = False
+            requests = self.core.step(now_ms)
+            deadline_ms = self._next_step_ms = self.core.next_deadline_ms(now_ms)
+            if self.core.needs_wakeup:
+                self.core.needs_wakeup = False
                 self._agent.changed.notify_all()
-        for ask in asks:
-            self._client.session.submit(self._request(ask), now_ms)
+        for ask in requests:
+            self._client.network.submit(self._request(ask), now_ms)
         return deadline_ms
 
     def on_client_ended(self, error: RinglogError) -> None:
         """Do nothing, because the fetch driver already wakes every waiting thread."""
 
-    def _request(self, ask: Ask) -> Request:
-        def on_done(answer: Answer, now_ms: int) -> None:
+    def _request(self, ask: CoordinatorRequest) -> Request:
+        def on_done(answer: Response, now_ms: int) -> None:
             with self._agent.changed:
-                ask.on_answer(answer, now_ms)
+                ask.on_response(answer, now_ms)
 
         return Request(
-            ask.route, ask.body, timeout_ms=ask.timeout_ms, on_done=on_done, look_ms=ask.look_ms
+            ask.route,
+            ask.body,
+            timeout_ms=ask.timeout_ms,
+            on_done=on_done,
+            leader_check_ms=ask.leader_check_ms,
         )
 
     # -- Called on any other thread ----------------------------------------------------------
 
     @property
-    def attention(self) -> bool:
+    def has_events(self) -> bool:
         """Whether the group has an event for the polling thread to handle."""
-        return self.core.attention
+        return self.core.has_events
 
     @property
     def is_idle(self) -> bool:
         """Whether the member has no subscription and no event left to report."""
         return self.core.is_idle
 
-    def turns_soon(self, now_ms: int) -> bool:
+    def steps_soon(self, now_ms: int) -> bool:
         """Return True if the I/O thread will run within one tick and nothing is urgent."""
-        held, next_ms = self.core.held, self._next_turn_ms
-        is_urgent = held.hurried or held.wants_turn
+        in_flight, next_ms = self.core.in_flight, self._next_step_ms
+        is_urgent = in_flight.is_urgent or in_flight.needs_step
         return not is_urgent and next_ms is not None and next_ms <= now_ms + TICK_MS
 
-    def nudge(self) -> None:
+    def note_request(self) -> None:
         """Note that the application wants records, and wake the I/O thread if that matters."""
-        held = self.core.held
-        is_back = self.core.is_shared and self.core.stock.ask()
-        if held.ask() or is_back or held.wants_turn:
-            held.wants_turn = False
+        in_flight = self.core.in_flight
+        is_back = self.core.is_shared and self.core.backlog.note_request()
+        if in_flight.note_request() or is_back or in_flight.needs_step:
+            in_flight.needs_step = False
             self.wake()
 
     def waited(self, time_ms: int) -> None:
         """Note that a call waited `time_ms` and received no records."""
-        self.core.stock.waited(time_ms)
+        self.core.backlog.waited(time_ms)
 
-    def attend(self, ahead: Ahead, *, again: bool = True) -> Waits[None]:
+    def take_event(self, prefetched: PrefetchQueue, *, again: bool = True) -> Operation[None]:
         """Take the next group event, and return the operation that runs its callbacks."""
-        return self._tell(self.core.take_notice(ahead), self.callbacks.in_force(), again=again)
+        return self._run_callbacks(
+            self.core.take_notice(prefetched), self.callbacks.active(), again=again
+        )
 
     def wake(self) -> None:
         """Wake the I/O thread, unless it has already stopped."""
         with contextlib.suppress(ClientClosed):
             self._agent.wake()
 
-    def wait_until(self, done: Callable[[], bool], until_ms: int) -> Waits[bool]:
+    def wait_until(self, done: Callable[[], bool], until_ms: int) -> Operation[bool]:
         """Wait until `done()` is true. The caller holds the consumer's lock.
 
         Return False if the deadline passes or the client fails first.
@@ -109,34 +115,36 @@ class GroupAgent:
         while not done():
             if monotonic_ms() >= until_ms or self._agent.failure is not None:
                 return False
-            yield Until(until_ms)
+            yield WaitUntil(until_ms)
         return True
 
-    def _tell(self, notice: Notice | None, callbacks: Callbacks, *, again: bool) -> Waits[None]:
+    def _run_callbacks(
+        self, notice: Notice | None, callbacks: Callbacks, *, again: bool
+    ) -> Operation[None]:
         if notice is None:
             return
         if notice.error is not None:
             raise notice.error
         try:
             if notice.assigned and callbacks.on_assign is not None:
-                yield Told(partial(callbacks.on_assign, sorted(notice.assigned)))
+                yield RunCallback(partial(callbacks.on_assign, sorted(notice.assigned)))
             if notice.revoked and callbacks.on_revoke is not None:
                 revoked = sorted(one.partition for one in notice.revoked)
-                yield Told(partial(callbacks.on_revoke, revoked))
+                yield RunCallback(partial(callbacks.on_revoke, revoked))
         except BaseException as error:
-            (self._put_back if again and is_cut(error) else self._on_told)(notice)
+            (self._put_back if again and is_interruption(error) else self._on_reported)(notice)
             raise
-        self._on_told(notice)
+        self._on_reported(notice)
 
     def _put_back(self, notice: Notice) -> None:
         with self._agent.changed:
             self.core.notices.put_back(notice)
-            self.core.attention = True
+            self.core.has_events = True
 
-    def _on_told(self, notice: Notice) -> None:
+    def _on_reported(self, notice: Notice) -> None:
         with self._agent.changed:
-            for holding in notice.revoked:
-                holding.is_reported = True
-            self.core.held.hurried = True
+            for assigned in notice.revoked:
+                assigned.is_revocation_reported = True
+            self.core.in_flight.is_urgent = True
         if notice.revoked:
             self._agent.wake()

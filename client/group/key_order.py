@@ -16,14 +16,14 @@ from typing import NamedTuple
 from ringlog.client.protocol.groups import Retry
 from ringlog.client.record import Record
 
-LONG_LINE = 4
+LONG_QUEUE = 4
 RECORDS_PER_TICK = 10_000
 """The number of records that can be read and skipped within one acknowledgement interval."""
 
 _start = attrgetter("start")
 
 
-class Due(NamedTuple):
+class Redelivery(NamedTuple):
     """A range of offsets [start, end) to be redelivered."""
 
     start: int
@@ -32,7 +32,7 @@ class Due(NamedTuple):
     due_ms: int
 
     @classmethod
-    def of(cls, retry: Retry, now_ms: int) -> "Due":
+    def of(cls, retry: Retry, now_ms: int) -> "Redelivery":
         """Convert a retry from the coordinator, whose wait is relative to `now_ms`."""
         return cls(retry.start, retry.end, retry.attempt, now_ms + retry.wait_ms)
 
@@ -42,18 +42,18 @@ class Due(NamedTuple):
         return self.attempt == 1 and self.due_ms == 0
 
 
-def is_worth_going_back(line: list[int], position: int) -> bool:
+def is_worth_rewinding(queue: list[int], position: int) -> bool:
     """Return True if rewinding to a queue's first offset beats releasing one record per tick."""
-    return len(line) >= LONG_LINE and position - line[0] <= len(line) * RECORDS_PER_TICK
+    return len(queue) >= LONG_QUEUE and position - queue[0] <= len(queue) * RECORDS_PER_TICK
 
 
-def within(dues: Iterable[Due], offsets: range) -> list[Due]:
+def within(dues: Iterable[Redelivery], offsets: range) -> list[Redelivery]:
     """Return the parts of these redeliveries that lie within `offsets`."""
     cut = ((one, max(one.start, offsets.start), min(one.end, offsets.stop)) for one in dues)
     return [one._replace(start=start, end=end) for one, start, end in cut if start < end]
 
 
-class KeyLines:
+class KeyQueues:
     """The queues of one partition, indexed by the raw bytes of the record key."""
 
     def __init__(self) -> None:
@@ -61,32 +61,32 @@ class KeyLines:
         """The number of queued records, not counting the heads."""
         self._key_at: dict[int, object] = {}
         """The keys of in-flight and queued records, by offset."""
-        self._lines: dict[object, list[Due]] = {}
+        self._queues: dict[object, list[Redelivery]] = {}
 
     def __bool__(self) -> bool:
         """Return True if any key has a queue."""
-        return bool(self._lines)
+        return bool(self._queues)
 
-    def __iter__(self) -> Iterator[Due]:
+    def __iter__(self) -> Iterator[Redelivery]:
         """Iterate over all queued records, including the heads."""
-        return (one for line in self._lines.values() for one in line)
+        return (one for queue in self._queues.values() for one in queue)
 
-    def followers(self) -> Iterator[Due]:
+    def followers(self) -> Iterator[Redelivery]:
         """Iterate over the queued records that are not at the head of their queue."""
-        return (one for line in self._lines.values() for one in line[1:])
+        return (one for queue in self._queues.values() for one in queue[1:])
 
-    def note(self, records: Iterable[Record]) -> None:
+    def note_keys(self, records: Iterable[Record]) -> None:
         """Remember the keys of delivered records, in case they fail."""
         self._key_at.update((one.offset, one.key) for one in records if one.key is not None)
 
-    def in_turn(self, records: Iterable[Record]) -> list[Record]:
+    def admit(self, records: Iterable[Record]) -> list[Record]:
         """Return the new records that can be delivered now, and queue the others."""
         chosen = []
         for record in records:
             key, offset = record.key, record.offset
-            if key is not None and key in self._lines:
+            if key is not None and key in self._queues:
                 self._key_at[offset] = key
-                self._stand(key, Due(offset, offset + 1, 1, 0))
+                self._enqueue(key, Redelivery(offset, offset + 1, 1, 0))
                 if not self.is_first(offset):
                     continue
             chosen.append(record)
@@ -97,12 +97,12 @@ class KeyLines:
         is_new = False
         for offset in range(start, end):
             key = self._key_at.get(offset)
-            if key is not None and self._place(key, offset) is None:
+            if key is not None and self._index(key, offset) is None:
                 is_new = True
-                self._stand(key, Due(offset, offset + 1, 1, 0))
+                self._enqueue(key, Redelivery(offset, offset + 1, 1, 0))
         return is_new
 
-    def sort(self, due: Due) -> Iterator[Due]:
+    def add_redelivery(self, due: Redelivery) -> Iterator[Redelivery]:
         """Add a redelivery to its key queues, and yield the parts that need not wait."""
         free = due.start
         for offset in range(due.start, due.end):
@@ -113,8 +113,8 @@ class KeyLines:
                 yield due._replace(start=free, end=offset)
             free = offset + 1
             one = due._replace(start=offset, end=free)
-            self._stand(key, one)
-            if self._lines[key][0] == one:
+            self._enqueue(key, one)
+            if self._queues[key][0] == one:
                 yield one
         if free < due.end:
             yield due._replace(start=free)
@@ -122,14 +122,14 @@ class KeyLines:
     def is_first(self, offset: int) -> bool:
         """Return True if the record is at the head of its queue, or its key has no queue."""
         key = self._key_at.get(offset)
-        return key is None or key not in self._lines or self._lines[key][0].start == offset
+        return key is None or key not in self._queues or self._queues[key][0].start == offset
 
-    def is_behind(self, offset: int) -> bool:
+    def must_wait(self, offset: int) -> bool:
         """Return True if the record must wait for an older failed record with the same key."""
-        line = self._lines.get(self._key_at.get(offset))
-        return line is not None and line[0].start < offset
+        queue = self._queues.get(self._key_at.get(offset))
+        return queue is not None and queue[0].start < offset
 
-    def through(self, flat: Iterable[int]) -> list[Due]:
+    def finish(self, flat: Iterable[int]) -> list[Redelivery]:
         """Remove the finished flat ranges, and return the records that became queue heads."""
         if not self._key_at:
             return []
@@ -138,49 +138,49 @@ class KeyLines:
         for start, end in zip(edges, edges, strict=True):
             for offset in range(start, end):
                 key = self._key_at.pop(offset, None)
-                place = None if key is None else self._place(key, offset)
+                place = None if key is None else self._index(key, offset)
                 if place is not None:
-                    self._leave(key, place)
+                    self._remove(key, place)
                     if place == 0:
                         moved[key] = None
-        return [self._lines[key][0] for key in moved if key in self._lines]
+        return [self._queues[key][0] for key in moved if key in self._queues]
 
-    def keep(self, offsets: range) -> list[Due]:
+    def keep(self, offsets: range) -> list[Redelivery]:
         """Remove the queued records outside `offsets`, and return the head of each queue."""
-        lines = ((key, within(line, offsets)) for key, line in self._lines.items())
-        self._lines = {key: line for key, line in lines if line}
+        queues = ((key, within(queue, offsets)) for key, queue in self._queues.items())
+        self._queues = {key: queue for key, queue in queues if queue}
         self._key_at = {at: key for at, key in self._key_at.items() if at >= offsets.start}
-        self.waiting = sum(len(line) - 1 for line in self._lines.values())
-        return self.firsts()
+        self.waiting = sum(len(queue) - 1 for queue in self._queues.values())
+        return self.heads()
 
-    def firsts(self) -> list[Due]:
+    def heads(self) -> list[Redelivery]:
         """Return the head of each queue."""
-        return [line[0] for line in self._lines.values()]
+        return [queue[0] for queue in self._queues.values()]
 
-    def new_from(self, offset: int) -> list[int]:
+    def unfailed_queue_at(self, offset: int) -> list[int]:
         """Return the offsets of the queue headed by `offset`, or [] if it has a failed record."""
-        line = self._lines.get(self._key_at.get(offset), [])
-        is_new = line and line[0].start == offset and all(one.is_new for one in line)
-        return [one.start for one in line] if is_new else []
+        queue = self._queues.get(self._key_at.get(offset), [])
+        is_new = queue and queue[0].start == offset and all(one.is_new for one in queue)
+        return [one.start for one in queue] if is_new else []
 
-    def _place(self, key: object, offset: int) -> int | None:
-        line = self._lines.get(key, ())
-        place = bisect_left(line, offset, key=_start)
-        return place if place < len(line) and line[place].start == offset else None
+    def _index(self, key: object, offset: int) -> int | None:
+        queue = self._queues.get(key, ())
+        place = bisect_left(queue, offset, key=_start)
+        return place if place < len(queue) and queue[place].start == offset else None
 
-    def _leave(self, key: object, place: int) -> None:
-        line = self._lines[key]
-        del line[place]
-        if line:
+    def _remove(self, key: object, place: int) -> None:
+        queue = self._queues[key]
+        del queue[place]
+        if queue:
             self.waiting -= 1
         else:
-            del self._lines[key]
+            del self._queues[key]
 
-    def _stand(self, key: object, due: Due) -> None:
-        line = self._lines.setdefault(key, [])
-        place = bisect_left(line, due.start, key=_start)
-        if place < len(line) and line[place].start == due.start:
-            line[place] = due
+    def _enqueue(self, key: object, due: Redelivery) -> None:
+        queue = self._queues.setdefault(key, [])
+        place = bisect_left(queue, due.start, key=_start)
+        if place < len(queue) and queue[place].start == due.start:
+            queue[place] = due
             return
-        self.waiting += bool(line)
-        line.insert(place, due)
+        self.waiting += bool(queue)
+        queue.insert(place, due)

@@ -17,23 +17,28 @@ from collections.abc import Iterable, Sequence
 
 from ringlog.client.errors import CoordinatorNotReady, RinglogError, UnknownTopic
 from ringlog.client.fetch.fetcher import Fetcher
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.ack_sender import Settling, await_rounds, unflushed
-from ringlog.client.group.assigned_partition import Holding, holds_side_path, not_held, set_gate
-from ringlog.client.group.coordinator_client import Ask, Line
-from ringlog.client.group.groups_topic import Preparation
-from ringlog.client.group.in_flight import Held
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.ack_sender import AckSender, start_flush, unflushed
+from ringlog.client.group.assigned_partition import (
+    AssignedPartition,
+    blocks_redelivery,
+    not_assigned_error,
+    set_gate,
+)
+from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
+from ringlog.client.group.groups_topic import GroupsTopicCheck
+from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.in_flight_blocks import Block
-from ringlog.client.group.initial_offsets import Beginnings, look_for_beginning
-from ringlog.client.group.leases import Leases
+from ringlog.client.group.initial_offsets import InitialOffsets, resolve_start
+from ringlog.client.group.leases import LeaseAcquirer
 from ringlog.client.group.membership import AllLost, Granted, Key, Member, MemberState, Revoked
-from ringlog.client.group.poison_isolation import Solo
-from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.poison_isolation import PoisonIsolation
+from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group.processing_limits import MAX_PROCESSING_MS
-from ringlog.client.group.range_reader import Reading, Wanted
+from ringlog.client.group.range_reader import RangeReader, ReadRange
 from ringlog.client.group.rebalance_listener import Notice, Notices
-from ringlog.client.group.retry_priority import Precedence
-from ringlog.client.network.requests import Answer
+from ringlog.client.group.retry_priority import RetryPriority
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import Grant, GroupHeartbeatResponse, LedgerView
 from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
@@ -45,7 +50,7 @@ TICK_MS = 50
 ACK_TIMEOUT_MS = 30_000
 """The default that applies until the coordinator sends the group's settings."""
 
-REVOKE_PATIENCE_MS = 10_000
+REVOKE_TIMEOUT_MS = 10_000
 
 
 class GroupCore:
@@ -73,35 +78,37 @@ class GroupCore:
             request_timeout_ms: The timeout for requests that are not long polls.
         """
         self.member = member
-        self.held = Held()
-        self.holdings: dict[TopicPartition, Holding] = {}
-        self._gone: dict[TopicPartition, str] = {}
+        self.in_flight = InFlightRecords()
+        self.partitions: dict[TopicPartition, AssignedPartition] = {}
+        self._lost_reasons: dict[TopicPartition, str] = {}
         """The reason why each previously assigned partition was lost."""
         self._topic_of: dict[bytes, str] = {}
-        self.attention = False
+        self.has_events = False
         """Whether there is an event for the polling thread to handle."""
         self.paused: set[TopicPartition] = set()
         self.pauses_all = False
-        self.known: dict[bytes, int] = {}
+        self.partition_counts: dict[bytes, int] = {}
         """Partition counts by topic UUID, as of the subscription.
 
         Partitions added later, and recreated topics, are read from their beginning.
         """
-        self.woke = False
+        self.needs_wakeup = False
         """Whether waiting threads should be woken because a record or event may be available."""
         self._fetcher = fetcher
         self._ranges = ranges
         self._reset_ms = reset_ms
-        self.line = Line(member, request_timeout_ms)
-        self._beginnings = Beginnings(self.line, self._on_ledger)
-        self._settling = Settling(self.line, self._on_settled, self._on_late, self._on_care)
-        self._leases = Leases(self.line, self.held, ranges.lost.append)
-        self.stock = self._leases.stock
-        self._preparation = Preparation(member, request_timeout_ms)
-        self._solo = Solo(self.held)
-        self.notices, self._precedence = Notices(), Precedence()
+        self.coordinator = CoordinatorClient(member, request_timeout_ms)
+        self._initial_offsets = InitialOffsets(self.coordinator, self._on_ledger)
+        self._ack_sender = AckSender(
+            self.coordinator, self._on_settled, self._on_late, self._on_isolation_response
+        )
+        self._leases = LeaseAcquirer(self.coordinator, self.in_flight, ranges.lost.append)
+        self.backlog = self._leases.backlog
+        self._groups_topic = GroupsTopicCheck(member, request_timeout_ms)
+        self._isolation = PoisonIsolation(self.in_flight)
+        self.notices, self._retry_priority = Notices(), RetryPriority()
         self._tick_ms = 0
-        self._give_back: set[TopicPartition] = set()
+        self._partitions_to_take_back: set[TopicPartition] = set()
         self._stopped = self._was_in = self._was_lapsed = False
         self._failure: RinglogError | None = None
 
@@ -114,25 +121,25 @@ class GroupCore:
             topics: The topic names.
             counts: The partition count of each topic, by UUID.
         """
-        self.known.update(counts)
+        self.partition_counts.update(counts)
         self._stopped = False
         self.notices.drop_errors()
-        self._preparation.start(topics)
+        self._groups_topic.start(topics)
 
     def stop(self) -> None:
         """Stop delivering records."""
         self._stopped = True
-        self._open_and_shut(0, set())
+        self._update_gates(0, set())
 
     @property
     def is_shared(self) -> bool:
         """Whether the group is in `shared` mode, where records arrive through leases."""
-        return self.member.in_force.group_mode == "shared"
+        return self.member.group_settings.group_mode == "shared"
 
     @property
     def is_idle(self) -> bool:
         """Whether the member has no subscription and no error left to report."""
-        is_due = self._preparation.is_under_way or self.attention or self._has_new_failure
+        is_due = self._groups_topic.is_running or self.has_events or self._has_new_failure
         return self.member.state is MemberState.OUT and not is_due
 
     @property
@@ -142,199 +149,215 @@ class GroupCore:
     @property
     def is_joined(self) -> bool:
         """Whether the member has joined and its latest subscription has been accepted."""
-        return self.member.is_subscribed and not self._preparation.is_under_way
+        return self.member.is_subscribed and not self._groups_topic.is_running
 
     def may_begin(self, now_ms: int) -> bool:
         """Return True if the application may start on a prefetched record.
 
         Pending events must be handled first, because they may take prefetched records back.
         """
-        return not (self.attention or self.is_still(now_ms))
+        return not (self.has_events or self.is_suspended(now_ms))
 
     @property
     def is_in_sequence(self) -> bool:
         """Whether each partition must be processed one record at a time (`retry_order="block"`)."""
-        return self.member.in_force.retry_order == "block" and not self.is_shared
+        return self.member.group_settings.retry_order == "block" and not self.is_shared
 
     @property
     def max_processing_ms(self) -> int:
         """The time limit for a handler, and for a poll batch after one of its records times out."""
-        return self.member.in_force.max_processing_ms or MAX_PROCESSING_MS
+        return self.member.group_settings.max_processing_ms or MAX_PROCESSING_MS
 
     @property
     def assignment(self) -> set[TopicPartition]:
         """The assigned partitions, excluding those that are being revoked."""
-        return {one.partition for one in self.holdings.values() if not one.is_revoked}
+        return {one.partition for one in self.partitions.values() if not one.is_revoked}
 
     @property
-    def unwanted(self) -> set[TopicPartition]:
+    def inactive_partitions(self) -> set[TopicPartition]:
         """The assigned partitions that are paused or whose topic is no longer subscribed to."""
         topics = set(() if self.pauses_all else self.member.topics)
-        return {one for one in self.holdings if one.topic not in topics or one in self.paused}
+        return {one for one in self.partitions if one.topic not in topics or one in self.paused}
 
-    def shut(self, ahead: Ahead) -> None:
+    def suspend_inactive(self, prefetched: PrefetchQueue) -> None:
         """Stop delivering from the `inactive_partitions` and take back their prefetched records."""
-        unwanted = self.unwanted
-        self.give_back(ahead.drop(unwanted))
-        for partition in unwanted:
-            self.holdings[partition].stand()
+        inactive = self.inactive_partitions
+        self.take_back(prefetched.drop(inactive))
+        for partition in inactive:
+            self.partitions[partition].suspend()
 
-    def sought(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
+    def start_seek(self, partition: TopicPartition, dropped: Iterable[Record]) -> None:
         """Start a seek in a partition, taking back its prefetched records, `dropped`."""
-        back = self.held.take_back(dropped)
-        self._bring_again([one for one in back if one[0].of_ranges])
-        if partition in self.holdings:
-            self.holdings[partition].sought(at for block, at in back if not block.of_ranges)
+        back = self.in_flight.take_back(dropped)
+        self._redeliver([one for one in back if one[0].from_range_reader])
+        if partition in self.partitions:
+            self.partitions[partition].start_seek(
+                at for block, at in back if not block.from_range_reader
+            )
 
     @property
     def ack_timeout_ms(self) -> int:
         """The time allowed between the delivery of a record and its acknowledgement."""
-        return self.member.in_force.ack_timeout_ms or ACK_TIMEOUT_MS
+        return self.member.group_settings.ack_timeout_ms or ACK_TIMEOUT_MS
 
     def flush(self, now_ms: int) -> dict[TopicPartition, int]:
         """Request that all acknowledgements be sent now. Pass the result to `is_flushed`."""
         self._collect(now_ms)
-        self.held.hurried = True
-        return await_rounds(self.holdings.values())
+        self.in_flight.is_urgent = True
+        return start_flush(self.partitions.values())
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
         """Return True if a flush has completed, ignoring partitions that were lost since."""
-        return not unflushed(self.holdings, wanted)
+        return not unflushed(self.partitions, wanted)
 
     def failed(self, record: Record) -> None:
         """Take back the records that `retry_order` makes wait for the failed `record`."""
-        if holding := self.holdings.get(TopicPartition(record.topic, record.partition)):
-            self._note_failures(holding)
+        if assigned := self.partitions.get(TopicPartition(record.topic, record.partition)):
+            self._note_failures(assigned)
 
-    def give_back(self, records: Iterable[Record]) -> None:
+    def take_back(self, records: Iterable[Record]) -> None:
         """Take back records that the application never received, to deliver them again in order."""
-        self._bring_again(self.held.take_back(records))
+        self._redeliver(self.in_flight.take_back(records))
 
-    def give_back_list(self, listing: Listing, ahead: Ahead) -> None:
+    def take_back_batch(self, poll_batch: PollBatch, prefetched: PrefetchQueue) -> None:
         """Take back the records that an interrupted `poll` had collected."""
-        if back := self.held.take_back_list(listing):
-            self._bring_again([*back, *self.held.take_back(ahead.drop(self.holdings))])
-            self.held.wants_turn = True
+        if back := self.in_flight.take_back_batch(poll_batch):
+            self._redeliver([*back, *self.in_flight.take_back(prefetched.drop(self.partitions))])
+            self.in_flight.needs_step = True
 
-    def _bring_again(self, back: list[tuple[Block, int]]) -> None:
+    def _redeliver(self, back: list[tuple[Block, int]]) -> None:
         for partition in {block.partition for block, _ in back}:
-            holding = self.holdings[partition]
+            assigned = self.partitions[partition]
             own = [one for one in back if one[0].partition == partition]
-            if holding.slot is not None:
-                self._fetcher.turns.take_back(holding.slot, sum(not at.of_ranges for at, _ in own))
-            self._go_back(holding, holding.bring_again(own))
+            if assigned.fetch_state is not None:
+                self._fetcher.scheduler.refund(
+                    assigned.fetch_state, sum(not at.from_range_reader for at, _ in own)
+                )
+            self._rewind(assigned, assigned.redeliver(own))
 
-    def _go_back(self, holding: Holding, first: int | None) -> None:
-        if first is not None and holding.slot is not None:
+    def _rewind(self, assigned: AssignedPartition, first: int | None) -> None:
+        if first is not None and assigned.fetch_state is not None:
             # Records below the committed offset may be deleted, which only a new fetch detects.
-            go = self._fetcher.seek if first < holding.committed else self._fetcher.rewind
-            go(holding.slot, first)
-            self.woke = True
+            go = self._fetcher.seek if first < assigned.committed else self._fetcher.rewind
+            go(assigned.fetch_state, first)
+            self.needs_wakeup = True
 
     # -- Events for the application ----------------------------------------------------------
 
-    def take_notice(self, ahead: Ahead) -> Notice | None:
+    def take_notice(self, prefetched: PrefetchQueue) -> Notice | None:
         """Take back prefetched records that must not be delivered, and return the next event."""
-        if self._give_back:
-            self.give_back(ahead.drop(self._give_back))
-            self._give_back.clear()
-        self.give_back(self._precedence.in_the_way(ahead))
+        if self._partitions_to_take_back:
+            self.take_back(prefetched.drop(self._partitions_to_take_back))
+            self._partitions_to_take_back.clear()
+        self.take_back(self._retry_priority.take_overtaken(prefetched))
         notice = self.notices.take()
-        self.attention = bool(self.notices)
+        self.has_events = bool(self.notices)
         if notice is not None and notice.revoked:
-            self.give_back(ahead.drop({one.partition for one in notice.revoked}))
+            self.take_back(prefetched.drop({one.partition for one in notice.revoked}))
         return notice
 
     def _notify(self, notice: Notice) -> None:
         self.notices.add(notice)
-        self.woke = self.attention = True
+        self.needs_wakeup = self.has_events = True
 
     # -- The I/O loop ------------------------------------------------------------------------
 
-    def turn(self, now_ms: int) -> list[Ask]:
+    def step(self, now_ms: int) -> list[CoordinatorRequest]:
         """Advance the state machine and return the requests that the caller must now send."""
-        asks = [Ask(*row) for row in self._preparation.turn()]
-        self._heartbeat(asks, now_ms)
+        requests = [CoordinatorRequest(*row) for row in self._groups_topic.take_requests()]
+        self._heartbeat(requests, now_ms)
         self._follow_member(now_ms)
-        is_due = now_ms >= self._tick_ms or self.held.hurried
+        is_due = now_ms >= self._tick_ms or self.in_flight.is_urgent
         if is_due:
             self._tick_ms = now_ms + TICK_MS
-            self.held.hurried = False
+            self.in_flight.is_urgent = False
             self._collect(now_ms)
-            for holding in self.holdings.values():
-                if holding.handed.failures:
-                    self._note_failures(holding)
-            waits = bool(self.stock.ahead) and self._ranges.has_records and not self.is_shared
-            if self._precedence.is_due(now_ms, waits=waits, is_out=self.held.has_open_retry):
-                self.woke = self.attention = True
+            for assigned in self.partitions.values():
+                if assigned.deliveries.failures:
+                    self._note_failures(assigned)
+            waits = (
+                bool(self.backlog.prefetched) and self._ranges.has_records and not self.is_shared
+            )
+            if self._retry_priority.is_due(
+                now_ms, waits=waits, is_out=self.in_flight.has_open_retry
+            ):
+                self.needs_wakeup = self.has_events = True
         if self.member.state is not MemberState.IN:
-            return asks
-        self.woke |= self._beginnings.turn(asks, self.holdings, now_ms)
-        unwanted = self.unwanted
-        for holding in self.holdings.values():
-            self._read_again(holding, now_ms, unwanted)
-        is_open = not self.is_still(now_ms)
-        alone = self._solo.turn(self.holdings, unwanted, now_ms, is_open=is_open)
-        self._settling.turn(asks, self.holdings, alone, now_ms, tells=is_due)
+            return requests
+        self.needs_wakeup |= self._initial_offsets.step(requests, self.partitions, now_ms)
+        inactive = self.inactive_partitions
+        for assigned in self.partitions.values():
+            self._read_ranges(assigned, now_ms, inactive)
+        is_open = not self.is_suspended(now_ms)
+        alone = self._isolation.step(self.partitions, inactive, now_ms, is_open=is_open)
+        self._ack_sender.step(requests, self.partitions, alone, now_ms, send_all=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
-            self.woke |= self._leases.turn(asks, self.holdings, now_ms, unwanted)
-        self._open_and_shut(now_ms, unwanted)
-        self.line.on_turn_ended(now_ms, has_sent_all=is_due)
-        return asks
+            self.needs_wakeup |= self._leases.step(requests, self.partitions, now_ms, inactive)
+        self._update_gates(now_ms, inactive)
+        self.coordinator.on_step_finished(now_ms, has_sent_all=is_due)
+        return requests
 
     def _collect(self, now_ms: int) -> None:
-        self.held.timing.is_isolating = self._solo.is_active or self.held.is_isolating
-        self.held.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
+        self.in_flight.timeouts.is_isolating = (
+            self._isolation.is_active or self.in_flight.is_isolating
+        )
+        self.in_flight.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """Return when `step` must next run if no response arrives first, or None."""
-        waits = [self.member.next_deadline_ms(now_ms), self.line.not_before_ms, self.stock.due_ms]
-        waits += self._solo.slices.break_until_ms, self._solo.slices.rest_until_ms
-        for holding in self.holdings.values():
-            if holding.retries:
-                waits.append(holding.next_due_ms(now_ms))
-            if holding.look_ms is not None:
-                waits.append(holding.look_ms)
-            if not holding.handed.is_settled:
+        waits = [
+            self.member.next_deadline_ms(now_ms),
+            self.coordinator.not_before_ms,
+            self.backlog.due_ms,
+        ]
+        waits += self._isolation.slices.break_until_ms, self._isolation.slices.rest_until_ms
+        for assigned in self.partitions.values():
+            if assigned.retries:
+                waits.append(assigned.next_due_ms(now_ms))
+            if assigned.next_check_ms is not None:
+                waits.append(assigned.next_check_ms)
+            if not assigned.deliveries.is_settled:
                 waits.append(self._tick_ms)
-            if holding.is_revoked:
-                waits.append(holding.revoked_ms + self._revoke_patience_ms)
+            if assigned.is_revoked:
+                waits.append(assigned.revoked_ms + self._revoke_timeout_ms)
         return min((when for when in waits if when is not None and when > now_ms), default=None)
 
-    def _heartbeat(self, asks: list[Ask], now_ms: int) -> None:
-        due = None if self._preparation.is_under_way else self.member.due(now_ms)
+    def _heartbeat(self, requests: list[CoordinatorRequest], now_ms: int) -> None:
+        due = None if self._groups_topic.is_running else self.member.next_heartbeat(now_ms)
         if due is None:
             return
         number, body = due
 
-        def on_answer(answer: Answer, now_ms: int) -> None:
+        def on_answer(answer: Response, now_ms: int) -> None:
             error = answer.error
             if isinstance(error, UnknownTopic):
                 # The `__groups` topic is missing. Recreate it and then retry the heartbeat.
-                self._preparation.again(now_ms)
+                self._groups_topic.recheck(now_ms)
                 error = CoordinatorNotReady(error.cause, hint=error.hint)
-            said = error or answer.body
-            assert isinstance(said, RinglogError | GroupHeartbeatResponse), (
+            response = error or answer.body
+            assert isinstance(response, RinglogError | GroupHeartbeatResponse), (
                 "a heartbeat gets an error or a heartbeat response"
             )
-            self.member.on_answer(number, said, now_ms)
-            self.woke = True
+            self.member.on_response(number, response, now_ms)
+            self.needs_wakeup = True
 
-        asks.append(self.line.ask(body, on_answer, held_ms=body.wait_ms))
+        requests.append(self.coordinator.request(body, on_answer, long_poll_ms=body.wait_ms))
 
     # -- Assigned partitions -----------------------------------------------------------------
 
-    def holding_of(self, partition: TopicPartition) -> Holding:
+    def assigned_partition(self, partition: TopicPartition) -> AssignedPartition:
         """Return the state of an assigned partition.
 
         Raises:
             FencedMember: The partition is no longer assigned to this member.
             InvalidArgument: The partition was never assigned to this member.
         """
-        if (holding := self.holdings.get(partition)) is None:
-            raise not_held(partition, self._gone.get(partition), self.member.group_id)
-        return holding
+        if (assigned := self.partitions.get(partition)) is None:
+            raise not_assigned_error(
+                partition, self._lost_reasons.get(partition), self.member.group_id
+            )
+        return assigned
 
     def _follow_member(self, now_ms: int) -> None:
         for event in self.member.take_events():
@@ -352,155 +375,170 @@ class GroupCore:
         if self.member.refusal is not None and not self.subscribers:
             self._notify(Notice([], [], self.member.refusal))
             self.member.refusal = None
-        self.woke |= is_in != self._was_in or bool(self.member.failure or self.member.refusal)
+        self.needs_wakeup |= is_in != self._was_in or bool(
+            self.member.failure or self.member.refusal
+        )
         is_lapsed = self.member.is_lapsed(now_ms)
-        if is_lapsed and not self._was_lapsed and self.holdings:
-            self._give_back.update(self.holdings)  # iteration does not check the session itself
-            self.attention = True
+        if is_lapsed and not self._was_lapsed and self.partitions:
+            self._partitions_to_take_back.update(
+                self.partitions
+            )  # iteration does not check the session itself
+            self.has_events = True
         self._was_in, self._was_lapsed = is_in, is_lapsed
 
     def _on_granted(self, grant: Grant, now_ms: int) -> None:
         partition = TopicPartition(grant.topic, grant.partition)
-        if (before := self.holdings.get(partition)) is not None:
+        if (before := self.partitions.get(partition)) is not None:
             # Either the topic was deleted and recreated, or the group's offsets were reset.
             self._drop(
                 before, "the partition was assigned again after an offset reset or topic recreation"
             )
             if before.key.topic_uuid != grant.topic_uuid:
                 self.member.release([before.key])
-        self._gone.pop(partition, None)
+        self._lost_reasons.pop(partition, None)
         self._topic_of[grant.topic_uuid] = grant.topic
-        holding = self.holdings[partition] = Holding(
+        assigned = self.partitions[partition] = AssignedPartition(
             grant,
-            self.held.hold(partition, grant.topic_uuid),
-            self.held,
-            lambda: self.member.in_force,
+            self.in_flight.add_partition(partition, grant.topic_uuid),
+            self.in_flight,
+            lambda: self.member.group_settings,
         )
-        holding.reading = Reading(holding.handed, self.held, grant.topic_uuid)
+        assigned.range_reader = RangeReader(assigned.deliveries, self.in_flight, grant.topic_uuid)
         assert grant.ledger is not None, "a new grant includes the group's progress"
-        holding.take_ledger(grant.ledger, now_ms)
-        slot = holding.slot = self._fetcher.add(partition, grant.topic_uuid)
-        slot.is_shut = True
-        slot.gate, slot.generation_of = holding, holding.handed.past.generation_of
-        slot.epochs = holding.handed.epochs
-        if holding.begun:
-            slot.start_at(holding.next_offset(holding.committed))
-            self._on_begun(holding)
+        assigned.apply_ledger(grant.ledger, now_ms)
+        fetch_state = assigned.fetch_state = self._fetcher.add(partition, grant.topic_uuid)
+        fetch_state.is_gate_closed = True
+        fetch_state.gate, fetch_state.generation_of = (
+            assigned,
+            assigned.deliveries.previous_grants.generation_of,
+        )
+        fetch_state.epochs = assigned.deliveries.epochs
+        if assigned.is_initialized:
+            fetch_state.start_at(assigned.next_offset(assigned.committed))
+            self._on_initialized(assigned)
         else:
-            is_new = grant.partition >= self.known.get(grant.topic_uuid, 0)
-            look_for_beginning(slot, grant, EARLIEST if is_new else self._reset_ms)
+            is_new = grant.partition >= self.partition_counts.get(grant.topic_uuid, 0)
+            resolve_start(fetch_state, grant, EARLIEST if is_new else self._reset_ms)
 
-    def _on_ledger(self, holding: Holding, ledger: LedgerView, now_ms: int) -> None:
+    def _on_ledger(self, assigned: AssignedPartition, ledger: LedgerView, now_ms: int) -> None:
         """Apply a starting offset that was stored by this member or by another."""
-        if self.holdings.get(holding.partition) is not holding or holding.slot is None:
+        if self.partitions.get(assigned.partition) is not assigned or assigned.fetch_state is None:
             return
-        is_first = not holding.begun
-        holding.take_ledger(ledger, now_ms)
-        if holding.begun and is_first:
-            first = holding.next_offset(holding.committed)
-            if first != holding.slot.position and not holding.is_sought:
-                self._fetcher.rewind(holding.slot, first)
-            self._on_begun(holding)
+        is_first = not assigned.is_initialized
+        assigned.apply_ledger(ledger, now_ms)
+        if assigned.is_initialized and is_first:
+            first = assigned.next_offset(assigned.committed)
+            if first != assigned.fetch_state.position and not assigned.is_seeking:
+                self._fetcher.rewind(assigned.fetch_state, first)
+            self._on_initialized(assigned)
 
-    def _on_settled(self, holding: Holding, lot: range) -> None:
+    def _on_settled(self, assigned: AssignedPartition, isolation_batch: range) -> None:
         """Handle stored acknowledgements and any isolation batch that the response confirms."""
-        self._solo.on_named(holding, lot)
-        self._fetcher.lost += holding.lost
-        holding.lost.clear()
-        self.woke = True
+        self._isolation.on_confirmed(assigned, isolation_batch)
+        self._fetcher.lost += assigned.lost
+        assigned.lost.clear()
+        self.needs_wakeup = True
 
-    def _on_care(self, *, is_kept: bool) -> None:
+    def _on_isolation_response(self, *, is_kept: bool) -> None:
         """Handle the coordinator's response to a request to end isolation."""
-        self._solo.on_care(self.holdings.values(), is_kept=is_kept)
-        self.held.is_isolating &= is_kept
+        self._isolation.on_isolation_response(self.partitions.values(), is_kept=is_kept)
+        self.in_flight.is_isolating &= is_kept
 
-    def _on_late(self, holding: Holding) -> None:
+    def _on_late(self, assigned: AssignedPartition) -> None:
         """Handle refused acknowledgements. Outside `shared` mode, the partition has been lost."""
-        if not self.is_shared and self.holdings.get(holding.partition) is holding:
-            self._on_revoked(holding.key, -REVOKE_PATIENCE_MS)
+        if not self.is_shared and self.partitions.get(assigned.partition) is assigned:
+            self._on_revoked(assigned.key, -REVOKE_TIMEOUT_MS)
 
-    def _on_begun(self, holding: Holding) -> None:
+    def _on_initialized(self, assigned: AssignedPartition) -> None:
         if self.is_shared:
-            self._fetcher.remove(holding.partition)
-            holding.slot = None
-        if not holding.is_revoked:
-            self._notify(Notice([holding.partition], []))
+            self._fetcher.remove(assigned.partition)
+            assigned.fetch_state = None
+        if not assigned.is_revoked:
+            self._notify(Notice([assigned.partition], []))
 
     def _on_revoked(self, key: Key, now_ms: int) -> None:
-        holding = self.holdings.get(TopicPartition(self._topic_of[key.topic_uuid], key.partition))
-        if holding is not None and holding.key == key:
-            holding.is_revoked, holding.revoked_ms = True, now_ms
-            holding.stamp += 1
-            self._notify(Notice([], [holding]))
+        assigned = self.partitions.get(
+            TopicPartition(self._topic_of[key.topic_uuid], key.partition)
+        )
+        if assigned is not None and assigned.key == key:
+            assigned.is_revoked, assigned.revoked_ms = True, now_ms
+            assigned.stamp += 1
+            self._notify(Notice([], [assigned]))
 
     def _on_all_lost(self, why: str) -> None:
-        lost = list(self.holdings.values())
-        for holding in lost:
-            holding.is_revoked = True
-            self._drop(holding, why)
+        lost = list(self.partitions.values())
+        for assigned in lost:
+            assigned.is_revoked = True
+            self._drop(assigned, why)
         self._leases.forget()
         if lost:
             self._notify(Notice([], lost))
 
-    def _drop(self, holding: Holding, why: str) -> None:
-        del self.holdings[holding.partition]
-        self._gone[holding.partition] = why
-        holding.end(self._ranges, why)
-        self.held.drop(holding.partition)
-        self._fetcher.remove(holding.partition)
+    def _drop(self, assigned: AssignedPartition, why: str) -> None:
+        del self.partitions[assigned.partition]
+        self._lost_reasons[assigned.partition] = why
+        assigned.end(self._ranges, why)
+        self.in_flight.drop(assigned.partition)
+        self._fetcher.remove(assigned.partition)
 
     @property
-    def _revoke_patience_ms(self) -> int:
+    def _revoke_timeout_ms(self) -> int:
         """The time allowed for finishing a revoked partition.
 
         It is shorter than the coordinator's limit, after which the member is treated as crashed and
         its records are charged an attempt.
         """
-        session_ms = self.member.in_force.session_timeout_ms or 0
-        return min(REVOKE_PATIENCE_MS, self.max_processing_ms + session_ms // 2)
+        session_ms = self.member.group_settings.session_timeout_ms or 0
+        return min(REVOKE_TIMEOUT_MS, self.max_processing_ms + session_ms // 2)
 
     def _release(self, now_ms: int) -> None:
-        for holding in [one for one in self.holdings.values() if one.is_revoked]:
-            is_through = holding.is_reported and holding.is_settled
-            if is_through or now_ms - holding.revoked_ms >= self._revoke_patience_ms:
-                self._drop(holding, "the group reassigned the partition to another member")
-                self.member.release([holding.key])
-                self.held.hurried = True
+        for assigned in [one for one in self.partitions.values() if one.is_revoked]:
+            is_finished = assigned.is_revocation_reported and assigned.is_settled
+            if is_finished or now_ms - assigned.revoked_ms >= self._revoke_timeout_ms:
+                self._drop(assigned, "the group reassigned the partition to another member")
+                self.member.release([assigned.key])
+                self.in_flight.is_urgent = True
 
     # -- Fetching ----------------------------------------------------------------------------
 
-    def _read_again(self, holding: Holding, now_ms: int, unwanted: set[TopicPartition]) -> None:
-        reading = holding.reading
-        if reading is None or not (holding.retries or reading.is_used):
+    def _read_ranges(
+        self, assigned: AssignedPartition, now_ms: int, inactive: set[TopicPartition]
+    ) -> None:
+        range_reader = assigned.range_reader
+        if range_reader is None or not (assigned.retries or range_reader.is_used):
             return  # fast exit: there may be thousands of partitions, most without retries
-        self._go_back(holding, holding.end_lines())
-        if not (self.is_shared or (self._solo.holding is holding and holding.is_careful)):
-            reading.want_in_order([Wanted(*due[:3]) for due in holding.take_due(now_ms)])
-        if self.is_shared and holding.partition in unwanted:
-            reading.give_away()
-        stands = self.is_still(now_ms) or holding.partition in unwanted
-        reading.is_held_back = holds_side_path(holding, self._solo.holding, stands=stands)
-        reading.turn(self._ranges, holding.partition, now_ms)
-        holding.pass_gone()
+        self._rewind(assigned, assigned.dissolve_ready_queues())
+        if not (self.is_shared or (self._isolation.active is assigned and assigned.has_suspects)):
+            range_reader.add_in_order([ReadRange(*due[:3]) for due in assigned.take_due(now_ms)])
+        if self.is_shared and assigned.partition in inactive:
+            range_reader.return_to_group()
+        is_suspended = self.is_suspended(now_ms) or assigned.partition in inactive
+        range_reader.is_suspended = blocks_redelivery(
+            assigned, self._isolation.active, is_suspended=is_suspended
+        )
+        range_reader.step(self._ranges, assigned.partition, now_ms)
+        assigned.release_deleted()
 
-    def is_still(self, now_ms: int) -> bool:
+    def is_suspended(self, now_ms: int) -> bool:
         """Return True if all delivery is suspended, by `stop` or a possibly expired session."""
         return self._stopped or self.member.is_lapsed(now_ms)
 
-    def _open_and_shut(self, now_ms: int, unwanted: set[TopicPartition]) -> None:
+    def _update_gates(self, now_ms: int, inactive: set[TopicPartition]) -> None:
         """Enable or disable delivery for each partition according to the current state."""
-        is_still, solo = self.is_still(now_ms), self._solo.holding
-        for partition, holding in self.holdings.items():
-            self.woke |= set_gate(holding, solo, stands=is_still or partition in unwanted)
-        self.woke |= self._ranges.has_records or bool(self._ranges.lost)
+        is_still, isolating = self.is_suspended(now_ms), self._isolation.active
+        for partition, assigned in self.partitions.items():
+            self.needs_wakeup |= set_gate(
+                assigned, isolating, is_suspended=is_still or partition in inactive
+            )
+        self.needs_wakeup |= self._ranges.has_records or bool(self._ranges.lost)
 
-    def _note_failures(self, holding: Holding) -> None:
-        if holding.retry_order != "continue" and holding.slot is not None:
-            holding.note_failures()
-            self._bring_again(holding.take_overtaking())
-            holding.stamp += 1
-            if holding.holds_up(self.stock.ahead.waiting):
-                self._give_back.add(holding.partition)
-                self.woke = self.attention = True
-            if holding.is_blocked:
-                holding.shut()
+    def _note_failures(self, assigned: AssignedPartition) -> None:
+        if assigned.retry_order != "continue" and assigned.fetch_state is not None:
+            assigned.note_failures()
+            self._redeliver(assigned.take_overtaking())
+            assigned.stamp += 1
+            if assigned.blocks_any(self.backlog.prefetched.waiting):
+                self._partitions_to_take_back.add(assigned.partition)
+                self.needs_wakeup = self.has_events = True
+            if assigned.is_blocked:
+                assigned.close_gate()

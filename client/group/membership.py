@@ -55,11 +55,11 @@ FIRST_WAIT_MS = 1_000
 SESSION_TIMEOUT_MS = 10_000
 """The default that applies until the coordinator sends the group's settings."""
 
-ASK_AGAIN_MS = 1_000
+GRANT_RETRY_MS = 1_000
 """The delay before requesting a grant again that arrived without the group's progress."""
 
 
-_STOOD_STILL = (
+_STALLED = (
     "group %s: this member was stalled for %d ms, longer than its session timeout of "
     "%d ms. The group treats this as a crash and redelivers its records, including "
     "finished ones. If a coroutine blocks the event loop, move that work to "
@@ -128,7 +128,7 @@ class Member:
 
     _awake_ms: int | None = None
     """When `next_heartbeat` last ran during a live session. Used to detect a stalled process."""
-    _named_in = 0
+    _subscription_heartbeat = 0
     """The number of the last heartbeat that carried a subscription change."""
     _accepted: tuple[str, ...] | None = None
     """The last subscription that the coordinator accepted, or None if there has been none."""
@@ -136,9 +136,9 @@ class Member:
     """The error for a refused subscription change. The code that raises it clears it."""
     handlers = 1
     """The number of records that the application processes concurrently."""
-    unwell_ms = 0
+    unhealthy_since_ms = 0
     """When the coordinator started to report the group as unhealthy, if it currently does."""
-    is_deserted = False
+    is_abandoned = False
     """Whether the member left the group because no thread is polling any more."""
 
     def __init__(
@@ -165,10 +165,10 @@ class Member:
         self.state = MemberState.OUT
         self.member_id = ""
         self.epoch = JOINING
-        self.in_force = GroupSettings()
+        self.group_settings = GroupSettings()
         """The group's current settings. All fields are None until the first response."""
         self.health = Health()
-        self.trouble: RinglogError | None = None
+        self.last_error: RinglogError | None = None
         """The error of the last heartbeat, or None if it succeeded."""
         self.failure: RinglogError | None = None
         """The fatal error that forced the member out of the group."""
@@ -184,20 +184,20 @@ class Member:
         self._owned: dict[Key, _Owned] = {}
         self._revoking: set[Key] = set()
         self._events: list[Event] = []
-        self._has_news = self._names_topics = False
+        self._has_changes = self._sends_topics = False
         self._reported: tuple[int, set[Key]] = JOINING, set()
         """The epoch and owned partitions last sent to the coordinator."""
-        self._told: tuple[int, set[Key]] = JOINING, set()
+        self._received: tuple[int, set[Key]] = JOINING, set()
         """The epoch and assignment last received from the coordinator."""
         self._sent: dict[int, int] = {}
         """The send time in ms of each outstanding heartbeat, by heartbeat number."""
-        self._naming: dict[int, tuple[str, ...]] = {}
+        self._sent_topics: dict[int, tuple[str, ...]] = {}
         """The subscription of each outstanding heartbeat that carries one."""
-        self._farewell = LEAVING
-        self._goodbye = 0
+        self._leave_epoch = LEAVING
+        self._leave_heartbeat = 0
         """The number of the heartbeat that carries the leave request, or 0 if not sent yet."""
         self._numbers = self._failed = self._not_before_ms = 0
-        self._ask_again_ms: int | None = None
+        self._grant_retry_ms: int | None = None
         self.confirmed_ms: int | None = None
         """The send time of the most recent successful heartbeat."""
 
@@ -206,36 +206,36 @@ class Member:
     def join(self, topics: Iterable[str]) -> None:
         """Replace the subscription, joining the group if necessary."""
         self.topics = tuple(topics)
-        self._has_news = self._names_topics = True
+        self._has_changes = self._sends_topics = True
         self.failure = None
-        self.is_deserted = False
+        self.is_abandoned = False
         if self.is_gone:
             self._accepted = None
-            self._start_anew()
+            self._start_joining()
 
-    def hangs(self, hanging: Hanging | None) -> None:
+    def set_hanging(self, hanging: Hanging | None) -> None:
         """Report that processing is hung or, with None, that it has recovered."""
-        self._has_news |= hanging != self.hanging
+        self._has_changes |= hanging != self.hanging
         self.hanging = hanging
 
     def fail(self) -> None:
         """Make the leave request report a crash caused by an unknown in-flight record."""
-        self._farewell = FAILING
+        self._leave_epoch = FAILING
 
     def leave(self) -> None:
         """Leave the group. Call `release` first for the partitions that are finished."""
         if self.state is MemberState.IN:
             self.state = MemberState.LEAVING
-            self._has_news = True
+            self._has_changes = True
             self._not_before_ms = 0
         elif self.state is MemberState.JOINING:
             # An outstanding heartbeat may already have been accepted.
             self.state = MemberState.LEAVING if self._sent else MemberState.OUT
-            self._has_news = True
+            self._has_changes = True
 
-    def desert(self, why: str, hint: str) -> None:
+    def abandon(self, why: str, hint: str) -> None:
         """Drop all partitions and leave until the next `join`, because no thread is polling."""
-        self.is_deserted = True
+        self.is_abandoned = True
         self.health = Health("stuck", why, hint)
         self._events.append(AllLost(why))
         self.leave()
@@ -245,13 +245,13 @@ class Member:
         for key in keys:
             self._revoking.discard(key)
             if self._owned.pop(key, None) is not None:
-                self._has_news = True
+                self._has_changes = True
 
     def forget(self, why: str) -> None:
         """Drop all partitions and rejoin, because the coordinator no longer knows this member."""
         if self.state is MemberState.IN:
             self._events.append(AllLost(why))
-            self._start_anew()
+            self._start_joining()
 
     def take_events(self) -> list[Event]:
         """Remove and return the events since the last call, oldest first."""
@@ -260,14 +260,14 @@ class Member:
 
     def is_lapsed(self, now_ms: int) -> bool:
         """Return True if the session may have expired, judging by the local clock."""
-        return self._left_ms(now_ms) <= 0
+        return self._session_left_ms(now_ms) <= 0
 
     @property
     def is_subscribed(self) -> bool:
         """Whether the member is in the group and its latest subscription has been accepted."""
         return self.state is MemberState.IN and self.topics == self._accepted
 
-    def is_taken(self, topics: tuple[str, ...]) -> bool:
+    def is_accepted(self, topics: tuple[str, ...]) -> bool:
         """Return True if this subscription is in effect, or is the member's first.
 
         Because two heartbeats can be outstanding, a grant for a new topic may show that the
@@ -290,9 +290,9 @@ class Member:
         return self.state in {MemberState.OUT, MemberState.LEAVING}
 
     @property
-    def is_left_out(self) -> bool:
+    def has_empty_assignment(self) -> bool:
         """Whether the member has received an assignment and it is empty."""
-        epoch, named = self._told
+        epoch, named = self._received
         return epoch != JOINING and not named
 
     @property
@@ -302,69 +302,71 @@ class Member:
 
     # -- Heartbeats --------------------------------------------------------------------------
 
-    def due(self, now_ms: int) -> tuple[int, GroupHeartbeatRequest] | None:
+    def next_heartbeat(self, now_ms: int) -> tuple[int, GroupHeartbeatRequest] | None:
         """Return the number and request of the heartbeat to send now, or None."""
-        self._look_for_stall(now_ms)
+        self._check_for_stall(now_ms)
         if self.state is MemberState.OUT or now_ms < self._not_before_ms:
             return None
-        if self._ask_again_ms is not None and now_ms >= self._ask_again_ms:
-            self._ask_again_ms = None
-            self._has_news = True
-        tells = self._has_news and self.state is not MemberState.JOINING
-        if len(self._sent) >= (2 if tells else 1):
+        if self._grant_retry_ms is not None and now_ms >= self._grant_retry_ms:
+            self._grant_retry_ms = None
+            self._has_changes = True
+        send_all = self._has_changes and self.state is not MemberState.JOINING
+        if len(self._sent) >= (2 if send_all else 1):
             return None
         self._numbers += 1
         self._sent[self._numbers] = now_ms
         if self.state is MemberState.LEAVING:
-            self._goodbye = self._numbers
-        request = self._request(0 if self._has_news else max(0, self._left_ms(now_ms)) // 2)
-        if self._names_topics:
-            self._named_in = self._numbers
+            self._leave_heartbeat = self._numbers
+        request = self._request(
+            0 if self._has_changes else max(0, self._session_left_ms(now_ms)) // 2
+        )
+        if self._sends_topics:
+            self._subscription_heartbeat = self._numbers
         if request.topics is not None:
-            self._naming[self._numbers] = self.topics
-        self._has_news = self._names_topics = False
+            self._sent_topics[self._numbers] = self.topics
+        self._has_changes = self._sends_topics = False
         return self._numbers, request
 
-    def _look_for_stall(self, now_ms: int) -> None:
+    def _check_for_stall(self, now_ms: int) -> None:
         """Warn if this process was stalled for a whole session, since no error would show it."""
-        timeout_ms = self.in_force.session_timeout_ms or SESSION_TIMEOUT_MS
+        timeout_ms = self.group_settings.session_timeout_ms or SESSION_TIMEOUT_MS
         if self._awake_ms is not None and now_ms - self._awake_ms > timeout_ms:
-            log.warning(_STOOD_STILL, self.group_id, now_ms - self._awake_ms, timeout_ms)
+            log.warning(_STALLED, self.group_id, now_ms - self._awake_ms, timeout_ms)
         is_in = self.state is MemberState.IN and not self.is_lapsed(now_ms)
         self._awake_ms = now_ms if is_in else None
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """Return when `next_heartbeat` must next run if no response arrives first, or None."""
         waits = [self._not_before_ms] if self.state is not MemberState.OUT else []
-        if self._ask_again_ms is not None:
-            waits.append(self._ask_again_ms)
+        if self._grant_retry_ms is not None:
+            waits.append(self._grant_retry_ms)
         if self.state is MemberState.IN:
-            waits.append(now_ms + self._left_ms(now_ms))
+            waits.append(now_ms + self._session_left_ms(now_ms))
         return min((when for when in waits if when > now_ms), default=None)
 
-    def on_answer(
+    def on_response(
         self,
         number: int,
         answer: GroupHeartbeatResponse | RinglogError,
         now_ms: int,
     ) -> None:
         """Handle the response to heartbeat `number`, or its error."""
-        sent_ms, topics = self._sent.pop(number, None), self._naming.pop(number, None)
+        sent_ms, topics = self._sent.pop(number, None), self._sent_topics.pop(number, None)
         if sent_ms is None:
             return  # sent under an earlier member id
         if isinstance(answer, RinglogError):
             self._on_error(number, topics, answer, now_ms)
             return
-        self.trouble = None
+        self.last_error = None
         self._failed = self._not_before_ms = 0
         if self.state is MemberState.LEAVING:
-            if number == self._goodbye:
-                self._go_out()
+            if number == self._leave_heartbeat:
+                self._finish_leaving()
             return
         if topics is not None:
             self._accepted = topics
             if topics != self.topics:  # it may have arrived after its replacement
-                self._has_news = self._names_topics = True
+                self._has_changes = self._sends_topics = True
         if answer.member_epoch < self.epoch:
             return
         self.state = MemberState.IN
@@ -373,7 +375,7 @@ class Member:
         self.wait_ms = answer.heartbeat_interval_ms
         self._take_settings(answer.settings)
         if self.health.state == "ok":
-            self.unwell_ms = now_ms
+            self.unhealthy_since_ms = now_ms
         self.health = Health(answer.health, answer.why, answer.hint)
         if answer.assignment is not None:
             self._reconcile(answer.assignment, now_ms)
@@ -381,16 +383,16 @@ class Member:
             # may have granted and revoked a partition that this member never saw, and it withholds
             # that partition from others until the member reports what it owns.
             named = {Key(one.topic_uuid, one.partition) for one in answer.assignment}
-            told = self.epoch, named
-            is_repeated, self._told = told == self._told, told
-            self._has_news |= is_repeated and self._reported != (self.epoch, self.owned)
+            reported = self.epoch, named
+            is_repeated, self._received = reported == self._received, reported
+            self._has_changes |= is_repeated and self._reported != (self.epoch, self.owned)
 
     def _take_settings(self, settings: GroupSettings) -> None:
         """Adopt the group's settings, and use their values for any future rejoin."""
-        if settings != self.in_force:
+        if settings != self.group_settings:
             named = structs.asdict(self._settings).items()
             altered = {name: getattr(settings, name) for name, value in named if value is not None}
-            self._settings, self.in_force = GroupSettings(**altered), settings
+            self._settings, self.group_settings = GroupSettings(**altered), settings
 
     def _reconcile(self, assignment: list[Grant], now_ms: int) -> None:
         named = {Key(one.topic_uuid, one.partition): one for one in assignment}
@@ -398,27 +400,27 @@ class Member:
             self._revoking.add(key)
             self._events.append(Revoked(key))
         for key, grant in named.items():
-            held = self._owned.get(key)
-            if held is not None and (grant.ledger is None or grant.epoch <= held.epoch):
+            owned = self._owned.get(key)
+            if owned is not None and (grant.ledger is None or grant.epoch <= owned.epoch):
                 continue
             if grant.ledger is None:
-                self._ask_again_ms = now_ms + ASK_AGAIN_MS
+                self._grant_retry_ms = now_ms + GRANT_RETRY_MS
                 continue
-            if held is not None and key not in self._revoking:
+            if owned is not None and key not in self._revoking:
                 self._events.append(Revoked(key))
             self._revoking.discard(key)
             self._owned[key] = _Owned(grant.topic, grant.epoch)
             self._events.append(Granted(grant))
-            self._has_news = True
+            self._has_changes = True
 
     def _on_error(
         self, number: int, topics: tuple[str, ...] | None, error: RinglogError, now_ms: int
     ) -> None:
-        self.trouble = error
+        self.last_error = error
         if self.state is MemberState.LEAVING:
             # No retry is needed: if the leave request was lost, the session expires anyway.
-            if number == self._goodbye:
-                self._go_out()
+            if number == self._leave_heartbeat:
+                self._finish_leaving()
             return
         if isinstance(error, UnknownMember | FencedMember):
             self.forget(error.cause)
@@ -430,8 +432,8 @@ class Member:
         ):
             if topics == self.topics:
                 self.topics, self.refusal = self._accepted, error
-            self.trouble = None
-            self._has_news = self._names_topics = True
+            self.last_error = None
+            self._has_changes = self._sends_topics = True
             return
         waits = isinstance(error, GroupTaken) and self.confirmed_ms is None
         if waits or not error.retriable:
@@ -441,16 +443,16 @@ class Member:
             self.leave()  # or its partitions stay blocked until expiry, which counts an attempt
             return
         self._failed += 1
-        self._not_before_ms = now_ms + self._backoff.pause_ms(self._failed, self._rng)
+        self._not_before_ms = now_ms + self._backoff.delay_ms(self._failed, self._rng)
         # The failed heartbeat may not have arrived, so send its contents again.
-        self._has_news = True
-        self._names_topics |= number == self._named_in
+        self._has_changes = True
+        self._sends_topics |= number == self._subscription_heartbeat
 
-    def _left_ms(self, now_ms: int) -> int:
+    def _session_left_ms(self, now_ms: int) -> int:
         """Return the remaining session time by the local clock, or a default before joining."""
         if self.confirmed_ms is None:
             return SESSION_TIMEOUT_MS
-        timeout_ms = self.in_force.session_timeout_ms or SESSION_TIMEOUT_MS
+        timeout_ms = self.group_settings.session_timeout_ms or SESSION_TIMEOUT_MS
         return self.confirmed_ms + timeout_ms - now_ms
 
     def _request(self, most_ms: int) -> GroupHeartbeatRequest:
@@ -459,38 +461,38 @@ class Member:
         return GroupHeartbeatRequest(
             self.group_id,
             self.member_id,
-            self._farewell if is_leaving else self.epoch,
+            self._leave_epoch if is_leaving else self.epoch,
             self._client_id,
             0 if is_joining or is_leaving else min(self.wait_ms, most_ms),
-            list(self.topics) if is_joining or self._names_topics else None,
+            list(self.topics) if is_joining or self._sends_topics else None,
             self._settings if is_joining else None,
-            self._partition_sets() if is_joining or self._has_news else None,
+            self._partition_sets() if is_joining or self._has_changes else None,
             hanging=self.hanging,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:
         self._reported = self.epoch, self.owned
         sets: dict[bytes, PartitionSet] = {}
-        for (uuid, partition), held in sorted(self._owned.items()):
-            sets.setdefault(uuid, PartitionSet(held.topic, uuid, [])).partitions.append(partition)
+        for (uuid, partition), owned in sorted(self._owned.items()):
+            sets.setdefault(uuid, PartitionSet(owned.topic, uuid, [])).partitions.append(partition)
         return list(sets.values())
 
-    def _start_anew(self) -> None:
+    def _start_joining(self) -> None:
         self.state = MemberState.JOINING
         self.member_id = self._new_id()
         self.epoch = JOINING
         self._owned.clear()
         self._revoking.clear()
         self._sent.clear()
-        self._farewell = LEAVING
-        self._goodbye = 0
-        self._ask_again_ms = None
+        self._leave_epoch = LEAVING
+        self._leave_heartbeat = 0
+        self._grant_retry_ms = None
         self._not_before_ms = 0
-        self._has_news = self._names_topics = True
+        self._has_changes = self._sends_topics = True
 
-    def _go_out(self) -> None:
+    def _finish_leaving(self) -> None:
         self.state = MemberState.OUT
         self._owned.clear()
         self._revoking.clear()
         self._sent.clear()
-        self._has_news = False
+        self._has_changes = False

@@ -39,7 +39,7 @@ def without(flat: list[int], offsets: list[int]) -> list[int]:
     return [edge for begin, end in pairs(out) if begin < end for edge in (begin, end)]
 
 
-def ended(failed: Iterable[Failure], retries: Iterable[Retry]) -> list[int]:
+def without_retries(failed: Iterable[Failure], retries: Iterable[Retry]) -> list[int]:
     """Return the failed ranges that will not be retried: they are dead-lettered or dropped."""
     flat: list[int] = []
     for failure in failed:

@@ -24,16 +24,16 @@ class Overdue(enum.Enum):
     NOTHING = enum.auto()
     RECORD = enum.auto()
     """The first unacknowledged record."""
-    LIST = enum.auto()
+    BATCH = enum.auto()
     """The whole rest of the batch."""
 
 
-class Listing:
+class PollBatch:
     """The timeout state of the records returned by one `poll`."""
 
     __slots__ = (
-        "goes_on",
         "has_gaps",
+        "has_progress",
         "is_returned",
         "is_single",
         "is_stuck",
@@ -50,15 +50,15 @@ class Listing:
         """Whether the batch has exactly one record."""
         self.has_gaps = False
         """Whether records were taken back, which the application may be processing anyway."""
-        self.goes_on = False
+        self.has_progress = False
         """Whether there has been a sign of progress since the last check."""
         self.is_stuck = False
         self.reached = (0, 0)
         """The furthest acknowledged record, as (block serial, index in the block)."""
 
-    def note_verdict(self, serial: int, place: int) -> None:
+    def note_ack(self, serial: int, place: int) -> None:
         """Note that the application acknowledged index `place` of block `serial`."""
-        self.goes_on = True
+        self.has_progress = True
         self.reached = max(self.reached, (serial, place))
 
     def overdue(self, now_ms: int, time_ms: int, longest_ms: int, until_ms: int = 0) -> Overdue:
@@ -70,14 +70,18 @@ class Listing:
             longest_ms: The time allowed for the rest of the batch once it is stuck.
             until_ms: Nothing times out before this time.
         """
-        if self.goes_on:
+        if self.has_progress:
             # Never move the start back: a batch that is acked as a whole keeps the combined time of
             # its records, even if some of them fail.
-            self.since_ms, self.goes_on, self.is_stuck = max(self.since_ms, now_ms), False, False
+            self.since_ms, self.has_progress, self.is_stuck = (
+                max(self.since_ms, now_ms),
+                False,
+                False,
+            )
         elif now_ms < until_ms:
             return Overdue.NOTHING
         elif self.is_stuck:
-            return Overdue.LIST if self.since_ms + longest_ms <= now_ms else Overdue.NOTHING
+            return Overdue.BATCH if self.since_ms + longest_ms <= now_ms else Overdue.NOTHING
         elif self.since_ms + time_ms <= now_ms:
             self.since_ms, self.is_stuck = now_ms, True
             return Overdue.RECORD

@@ -21,7 +21,7 @@ def _joined(ends: EpochOffsets) -> EpochOffsets:
     return tuple(dict(sorted(ends)).items())[-_KEPT:]
 
 
-class Past:
+class PreviousGrants:
     """The delivery history of one partition, for one topic UUID.
 
     Guarded by the consumer's lock, except for `generation_of`.
@@ -35,45 +35,47 @@ class Past:
         """One past the highest offset delivered from deleted topics of the same name."""
         self._first = 0
         """The first generation of this topic UUID."""
-        self._partings: set[int] = set()
+        self._diverged_epochs: set[int] = set()
         """The leader epochs found to reuse offsets that had been fetched in older epochs."""
         self._fetched: EpochOffsets = ()
-        self._got: EpochOffsets = ()
+        self._received: EpochOffsets = ()
         """The offset that the application reached in each epoch, minus what it has reread since."""
 
-    def made_again(self, topic_uuid: bytes) -> "Past":
+    def recreated(self, topic_uuid: bytes) -> "PreviousGrants":
         """Return the history for a new topic that has replaced this one under the same name."""
-        past = Past(topic_uuid)
+        past = PreviousGrants(topic_uuid)
         past.end = past.deleted_end = self.end
-        past._first = self._first + len(self._partings) + 1
+        past._first = self._first + len(self._diverged_epochs) + 1
         return past
 
     def generation_of(self, epoch: int, base_offset: int) -> int:
         """Return the generation of a batch's records. Only the decoding thread calls this."""
         if self._fetched and has_lost(((epoch, base_offset),), self._fetched):
-            self._partings.add(epoch)
-        return self._first + sum(one <= epoch for one in self._partings)
+            self._diverged_epochs.add(epoch)
+        return self._first + sum(one <= epoch for one in self._diverged_epochs)
 
-    def note_handed(self, fetched: EpochOffsets, end: int) -> None:
+    def note_delivered(self, fetched: EpochOffsets, end: int) -> None:
         """Record the epochs fetched and the delivery end offset of a grant that has ended."""
         self.end = max(self.end, end)
         self._fetched = _joined((*self._fetched, *fetched))
 
-    def note_got(self, read: EpochOffsets, anew: range) -> None:
+    def note_received(self, read: EpochOffsets, received: range) -> None:
         """Record how far the application read under a grant that has ended.
 
-        `read` holds the (epoch, end offset) pairs that later commits may be based on, and `anew`
-        the offsets that the application received under that grant.
+        `read` holds the (epoch, end offset) pairs that later commits may be based on, and
+        `received` the offsets that the application received under that grant.
         """
-        left = ((epoch, anew.start if end - 1 in anew else end) for epoch, end in self._got)
-        self._got = _joined((*left, *read))
+        left = (
+            (epoch, received.start if end - 1 in received else end) for epoch, end in self._received
+        )
+        self._received = _joined((*left, *read))
 
-    def behind(self, offset: int, got: int) -> EpochOffsets:
+    def reads_before(self, offset: int, got: int) -> EpochOffsets:
         """Return the (epoch, end offset) pairs of earlier grants that `offset` may be based on.
 
         `got` is the offset that the application has reached under the current grant.
         """
         if offset > self.end:
             return ()
-        ends = ((epoch, min(end, offset)) for epoch, end in self._got)
+        ends = ((epoch, min(end, offset)) for epoch, end in self._received)
         return tuple(one for one in ends if one[1] > got)

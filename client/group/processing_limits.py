@@ -29,7 +29,7 @@ HINT = (
 )
 
 
-class Limits(NamedTuple):
+class ProcessingLimits(NamedTuple):
     """The running times after which a handler is late, and after which its record fails."""
 
     late_ms: int
@@ -43,11 +43,11 @@ class Limits(NamedTuple):
         return self.kind == REJECT and now_ms >= since_ms + self.lost_ms
 
 
-def limits_of(settings: GroupSettings) -> Limits:
+def limits_of(settings: GroupSettings) -> ProcessingLimits:
     """Derive the limits from a group's settings."""
     late_ms = settings.max_processing_ms or MAX_PROCESSING_MS
     kind = ACK_TIMEOUT if settings.dead_letter_topic == "" else REJECT
-    return Limits(late_ms, late_ms * (settings.max_attempts or MAX_ATTEMPTS), kind)
+    return ProcessingLimits(late_ms, late_ms * (settings.max_attempts or MAX_ATTEMPTS), kind)
 
 
 def hanging(first: Record, keeps: list[PartitionSet], late_ms: int) -> Hanging:

@@ -21,19 +21,19 @@ from msgspec import structs
 
 from ringlog.client.errors import OffsetOutOfRange
 from ringlog.client.fetch.fetcher import Fetcher, Lost
-from ringlog.client.fetch.partition_state import Slot, SlotState
-from ringlog.client.group.in_flight import Held
-from ringlog.client.group.in_flight_blocks import Handed
+from ringlog.client.fetch.partition_state import FetchState, FetchStatus
+from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.in_flight_blocks import PartitionDeliveries
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
-LOOK = 0
+KEY_LOOKUP = 0
 """A special attempt number: read the records only to learn their keys, without delivering them."""
 
 _offset = attrgetter("offset")
 
 
-class Wanted(NamedTuple):
+class ReadRange(NamedTuple):
     """Offsets [start, end) to deliver with the given attempt number."""
 
     start: int
@@ -41,205 +41,223 @@ class Wanted(NamedTuple):
     attempt: int
 
 
-class Reading:
+class RangeReader:
     """The pending ranges of one partition, and the delivery filter for their fetches."""
 
-    def __init__(self, handed: Handed, held: Held, topic_uuid: bytes) -> None:
+    def __init__(
+        self, deliveries: PartitionDeliveries, held: InFlightRecords, topic_uuid: bytes
+    ) -> None:
         self.stamp = 0
         self.topic_uuid = topic_uuid
-        self.wanted: deque[Wanted] = deque()
-        self.gone: list[int] = []
+        self.pending: deque[ReadRange] = deque()
+        self.deleted: list[int] = []
         """Flat ranges that were requested but have been deleted. The caller drains the list."""
-        self.gone_below = 0
+        self.deleted_below = 0
         """The end of the last deleted range. The coordinator may learn the new log start later."""
-        self.seen: list[Record] = []
+        self.looked_up: list[Record] = []
         """The records read for key lookups. The caller drains the list."""
-        self.is_held_back = False
+        self.is_suspended = False
         """Whether delivery is suspended."""
         self.is_unreadable = False
         """Whether the partition was unreadable at the last `step`."""
-        self._handed = handed
-        self._held = held
-        self._slot: Slot | None = None
+        self._deliveries = deliveries
+        self._in_flight = held
+        self._fetch_state: FetchState | None = None
 
-    def want(self, one: Wanted) -> None:
+    def add(self, one: ReadRange) -> None:
         """Queue a range after the pending ones."""
-        self.wanted.append(one)
+        self.pending.append(one)
         self.stamp += 1
 
-    def want_in_order(self, ranges: list[Wanted]) -> None:
+    def add_in_order(self, ranges: list[ReadRange]) -> None:
         """Queue ranges in ascending sweeps, which avoids refetching and starves no range."""
         if ranges:
-            every, here = [*self.wanted, *ranges], self.wanted[0].start if self.wanted else 0
-            if not self.is_looking:
+            every, here = [*self.pending, *ranges], self.pending[0].start if self.pending else 0
+            if not self.has_key_lookups:
                 every.sort(key=lambda one: (one.start < here, one))
-            self.wanted = deque(every)
+            self.pending = deque(every)
             self.stamp += 1
 
-    def want_again(self, one: Wanted) -> None:
+    def add_first(self, one: ReadRange) -> None:
         """Queue a range that was taken back, ahead of the pending ones."""
-        self.wanted.appendleft(one)
+        self.pending.appendleft(one)
         self.stamp += 1
 
     def keep(self, offsets: range) -> None:
         """Drop the parts of pending ranges that lie outside `offsets`."""
         cut = (
-            Wanted(max(start, offsets.start), min(end, offsets.stop), attempt)
-            for start, end, attempt in self.wanted
+            ReadRange(max(start, offsets.start), min(end, offsets.stop), attempt)
+            for start, end, attempt in self.pending
         )
-        self.wanted = deque(one for one in cut if one.start < one.end)
+        self.pending = deque(one for one in cut if one.start < one.end)
         self.stamp += 1
 
-    def withdraw(self, waits: Callable[[int], bool]) -> list[Wanted]:
+    def withdraw(self, waits: Callable[[int], bool]) -> list[ReadRange]:
         """Remove and return the pending ranges for whose first offset `waits` is true."""
-        found = {one for one in self.wanted if one.attempt != LOOK and waits(one.start)}
+        found = {one for one in self.pending if one.attempt != KEY_LOOKUP and waits(one.start)}
         if found:
-            self.wanted = deque(one for one in self.wanted if one not in found)
+            self.pending = deque(one for one in self.pending if one not in found)
             self.stamp += 1
         return sorted(found)
 
-    def give_away(self) -> None:
+    def return_to_group(self) -> None:
         """Return all pending leases to the group for another member."""
-        for one in self.wanted:
-            self._handed.pass_on(*one)
-        self.wanted.clear()
+        for one in self.pending:
+            self._deliveries.return_range(*one)
+        self.pending.clear()
         self.stamp += 1
 
     @property
     def is_used(self) -> bool:
         """Whether any range is pending or has been read."""
-        return bool(self.wanted or self.gone or self._slot)
+        return bool(self.pending or self.deleted or self._fetch_state)
 
     @property
-    def slots(self) -> list[Slot]:
+    def fetch_states(self) -> list[FetchState]:
         """The active fetch state, if any. Empty while it is only skipping deleted records."""
-        slot = self._slot if self.wanted or self.is_unreadable else None
-        return [] if slot is None or isinstance(slot.trouble, OffsetOutOfRange) else [slot]
+        fetch_state = self._fetch_state if self.pending or self.is_unreadable else None
+        return (
+            []
+            if fetch_state is None or isinstance(fetch_state.current_error, OffsetOutOfRange)
+            else [fetch_state]
+        )
 
     @property
-    def is_looking(self) -> bool:
+    def has_key_lookups(self) -> bool:
         """Whether any key lookup is pending."""
-        return any(one.attempt == LOOK for one in self.wanted)
+        return any(one.attempt == KEY_LOOKUP for one in self.pending)
 
     @property
-    def only_looks(self) -> bool:
+    def has_only_key_lookups(self) -> bool:
         """Whether there are pending ranges and all of them are key lookups."""
-        return bool(self.wanted) and all(one.attempt == LOOK for one in self.wanted)
+        return bool(self.pending) and all(one.attempt == KEY_LOOKUP for one in self.pending)
 
     @property
     def count(self) -> int:
         """The number of records in the pending ranges."""
-        return sum(one.end - one.start for one in self.wanted)
+        return sum(one.end - one.start for one in self.pending)
 
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
         """Return how many of the fetched `records` are consumed, and which to deliver."""
         # Stop at a range before the fetch position or far ahead of it. `step` moves the fetcher.
-        while self.wanted and self._slot is not None and self._slot.comes_to(self.wanted[0].start):
-            start, end, attempt = self.wanted[0]
+        while (
+            self.pending
+            and self._fetch_state is not None
+            and self._fetch_state.reaches(self.pending[0].start)
+        ):
+            start, end, attempt = self.pending[0]
             first, last = (bisect_left(records, at, key=_offset) for at in (start, end))
             if first == len(records):
                 return first, []
             chosen = records[first:last]
-            if attempt == LOOK:
-                self.seen += chosen
-                self._held.wants_turn = True
+            if attempt == KEY_LOOKUP:
+                self.looked_up += chosen
+                self._in_flight.needs_step = True
             elif chosen:
                 return last, [structs.replace(one, attempt=attempt) for one in chosen]
             else:
-                self._handed.add_acked(start, end)  # these offsets do not exist in the log
-            self._pass(chosen[-1].offset + 1 if chosen else end)
-        self._held.wants_turn = True
-        self.shut()
+                self._deliveries.add_acked(start, end)  # these offsets do not exist in the log
+            self._advance(chosen[-1].offset + 1 if chosen else end)
+        self._in_flight.needs_step = True
+        self.close_gate()
         return 0, []
 
-    def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
-        """Mark `records` as in flight. Those in `spoiled` failed to deserialize."""
-        attempt = self.wanted[0].attempt
-        self._pass(records[-1].offset + 1)
-        self._held.hand(self._handed, records, attempt=attempt, of_ranges=True)
-        for record, why in spoiled:
-            self._held.spoil(record, why)
-        if not self.wanted:
-            self.shut()
+    def mark_delivered(self, records: list[Record], undecodable: list[tuple[Record, str]]) -> None:
+        """Mark `records` as in flight. Those in `undecodable` failed to deserialize."""
+        attempt = self.pending[0].attempt
+        self._advance(records[-1].offset + 1)
+        self._in_flight.add_records(
+            self._deliveries, records, attempt=attempt, from_range_reader=True
+        )
+        for record, why in undecodable:
+            self._in_flight.discard_undecodable(record, why)
+        if not self.pending:
+            self.close_gate()
 
     def checkpoint(self) -> Callable[[], None]:
         """Return a function that undoes the next delivery."""
-        first, count, take_back = self.wanted[0], len(self.wanted), self._handed.checkpoint()
+        first, count, take_back = self.pending[0], len(self.pending), self._deliveries.checkpoint()
 
         def undo() -> None:
             take_back()
-            if len(self.wanted) == count:
-                self.wanted.popleft()
-            self.want_again(first)
-            self._held.wants_turn = True
+            if len(self.pending) == count:
+                self.pending.popleft()
+            self.add_first(first)
+            self._in_flight.needs_step = True
 
         return undo
 
-    def _pass(self, behind: int) -> None:
-        """Remove the offsets below `behind` from the first pending range."""
-        _, end, attempt = self.wanted.popleft()
-        if behind < end:
-            self.wanted.appendleft(Wanted(behind, end, attempt))
+    def _advance(self, end_offset: int) -> None:
+        """Remove the offsets below `end_offset` from the first pending range."""
+        _, end, attempt = self.pending.popleft()
+        if end_offset < end:
+            self.pending.appendleft(ReadRange(end_offset, end, attempt))
 
-    def tell(self, record: Record) -> None:
+    def mark_failed(self, record: Record) -> None:
         """Mark a record as in flight whose deserialization error is raised to the application."""
-        self.hand([record], [])
-        self._handed.tell_spoiled()
+        self.mark_delivered([record], [])
+        self._deliveries.mark_undecodable()
 
-    def turn(self, fetcher: Fetcher, partition: TopicPartition, now_ms: int) -> None:
+    def step(self, fetcher: Fetcher, partition: TopicPartition, now_ms: int) -> None:
         """Position the fetcher at the first pending range, or pause it if there is none."""
-        slot = self._slot
-        self.is_unreadable = slot is not None and slot.is_unreadable(now_ms)
-        if not self.wanted:
-            if slot is not None:
-                is_probed = self.is_unreadable and not slot.has_lasting_trouble
-                slot.paused, slot.is_shut = self.is_held_back or not is_probed, True
-                if isinstance(slot.trouble, OffsetOutOfRange):
-                    slot.error = None
+        fetch_state = self._fetch_state
+        self.is_unreadable = fetch_state is not None and fetch_state.is_unreadable(now_ms)
+        if not self.pending:
+            if fetch_state is not None:
+                is_probed = self.is_unreadable and not fetch_state.has_non_retriable_error
+                fetch_state.paused, fetch_state.is_gate_closed = (
+                    self.is_suspended or not is_probed,
+                    True,
+                )
+                if isinstance(fetch_state.current_error, OffsetOutOfRange):
+                    fetch_state.error = None
             return
-        if slot is None:
-            slot = self._slot = fetcher.add(partition, self.topic_uuid)
-            slot.gate, slot.generation_of = self, self._handed.past.generation_of
-            slot.epochs = self._handed.epochs
-            slot.start_at(self.wanted[0].start)
-        if slot.state is SlotState.HALTED:
-            if not isinstance(slot.trouble, OffsetOutOfRange):
+        if fetch_state is None:
+            fetch_state = self._fetch_state = fetcher.add(partition, self.topic_uuid)
+            fetch_state.gate, fetch_state.generation_of = (
+                self,
+                self._deliveries.previous_grants.generation_of,
+            )
+            fetch_state.epochs = self._deliveries.epochs
+            fetch_state.start_at(self.pending[0].start)
+        if fetch_state.status is FetchStatus.HALTED:
+            if not isinstance(fetch_state.current_error, OffsetOutOfRange):
                 return
-            slot.error = None
-            self._pass_what_is_gone(fetcher, slot)
-            if not self.wanted:
-                slot.paused = True
+            fetch_state.error = None
+            self._skip_deleted(fetcher, fetch_state)
+            if not self.pending:
+                fetch_state.paused = True
                 return
             # The offset is at or above the log start, so the leader does not have it yet.
-            fetcher.rewind(slot, self.wanted[0].start)
-        start = self.wanted[0].start
-        if not slot.comes_to(start) or start > slot.fetch_from:
-            fetcher.rewind(slot, start)
-        flow = slot.had if self.wanted[0].attempt == 1 else 0
-        slot.ahead_until = start + 2 * self.count - 1 + flow
-        slot.paused = slot.is_shut = self.is_held_back
+            fetcher.rewind(fetch_state, self.pending[0].start)
+        start = self.pending[0].start
+        if not fetch_state.reaches(start) or start > fetch_state.fetch_from:
+            fetcher.rewind(fetch_state, start)
+        flow = fetch_state.delivered if self.pending[0].attempt == 1 else 0
+        fetch_state.prefetch_until = start + 2 * self.count - 1 + flow
+        fetch_state.paused = fetch_state.is_gate_closed = self.is_suspended
 
-    def _pass_what_is_gone(self, fetcher: Fetcher, slot: Slot) -> None:
+    def _skip_deleted(self, fetcher: Fetcher, fetch_state: FetchState) -> None:
         """Drop the part of the first pending range that retention has deleted."""
-        start, end, attempt = self.wanted[0]
-        gone = min(end, slot.log_start)
+        start, end, attempt = self.pending[0]
+        gone = min(end, fetch_state.log_start)
         if gone > start:
-            self.wanted.popleft()
-            self.gone += (start, gone)
-            self.gone_below = max(self.gone_below, gone)
-            if attempt != LOOK:  # after a key lookup, the real read reports the loss
-                fetcher.lost.append(Lost(slot.partition, start, gone))
+            self.pending.popleft()
+            self.deleted += (start, gone)
+            self.deleted_below = max(self.deleted_below, gone)
+            if attempt != KEY_LOOKUP:  # after a key lookup, the real read reports the loss
+                fetcher.lost.append(Lost(fetch_state.partition, start, gone))
             if gone < end:
-                self.wanted.appendleft(Wanted(gone, end, attempt))
+                self.pending.appendleft(ReadRange(gone, end, attempt))
 
     def stop(self, fetcher: Fetcher, partition: TopicPartition) -> None:
         """Drop all pending ranges and remove the partition from the fetcher."""
-        self.wanted.clear()
-        if self._slot is not None:
+        self.pending.clear()
+        if self._fetch_state is not None:
             fetcher.remove(partition)
-            self._slot = None
+            self._fetch_state = None
 
-    def shut(self) -> None:
+    def close_gate(self) -> None:
         """Stop delivering until the next `step`."""
-        if self._slot is not None:
-            self._slot.is_shut = True
+        if self._fetch_state is not None:
+            self._fetch_state.is_gate_closed = True

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.io_driver import Callback
-from ringlog.client.group.assigned_partition import Holding
+from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.storage.types import TopicPartition
 
 
@@ -24,35 +24,35 @@ class Callbacks(NamedTuple):
     on_revoke: Callback | None = None
 
 
-class Offers:
+class SubscriptionCallbacks:
     """Tracks which subscription's callbacks are active."""
 
-    def __init__(self, is_taken: Callable[[tuple[str, ...]], bool]) -> None:
-        """`is_taken(topics)` returns True if that subscription is in effect."""
-        self._is_taken = is_taken
-        self._in_force = Callbacks()
-        self._open: dict[tuple[str, ...], Callbacks] = {}
+    def __init__(self, is_accepted: Callable[[tuple[str, ...]], bool]) -> None:
+        """`is_accepted(topics)` returns True if that subscription is in effect."""
+        self._is_accepted = is_accepted
+        self._active = Callbacks()
+        self._pending: dict[tuple[str, ...], Callbacks] = {}
         """The callbacks of subscriptions that are not accepted yet, oldest first."""
 
-    def offer(self, topics: tuple[str, ...], callbacks: Callbacks) -> None:
+    def register(self, topics: tuple[str, ...], callbacks: Callbacks) -> None:
         """Register the callbacks of a subscription that is about to be requested."""
-        self.in_force()
-        self._open.pop(topics, None)
-        self._open[topics] = callbacks
-        self.in_force()
+        self.active()
+        self._pending.pop(topics, None)
+        self._pending[topics] = callbacks
+        self.active()
 
-    def in_force(self) -> Callbacks:
+    def active(self) -> Callbacks:
         """Return the callbacks of the subscription that is in effect."""
-        while self._open and any(map(self._is_taken, self._open)):
-            self._in_force = self._open.pop(next(iter(self._open)))
-        return self._in_force
+        while self._pending and any(map(self._is_accepted, self._pending)):
+            self._active = self._pending.pop(next(iter(self._pending)))
+        return self._active
 
 
 class Notice(NamedTuple):
     """An assignment, revocation or error to report on the polling thread."""
 
     assigned: list[TopicPartition]
-    revoked: list[Holding]
+    revoked: list[AssignedPartition]
     error: RinglogError | None = None
 
 

@@ -9,13 +9,13 @@ all of them would be delivered minutes after its backoff ended.
   keep failing would starve all others.
 """
 
-from ringlog.client.fetch.prefetch import Ahead
+from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.record import Record
 
-PATIENCE_MS = 200
+RETRY_WAIT_MS = 200
 
 
-class Precedence:
+class RetryPriority:
     """The retry priority state of one member. All times are monotonic."""
 
     def __init__(self) -> None:
@@ -26,10 +26,10 @@ class Precedence:
         self._rest_until_ms = 0
         self._was_due = False
 
-    def in_the_way(self, ahead: Ahead) -> list[Record]:
+    def take_overtaken(self, prefetched: PrefetchQueue) -> list[Record]:
         """Remove and return the prefetched records if `is_due` was true since the last call."""
         was_due, self._was_due = self._was_due, False
-        return ahead.take_next(len(ahead)) if was_due else []
+        return prefetched.take_next(len(prefetched)) if was_due else []
 
     def is_due(self, now_ms: int, *, waits: bool, is_out: bool) -> bool:
         """Return True if prefetched records must make way for a retry. Call this every tick.
@@ -48,6 +48,6 @@ class Precedence:
             return False
         if self._ready_ms is None:
             self._ready_ms = now_ms
-        is_due = not is_out and now_ms >= max(self._ready_ms + PATIENCE_MS, self._rest_until_ms)
+        is_due = not is_out and now_ms >= max(self._ready_ms + RETRY_WAIT_MS, self._rest_until_ms)
         self._was_due |= is_due
         return is_due

@@ -17,9 +17,14 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 
 from ringlog.client.errors import RinglogError
-from ringlog.client.fetch.deserializing import HINT, TAKE_MS, Call, Deserializing
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.ack_timeout import put_off
+from ringlog.client.fetch.deserializing import (
+    DESERIALIZE_SLICE_MS,
+    HINT,
+    DeserializerCall,
+    DeserializerMonitor,
+)
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.ack_timeout import postpone_timeouts
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member
 from ringlog.client.group.processing_limits import limits_of
@@ -34,19 +39,19 @@ def report_hanging(member: Member, found: Hanging | None, *, is_first: bool) -> 
     """Send `found` with the next heartbeat (None: recovered). Only the first report is logged."""
     if found is not None and is_first:
         log.warning("group %s: %s: %s", member.group_id, found.why, found.hint)
-    member.hangs(found)
+    member.set_hanging(found)
 
 
 def partitions_to_keep(core: GroupCore, records: Iterable[Record]) -> list[PartitionSet]:
     """Return the assigned partitions of `records`, on which another member would hang too."""
     busy_with = {TopicPartition(record.topic, record.partition) for record in records}
     return [
-        PartitionSet(one.topic, core.holdings[one].key.topic_uuid, [one.partition])
-        for one in sorted(busy_with & core.holdings.keys())
+        PartitionSet(one.topic, core.partitions[one].key.topic_uuid, [one.partition])
+        for one in sorted(busy_with & core.partitions.keys())
     ]
 
 
-def give_leases_away(core: GroupCore, ahead: Ahead, *, also_delivered: bool) -> None:
+def return_leases(core: GroupCore, prefetched: PrefetchQueue, *, also_delivered: bool) -> None:
     """In `shared` mode, return the leases of prefetched records to the group.
 
     The coordinator takes partitions from a hung member, but not leases. `also_delivered` includes
@@ -54,57 +59,59 @@ def give_leases_away(core: GroupCore, ahead: Ahead, *, also_delivered: bool) -> 
     """
     if not core.is_shared:
         return
-    if also_delivered and core.held.listing is not None:
-        core.give_back_list(core.held.listing, ahead)
-    core.held.give_away(ahead.drop(core.holdings.keys()))
-    for holding in core.holdings.values():
-        for block in holding.handed.blocks if also_delivered else ():
+    if also_delivered and core.in_flight.poll_batch is not None:
+        core.take_back_batch(core.in_flight.poll_batch, prefetched)
+    core.in_flight.return_to_group(prefetched.drop(core.partitions.keys()))
+    for assigned in core.partitions.values():
+        for block in assigned.deliveries.blocks if also_delivered else ():
             if not block.extended:  # otherwise a handler of `run` may be working on it
-                holding.handed.give_back(block)
-        if holding.reading is not None:
-            holding.reading.give_away()
+                assigned.deliveries.return_block(block)
+        if assigned.range_reader is not None:
+            assigned.range_reader.return_to_group()
 
 
-class Overseer:
+class DeserializerWatchdog:
     """Watches the running deserializer from the I/O thread."""
 
     def __init__(
         self,
         core: GroupCore,
-        ahead: Ahead,
-        deserializing: Deserializing,
+        ahead: PrefetchQueue,
+        deserializing: DeserializerMonitor,
         lock: AbstractContextManager[object],
         wake: Callable[[], None],
     ) -> None:
         """Watch `deserializing`. `wake` wakes the I/O thread after a state change."""
         self._core = core
-        self._ahead = ahead
+        self._prefetched = ahead
         self._deserializing = deserializing
         self._lock = lock
         self._wake = wake
-        self._said: Hanging | None = None
-        self._stood_until_ms = 0
+        self._reported: Hanging | None = None
+        self._suspended_until_ms = 0
 
-    def turn(self, now_ms: int) -> int | None:
+    def tick(self, now_ms: int) -> int | None:
         """Check the running deserializer, and return the time of the next check.
 
         No timer is needed while none is running, because heartbeats cause frequent enough calls.
         """
         with self._lock:
-            limits = limits_of(self._core.member.in_force)
+            limits = limits_of(self._core.member.group_settings)
             call = self._deserializing.call
             if call is not None:
-                self._stop_clocks(max(call.since_ms + TAKE_MS, self._stood_until_ms), now_ms)
+                self._stop_clocks(
+                    max(call.since_ms + DESERIALIZE_SLICE_MS, self._suspended_until_ms), now_ms
+                )
             if call is None or now_ms < call.since_ms + limits.late_ms:
-                self._say(None)
+                self._report(None)
                 return None if call is None else call.since_ms + limits.late_ms
             if limits.is_lost(call.since_ms, now_ms):
-                self._reject(call, call.why(limits.lost_ms))
-                give_leases_away(self._core, self._ahead, also_delivered=True)
+                self._reject(call, call.describe(limits.lost_ms))
+                return_leases(self._core, self._prefetched, also_delivered=True)
                 keeps = []
             else:
                 keeps = partitions_to_keep(self._core, [call.record])
-            self._say(Hanging(call.why(limits.late_ms), HINT, keeps))
+            self._report(Hanging(call.describe(limits.late_ms), HINT, keeps))
             lost_ms = call.since_ms + limits.lost_ms
             return lost_ms if now_ms < lost_ms else None
 
@@ -117,28 +124,28 @@ class Overseer:
         This runs once per tick while any record is in flight.
         """
         if now_ms > since_ms:
-            put_off(self._core.held.partitions.values(), now_ms - since_ms)
-            self._stood_until_ms = now_ms
+            postpone_timeouts(self._core.in_flight.partitions.values(), now_ms - since_ms)
+            self._suspended_until_ms = now_ms
 
-    def _say(self, found: Hanging | None) -> None:
+    def _report(self, found: Hanging | None) -> None:
         member = self._core.member
-        if found == (self._said if found is None else member.hanging):
+        if found == (self._reported if found is None else member.hanging):
             return
-        report_hanging(member, found, is_first=self._said is None)
-        self._said = found
+        report_hanging(member, found, is_first=self._reported is None)
+        self._reported = found
         self._wake()
 
-    def _reject(self, call: Call, why: str) -> None:
+    def _reject(self, call: DeserializerCall, why: str) -> None:
         """Dead-letter the hung call's record, if it is still the next one in its partition."""
-        held, records = self._core.held, call.hand_up_to(call.record)
+        in_flight, records = self._core.in_flight, call.mark_in_flight(call.record)
         if not records:
             return
         *before, record = records
-        if (block := held.block_of(record)) is not None:
+        if (block := in_flight.block_of(record)) is not None:
             # Avoid `InFlightRecords.fail`, which would mark the earlier records of the poll batch
             # as skipped by the application.
-            place = block.place_of(record)
-            held.partitions[block.partition].fail(block, place, place + 1, REJECT, why)
-        self._core.give_back(before)
-        held.hurried = True
+            place = block.index_of(record)
+            in_flight.partitions[block.partition].fail(block, place, place + 1, REJECT, why)
+        self._core.take_back(before)
+        in_flight.is_urgent = True
         self._wake()

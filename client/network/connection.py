@@ -25,16 +25,16 @@ from ringlog.client.errors import (
 )
 from ringlog.client.network.requests import Request
 from ringlog.client.protocol.framing import (
+    CHECKSUM_FIELD_BYTES,
     MAX_HEADER_BYTES,
     MAX_PAYLOAD_FRAMES,
-    SEAL_BYTES,
     UNKNOWN_CORRELATION,
-    DamagedMessage,
-    check_seal,
+    CorruptMessage,
+    add_checksum,
     decode_body,
     decode_response,
     encode_request,
-    seal,
+    verify_checksum,
 )
 from ringlog.client.protocol.messages import (
     APIS,
@@ -46,27 +46,27 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.types import Buffer
 
-NO_ANSWER = "no response yet"
+NO_RESPONSE = "no response yet"
 ACCEPTS = "accepts connections"
 """Prefixes of the failure reasons for an address that does not respond to the handshake."""
 
-NO_LOOK_UP = "DNS lookup has not completed"
+DNS_PENDING = "DNS lookup has not completed"
 """The prefix of the failure reason when the host name was not resolved in time."""
 
-DAMAGED = "messages are being corrupted in transit"
+CORRUPTED = "messages are being corrupted in transit"
 """The prefix of the failure reason when a message is corrupt."""
 
-STRANGER = "the broker belongs to another cluster"
+WRONG_CLUSTER = "the broker belongs to another cluster"
 """The prefix of the failure reason when the handshake returns an unexpected cluster id."""
 
 NO_THREAD = "no thread can be started"
 NO_FILE = "too many open files"
 """Prefixes of the failure reasons for local resource limits. `NO_FILE` matches `os.strerror`."""
 
-GREETING_ID = 0
+HANDSHAKE_ID = 0
 """The correlation id of the handshake. Other requests are numbered from 1."""
 
-NEEDED_APIS = (ApiKey.VERSIONS, ApiKey.METADATA)
+REQUIRED_APIS = (ApiKey.VERSIONS, ApiKey.METADATA)
 """The APIs for which client and broker must share a version for the handshake to succeed."""
 
 _decoders: dict[ApiKey, msgspec.msgpack.Decoder[Message]] = {
@@ -74,7 +74,7 @@ _decoders: dict[ApiKey, msgspec.msgpack.Decoder[Message]] = {
 }
 
 
-class LinkState(enum.Enum):
+class ConnectionState(enum.Enum):
     """The states of a connection. GREETING means that the handshake is in progress."""
 
     IDLE = "idle"
@@ -83,7 +83,7 @@ class LinkState(enum.Enum):
     READY = "ready"
 
 
-class Link:
+class Connection:
     """The client's state for one broker address, which is kept across reconnects.
 
     `fatal` is set if the peer is not a ringlog broker or has an incompatible version. The address
@@ -93,15 +93,15 @@ class Link:
     __slots__ = (
         "address",
         "advertised_by",
-        "answered_id",
         "attempts",
         "broker_id",
         "broker_version",
         "cluster_id",
         "fatal",
         "in_flight",
-        "is_looking_up",
+        "is_resolving",
         "is_silent",
+        "last_response_id",
         "max_message_bytes",
         "max_payload_frames",
         "queue",
@@ -114,12 +114,12 @@ class Link:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self.state = LinkState.IDLE
+        self.state = ConnectionState.IDLE
         self.queue: deque[Request] = deque()
         self.in_flight: dict[int, Request] = {}
-        self.answered_id = 0
+        self.last_response_id = 0
         """The highest correlation id for which a response has arrived."""
-        self.is_looking_up: Callable[[], bool] = lambda: False
+        self.is_resolving: Callable[[], bool] = lambda: False
         """Returns True if the latest connection attempt is still resolving the host name."""
         self.is_silent = False
         """True if a response is overdue and nothing has been received since."""
@@ -143,17 +143,17 @@ class Link:
         """True if the connection has failed exactly once since its last handshake."""
         return self.broker_id >= 0 and self.attempts == 1
 
-    def greeting(self, client_id: str, client_version: str) -> bytes:
+    def handshake_request(self, client_id: str, client_version: str) -> bytes:
         """Return the encoded handshake request."""
         body = VersionsRequest(client_id, client_version)
         version = APIS[ApiKey.VERSIONS].max_version
-        return seal(encode_request(ApiKey.VERSIONS, version, GREETING_ID, body), ())
+        return add_checksum(encode_request(ApiKey.VERSIONS, version, HANDSHAKE_ID, body), ())
 
-    def on_greeting(self, body: VersionsResponse, client_version: str) -> None:
+    def on_handshake(self, body: VersionsResponse, client_version: str) -> None:
         """Store the broker's identity, versions and limits. Raises UnsupportedVersion."""
         self.versions = {api.api_key: (api.min_version, api.max_version) for api in body.apis}
         self.broker_version = body.broker_version
-        for api in NEEDED_APIS:
+        for api in REQUIRED_APIS:
             self.version_of(api, client_version)
         self.broker_id = body.broker_id
         self.cluster_id = body.cluster_id
@@ -188,16 +188,16 @@ class Link:
                 hint="increase max_message_bytes on the brokers",
             )
         header = encode_request(request.api, version, request.correlation_id, request.body)
-        if len(header) > MAX_HEADER_BYTES - SEAL_BYTES:
+        if len(header) > MAX_HEADER_BYTES - CHECKSUM_FIELD_BYTES:
             raise InvalidArgument(
                 f"{request.api.name} request of {len(header)} bytes exceeds the "
-                f"broker's limit of {MAX_HEADER_BYTES - SEAL_BYTES}",
+                f"broker's limit of {MAX_HEADER_BYTES - CHECKSUM_FIELD_BYTES}",
                 hint="split the call into several smaller ones",
             )
-        return [seal(header, request.frames), *request.frames]
+        return [add_checksum(header, request.frames), *request.frames]
 
 
-class Reply(msgspec.Struct, frozen=True):
+class DecodedResponse(msgspec.Struct, frozen=True):
     """A decoded response message: its correlation id, and either a body or an error."""
 
     correlation_id: int
@@ -205,7 +205,9 @@ class Reply(msgspec.Struct, frozen=True):
     error: BrokerError | None
 
 
-def read_reply(frames: Sequence[Buffer], in_flight: Mapping[int, Request]) -> Reply | None:
+def read_response(
+    frames: Sequence[Buffer], in_flight: Mapping[int, Request]
+) -> DecodedResponse | None:
     """Decode a response. Return None if its request is no longer in flight.
 
     Raises:
@@ -214,15 +216,17 @@ def read_reply(frames: Sequence[Buffer], in_flight: Mapping[int, Request]) -> Re
     """
     header, *payload = frames
     response = decode_response(memoryview(header))
-    check_seal(header, response.checksum, payload)
+    verify_checksum(header, response.checksum, payload)
     if response.correlation_id == UNKNOWN_CORRELATION and response.error is not None:
-        raise DamagedMessage(f"the broker could not read a request: {response.error.cause}")
-    if response.correlation_id == GREETING_ID:
+        raise CorruptMessage(f"the broker could not read a request: {response.error.cause}")
+    if response.correlation_id == HANDSHAKE_ID:
         api = ApiKey.VERSIONS
     elif response.correlation_id in in_flight:
         api = in_flight[response.correlation_id].api
     else:
         return None
     if response.error is not None:
-        return Reply(response.correlation_id, None, error_from(response.error))
-    return Reply(response.correlation_id, decode_body(response.body, _decoders[api]), None)
+        return DecodedResponse(response.correlation_id, None, error_from(response.error))
+    return DecodedResponse(
+        response.correlation_id, decode_body(response.body, _decoders[api]), None
+    )

@@ -24,20 +24,20 @@ from typing import Protocol
 
 from ringlog import __version__
 from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
-from ringlog.client.network.dial import Dialled, Progress, unconnected
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.network_client import Session
-from ringlog.client.network.pool import Answered, Close, Effect, Open, Send
+from ringlog.client.network.network_client import NetworkClient
+from ringlog.client.network.pool import Close, Completed, Effect, Open, Send
+from ringlog.client.network.probe import ProbeResult, ProbeState, connect_failure_reason
 from ringlog.client.network.requests import AtLeader, Request, Route
-from ringlog.client.network.traffic import Transit
+from ringlog.client.network.traffic import TransferState
 from ringlog.client.network.zmq_transport import (
+    HANDSHAKE_REFUSED,
     HEARTBEAT_MS,
     HUNG_UP,
     SILENT,
     SILENT_MS,
-    TURNED_AWAY,
-    Wire,
-    WireMaker,
+    Transport,
+    TransportFactory,
 )
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import ClientConfig
@@ -46,24 +46,24 @@ from ringlog.storage.types import Buffer
 
 log = logging.getLogger("ringlog.client")
 
-MESSAGES_PER_ROUND = 64
+MESSAGES_PER_ITERATION = 64
 """The most messages to read from one socket per iteration, unless more responses are outstanding.
 """
 
 CLOSE_LINGER_MS = 1_000
 """How long a closing client waits for its outgoing messages to be transmitted."""
 
-MAX_IN_VAIN = 64
+MAX_UNVERIFIED = 64
 """The most unverified endpoints to remember per address, as its DNS records may keep changing."""
 
-Question = tuple[Route, Message] | tuple[Route, Message, Sequence[Buffer]]
+RequestSpec = tuple[Route, Message] | tuple[Route, Message, Sequence[Buffer]]
 """A request to send: its route, its body and optionally its payload frames."""
 
 
 class Agent(Protocol):
     """A state machine without I/O, such as a producer or consumer, that the engine drives."""
 
-    def turn(self, now_ms: int) -> int | None:
+    def tick(self, now_ms: int) -> int | None:
         """Do any work that is due. Called in every event-loop iteration.
 
         Returns:
@@ -82,13 +82,13 @@ class Host(Protocol):
         """The connection and retry settings."""
 
     @property
-    def session(self) -> Session:
+    def network(self) -> NetworkClient:
         """The network client. Use it only in `Agent.tick` and in posted calls."""
 
     def post(self, fn: Callable[[int], None]) -> None:
         """Call `fn(now_ms)` in the next event-loop iteration."""
 
-    def refuse_io_thread(self, what: str) -> None:
+    def check_not_io_thread(self, what: str) -> None:
         """Raise InvalidArgument on the I/O thread, where blocking would deadlock."""
 
 
@@ -159,65 +159,68 @@ class Engine:
         check_runtime()
         self.config = config
         self._rng = rng or new_rng()
-        self.session = self._new_session(MetadataCache())
+        self.network = self._new_network_client(MetadataCache())
         self._agents: list[Agent] = []
         self._inbox: deque[Callable[[int], None]] = deque()
         self._effects: deque[Effect] = deque()
         """The effects that have not been executed yet."""
         self._failure: RinglogError | None = None
         """The error with which the client stopped, or None if it has not."""
-        self._maker = WireMaker(config.connect_timeout_ms)
-        self._wires: dict[str, Wire] = {}
-        self._found_late: dict[str, Dialled] = {}
+        self._transport_factory = TransportFactory(config.connect_timeout_ms)
+        self._transports: dict[str, Transport] = {}
+        self._late_probes: dict[str, ProbeResult] = {}
         """Address -> result of a probe that outlasted its attempt, for the next attempt to use."""
-        self._probes: dict[str, Progress] = {}
+        self._probes: dict[str, ProbeState] = {}
         """Address -> its running probe."""
-        self._in_vain: dict[str, list[str]] = {}
+        self._unverified: dict[str, list[str]] = {}
         """Address -> its endpoints without a completed handshake, the most recently tried last."""
-        self._ungreeted: set[Wire] = set()
-        self._look_ms = 0
+        self._handshaking: set[Transport] = set()
+        self._silence_check_ms = 0
         """The time of the next check for silent connections."""
-        self._moved_ms = 0
+        self._last_transfer_ms = 0
         """The last time at which a timeout check found a transfer in progress."""
 
     # -- Implemented by subclasses ------------------------------------------------------------
 
-    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
+    def _start_probe(self, address: str, token: ProbeState, unverified: Sequence[str]) -> None:
         """Start probing `address` in the background, and post `_on_probed` with the result."""
         raise NotImplementedError
 
-    def _watch(self, wire: Wire) -> None:
+    def _watch(self, transport: Transport) -> None:
         """Start polling a transport's sockets."""
         raise NotImplementedError
 
-    def _unwatch(self, wire: Wire) -> None:
+    def _unwatch(self, transport: Transport) -> None:
         """Stop polling a transport's sockets."""
         raise NotImplementedError
 
     # -- One iteration ------------------------------------------------------------------------
 
-    def _settle(self, now_ms: int) -> int | None:
+    def _run_due(self, now_ms: int) -> int | None:
         """Run all due work, and return the next deadline or None."""
-        session = self.session
-        self._end_silent(now_ms)
+        network = self.network
+        self._close_silent(now_ms)
         while True:
             self._run_inbox(now_ms)
-            due_ms = session.next_deadline_ms()
+            due_ms = network.next_deadline_ms()
             if due_ms is not None and due_ms <= now_ms:
-                session.on_deadline(now_ms)
-            deadlines = [agent.turn(now_ms) for agent in self._agents]
+                network.on_deadline(now_ms)
+            deadlines = [agent.tick(now_ms) for agent in self._agents]
             effects = self._effects
-            effects.extend(session.take_effects())
+            effects.extend(network.take_effects())
             if not effects:
-                deadlines += session.next_deadline_ms(), self._look_ms if self._wires else None
+                deadlines += (
+                    network.next_deadline_ms(),
+                    self._silence_check_ms if self._transports else None,
+                )
                 return min((when for when in deadlines if when is not None), default=None)
             while effects:
                 match effects.popleft():
                     case Send(address, frames):
-                        if (wire := self._wires.get(address)) is not None:
-                            wire.send(frames)
-                    case Answered(request, answer):
-                        request.on_done(answer, now_ms)
+                        if (transport := self._transports.get(address)) is not None:
+                            transport.send(frames)
+                    case Completed(request, response):
+                        request.on_done(response, now_ms)
                     case Open(address):
                         self._open(address, now_ms)
                     case Close(address):
@@ -229,106 +232,108 @@ class Engine:
         while inbox:
             inbox.popleft()(now_ms)
 
-    def _receive(self, address: str, wire: Wire, now_ms: int) -> None:
+    def _receive(self, address: str, transport: Transport, now_ms: int) -> None:
         """Process the received messages, up to a limit that a flooding peer cannot raise."""
-        for _ in range(max(MESSAGES_PER_ROUND, wire.owed)):
-            if not wire.has_message():
+        for _ in range(max(MESSAGES_PER_ITERATION, transport.outstanding)):
+            if not transport.has_message():
                 return
-            self.session.on_message(address, wire.receive(), now_ms)
-            if wire in self._ungreeted and self.session.is_ready(address):
-                self._ungreeted.remove(wire)
-                self._in_vain[address].pop()
+            self.network.on_message(address, transport.receive(), now_ms)
+            if transport in self._handshaking and self.network.is_ready(address):
+                self._handshaking.remove(transport)
+                self._unverified[address].pop()
 
-    def _look_for_end(self, address: str, wire: Wire, now_ms: int) -> None:
+    def _check_disconnect(self, address: str, transport: Transport, now_ms: int) -> None:
         """Handle a disconnect, if there was one, after reading the remaining messages."""
-        for reason in wire.ends():
-            self._receive(address, wire, now_ms)
-            if self._wires.get(address) is wire:
+        for reason in transport.disconnect_reasons():
+            self._receive(address, transport, now_ms)
+            if self._transports.get(address) is transport:
                 # A broker at its connection limit may disconnect during or after the ZMTP
                 # handshake.
-                is_turned_away = reason == HUNG_UP and wire in self._ungreeted
+                is_turned_away = reason == HUNG_UP and transport in self._handshaking
                 self._drop(address)
-                self.session.on_closed(address, TURNED_AWAY if is_turned_away else reason, now_ms)
+                self.network.on_closed(
+                    address, HANDSHAKE_REFUSED if is_turned_away else reason, now_ms
+                )
             return
 
-    def _end_silent(self, now_ms: int) -> None:
-        if now_ms < self._look_ms:
+    def _close_silent(self, now_ms: int) -> None:
+        if now_ms < self._silence_check_ms:
             return
-        self._look_ms = now_ms + HEARTBEAT_MS
-        for address, wire in list(self._wires.items()):
-            if wire.transit(now_ms).silence_ms >= SILENT_MS:
+        self._silence_check_ms = now_ms + HEARTBEAT_MS
+        for address, transport in list(self._transports.items()):
+            if transport.transit(now_ms).silence_ms >= SILENT_MS:
                 self._drop(address)
-                self.session.on_closed(address, SILENT, now_ms)
+                self.network.on_closed(address, SILENT, now_ms)
 
-    def _transit(self, address: str, now_ms: int) -> Transit:
-        wire = self._wires.get(address)
-        found = Transit() if wire is None else wire.transit(now_ms)
+    def _transit(self, address: str, now_ms: int) -> TransferState:
+        transport = self._transports.get(address)
+        found = TransferState() if transport is None else transport.transit(now_ms)
         if found.is_arriving or found.is_leaving:
-            self._moved_ms = now_ms
+            self._last_transfer_ms = now_ms
         return found
 
     def _discard_unsent(self, address: str, now_ms: int) -> None:
         """Drop a closing connection's unsent data, which would compete with the next one."""
-        wire = self._wires.get(address)
-        if wire is not None and wire.transit(now_ms).is_leaving:
-            wire.discard_unsent()
+        transport = self._transports.get(address)
+        if transport is not None and transport.transit(now_ms).is_leaving:
+            transport.discard_unsent()
 
     # -- Opening and closing ------------------------------------------------------------------
 
     def _open(self, address: str, now_ms: int) -> None:
-        token = self._probes[address] = Progress()
-        self.session.on_dialling(address, token.is_looking_up)
-        if (found := self._found_late.pop(address, None)) is not None:
-            self._dialled(address, token, found, now_ms)
+        token = self._probes[address] = ProbeState()
+        self.network.on_probing(address, token.is_resolving)
+        if (found := self._late_probes.pop(address, None)) is not None:
+            self._on_probed(address, token, found, now_ms)
         else:
-            self._dial(address, token, tuple(self._in_vain.get(address, ())))
+            self._start_probe(address, token, tuple(self._unverified.get(address, ())))
 
-    def _dialled(self, address: str, token: Progress, found: Dialled, now_ms: int) -> None:
+    def _on_probed(self, address: str, token: ProbeState, found: ProbeResult, now_ms: int) -> None:
         is_late = token.is_late and found.endpoint is not None
-        if is_late and address not in self._probes and address not in self._wires:
-            self._found_late[address] = found
+        if is_late and address not in self._probes and address not in self._transports:
+            self._late_probes[address] = found
         probe = self._probes.get(address)
         if self._failure is not None or probe is None or not (probe is token or is_late):
             return
         del self._probes[address]
         if found.endpoint is None:
-            self.session.on_closed(address, found.reason, now_ms)
+            self.network.on_closed(address, found.reason, now_ms)
             return
         try:
-            wire = self._wires[address] = self._maker.connect(found.endpoint)
+            transport = self._transports[address] = self._transport_factory.connect(found.endpoint)
         except OSError as error:
-            self.session.on_closed(address, unconnected(error, 0), now_ms)
+            self.network.on_closed(address, connect_failure_reason(error, 0), now_ms)
             return
-        others = [one for one in self._in_vain.get(address, ()) if one != found.endpoint]
-        self._in_vain[address] = [*others, found.endpoint][-MAX_IN_VAIN:]
-        self._ungreeted.add(wire)
-        self._watch(wire)
-        self.session.on_opened(address)
+        others = [one for one in self._unverified.get(address, ()) if one != found.endpoint]
+        self._unverified[address] = [*others, found.endpoint][-MAX_UNVERIFIED:]
+        self._handshaking.add(transport)
+        self._watch(transport)
+        self.network.on_opened(address)
 
     def _drop(self, address: str, linger_ms: int = 0) -> None:
         if (probe := self._probes.pop(address, None)) is not None:
-            probe.is_late = probe.is_looking_up()
-        wire = self._wires.pop(address, None)
-        if wire is not None:
-            self._ungreeted.discard(wire)
-            self._unwatch(wire)
-            wire.close(linger_ms)
+            probe.is_late = probe.is_resolving()
+        transport = self._transports.pop(address, None)
+        if transport is not None:
+            self._handshaking.discard(transport)
+            self._unwatch(transport)
+            transport.close(linger_ms)
 
-    def _new_session(self, known: MetadataCache) -> Session:
-        return Session(
+    def _new_network_client(self, known: MetadataCache) -> NetworkClient:
+        return NetworkClient(
             self.config, self._rng, client_version=__version__, transit=self._transit, known=known
         )
 
     def _end(self, error: RinglogError) -> None:
         """Fail all pending and future requests with `error`, and close every connection."""
         self._failure = error
-        self._last_call(partial(self.session.close, error))
-        self._refuse_inbox()
-        for address in list(self._wires):
+        self._call_logging_errors(partial(self.network.close, error))
+        self._drain_inbox()
+        for address in list(self._transports):
             self._drop(address, CLOSE_LINGER_MS)
-        self._refuse_inbox()
+        self._drain_inbox()
 
-    def _refuse_inbox(self) -> None:
+    def _drain_inbox(self) -> None:
         """Run the remaining posted calls after the client has stopped, failing their requests.
 
         An exception in one callback does not prevent the others from running.
@@ -336,16 +341,16 @@ class Engine:
         now_ms, error = monotonic_ms(), self._failure
         assert error is not None, "the client is still running"
         while self._inbox:
-            self._last_call(partial(self._inbox.popleft(), now_ms))
-        self._effects.extend(self.session.take_effects())
+            self._call_logging_errors(partial(self._inbox.popleft(), now_ms))
+        self._effects.extend(self.network.take_effects())
         while self._effects:
             effect = self._effects.popleft()
-            if isinstance(effect, Answered):
-                self._last_call(partial(effect.request.on_done, effect.answer, now_ms))
+            if isinstance(effect, Completed):
+                self._call_logging_errors(partial(effect.request.on_done, effect.response, now_ms))
         for agent in self._agents:
-            self._last_call(partial(agent.on_client_ended, error))
+            self._call_logging_errors(partial(agent.on_client_ended, error))
 
-    def _last_call(self, call: Callable[[], None]) -> None:
+    def _call_logging_errors(self, call: Callable[[], None]) -> None:
         try:
             call()
         except Exception:
@@ -353,10 +358,10 @@ class Engine:
 
 
 def request_of(
-    question: Question, on_done: Callable[..., None], *, timeout_ms: int, retry: bool
+    spec: RequestSpec, on_done: Callable[..., None], *, timeout_ms: int, retry: bool
 ) -> Request:
     """Build a `Request` from a spec. One routed to a leader must be for a single partition."""
-    route, body, *frames = question
+    route, body, *frames = spec
     return Request(
         route,
         body,
@@ -364,5 +369,5 @@ def request_of(
         timeout_ms=timeout_ms,
         on_done=on_done,
         retry=retry,
-        follows_rows=isinstance(route, AtLeader),
+        retry_partition_errors=isinstance(route, AtLeader),
     )

@@ -19,18 +19,18 @@ from collections import deque
 from typing import NamedTuple
 
 SPAN_MS = 2_000
-FIRST_BYTES = 1 << 20
-LEAST_BYTES = 64 << 10
-BYTES_A_TIMEOUT = 1 << 20
-MOST_ON_ITS_WAY_BYTES = 16 << 20
+INITIAL_BYTES = 1 << 20
+MIN_BYTES = 64 << 10
+BYTES_PER_TIMEOUT = 1 << 20
+MAX_IN_TRANSIT_BYTES = 16 << 20
 REQUEST_BYTES = 1 << 20
 """The cap on a request with several batches.
 
 A fast connection may suddenly slow down, and a request times out as a whole.
 """
-REQUESTS_A_SPAN = 4
-SPANS_A_TRIP = 5
-LONGEST_TRIP_SPANS = 2
+REQUESTS_PER_SPAN = 4
+SPANS_PER_RTT_PROBE = 5
+MAX_RTT_SPANS = 2
 """The cap on the RTT, in spans.
 
 A longer RTT more likely means that the broker stalled, and using it would overload a slow
@@ -38,49 +38,49 @@ connection.
 """
 
 
-def _first_bytes(time_ms: int) -> int:
+def _initial_bytes(time_ms: int) -> int:
     """Return the bytes that an unmeasured connection is assumed to carry in `time_ms`."""
-    return max(LEAST_BYTES, FIRST_BYTES * time_ms // SPAN_MS)
+    return max(MIN_BYTES, INITIAL_BYTES * time_ms // SPAN_MS)
 
 
-class Gauge:
+class BandwidthEstimator:
     """An estimate of the bytes that a connection carries in one direction per span."""
 
-    __slots__ = ("_trip_due_ms", "is_late", "most_bytes", "span_ms", "trip_ms", "wants_trip")
+    __slots__ = ("_rtt_due_ms", "is_late", "max_bytes", "needs_rtt_probe", "rtt_ms", "span_ms")
 
     def __init__(self, span_ms: int = SPAN_MS) -> None:
         self.span_ms = span_ms
-        self.most_bytes = _first_bytes(span_ms)
-        self.trip_ms = 0
+        self.max_bytes = _initial_bytes(span_ms)
+        self.rtt_ms = 0
         self.is_late = False
         """True if the last response took over half a span longer than the RTT, implying a queue."""
-        self.wants_trip = False
+        self.needs_rtt_probe = False
         """True if the RTT should be measured again."""
-        self._trip_due_ms = 0
+        self._rtt_due_ms = 0
 
-    def on_answer(self, size_bytes: int, since_ms: int, now_ms: int, *, held_ms: int = 0) -> None:
+    def on_response(self, size_bytes: int, since_ms: int, now_ms: int, *, held_ms: int = 0) -> None:
         """Update the estimate after a transfer. `held_ms` is the broker's long-poll allowance."""
         took_ms = now_ms - since_ms
-        fitting_bytes = size_bytes * (self.trip_ms + self.span_ms) // max(1, took_ms)
-        late_ms = took_ms - self.trip_ms - held_ms
+        fitting_bytes = size_bytes * (self.rtt_ms + self.span_ms) // max(1, took_ms)
+        late_ms = took_ms - self.rtt_ms - held_ms
         # Only a slow response lowers the estimate. A small one may just mean there was little data.
         is_slow = late_ms > self.span_ms
-        self.most_bytes = max(fitting_bytes, LEAST_BYTES if is_slow else self.most_bytes)
+        self.max_bytes = max(fitting_bytes, MIN_BYTES if is_slow else self.max_bytes)
         self.is_late = late_ms > self.span_ms // 2
-        self.wants_trip |= self.is_late and now_ms >= self._trip_due_ms
+        self.needs_rtt_probe |= self.is_late and now_ms >= self._rtt_due_ms
 
-    def on_trip(self, since_ms: int, now_ms: int) -> None:
+    def on_rtt_sample(self, since_ms: int, now_ms: int) -> None:
         """Update the RTT from a probe that was neither queued nor delayed by the broker."""
-        trip_ms = min(now_ms - since_ms, LONGEST_TRIP_SPANS * self.span_ms)
-        if trip_ms > self.trip_ms + self.span_ms // 2:
+        rtt_ms = min(now_ms - since_ms, MAX_RTT_SPANS * self.span_ms)
+        if rtt_ms > self.rtt_ms + self.span_ms // 2:
             # The earlier delays were latency, not low bandwidth, so undo their effect.
             self.is_late = False
-            self.most_bytes = max(self.most_bytes, _first_bytes(trip_ms + self.span_ms))
-        self.trip_ms, self.wants_trip = trip_ms, False
-        self._trip_due_ms = now_ms + SPANS_A_TRIP * self.span_ms
+            self.max_bytes = max(self.max_bytes, _initial_bytes(rtt_ms + self.span_ms))
+        self.rtt_ms, self.needs_rtt_probe = rtt_ms, False
+        self._rtt_due_ms = now_ms + SPANS_PER_RTT_PROBE * self.span_ms
 
 
-class Passage(NamedTuple):
+class SentRequest(NamedTuple):
     """The bookkeeping for one request in transit."""
 
     number: int
@@ -90,110 +90,112 @@ class Passage(NamedTuple):
     arrived_bytes: int
     """The total bytes delivered when this request was sent, as of `arrived_ms`."""
     arrived_ms: int
-    is_trip: bool = False
+    is_rtt_probe: bool = False
     """True for an RTT probe: an empty request sent with no data ahead of it."""
 
 
-class Outflow:
+class SendWindow:
     """The send window for produce requests to one broker."""
 
     __slots__ = (
         "_arrived_bytes",
         "_arrived_ms",
         "_count",
-        "_gauge",
+        "_estimator",
+        "_in_transit",
         "_is_draining",
         "_lost_number",
-        "_passages",
-        "on_way_bytes",
+        "in_transit_bytes",
     )
 
     def __init__(self, span_ms: int = SPAN_MS) -> None:
-        self.on_way_bytes = 0
-        self._gauge = Gauge(span_ms)
-        self._passages: deque[Passage] = deque()
+        self.in_transit_bytes = 0
+        self._estimator = BandwidthEstimator(span_ms)
+        self._in_transit: deque[SentRequest] = deque()
         self._count = self._arrived_bytes = self._arrived_ms = 0
         self._is_draining = False
         self._lost_number = 0
         """The number of the last abandoned request that may still be in transit, or 0."""
 
     @property
-    def room_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """The bytes that may still be sent. The last batch may exceed this."""
-        if self._is_draining and self.on_way_bytes:
+        if self._is_draining and self.in_transit_bytes:
             return 0
-        return min(self._gauge.most_bytes, MOST_ON_ITS_WAY_BYTES) - self.on_way_bytes
+        return min(self._estimator.max_bytes, MAX_IN_TRANSIT_BYTES) - self.in_transit_bytes
 
     @property
     def request_bytes(self) -> int:
         """The size limit for a request with several batches."""
-        return min(self._gauge.most_bytes // REQUESTS_A_SPAN, REQUEST_BYTES)
+        return min(self._estimator.max_bytes // REQUESTS_PER_SPAN, REQUEST_BYTES)
 
     @property
     def is_slow(self) -> bool:
         """True if low bandwidth limits the window, rather than the memory cap or slow start."""
-        return self._gauge.is_late and self._gauge.most_bytes < MOST_ON_ITS_WAY_BYTES
+        return self._estimator.is_late and self._estimator.max_bytes < MAX_IN_TRANSIT_BYTES
 
     @property
     def ends_in_batches(self) -> bool:
         """True if the last request in transit has batches, so its response may await a commit."""
-        return bool(self._passages) and self._passages[-1].size_bytes > 0
+        return bool(self._in_transit) and self._in_transit[-1].size_bytes > 0
 
     @property
-    def wants_trip(self) -> bool:
+    def needs_rtt_probe(self) -> bool:
         """True if an empty request should be sent first to measure the RTT."""
-        return self._gauge.wants_trip and not self.on_way_bytes and not self._lost_number
+        return (
+            self._estimator.needs_rtt_probe and not self.in_transit_bytes and not self._lost_number
+        )
 
-    def is_on_way(self, passage: Passage) -> bool:
+    def is_in_transit(self, sent: SentRequest) -> bool:
         """Return True if the request is neither known to have arrived nor abandoned."""
-        return passage in self._passages
+        return sent in self._in_transit
 
-    def send(self, size_bytes: int, now_ms: int) -> Passage:
+    def send(self, size_bytes: int, now_ms: int) -> SentRequest:
         """Record that a request of `size_bytes` is being sent."""
-        if not self._passages:
+        if not self._in_transit:
             self._arrived_ms = now_ms  # exclude idle time from the rate
-        is_trip = not size_bytes and self.wants_trip
-        if is_trip:
-            self._gauge.wants_trip = self._is_draining = False
+        is_rtt_probe = not size_bytes and self.needs_rtt_probe
+        if is_rtt_probe:
+            self._estimator.needs_rtt_probe = self._is_draining = False
             self._arrived_ms = now_ms
         self._count += 1
-        self.on_way_bytes += size_bytes
-        timeouts = 1 + self.on_way_bytes // BYTES_A_TIMEOUT
-        passage = Passage(
-            self._count, size_bytes, timeouts, self._arrived_bytes, self._arrived_ms, is_trip
+        self.in_transit_bytes += size_bytes
+        timeouts = 1 + self.in_transit_bytes // BYTES_PER_TIMEOUT
+        sent = SentRequest(
+            self._count, size_bytes, timeouts, self._arrived_bytes, self._arrived_ms, is_rtt_probe
         )
-        self._passages.append(passage)
-        return passage
+        self._in_transit.append(sent)
+        return sent
 
-    def on_heard(self, passage: Passage, now_ms: int, *, is_full: bool = False) -> None:
+    def on_response(self, sent: SentRequest, now_ms: int, *, is_full: bool = False) -> None:
         """Record a response, which proves that all earlier requests have arrived too.
 
         `is_full` is true if batches are waiting for space in the window.
         """
-        passages = self._passages
-        if not passages or passages[0].number > passage.number:
+        in_transit = self._in_transit
+        if not in_transit or in_transit[0].number > sent.number:
             return
-        while passages and passages[0].number <= passage.number:
-            size_bytes = passages.popleft().size_bytes
-            self.on_way_bytes -= size_bytes
+        while in_transit and in_transit[0].number <= sent.number:
+            size_bytes = in_transit.popleft().size_bytes
+            self.in_transit_bytes -= size_bytes
             self._arrived_bytes += size_bytes
         self._arrived_ms = now_ms
-        if passage.number > self._lost_number:
+        if sent.number > self._lost_number:
             self._lost_number = 0
-        if passage.is_trip:
-            self._gauge.on_trip(passage.arrived_ms, now_ms)
+        if sent.is_rtt_probe:
+            self._estimator.on_rtt_sample(sent.arrived_ms, now_ms)
         else:
-            self._measure(passage, now_ms)
-        self._is_draining = self._gauge.wants_trip and (is_full or self._is_draining)
+            self._measure(sent, now_ms)
+        self._is_draining = self._estimator.needs_rtt_probe and (is_full or self._is_draining)
 
-    def on_lost(self, passage: Passage, now_ms: int) -> None:
+    def on_lost(self, sent: SentRequest, now_ms: int) -> None:
         """Record that a request ended without a response."""
-        if self.is_on_way(passage):
-            self._passages.remove(passage)
-            self._lost_number = max(self._lost_number, passage.number)
-            self.on_way_bytes -= passage.size_bytes
-            self._measure(passage, now_ms)
+        if self.is_in_transit(sent):
+            self._in_transit.remove(sent)
+            self._lost_number = max(self._lost_number, sent.number)
+            self.in_transit_bytes -= sent.size_bytes
+            self._measure(sent, now_ms)
 
-    def _measure(self, passage: Passage, now_ms: int) -> None:
-        size_bytes = self._arrived_bytes - passage.arrived_bytes
-        self._gauge.on_answer(size_bytes, passage.arrived_ms, now_ms)
+    def _measure(self, sent: SentRequest, now_ms: int) -> None:
+        size_bytes = self._arrived_bytes - sent.arrived_bytes
+        self._estimator.on_response(size_bytes, sent.arrived_ms, now_ms)

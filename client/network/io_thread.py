@@ -28,35 +28,35 @@ import zmq
 
 from ringlog.client.errors import InternalError, InvalidArgument, RinglogError
 from ringlog.client.network.connection import NO_THREAD
-from ringlog.client.network.dial import Progress, dial, unconnected
 from ringlog.client.network.engine import (
     Agent,
     Engine,
-    Question,
+    RequestSpec,
     closed_error,
     forked_error,
     monotonic_ms,
     request_of,
 )
-from ringlog.client.network.pool import out_of_reach
-from ringlog.client.network.requests import Answer, Request, Route
-from ringlog.client.network.zmq_transport import Wire
+from ringlog.client.network.pool import no_broker_error
+from ringlog.client.network.probe import ProbeState, connect_failure_reason, probe_address
+from ringlog.client.network.requests import Request, Response, Route
+from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime import signal_safe
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.future import Completion
-from ringlog.client.runtime.interpreter import check_runtime, refuse_at_shutdown
+from ringlog.client.runtime.interpreter import check_not_finalizing, check_runtime
 from ringlog.client.runtime.io_log import enter_io_thread
-from ringlog.client.runtime.signal_safe import NotAgain
+from ringlog.client.runtime.signal_safe import ReentryGuard
 from ringlog.storage.types import Buffer
 
-__all__ = ["Agent", "Client", "Question", "forked_error", "monotonic_ms"]
+__all__ = ["Agent", "Client", "RequestSpec", "forked_error", "monotonic_ms"]
 
 log = logging.getLogger("ringlog.client")
 
 _GUARD_MS = 5_000
 
-DIAL_HERE_S = 1.0
+INLINE_PROBE_S = 1.0
 
 _clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
 
@@ -78,10 +78,10 @@ class Client(Engine):
         self._stopping = False
         self.forked = False
         """True in a forked child if the parent had started this client."""
-        self._ending = threading.RLock()
+        self._drain_lock = threading.RLock()
         """Serializes `_drain_inbox`. Reentrant, because callbacks run under it and may post."""
         self._thread: threading.Thread | None = None
-        self._joining = NotAgain()
+        self._joining = ReentryGuard()
         _clients.add(self)
 
     # -- Called from any thread -------------------------------------------------------------
@@ -109,11 +109,11 @@ class Client(Engine):
                 raise
         elif self._failure is not None:
             # The I/O thread stopped between the check and the append, so drain the inbox here.
-            self._refuse_inbox()
+            self._drain_inbox()
 
     def submit(self, request: Request) -> None:
         """Start a request. `request.on_done(response, now_ms)` is called on the I/O thread."""
-        self.post(lambda now_ms: self.session.submit(request, now_ms))
+        self.post(lambda now_ms: self.network.submit(request, now_ms))
 
     def call(
         self,
@@ -123,49 +123,49 @@ class Client(Engine):
         *,
         timeout_ms: int | None = None,
         retry: bool = True,
-    ) -> Answer:
+    ) -> Response:
         """Send a request and return its response, which may contain an error.
 
         Raises:
             InvalidArgument: Called from a callback on the I/O thread.
         """
         wait_ms = self.config.request_timeout_ms if timeout_ms is None else timeout_ms
-        (answer,) = self.call_all([(route, body, frames)], timeout_ms=wait_ms, retry=retry)
-        return answer
+        (response,) = self.call_all([(route, body, frames)], timeout_ms=wait_ms, retry=retry)
+        return response
 
     def call_all(
-        self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
-    ) -> list[Answer]:
+        self, requests: Sequence[RequestSpec], *, timeout_ms: int, retry: bool = True
+    ) -> list[Response]:
         """Send requests concurrently and return their responses in order, including errors.
 
         Raises:
             InvalidArgument: Called from a callback on the I/O thread.
         """
-        self.refuse_io_thread("a blocking call")
-        refuse_at_shutdown()
+        self.check_not_io_thread("a blocking call")
+        check_not_finalizing()
         # SimpleQueue.put never blocks, even if a signal handler has interrupted the reading thread.
-        answered: queue.SimpleQueue[tuple[int, Answer]] = queue.SimpleQueue()
-        answers: dict[int, Answer] = {}
+        completed: queue.SimpleQueue[tuple[int, Response]] = queue.SimpleQueue()
+        responses: dict[int, Response] = {}
 
-        def on_done(place: int, answer: Answer, _now_ms: int) -> None:
-            answered.put((place, answer))
+        def on_done(index: int, response: Response, _now_ms: int) -> None:
+            completed.put((index, response))
 
-        for place, question in enumerate(questions):
-            on_place = partial(on_done, place)
-            self.submit(request_of(question, on_place, timeout_ms=timeout_ms, retry=retry))
-        while len(answers) < len(questions):
+        for index, spec in enumerate(requests):
+            on_place = partial(on_done, index)
+            self.submit(request_of(spec, on_place, timeout_ms=timeout_ms, retry=retry))
+        while len(responses) < len(requests):
             # Requests time out by themselves. This guard only detects a stuck I/O thread.
             try:
-                place, answer = _guarded(answered, timeout_ms)
+                index, response = _next_response(completed, timeout_ms)
             except queue.Empty:
-                if monotonic_ms() - self._moved_ms < _GUARD_MS:
+                if monotonic_ms() - self._last_transfer_ms < _GUARD_MS:
                     continue  # a slow transfer has extended the deadline
                 raise InternalError(
                     f"the client's I/O thread did not respond within {timeout_ms + _GUARD_MS} ms",
                     hint="check for a callback that blocks",
                 ) from None
-            answers[place] = answer
-        return [answers[place] for place in range(len(questions))]
+            responses[index] = response
+        return [responses[index] for index in range(len(requests))]
 
     @property
     def is_running(self) -> bool:
@@ -183,7 +183,7 @@ class Client(Engine):
         """True if the caller is running on the I/O thread, for example in a callback."""
         return threading.current_thread() is self._thread
 
-    def refuse_io_thread(self, what: str) -> None:
+    def check_not_io_thread(self, what: str) -> None:
         """Raise InvalidArgument on the I/O thread, where blocking would deadlock."""
         if self.is_io_thread:
             raise InvalidArgument(
@@ -227,8 +227,8 @@ class Client(Engine):
             try:
                 begun = self._start_thread()
             except OSError as error:
-                reason = unconnected(error, 0)
-                raise out_of_reach([(one, reason) for one in self.config.bootstrap]) from error
+                reason = connect_failure_reason(error, 0)
+                raise no_broker_error([(one, reason) for one in self.config.bootstrap]) from error
             begun.wait(None)
         if self._failure is not None:
             raise self._failure.with_traceback(None)
@@ -278,7 +278,7 @@ class Client(Engine):
         self._poller.register(self._wake_in.fileno(), zmq.POLLIN)
         try:
             while not self._stopping:
-                self._round()
+                self._run_iteration()
         except Exception as error:
             log.exception("the I/O thread of client %s failed", self.config.client_id)
             ended = InternalError(
@@ -288,11 +288,11 @@ class Client(Engine):
             self._end(ended)
 
     def _call_after(self, after_ms: int, fn: Callable[[int], None], now_ms: int) -> None:
-        self.session.call_at(now_ms + after_ms, fn)
+        self.network.call_at(now_ms + after_ms, fn)
 
-    def _round(self) -> None:
+    def _run_iteration(self) -> None:
         now_ms = monotonic_ms()
-        deadline_ms = self._settle(now_ms)
+        deadline_ms = self._run_due(now_ms)
         timeout_ms = None if deadline_ms is None else max(0, deadline_ms - now_ms)
         self._asleep = True
         if self._inbox or self._stopping:
@@ -304,26 +304,26 @@ class Client(Engine):
         if self._wake_in.fileno() in ready:
             self._wake_in.recv(4096)
         now_ms = monotonic_ms()
-        for address, wire in list(self._wires.items()):
-            if wire.dealer in ready:
-                self._receive(address, wire, now_ms)
-            if wire.monitor in ready and self._wires.get(address) is wire:
-                self._look_for_end(address, wire, now_ms)
+        for address, transport in list(self._transports.items()):
+            if transport.dealer in ready:
+                self._receive(address, transport, now_ms)
+            if transport.monitor in ready and self._transports.get(address) is transport:
+                self._check_disconnect(address, transport, now_ms)
 
-    def _watch(self, wire: Wire) -> None:
-        self._poller.register(wire.dealer, zmq.POLLIN)
-        self._poller.register(wire.monitor, zmq.POLLIN)
+    def _watch(self, transport: Transport) -> None:
+        self._poller.register(transport.dealer, zmq.POLLIN)
+        self._poller.register(transport.monitor, zmq.POLLIN)
 
-    def _unwatch(self, wire: Wire) -> None:
-        self._poller.unregister(wire.dealer)
-        self._poller.unregister(wire.monitor)
+    def _unwatch(self, transport: Transport) -> None:
+        self._poller.unregister(transport.dealer)
+        self._poller.unregister(transport.monitor)
 
-    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
+    def _start_probe(self, address: str, token: ProbeState, unverified: Sequence[str]) -> None:
         """Resolve and probe `address` on a separate thread."""
 
         def run(timeout_s: float) -> None:
-            found = dial(address, timeout_s, in_vain, token)
-            self._inbox.append(lambda now_ms: self._dialled(address, token, found, now_ms))
+            found = probe_address(address, timeout_s, unverified, token)
+            self._inbox.append(lambda now_ms: self._on_probed(address, token, found, now_ms))
             self._wake()
 
         timeout_s, name = self.config.connect_timeout_ms / 1000, f"ringlog-dial-{address}"
@@ -332,30 +332,30 @@ class Client(Engine):
         except RuntimeError:
             # Probe inline. At exit no thread can be started again, and records may still be
             # waiting.
-            run(min(timeout_s, DIAL_HERE_S))
+            run(min(timeout_s, INLINE_PROBE_S))
 
     def _end(self, error: RinglogError) -> None:
         """Stop the engine, and close the wake-up sockets and the ZeroMQ context."""
         super()._end(error)
         self._wake_in.close()
         self._wake_out.close()
-        self._maker.close()
+        self._transport_factory.close()
 
-    def _refuse_inbox(self) -> None:
+    def _drain_inbox(self) -> None:
         """Drain the inbox under a lock, since any thread that posts late may call this."""
-        with self._ending:
-            super()._refuse_inbox()
+        with self._drain_lock:
+            super()._drain_inbox()
 
 
-def _guarded(
-    answered: queue.SimpleQueue[tuple[int, Answer]], timeout_ms: int
-) -> tuple[int, Answer]:
+def _next_response(
+    completed: queue.SimpleQueue[tuple[int, Response]], timeout_ms: int
+) -> tuple[int, Response]:
     """Return the next response, or raise `queue.Empty` if the I/O thread appears stuck.
 
     Short waits let the main thread handle signals. They are counted instead of timed, so that a
     suspended process does not mistake the pause for a stuck I/O thread.
     """
-    for _ in range(int((timeout_ms + _GUARD_MS) / 1000 / signal_safe.LOOK_S)):
+    for _ in range(int((timeout_ms + _GUARD_MS) / 1000 / signal_safe.SIGNAL_CHECK_S)):
         with contextlib.suppress(queue.Empty):
-            return answered.get(timeout=signal_safe.LOOK_S)
+            return completed.get(timeout=signal_safe.SIGNAL_CHECK_S)
     raise queue.Empty

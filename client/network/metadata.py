@@ -60,24 +60,24 @@ class BrokerView(NamedTuple):
     rack: str
 
 
-class SecondLook:
+class FreshnessCheck:
     """Tracks whether a topic's metadata has been refreshed since one caller first saw it."""
 
-    __slots__ = ("_first", "_has_looked")
+    __slots__ = ("_first", "_has_checked")
 
     def __init__(self) -> None:
-        self._has_looked = False
+        self._has_checked = False
         self._first: TopicView | None = None
 
-    def believes(self, view: TopicView | None) -> bool:
+    def is_fresh(self, view: TopicView | None) -> bool:
         """Return True if `view` was received after the first call to this method."""
-        if not self._has_looked:
-            self._has_looked, self._first = True, view
+        if not self._has_checked:
+            self._has_checked, self._first = True, view
         return view is not self._first
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Reset, so that the next view counts as the first."""
-        self._has_looked = False
+        self._has_checked = False
 
 
 class MetadataCache:
@@ -142,7 +142,7 @@ class MetadataCache:
             return NO_EPOCH
         return view.partitions[partition].leader_epoch
 
-    def trouble(self, topic: str, partition: int) -> BrokerError | None:
+    def partition_error(self, topic: str, partition: int) -> BrokerError | None:
         """Return the error that explains why a partition has no leader, if one is known."""
         view = self._topics.get(topic)
         if view is None:
@@ -155,11 +155,13 @@ class MetadataCache:
         row = view.partitions[partition]
         return error_from(row.error) if row.leader == NO_LEADER and row.error else None
 
-    def refusal(self, topic: str, partition: int, look: SecondLook) -> BrokerError | None:
+    def confirmed_error(
+        self, topic: str, partition: int, freshness: FreshnessCheck
+    ) -> BrokerError | None:
         """Return a partition's non-retriable error, once fresh metadata has confirmed it."""
-        believed = look.believes(self._topics.get(topic))
-        error = self.trouble(topic, partition)
-        return error if believed and error is not None and not error.retriable else None
+        is_fresh = freshness.is_fresh(self._topics.get(topic))
+        error = self.partition_error(topic, partition)
+        return error if is_fresh and error is not None and not error.retriable else None
 
     def redirect(
         self,
@@ -196,7 +198,7 @@ class MetadataCache:
             row = PartitionView(broker_id, leader_epoch, row.replicas)
             rows = (*view.partitions[:partition], row, *view.partitions[partition + 1 :])
             self._topics[topic] = view._replace(partitions=rows)
-            self._tell(topic)
+            self._notify_watchers(topic)
         return row.leader not in {NO_LEADER, refused_by} and row.leader in self._brokers
 
     def redirect_controller(self, broker_id: int, endpoint: str, *, refused_by: int) -> bool:
@@ -231,7 +233,7 @@ class MetadataCache:
             del self._missing[name]
         return is_new or before != (self.controller_id, self._brokers)
 
-    def begin_with(self, other: "MetadataCache") -> None:
+    def copy_brokers_from(self, other: "MetadataCache") -> None:
         """Copy the cluster id and brokers from a cache that another thread may be using."""
         self.cluster_id = other.cluster_id
         self._brokers = {broker.broker_id: broker for broker in other.brokers}
@@ -239,11 +241,11 @@ class MetadataCache:
     def forget(self, topic: str) -> None:
         """Remove everything cached about a topic, including that it is missing."""
         if topic in self._topics:
-            self._tell(topic)
+            self._notify_watchers(topic)
             del self._topics[topic]
         self._missing.pop(topic, None)
 
-    def _tell(self, topic: str) -> None:
+    def _notify_watchers(self, topic: str) -> None:
         for names in self._watchers:
             names.add(topic)
 
@@ -272,7 +274,7 @@ class MetadataCache:
                 partitions.append(view)
             elif view.leader_epoch > partitions[index].leader_epoch:
                 partitions[index] = view
-        self._tell(topic.name)
+        self._notify_watchers(topic.name)
         self._topics[topic.name] = TopicView(
             topic.name, topic.topic_uuid, tuple(partitions), topic.max_batch_bytes
         )

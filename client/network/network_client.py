@@ -39,22 +39,27 @@ from ringlog.client.errors import (
     UnsupportedVersion,
     error_from,
 )
-from ringlog.client.network.connection import Link, LinkState, read_reply
+from ringlog.client.network.connection import Connection, ConnectionState, read_response
 from ringlog.client.network.metadata import NO_CONTROLLER, NO_LEADER, MetadataCache
-from ringlog.client.network.metadata_refresh import Refresher
-from ringlog.client.network.pool import Answered, Close, Effect, LinkPool, Send, unreachable
-from ringlog.client.network.redirects import MAX_HOPS, learn, place_of
-from ringlog.client.network.request_timeouts import LateAnswers, Look, no_answer, no_transit
+from ringlog.client.network.metadata_refresh import MetadataRefresher
+from ringlog.client.network.pool import Close, Completed, ConnectionPool, Effect, Send, unreachable
+from ringlog.client.network.redirects import MAX_HOPS, apply_redirect, destination_of
+from ringlog.client.network.request_timeouts import (
+    GetTransferState,
+    RequestTimeouts,
+    no_response_error,
+    no_transit,
+)
 from ringlog.client.network.requests import (
     ANY_BROKER,
     UNKNOWN_OUTCOME,
-    Answer,
     AnyBroker,
     AtAddress,
     AtBroker,
     AtController,
     AtLeader,
     Request,
+    Response,
 )
 from ringlog.client.protocol.framing import MalformedFrame
 from ringlog.client.protocol.groups import GroupHeartbeatRequest
@@ -68,7 +73,7 @@ OnRequest = Callable[[Request, int], None]
 """A callback that receives (request, now_ms)."""
 
 
-class Attempts:
+class RequestTracker:
     """Tracks a `NetworkClient`'s pending requests: their attempts, backoff and completion.
 
     Each attempt has a unique correlation id. A completed request is never sent again.
@@ -77,8 +82,8 @@ class Attempts:
     def __init__(
         self,
         timers: Timers,
-        pool: LinkPool,
-        transit: Look,
+        pool: ConnectionPool,
+        transit: GetTransferState,
         *,
         backoff: Backoff,
         rng: random.Random,
@@ -93,50 +98,50 @@ class Attempts:
         self._rng = rng
         self._version = client_version
         self._on_due = on_due
-        self._open: dict[Request, None] = {}
+        self._pending: dict[Request, None] = {}
         """All requests that have not completed."""
         self.unrouted: dict[Request, None] = {}
         """The requests that are waiting for a destination. `NetworkClient` adds them."""
-        self.pausing: dict[Request, TimedCall] = {}
+        self.backing_off: dict[Request, TimedCall] = {}
         self._last_id = 0
-        self._late = LateAnswers(
+        self._timeouts = RequestTimeouts(
             timers,
             pool,
             transit,
             on_late=on_late,
             on_ended=self._on_ended,
-            on_expired=self.give_up,
+            on_expired=self.fail,
         )
 
     def begin(self, request: Request, now_ms: int) -> None:
         """Register a new request and start its deadline timer."""
-        self._open[request] = None
-        self._late.begin(request, now_ms)
+        self._pending[request] = None
+        self._timeouts.begin(request, now_ms)
 
-    def send(self, link: Link, request: Request, now_ms: int) -> None:
+    def send(self, connection: Connection, request: Request, now_ms: int) -> None:
         """Send one attempt of a request on a ready connection."""
         if request.done:
             return
         self._last_id += 1
-        request.correlation_id, request.address = self._last_id, link.address
+        request.correlation_id, request.address = self._last_id, connection.address
         if request.lost and isinstance(request.body, GroupHeartbeatRequest):
             # The member's session may be about to expire, so do not long-poll again.
             request.body = structs.replace(request.body, wait_ms=0)
         try:
-            frames = link.encode(request, self._version)
+            frames = connection.encode(request, self._version)
         except (UnsupportedVersion, InvalidArgument) as error:
-            self.give_up(request, error)
+            self.fail(request, error)
             return
         request.attempts += 1
         request.sent = True
-        self._pool.effects.append(Send(link.address, frames))
-        link.in_flight[request.correlation_id] = request
+        self._pool.effects.append(Send(connection.address, frames))
+        connection.in_flight[request.correlation_id] = request
         if request.retry:
-            self._late.expect(link, request, now_ms)
-        elif request.on_look is not None:
-            self._late.watch(request, request.on_look, now_ms)
+            self._timeouts.expect(connection, request, now_ms)
+        elif request.on_transfer_check is not None:
+            self._timeouts.watch(request, request.on_transfer_check, now_ms)
 
-    def failed(
+    def on_attempt_failed(
         self, request: Request, error: RinglogError, now_ms: int, *, after_ms: int = 0
     ) -> None:
         """Schedule a retry no earlier than the time `after_ms`, or fail the request."""
@@ -144,59 +149,63 @@ class Attempts:
         if request.done:
             return
         if not request.retry:
-            self.give_up(request, error)
+            self.fail(request, error)
             return
-        pause_ms = self._backoff.pause_ms(max(1, request.attempts), self._rng)
-        again_ms = max(now_ms + pause_ms, after_ms)
-        self.pausing[request] = self._timers.at(again_ms, lambda now: self._resume(request, now))
+        delay_ms = self._backoff.delay_ms(max(1, request.attempts), self._rng)
+        again_ms = max(now_ms + delay_ms, after_ms)
+        self.backing_off[request] = self._timers.at(
+            again_ms, lambda now: self._resume(request, now)
+        )
 
     def end_wait(self, request: Request) -> None:
         """Stop a request from waiting for a destination or for its backoff."""
         self.unrouted.pop(request, None)
-        if (pause := self.pausing.pop(request, None)) is not None:
+        if (pause := self.backing_off.pop(request, None)) is not None:
             pause.cancel()
 
     def withdraw(self, request: Request, error: RinglogError) -> None:
         """Remove a request from its connection, and fail it with `error`."""
-        self._late.leave_link(request)
-        self.give_up(request, error)
+        self._timeouts.remove_from_connection(request)
+        self.fail(request, error)
 
-    def give_up(self, request: Request, error: RinglogError) -> None:
+    def fail(self, request: Request, error: RinglogError) -> None:
         """Fail a request with `error`, reporting whether it was sent or lost."""
-        answer = Answer(error=error, sent=request.sent, lost=request.lost, address=request.address)
-        self.finish(request, answer)
+        response = Response(
+            error=error, sent=request.sent, lost=request.lost, address=request.address
+        )
+        self.finish(request, response)
 
-    def give_up_all(self, error: RinglogError) -> None:
+    def fail_all(self, error: RinglogError) -> None:
         """Fail all pending requests with `error`."""
-        for request in list(self._open):
-            self.give_up(request, error)
+        for request in list(self._pending):
+            self.fail(request, error)
 
-    def finish(self, request: Request, answer: Answer) -> None:
+    def finish(self, request: Request, response: Response) -> None:
         """Complete a request, unless it has already completed."""
-        self._open.pop(request, None)
+        self._pending.pop(request, None)
         self.end_wait(request)
         if not request.done:
             request.done = True
             request.frames = ()
             request.cancel_timers()
-            self._pool.effects.append(Answered(request, answer))
+            self._pool.effects.append(Completed(request, response))
 
     def _on_ended(self, request: Request, now_ms: int) -> None:
-        self.failed(request, no_answer(request.address), now_ms)
+        self.on_attempt_failed(request, no_response_error(request.address), now_ms)
 
     def _resume(self, request: Request, now_ms: int) -> None:
         request.hops = 0
         self._on_due(request, now_ms)
 
 
-_FOR_A_PERSON = (DiskFull, RegistryUnavailable, GroupTaken)
+_NOT_RETRIED = (DiskFull, RegistryUnavailable, GroupTaken)
 """Retriable errors that are reported at once because they usually need human action.
 
 Producers do their own retries.
 """
 
 
-class Session:
+class NetworkClient:
     """Routes requests to brokers and retries them. Not thread-safe."""
 
     def __init__(
@@ -205,17 +214,17 @@ class Session:
         rng: random.Random,
         *,
         client_version: str,
-        transit: Look = no_transit,
+        transit: GetTransferState = no_transit,
         known: MetadataCache | None = None,
     ) -> None:
         self.config = config
         self.metadata = known or MetadataCache()
-        self.metadata_answers = 0
+        self.metadata_responses = 0
         """The number of metadata responses applied so far, which lets agents detect updates."""
         backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
         self._timers = Timers()
         self.call_at = self._timers.at
-        self._pool = LinkPool(
+        self._pool = ConnectionPool(
             config,
             rng,
             self._timers,
@@ -224,9 +233,9 @@ class Session:
             on_dropped=self._on_dropped,
             on_slow=self._on_slow,
         )
-        self.on_dialling = self._pool.on_dialling
-        self._refresher = Refresher(backoff, rng, self._timers, self._ask_for_metadata)
-        self._attempts = Attempts(
+        self.on_probing = self._pool.on_probing
+        self._refresher = MetadataRefresher(backoff, rng, self._timers, self._send_metadata_request)
+        self._requests = RequestTracker(
             self._timers,
             self._pool,
             transit,
@@ -234,9 +243,9 @@ class Session:
             rng=rng,
             client_version=client_version,
             on_due=self._route,
-            on_late=self._look_again,
+            on_late=self._refresh_route,
         )
-        self._unrouted = self._attempts.unrouted
+        self._unrouted = self._requests.unrouted
         self._age_timer: TimedCall | None = None
         self._closed: RinglogError | None = None
 
@@ -245,30 +254,30 @@ class Session:
     def submit(self, request: Request, now_ms: int) -> None:
         """Start a request. Its result arrives as a `Completed` effect, possibly at once."""
         if self._closed is not None:
-            self._attempts.finish(request, Answer(error=self._closed, sent=False))
+            self._requests.finish(request, Response(error=self._closed, sent=False))
             return
-        self._attempts.begin(request, now_ms)
+        self._requests.begin(request, now_ms)
         self._route(request, now_ms)
 
     def refresh(self, topics: Iterable[str], now_ms: int) -> None:
         """Schedule a metadata refresh for `topics`. Several calls share one request."""
         if self._closed is None:
-            self._refresher.want(topics, now_ms)
+            self._refresher.schedule(topics, now_ms)
 
     def withdraw(self, request: Request) -> None:
         """Fail a request now, because its unresponsive broker is no longer the leader."""
         error = NoBrokerReachable("the broker is no longer the leader and is not responding")
-        self._attempts.withdraw(request, error)
+        self._requests.withdraw(request, error)
 
     def close(self, error: RinglogError) -> None:
         """Fail all pending and future requests with `error`, and close every connection."""
         self._closed = error
-        for link in self._pool.links:
-            for request in link.in_flight.values():
+        for connection in self._pool.connections:
+            for request in connection.in_flight.values():
                 request.lost = True
-            if link.state is not LinkState.IDLE:
-                self._pool.effects.append(Close(link.address))
-        self._attempts.give_up_all(error)
+            if connection.state is not ConnectionState.IDLE:
+                self._pool.effects.append(Close(connection.address))
+        self._requests.fail_all(error)
 
     def take_effects(self) -> list[Effect]:
         """Return and clear the pending effects, which the caller must execute in order."""
@@ -276,9 +285,9 @@ class Session:
         return effects
 
     @property
-    def has_answers(self) -> bool:
+    def has_completions(self) -> bool:
         """True if a `Completed` effect is pending, so the agents will run again at once."""
-        return any(isinstance(effect, Answered) for effect in self._pool.effects)
+        return any(isinstance(effect, Completed) for effect in self._pool.effects)
 
     @property
     def max_message_bytes(self) -> int | None:
@@ -286,13 +295,13 @@ class Session:
         return self._pool.max_message_bytes
 
     @property
-    def out_of_reach(self) -> NoBrokerReachable | None:
+    def unreachable_error(self) -> NoBrokerReachable | None:
         """The error if no broker is connected and an attempt has failed. Thread-safe."""
-        return self._pool.out_of_reach
+        return self._pool.unreachable_error
 
     def is_ready(self, address: str) -> bool:
         """Return True if the connection to `address` has completed its handshake."""
-        return self._pool.link(address).state is LinkState.READY
+        return self._pool.connection(address).state is ConnectionState.READY
 
     # -- Events -----------------------------------------------------------------------------
 
@@ -302,28 +311,28 @@ class Session:
 
     def on_closed(self, address: str, reason: str, now_ms: int) -> None:
         """Handle a failed or closed connection. `reason` is used in error messages."""
-        link = self._pool.known(address)
-        if link is not None and self._closed is None:
-            self._pool.drop(link, reason, now_ms, close=False)
+        connection = self._pool.known(address)
+        if connection is not None and self._closed is None:
+            self._pool.drop(connection, reason, now_ms, close=False)
 
     def on_message(self, address: str, frames: list[Buffer], now_ms: int) -> None:
         """Handle a message received from `address`."""
-        link = self._pool.known(address)
-        if link is None or link.state is LinkState.IDLE or not frames:
+        connection = self._pool.known(address)
+        if connection is None or connection.state is ConnectionState.IDLE or not frames:
             return
-        link.is_silent = False
+        connection.is_silent = False
         try:
-            reply = read_reply(frames, link.in_flight)
+            reply = read_response(frames, connection.in_flight)
         except MalformedFrame as error:
-            self._pool.on_malformed(link, error, now_ms)
+            self._pool.on_malformed(connection, error, now_ms)
             return
         if reply is None:
             return
-        if link.state is LinkState.GREETING:
-            if self._pool.on_greeting(link, reply.body, reply.error, now_ms):
-                self._on_ready(link, now_ms)
-        elif (request := link.in_flight.pop(reply.correlation_id, None)) is not None:
-            link.answered_id = max(link.answered_id, reply.correlation_id)
+        if connection.state is ConnectionState.GREETING:
+            if self._pool.on_handshake(connection, reply.body, reply.error, now_ms):
+                self._on_ready(connection, now_ms)
+        elif (request := connection.in_flight.pop(reply.correlation_id, None)) is not None:
+            connection.last_response_id = max(connection.last_response_id, reply.correlation_id)
             self._on_reply(request, reply.body, reply.error, frames[1:], now_ms)
 
     def next_deadline_ms(self) -> int | None:
@@ -334,36 +343,38 @@ class Session:
         """Run the timers that are due."""
         self._timers.run(now_ms)
 
-    def _on_ready(self, link: Link, now_ms: int) -> None:
-        waiting = list(link.queue)
-        link.queue.clear()
+    def _on_ready(self, connection: Connection, now_ms: int) -> None:
+        waiting = list(connection.queue)
+        connection.queue.clear()
         for request in waiting:
-            self._attempts.send(link, request, now_ms)
+            self._requests.send(connection, request, now_ms)
         self._retry_unrouted(now_ms)
 
-    def _on_dropped(self, link: Link, waiting: list[Request], now_ms: int) -> None:
-        error = unreachable([link])
-        if link.has_just_been_lost:
+    def _on_dropped(self, connection: Connection, waiting: list[Request], now_ms: int) -> None:
+        error = unreachable([connection])
+        if connection.has_just_been_lost:
             self._refresher.on_lost(now_ms)
         for request in waiting:
-            self._attempts.failed(request, error, now_ms, after_ms=link.retry_at_ms)
-            self._look_again(request, now_ms)
-        if self._wants_any():
+            self._requests.on_attempt_failed(
+                request, error, now_ms, after_ms=connection.retry_at_ms
+            )
+            self._refresh_route(request, now_ms)
+        if self._needs_any_broker():
             self._try_candidate(now_ms)
 
-    def _on_slow(self, link: Link, now_ms: int) -> None:
-        for request in link.queue:
-            self._look_again(request, now_ms)
+    def _on_slow(self, connection: Connection, now_ms: int) -> None:
+        for request in connection.queue:
+            self._refresh_route(request, now_ms)
 
     # -- Routing ----------------------------------------------------------------------------
 
     def _route(self, request: Request, now_ms: int) -> None:
         if request.done:
             return
-        self._attempts.end_wait(request)
+        self._requests.end_wait(request)
         match request.route:
             case AtAddress(address):
-                self._route_to(self._pool.link(address), request, now_ms)
+                self._route_to(self._pool.connection(address), request, now_ms)
             case AtBroker(broker_id):
                 self._route_to_broker(broker_id, (), request, now_ms)
             case AtLeader(topic, partition):
@@ -378,25 +389,27 @@ class Session:
         if ready is not None:
             if ready.is_silent or ready.address == request.address:
                 self._try_candidate(now_ms)  # open an alternative for the next attempt
-            self._attempts.send(ready, request, now_ms)
+            self._requests.send(ready, request, now_ms)
             return
         self._unrouted[request] = None
-        if not self._pool.greeted and request.first_ms is None:
+        if not self._pool.has_connected and request.first_ms is None:
             request.first_ms = now_ms
             self._timers.at(
                 now_ms + self.config.bootstrap_timeout_ms,
-                lambda _: self._bootstrap_over(request),
+                lambda _: self._on_bootstrap_timeout(request),
             )
         self._try_candidate(now_ms)
 
     def _route_to_leader(self, topic: str, partition: int, request: Request, now_ms: int) -> None:
         leader = self.metadata.leader(topic, partition)
         if leader == NO_LEADER:
-            refusal = self.metadata.refusal(topic, partition, request.look)
+            refusal = self.metadata.confirmed_error(topic, partition, request.freshness)
             if refusal is not None:
-                self._attempts.give_up(request, refusal)
+                self._requests.fail(request, refusal)
                 return
-            request.last_error = self.metadata.trouble(topic, partition) or request.last_error
+            request.last_error = (
+                self.metadata.partition_error(topic, partition) or request.last_error
+            )
             self._await_metadata(request, (topic,), now_ms)
         else:
             self._route_to_broker(leader, (topic,), request, now_ms)
@@ -406,7 +419,7 @@ class Session:
         if controller != NO_CONTROLLER:
             self._route_to_broker(controller, (), request, now_ms)
             return
-        if self.metadata_answers:
+        if self.metadata_responses:
             request.last_error = NotController(
                 "the cluster currently has no controller",
                 hint="a new one should be elected shortly; if not, run `ringlog cluster status`",
@@ -414,7 +427,7 @@ class Session:
             # Any broker can either redirect to the new controller or explain why there is none.
             ready = self._pool.any_ready(but=request.address)
             if ready is not None:
-                self._attempts.send(ready, request, now_ms)
+                self._requests.send(ready, request, now_ms)
                 return
         self._await_metadata(request, (), now_ms)
 
@@ -426,47 +439,49 @@ class Session:
         request.tried = (broker_id, self.metadata.endpoint(broker_id))
         ready = self._pool.ready_broker(broker_id)
         if ready is not None:
-            self._attempts.send(ready, request, now_ms)
+            self._requests.send(ready, request, now_ms)
             return
         endpoint = request.tried[1]
         if endpoint is not None:
-            self._route_to(self._pool.link(endpoint), request, now_ms)
+            self._route_to(self._pool.connection(endpoint), request, now_ms)
             return
-        if self.metadata_answers:
+        if self.metadata_responses:
             request.last_error = NoBrokerReachable(
                 f"broker {broker_id} is not in the cluster's metadata",
                 hint="run `ringlog cluster status`, and start the broker if it is down",
             )
             if not request.retry:
-                self._attempts.give_up(request, request.last_error)
+                self._requests.fail(request, request.last_error)
                 self.refresh((), now_ms)  # so that the next request finds it if it has returned
                 return
         self._await_metadata(request, topics, now_ms)
 
-    def _route_to(self, link: Link, request: Request, now_ms: int) -> None:
-        if link.state is LinkState.READY:
-            self._attempts.send(link, request, now_ms)
-        elif link.state is not LinkState.IDLE:
-            link.queue.append(request)
-        elif now_ms >= link.retry_at_ms:
-            link.queue.append(request)
-            self._pool.open(link, now_ms)
+    def _route_to(self, connection: Connection, request: Request, now_ms: int) -> None:
+        if connection.state is ConnectionState.READY:
+            self._requests.send(connection, request, now_ms)
+        elif connection.state is not ConnectionState.IDLE:
+            connection.queue.append(request)
+        elif now_ms >= connection.retry_at_ms:
+            connection.queue.append(request)
+            self._pool.open(connection, now_ms)
         else:
-            self._attempts.failed(request, unreachable([link]), now_ms, after_ms=link.retry_at_ms)
-            self._look_again(request, now_ms)
+            self._requests.on_attempt_failed(
+                request, unreachable([connection]), now_ms, after_ms=connection.retry_at_ms
+            )
+            self._refresh_route(request, now_ms)
 
-    def _wants_any(self) -> bool:
+    def _needs_any_broker(self) -> bool:
         return any(isinstance(request.route, AnyBroker) for request in self._unrouted)
 
     def _try_candidate(self, now_ms: int) -> None:
-        error = self._pool.try_candidate(now_ms, self._wants_any)
+        error = self._pool.try_candidate(now_ms, self._needs_any_broker)
         if error is not None:
             for request in list(self._unrouted):
-                self._attempts.give_up(request, error)
+                self._requests.fail(request, error)
 
-    def _bootstrap_over(self, request: Request) -> None:
-        if request in self._unrouted and not self._pool.greeted:
-            self._attempts.give_up(request, unreachable(self._pool.candidates()))
+    def _on_bootstrap_timeout(self, request: Request) -> None:
+        if request in self._unrouted and not self._pool.has_connected:
+            self._requests.fail(request, unreachable(self._pool.candidates()))
 
     def _retry_unrouted(self, now_ms: int) -> None:
         for request in list(self._unrouted):
@@ -478,7 +493,7 @@ class Session:
         self._unrouted[request] = None
         self.refresh(topics, now_ms)
 
-    def _look_again(self, request: Request, now_ms: int) -> None:
+    def _refresh_route(self, request: Request, now_ms: int) -> None:
         """Refresh the metadata that determines a request's destination, which may have moved."""
         if request.retry and not request.done:
             match request.route:
@@ -489,7 +504,7 @@ class Session:
                 case _:
                     pass
 
-    def _ask_for_metadata(self, topics: list[str], now_ms: int) -> None:
+    def _send_metadata_request(self, topics: list[str], now_ms: int) -> None:
         request = Request(
             ANY_BROKER,
             MetadataRequest(topics),
@@ -498,31 +513,31 @@ class Session:
         )
         self.submit(request, now_ms)
 
-    def _on_refreshed(self, answer: Answer, now_ms: int) -> None:
-        if isinstance(answer.error, NoBrokerReachable | UnsupportedVersion):
+    def _on_refreshed(self, response: Response, now_ms: int) -> None:
+        if isinstance(response.error, NoBrokerReachable | UnsupportedVersion):
             for request in list(self._unrouted):
-                self._attempts.give_up(request, answer.error)
+                self._requests.fail(request, response.error)
         self._retry_unrouted(now_ms)
         self._refresher.on_ended(now_ms)
 
     def _apply_metadata(self, body: MetadataResponse, now_ms: int) -> None:
-        self._refresher.on_learned(is_new=self.metadata.apply(body))
-        self.metadata_answers += 1
+        self._refresher.on_response(is_new=self.metadata.apply(body))
+        self.metadata_responses += 1
         errors = {row.name: error_from(row.error) for row in body.topics if row.error is not None}
         for request in list(self._unrouted):
             if isinstance(request.route, AtLeader):
                 error = errors.get(request.route.topic)
                 if error is not None and not error.retriable:
-                    self._attempts.give_up(request, error)
+                    self._requests.fail(request, error)
         if self._age_timer is None:
             max_age_ms = self.config.metadata_max_age_ms
             self._age_timer = self._timers.at(now_ms + max_age_ms, self._refresh_aged)
         self._retry_unrouted(now_ms)
-        for one in self._attempts.pausing:
+        for one in self._requests.backing_off:
             if isinstance(one.last_error, NoBrokerReachable):
                 # Its broker is unreachable, so keep polling for a successor during the backoff.
-                self._look_again(one, now_ms)
-        waiting = [one for one in self._attempts.pausing if self._has_moved(one)]
+                self._refresh_route(one, now_ms)
+        waiting = [one for one in self._requests.backing_off if self._has_moved(one)]
         for request in waiting + self._pool.take_waiting(self._has_moved):
             request.hops += 1
             self._route(request, now_ms)
@@ -531,8 +546,8 @@ class Session:
         """Return True if a waiting request's destination has changed since its last attempt."""
         if request.hops >= MAX_HOPS:
             return False
-        place = place_of(self.metadata, request.route)
-        return place[1] is not None and place != request.tried
+        destination = destination_of(self.metadata, request.route)
+        return destination[1] is not None and destination != request.tried
 
     def _refresh_aged(self, now_ms: int) -> None:
         self._age_timer = None
@@ -548,15 +563,15 @@ class Session:
         frames: list[Buffer],
         now_ms: int,
     ) -> None:
-        error = error or request.refusal_in(body)
+        error = error or request.retriable_error_in(body)
         request.lost |= isinstance(error, UNKNOWN_OUTCOME)
         if error is None:
-            answer = Answer(body, frames, lost=request.lost, address=request.address)
-            self._attempts.finish(request, answer)
+            response = Response(body, frames, lost=request.lost, address=request.address)
+            self._requests.finish(request, response)
             if isinstance(body, MetadataResponse):
                 self._apply_metadata(body, now_ms)
-        elif not request.retry or not error.retriable or isinstance(error, _FOR_A_PERSON):
-            self._attempts.give_up(request, error)
+        elif not request.retry or not error.retriable or isinstance(error, _NOT_RETRIED):
+            self._requests.fail(request, error)
             if isinstance(error, RegistryUnavailable) and isinstance(request.route, AtController):
                 self.refresh((), now_ms)  # the other brokers may have elected a new controller
         elif request.hops < MAX_HOPS and self._is_redirected(request, error):
@@ -565,10 +580,10 @@ class Session:
             self._route(request, now_ms)
         else:
             if error.refresh_metadata:
-                self._look_again(request, now_ms)
-            self._attempts.failed(request, error, now_ms)
+                self._refresh_route(request, now_ms)
+            self._requests.on_attempt_failed(request, error, now_ms)
 
     def _is_redirected(self, request: Request, error: BrokerError) -> bool:
-        link = self._pool.known(request.address)
-        refused_by = -1 if link is None else link.broker_id
-        return learn(self.metadata, request.route, error, refused_by=refused_by)
+        connection = self._pool.known(request.address)
+        refused_by = -1 if connection is None else connection.broker_id
+        return apply_redirect(self.metadata, request.route, error, refused_by=refused_by)

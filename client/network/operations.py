@@ -16,23 +16,23 @@ import types
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from ringlog.client.network.engine import Question, monotonic_ms
-from ringlog.client.network.requests import Answer, Route
+from ringlog.client.network.engine import RequestSpec, monotonic_ms
+from ringlog.client.network.requests import Response, Route
 from ringlog.client.protocol.messages import Message
-from ringlog.client.runtime.config import refuse_unrun
+from ringlog.client.runtime.config import check_callback_result
 
 T = TypeVar("T")
 
 
-class Ask(NamedTuple):
+class SendRequests(NamedTuple):
     """An action that sends requests concurrently and waits for all responses."""
 
-    questions: Sequence[Question]
+    requests: Sequence[RequestSpec]
     timeout_ms: int
     retry: bool = True
 
 
-Steps: TypeAlias = Generator[Ask, list[Answer], T]
+Steps: TypeAlias = Generator[SendRequests, list[Response], T]
 """An operation that only sends requests. It receives their responses and returns a `T`."""
 
 
@@ -40,22 +40,24 @@ class Caller(Protocol):
     """A client with a blocking `call_all`."""
 
     def call_all(
-        self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
-    ) -> list[Answer]:
+        self, requests: Sequence[RequestSpec], *, timeout_ms: int, retry: bool = True
+    ) -> list[Response]:
         """Send requests concurrently and return their responses in order."""
 
 
-def ask(route: Route, body: Message, *, timeout_ms: int, retry: bool = True) -> Steps[Answer]:
+def send_request(
+    route: Route, body: Message, *, timeout_ms: int, retry: bool = True
+) -> Steps[Response]:
     """Send one request from within an operation, and return its response."""
-    (answer,) = yield Ask([(route, body)], timeout_ms, retry)
-    return answer
+    (response,) = yield SendRequests([(route, body)], timeout_ms, retry)
+    return response
 
 
-class Changed(Protocol):
+class StateCondition(Protocol):
     """The condition variable that guards a consumer's state."""
 
     @property
-    def is_mine(self) -> bool:
+    def is_owned(self) -> bool:
         """True if this thread holds the lock, as when a signal handler interrupts a call."""
 
     def __enter__(self) -> bool:
@@ -77,55 +79,57 @@ class Changed(Protocol):
         """Wake all waiters. The caller must hold the lock."""
 
 
-class Until(NamedTuple):
+class WaitUntil(NamedTuple):
     """An action that waits for a state change, at most until a monotonic time."""
 
     until_ms: int
 
 
-class Told(NamedTuple):
+class RunCallback(NamedTuple):
     """An action that calls an application callback and discards its result."""
 
     call: Callable[[], object]
 
 
-Waits: TypeAlias = Generator[Ask | Until | Told, Any, T]
+Operation: TypeAlias = Generator[SendRequests | WaitUntil | RunCallback, Any, T]
 """An operation that may yield any action. It receives responses for `SendRequests`, else None."""
 
 
-def tell(call: Callable[[], object]) -> Waits[None]:
+def run_callback(call: Callable[[], object]) -> Operation[None]:
     """Call an application callback from within an operation."""
-    yield Told(call)
+    yield RunCallback(call)
 
 
-def is_cut(error: BaseException | None) -> bool:
+def is_interruption(error: BaseException | None) -> bool:
     """Return True if `error` is an external interruption, such as Ctrl-C or a cancellation."""
     return not isinstance(error, Exception | SystemExit | GeneratorExit | None)
 
 
-def run(client: Caller, changed: Changed | None, waits: Waits[T]) -> T:
+def run(client: Caller, changed: StateCondition | None, operation: Operation[T]) -> T:
     """Run an operation to completion. `changed` may be None if it never yields `WaitUntil`."""
     try:
-        wanted = next(waits)
+        action = next(operation)
         while True:
             try:
-                got = _wait(client, changed, wanted)
+                got = _wait(client, changed, action)
             except BaseException as error:  # noqa: BLE001 thrown into the generator
-                wanted = waits.throw(error)
+                action = operation.throw(error)
             else:
-                wanted = waits.send(got)
+                action = operation.send(got)
     except StopIteration as end:
         result: T = end.value
         return result
 
 
-def _wait(client: Caller, changed: Changed | None, wanted: Ask | Until | Told) -> object:
-    match wanted:
-        case Ask(questions, timeout_ms, retry):
-            return client.call_all(questions, timeout_ms=timeout_ms, retry=retry)
-        case Until(until_ms):
+def _wait(
+    client: Caller, changed: StateCondition | None, action: SendRequests | WaitUntil | RunCallback
+) -> object:
+    match action:
+        case SendRequests(requests, timeout_ms, retry):
+            return client.call_all(requests, timeout_ms=timeout_ms, retry=retry)
+        case WaitUntil(until_ms):
             assert changed is not None, "only consumer operations may wait for a state change"
             changed.wait(max(0, until_ms - monotonic_ms()) / 1000)
-        case Told(call):
-            refuse_unrun("a callback", call())
+        case RunCallback(call):
+            check_callback_result("a callback", call())
     return None

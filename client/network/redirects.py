@@ -11,7 +11,9 @@ from ringlog.client.network.requests import AtBroker, AtController, AtLeader, Ro
 MAX_HOPS = 3
 
 
-def learn(metadata: MetadataCache, route: Route, error: RinglogError, *, refused_by: int) -> bool:
+def apply_redirect(
+    metadata: MetadataCache, route: Route, error: RinglogError, *, refused_by: int
+) -> bool:
     """Update the metadata cache from the redirect in `error`, if it has one.
 
     Returns:
@@ -35,7 +37,7 @@ def learn(metadata: MetadataCache, route: Route, error: RinglogError, *, refused
             return False
 
 
-def place_of(metadata: MetadataCache, route: Route) -> tuple[int, str | None]:
+def destination_of(metadata: MetadataCache, route: Route) -> tuple[int, str | None]:
     """Return a route's current (broker id, address). The address is None if not determined."""
     match route:
         case AtLeader(topic, partition):

@@ -15,23 +15,23 @@
 from collections.abc import Callable
 
 from ringlog.client.errors import DeadlineExceeded, RinglogError
-from ringlog.client.network.connection import Link
-from ringlog.client.network.pool import LinkPool, unreachable
+from ringlog.client.network.connection import Connection
+from ringlog.client.network.pool import ConnectionPool, unreachable
 from ringlog.client.network.requests import Request
-from ringlog.client.network.traffic import FEW_BYTES, Transit
+from ringlog.client.network.traffic import FEW_BYTES, TransferState
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime.timers import Timers
 
-AGAIN_MS = 500
+TRANSFER_CHECK_MS = 500
 """How often an overdue request checks whether a transfer is still in progress."""
 
 STUCK = "the connection was closed because a request timed out before it was fully sent"
 
-Look = Callable[[str, int], Transit]
+GetTransferState = Callable[[str, int], TransferState]
 """Returns the transfer state of a connection, given (address, now_ms)."""
 
 
-def no_answer(address: str) -> DeadlineExceeded:
+def no_response_error(address: str) -> DeadlineExceeded:
     """Return the error for an attempt that got no response in time."""
     return DeadlineExceeded(
         f"no response from {address}",
@@ -39,7 +39,7 @@ def no_answer(address: str) -> DeadlineExceeded:
     )
 
 
-def outran(address: str) -> DeadlineExceeded:
+def slow_connection_error(address: str) -> DeadlineExceeded:
     """Return the error for records that timed out because the connection is too slow."""
     return DeadlineExceeded(
         f"records are being sent faster than the connection to {address} can carry them",
@@ -48,12 +48,12 @@ def outran(address: str) -> DeadlineExceeded:
     )
 
 
-def no_transit(_address: str, _now_ms: int) -> Transit:
+def no_transit(_address: str, _now_ms: int) -> TransferState:
     """Report no transfer in progress, for transports that deliver messages instantly."""
-    return Transit()
+    return TransferState()
 
 
-class _Respite:
+class _Extension:
     """The state for deciding whether to extend one timeout."""
 
     __slots__ = ("is_moving", "newest_id")
@@ -64,7 +64,7 @@ class _Respite:
         """The highest correlation id sent on the connection at the time of the first check."""
 
 
-class LateAnswers:
+class RequestTimeouts:
     """The deadline and attempt timers of a `NetworkClient`'s requests."""
 
     __slots__ = ("_on_ended", "_on_expired", "_on_late", "_pool", "_timers", "_transit")
@@ -72,8 +72,8 @@ class LateAnswers:
     def __init__(
         self,
         timers: Timers,
-        pool: LinkPool,
-        transit: Look,
+        pool: ConnectionPool,
+        transit: GetTransferState,
         *,
         on_late: Callable[[Request, int], None],
         on_ended: Callable[[Request, int], None],
@@ -94,100 +94,113 @@ class LateAnswers:
 
     def begin(self, request: Request, now_ms: int) -> None:
         """Start the timer for a request's overall deadline."""
-        last_ms = None if request.most_ms is None else now_ms + request.most_ms
+        last_ms = None if request.hard_timeout_ms is None else now_ms + request.hard_timeout_ms
 
-        def check(now_ms: int, respite: _Respite | None = None) -> None:
-            respite = respite or _Respite()
-            if (last_ms is None or now_ms < last_ms) and self._waits(request, respite, now_ms):
-                again_ms = min(now_ms + AGAIN_MS, last_ms or now_ms + AGAIN_MS)
-                request.timer = self._timers.at(again_ms, lambda now: check(now, respite))
+        def check(now_ms: int, extension: _Extension | None = None) -> None:
+            extension = extension or _Extension()
+            if (last_ms is None or now_ms < last_ms) and self._should_extend(
+                request, extension, now_ms
+            ):
+                again_ms = min(now_ms + TRANSFER_CHECK_MS, last_ms or now_ms + TRANSFER_CHECK_MS)
+                request.timer = self._timers.at(again_ms, lambda now: check(now, extension))
             else:
                 self._expire(request, now_ms)
 
         request.timer = self._timers.at(now_ms + request.timeout_ms, check)
 
-    def expect(self, link: Link, request: Request, now_ms: int) -> None:
+    def expect(self, connection: Connection, request: Request, now_ms: int) -> None:
         """Start the timer for an attempt that has just been sent."""
         number = request.correlation_id
-        late_ms, end_ms = now_ms + request.late_ms, now_ms + request.patience_ms
-        respite = _Respite()
+        late_ms, end_ms = now_ms + request.late_ms, now_ms + request.attempt_timeout_ms
+        extension = _Extension()
 
         def check(now_ms: int) -> None:
-            if number not in link.in_flight:
+            if number not in connection.in_flight:
                 return
             if now_ms >= late_ms:
-                link.is_silent = True
+                connection.is_silent = True
                 self._on_late(request, now_ms)
-            if now_ms >= end_ms and self._waits(request, respite, now_ms):
-                request.attempt_timer = self._timers.at(now_ms + request.look_ms, check)
+            if now_ms >= end_ms and self._should_extend(request, extension, now_ms):
+                request.attempt_timer = self._timers.at(now_ms + request.leader_check_ms, check)
             elif now_ms >= end_ms:
-                del link.in_flight[number]
+                del connection.in_flight[number]
                 request.lost = True
                 self._on_ended(request, now_ms)
             else:
-                again_ms = min(now_ms + request.look_ms, end_ms)
+                again_ms = min(now_ms + request.leader_check_ms, end_ms)
                 request.attempt_timer = self._timers.at(again_ms, check)
 
         if request.attempt_timer is not None:
             request.attempt_timer.cancel()
         request.attempt_timer = self._timers.at(min(late_ms, end_ms), check)
 
-    def watch(self, request: Request, on_look: Callable[[bool], None], now_ms: int) -> None:
+    def watch(
+        self, request: Request, on_transfer_check: Callable[[bool], None], now_ms: int
+    ) -> None:
         """Periodically report whether a transfer is delaying a request that is sent only once."""
-        respite = _Respite()
+        extension = _Extension()
 
         def check(now_ms: int) -> None:
-            on_look(self._waits(request, respite, now_ms))
-            request.attempt_timer = self._timers.at(now_ms + AGAIN_MS, check)
+            on_transfer_check(self._should_extend(request, extension, now_ms))
+            request.attempt_timer = self._timers.at(now_ms + TRANSFER_CHECK_MS, check)
 
         held_ms = getattr(request.body, "max_wait_ms", 0)
-        request.attempt_timer = self._timers.at(now_ms + held_ms + AGAIN_MS, check)
+        request.attempt_timer = self._timers.at(now_ms + held_ms + TRANSFER_CHECK_MS, check)
 
-    def leave_link(self, request: Request) -> None:
+    def remove_from_connection(self, request: Request) -> None:
         """Remove an in-flight request from its connection, and mark it as lost."""
-        if (link := self._link_of(request)) is not None:
-            del link.in_flight[request.correlation_id]
+        if (connection := self._connection_of(request)) is not None:
+            del connection.in_flight[request.correlation_id]
             request.lost = True
 
-    def _link_of(self, request: Request) -> Link | None:
-        link = self._pool.known(request.address)
-        return link if link is not None and request.correlation_id in link.in_flight else None
+    def _connection_of(self, request: Request) -> Connection | None:
+        connection = self._pool.known(request.address)
+        return (
+            connection
+            if connection is not None and request.correlation_id in connection.in_flight
+            else None
+        )
 
-    def _waits(self, request: Request, respite: _Respite, now_ms: int) -> bool:
+    def _should_extend(self, request: Request, extension: _Extension, now_ms: int) -> bool:
         """Return True if a transfer in progress explains the missing response."""
-        link = self._link_of(request)
-        if link is None or request.api is ApiKey.GROUP_HEARTBEAT:
+        connection = self._connection_of(request)
+        if connection is None or request.api is ApiKey.GROUP_HEARTBEAT:
             return False
-        if respite.newest_id is None:
-            respite.newest_id = max(link.answered_id, *link.in_flight)
-        transit = self._transit(link.address, now_ms)
-        was_moving, respite.is_moving = respite.is_moving, transit.is_arriving or transit.is_leaving
+        if extension.newest_id is None:
+            extension.newest_id = max(connection.last_response_id, *connection.in_flight)
+        transit = self._transit(connection.address, now_ms)
+        was_moving, extension.is_moving = (
+            extension.is_moving,
+            transit.is_arriving or transit.is_leaving,
+        )
         # Allow one more check after a transfer ends, because the response may be the next message.
-        return (respite.is_moving or was_moving) and link.answered_id <= respite.newest_id
+        return (
+            extension.is_moving or was_moving
+        ) and connection.last_response_id <= extension.newest_id
 
     def _expire(self, request: Request, now_ms: int) -> None:
-        link = self._link_of(request)
-        self.leave_link(request)
+        connection = self._connection_of(request)
+        self.remove_from_connection(request)
         why = request.last_error
         if why is None and request.sent:
-            why = no_answer(request.address)
+            why = no_response_error(request.address)
         elif why is None:
             why = unreachable(self._pool.candidates())
         is_stuck = False
-        if link is not None and request.frames:
-            transit = self._transit(link.address, now_ms)
-            is_stuck = transit.unsent_bytes > _bytes_behind(link, request) + FEW_BYTES
-            request.outran = is_stuck and transit.is_leaving
-        if request.outran:
-            why = outran(request.address)
+        if connection is not None and request.frames:
+            transit = self._transit(connection.address, now_ms)
+            is_stuck = transit.unsent_bytes > _bytes_sent_after(connection, request) + FEW_BYTES
+            request.expired_in_transit = is_stuck and transit.is_leaving
+        if request.expired_in_transit:
+            why = slow_connection_error(request.address)
         text = f"{request.api.name} timed out after {request.timeout_ms} ms: {why.cause}"
         error = DeadlineExceeded(text, hint=why.hint)
         error.__cause__ = request.last_error
         self._on_expired(request, error)
-        if link is not None and is_stuck:
-            self._pool.drop(link, STUCK, now_ms, close=True)
+        if connection is not None and is_stuck:
+            self._pool.drop(connection, STUCK, now_ms, close=True)
 
 
-def _bytes_behind(link: Link, request: Request) -> int:
-    later = (one for number, one in link.in_flight.items() if number > request.correlation_id)
+def _bytes_sent_after(connection: Connection, request: Request) -> int:
+    later = (one for number, one in connection.in_flight.items() if number > request.correlation_id)
     return sum(len(frame) for one in later for frame in one.frames)

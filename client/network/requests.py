@@ -17,7 +17,7 @@ from ringlog.client.errors import (
     StorageFailed,
     error_from,
 )
-from ringlog.client.network.metadata import SecondLook
+from ringlog.client.network.metadata import FreshnessCheck
 from ringlog.client.protocol.messages import (
     APIS,
     ApiKey,
@@ -29,19 +29,19 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.types import Buffer
 
-ATTEMPTS_IN_TIME = 3
+ATTEMPTS_PER_TIMEOUT = 3
 """An attempt times out after the request's total timeout divided by this number."""
 
 MIN_ATTEMPT_MS = 1_000
 """The lower bound of that attempt timeout, which allows for slow brokers."""
 
-PATIENCE_MS = 1_000
+LEADER_CHECK_MS = 1_000
 """The default time to wait for a response before checking whether the leader has changed."""
 
 ANY_ATTEMPT_MS = 250
 """The timeout of the first attempt of an `AnyBroker` request. It doubles with each attempt."""
 
-_ROWS = (ProduceResponse, FetchResponse, ListOffsetsResponse)
+_PER_PARTITION_RESPONSES = (ProduceResponse, FetchResponse, ListOffsetsResponse)
 
 M = TypeVar("M", bound=Message)
 
@@ -83,7 +83,7 @@ UNKNOWN_OUTCOME = (RequestTimedOut, StorageFailed, InternalError)
 API_OF: dict[type[Message], ApiKey] = {api.request: key for key, api in APIS.items()}
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     """The final result of a request: a response body or an error."""
 
     body: Message | None = None
@@ -107,7 +107,7 @@ class Answer(msgspec.Struct, frozen=True):
         return self.body
 
 
-OnDone = Callable[[Answer, int], None]
+OnDone = Callable[[Response, int], None]
 """A callback that receives (response, now_ms) on the I/O thread. It must not block."""
 
 
@@ -122,21 +122,21 @@ class Request:
         "body",
         "correlation_id",
         "done",
+        "expired_in_transit",
         "first_ms",
-        "follows_rows",
         "frame_limit_bytes",
         "frames",
+        "freshness",
+        "hard_timeout_ms",
         "hops",
         "last_error",
         "late_ms",
-        "look",
-        "look_ms",
+        "leader_check_ms",
         "lost",
-        "most_ms",
         "on_done",
-        "on_look",
-        "outran",
+        "on_transfer_check",
         "retry",
+        "retry_partition_errors",
         "route",
         "sent",
         "timeout_ms",
@@ -153,8 +153,8 @@ class Request:
         timeout_ms: int,
         on_done: OnDone,
         retry: bool = True,
-        look_ms: int = PATIENCE_MS,
-        follows_rows: bool = False,
+        leader_check_ms: int = LEADER_CHECK_MS,
+        retry_partition_errors: bool = False,
     ) -> None:
         """Create a request.
 
@@ -165,28 +165,28 @@ class Request:
             timeout_ms: The total time allowed from `submit`, including retries.
             on_done: Called once with the result.
             retry: Retry lost attempts and retriable errors until the deadline.
-            look_ms: How often to check for a new leader while the response is overdue.
-            follows_rows: Also retry errors in the result of a single-partition request.
+            leader_check_ms: How often to check for a new leader while the response is overdue.
+            retry_partition_errors: Also retry errors in the result of a single-partition request.
         """
         self.route = route
         self.body = body
         self.frames = frames
         self.api = API_OF[type(body)]
         self.timeout_ms = timeout_ms
-        self.most_ms: int | None = None
+        self.hard_timeout_ms: int | None = None
         """The time from `submit` beyond which a slow transfer cannot extend the deadline."""
-        self.outran = False
+        self.expired_in_transit = False
         """True if the request expired while a slow connection was still transmitting it."""
         self.frame_limit_bytes = 0
         """The broker's frame size limit, set if the request was not sent because it exceeds it."""
         self.on_done = on_done
-        self.on_look: Callable[[bool], None] | None = None
+        self.on_transfer_check: Callable[[bool], None] | None = None
         """For `retry=False`: called periodically with True if a transfer is delaying the response.
         """
         self.retry = retry
-        self.look_ms = look_ms
-        self.follows_rows = follows_rows
-        self.late_ms: int = look_ms + getattr(body, "wait_ms", 0)
+        self.leader_check_ms = leader_check_ms
+        self.retry_partition_errors = retry_partition_errors
+        self.late_ms: int = leader_check_ms + getattr(body, "wait_ms", 0)
         """The time after which a response is overdue, including the long-poll time `wait_ms`."""
         self.attempts = 0
         self.hops = 0
@@ -199,23 +199,27 @@ class Request:
         self.last_error: RinglogError | None = None
         self.tried: tuple[int, str | None] = (-1, None)
         """The broker id and address chosen for the last attempt."""
-        self.look = SecondLook()
+        self.freshness = FreshnessCheck()
         self.first_ms: int | None = None
         self.timer: TimedCall | None = None
         self.attempt_timer: TimedCall | None = None
 
     @property
-    def patience_ms(self) -> int:
+    def attempt_timeout_ms(self) -> int:
         """The timeout of the current attempt."""
-        wait_ms = max(MIN_ATTEMPT_MS, self.timeout_ms // ATTEMPTS_IN_TIME)
+        wait_ms = max(MIN_ATTEMPT_MS, self.timeout_ms // ATTEMPTS_PER_TIMEOUT)
         if isinstance(self.route, AnyBroker):
             # Move on quickly from a broker that may be hung, but allow more time on each attempt.
             wait_ms = min(wait_ms, ANY_ATTEMPT_MS << min(self.attempts - 1, 20))
         return wait_ms
 
-    def refusal_in(self, body: Message | None) -> BrokerError | None:
+    def retriable_error_in(self, body: Message | None) -> BrokerError | None:
         """Return the retriable error in a single-partition response, if it should be retried."""
-        if not (self.follows_rows and self.retry and isinstance(body, _ROWS)):
+        if not (
+            self.retry_partition_errors
+            and self.retry
+            and isinstance(body, _PER_PARTITION_RESPONSES)
+        ):
             return None
         errors = [error_from(row.error) for row in body.results if row.error is not None]
         return next((error for error in errors if error.retriable), None)

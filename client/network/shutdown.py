@@ -35,7 +35,7 @@ log = io_log.log
 """Importing `io_log` first makes its exit hook run after ours, as `atexit` runs hooks in reverse.
 """
 
-GOODBYES_S = 5.0
+LEAVE_GROUPS_S = 5.0
 DRAIN_S = 30.0
 INTERRUPTED_S = 5.0
 CANCELLED_S = 1.0
@@ -43,7 +43,7 @@ CANCELLED_S = 1.0
 cancellation.
 """
 
-KEPT_S = 1.0
+RESERVED_S = 1.0
 """The time reserved for each client that is still to be closed, up to half of the total.
 
 A client keeps sending while others close, so it needs this time only for its last records.
@@ -56,7 +56,7 @@ FINALIZERS_LAST = -50
 """
 
 
-class Closing(Protocol):
+class Closeable(Protocol):
     """A client that may have outstanding work when it is closed."""
 
     def close(self, timeout: float | None = None) -> None:
@@ -70,21 +70,21 @@ class Post(Protocol):
         """Run `fn` on the client's I/O thread."""
 
 
-members: "weakref.WeakSet[Closing]" = weakref.WeakSet()
+members: "weakref.WeakSet[Closeable]" = weakref.WeakSet()
 """The open consumers. They are closed first, because their callbacks may still produce records."""
 
-producers: "weakref.WeakSet[Closing]" = weakref.WeakSet()
+producers: "weakref.WeakSet[Closeable]" = weakref.WeakSet()
 
 _ended_by: BaseException | None = None
 """The uncaught exception that ended the program, if any."""
 
-called_amid = contextvars.ContextVar[BaseException | None]("called_amid", default=None)
+caller_exception = contextvars.ContextVar[BaseException | None]("called_amid", default=None)
 """The exception that was being handled when a coroutine was created to run in another task."""
 
-_leaving: set[threading.Event] = set()
+_background_closes: set[threading.Event] = set()
 """One event for each background close in progress, set when that close finishes."""
 
-_threadless: "weakref.WeakSet[Closing]" = weakref.WeakSet()
+_threadless: "weakref.WeakSet[Closeable]" = weakref.WeakSet()
 """Clients whose background close is waiting for a thread.
 
 They need their own set, because the garbage collector removes a client from the other weak sets
@@ -92,7 +92,7 @@ before it calls `__del__`.
 """
 
 
-def abandoned(client: Closing, post: Post) -> None:
+def close_abandoned(client: Closeable, post: Post) -> None:
     """Close an open client from its `__del__`, and issue a ResourceWarning."""
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
@@ -104,17 +104,17 @@ def abandoned(client: Closing, post: Post) -> None:
     warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
 
 
-def close_soon(client: Closing, post: Post, timeout: float) -> None:
+def close_soon(client: Closeable, post: Post, timeout: float) -> None:
     """Close a client on a new thread, as the calling thread may be inside one of its methods.
 
     The new thread is started from the I/O thread, through `post`. Garbage collection can run while
     the calling thread is starting a thread and holds a lock that another start would need.
     """
     ended = threading.Event()
-    _leaving.add(ended)
+    _background_closes.add(ended)
 
     def end() -> None:
-        _leaving.discard(ended)
+        _background_closes.discard(ended)
         ended.set()
 
     def leave() -> None:
@@ -139,7 +139,7 @@ def close_soon(client: Closing, post: Post, timeout: float) -> None:
         raise
 
 
-def _close(client: Closing, timeout: float) -> None:
+def _close(client: Closeable, timeout: float) -> None:
     try:
         client.close(timeout)
     except RinglogError as error:
@@ -150,7 +150,7 @@ def _close(client: Closing, timeout: float) -> None:
 
 
 @contextlib.contextmanager
-def yielding_to(error: BaseException | None, client: object) -> Iterator[None]:
+def preserve_interrupt(error: BaseException | None, client: object) -> Iterator[None]:
     """Log a failure to close instead of raising it, if it would mask Ctrl-C or cancellation."""
     try:
         yield
@@ -166,7 +166,7 @@ def drain_s() -> float:
     return INTERRUPTED_S if any(isinstance(one, KeyboardInterrupt) for one in errors) else DRAIN_S
 
 
-def timeout_of_with(error: BaseException | None) -> float | None:
+def with_exit_timeout(error: BaseException | None) -> float | None:
     """Return the close timeout for a producer's `with` block that exits with `error`.
 
     None means waiting until all deliveries have completed.
@@ -181,12 +181,12 @@ def is_cancellation(error: BaseException | None) -> bool:
     return not isinstance(error, Exception | SystemExit | GeneratorExit | KeyboardInterrupt | None)
 
 
-def error_in_flight(*, of_main: bool = True) -> BaseException | None:
+def current_exception(*, of_main: bool = True) -> BaseException | None:
     """Return the exception that the caller is handling, or None.
 
     If `of_main` is true, fall back to the uncaught exception that ended the main thread.
     """
-    return sys.exception() or called_amid.get() or (_ended_by if of_main else None)
+    return sys.exception() or caller_exception.get() or (_ended_by if of_main else None)
 
 
 def close_all() -> None:
@@ -194,20 +194,20 @@ def close_all() -> None:
     global _ended_by  # noqa: PLW0603 set once, at exit
     _ended_by = getattr(sys, "last_value", None)
     try:
-        _within(GOODBYES_S, members)
+        _close_within(LEAVE_GROUPS_S, members)
         senders = dict.fromkeys([*producers, *_threadless])
-        _within(drain_s(), senders)
+        _close_within(drain_s(), senders)
     except KeyboardInterrupt:
         log.error("interrupted: abandoning undelivered records")
 
 
-def _within(timeout: float, clients: Iterable[Closing]) -> None:
+def _close_within(timeout: float, clients: Iterable[Closeable]) -> None:
     until_ms = monotonic_ms() + round(timeout * 1000)
     waiting = list(clients)
-    kept_s = min(KEPT_S, timeout / 2 / max(1, len(waiting)))
-    for behind, client in zip(reversed(range(len(waiting))), waiting, strict=True):
-        _close(client, max(0, (until_ms - monotonic_ms()) / 1000 - behind * kept_s))
-    for ended in list(_leaving):
+    reserved_s = min(RESERVED_S, timeout / 2 / max(1, len(waiting)))
+    for remaining, client in zip(reversed(range(len(waiting))), waiting, strict=True):
+        _close(client, max(0, (until_ms - monotonic_ms()) / 1000 - remaining * reserved_s))
+    for ended in list(_background_closes):
         ended.wait(max(0, until_ms - monotonic_ms()) / 1000)
 
 
@@ -264,16 +264,16 @@ def _executor_threads() -> Container[threading.Thread]:
 def _begin_process() -> None:
     """Initialize the per-process state, at import and in each forked child."""
     # A child must not wait for the parent's background closes.
-    _leaving.clear()
+    _background_closes.clear()
     _threadless.clear()
     # Do not import it, which would cost every program 5 ms. Its children already have it loaded.
     util = sys.modules.get("multiprocessing.util")
     if util is not None:
-        _follow(util)
+        _register_finalizer(util)
 
 
 @functools.cache
-def _follow(util: types.ModuleType) -> None:
+def _register_finalizer(util: types.ModuleType) -> None:
     """Register a `multiprocessing` finalizer that closes all clients. Children inherit this."""
 
     def finalize(_util: object = None) -> None:

@@ -24,7 +24,7 @@ STALL_MS = 3_000
 """Longer than TCP's retransmission delay after a lost packet."""
 
 
-class Counted(NamedTuple):
+class TcpCounters(NamedTuple):
     """The kernel's idle times and total byte counts for a TCP connection."""
 
     since_sent_ms: int
@@ -34,7 +34,7 @@ class Counted(NamedTuple):
     received_bytes: int
 
 
-class Transit(NamedTuple):
+class TransferState(NamedTuple):
     """The state of the transfers on a connection."""
 
     is_arriving: bool = False
@@ -50,45 +50,45 @@ class Transit(NamedTuple):
 class Traffic:
     """Counts one connection's message bytes for comparison with the kernel's counters."""
 
-    __slots__ = ("_given_bytes", "_leaving_ms", "_looked_ms", "_taken_bytes")
+    __slots__ = ("_leaving_ms", "_read_bytes", "_sent_bytes", "_updated_ms")
 
     def __init__(self) -> None:
-        self._given_bytes = self._taken_bytes = 0
-        self._looked_ms: int | None = None
+        self._sent_bytes = self._read_bytes = 0
+        self._updated_ms: int | None = None
         self._leaving_ms: int | None = None
 
     def on_sent(self, frames: Sequence[Buffer]) -> None:
         """Count a message that was passed to ZeroMQ."""
-        self._given_bytes += sum(map(wire_bytes, map(len, frames)))
+        self._sent_bytes += sum(map(wire_bytes, map(len, frames)))
 
     def on_received(self, frames: Sequence[Buffer]) -> None:
         """Count a message that was read from ZeroMQ."""
-        self._taken_bytes += sum(map(wire_bytes, map(len, frames)))
+        self._read_bytes += sum(map(wire_bytes, map(len, frames)))
 
-    def look(self, counted: Counted, now_ms: int) -> Transit:
+    def update(self, counters: TcpCounters, now_ms: int) -> TransferState:
         """Return the transfer state for the given counters.
 
         Call this at least every few seconds, or the accumulated allowance for pings can hide a
         message.
         """
-        passed_ms = 0 if self._looked_ms is None else now_ms - self._looked_ms
-        self._looked_ms = now_ms
-        forgiven_bytes = passed_ms * PING_BYTES_PER_S // 1_000
-        self._taken_bytes = min(counted.received_bytes, self._taken_bytes + forgiven_bytes)
-        self._given_bytes = max(counted.acked_bytes, self._given_bytes)
-        has_begun = counted.received_bytes - self._taken_bytes > FEW_BYTES
-        unsent_bytes = self._given_bytes - counted.acked_bytes
+        passed_ms = 0 if self._updated_ms is None else now_ms - self._updated_ms
+        self._updated_ms = now_ms
+        ping_bytes = passed_ms * PING_BYTES_PER_S // 1_000
+        self._read_bytes = min(counters.received_bytes, self._read_bytes + ping_bytes)
+        self._sent_bytes = max(counters.acked_bytes, self._sent_bytes)
+        has_begun = counters.received_bytes - self._read_bytes > FEW_BYTES
+        unsent_bytes = self._sent_bytes - counters.acked_bytes
         # Progress needs both. A hung peer acks but accepts no data, and a dead route only causes
         # resends.
-        stood_ms = max(counted.since_sent_ms, counted.since_ack_ms)
-        is_leaving = unsent_bytes > FEW_BYTES and stood_ms < STALL_MS
+        stalled_ms = max(counters.since_sent_ms, counters.since_ack_ms)
+        is_leaving = unsent_bytes > FEW_BYTES and stalled_ms < STALL_MS
         if is_leaving:
-            self._leaving_ms = now_ms - stood_ms
-        silence_ms = counted.since_received_ms
+            self._leaving_ms = now_ms - stalled_ms
+        silence_ms = counters.since_received_ms
         is_arriving = has_begun and silence_ms < STALL_MS
         if self._leaving_ms is not None:
             silence_ms = min(silence_ms, now_ms - self._leaving_ms)
-        return Transit(is_arriving, is_leaving, unsent_bytes, silence_ms)
+        return TransferState(is_arriving, is_leaving, unsent_bytes, silence_ms)
 
 
 def wire_bytes(size_bytes: int) -> int:

@@ -22,13 +22,13 @@ from collections.abc import Iterator, Sequence
 import zmq
 
 from ringlog.client.network.connection import ACCEPTS, NO_THREAD
-from ringlog.client.network.traffic import TCP_INFO, Counted, Traffic, Transit
+from ringlog.client.network.traffic import TCP_INFO, TcpCounters, Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.storage.types import Buffer
 
 # Plain integers: an operation on pyzmq's enum flags takes 1 us, which is longer than a send.
-AT_ONCE = int(zmq.NOBLOCK)
-AT_ONCE_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
+NOBLOCK = int(zmq.NOBLOCK)
+NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 READABLE = int(zmq.POLLIN)
 
 SPARE_DESCRIPTORS = 10
@@ -42,7 +42,7 @@ HEARTBEAT_MS = 5_000
 SILENT_MS = 15_000
 SILENT = f"the connection was closed after receiving nothing for {SILENT_MS // 1_000} s"
 HUNG_UP = "the connection was closed by the peer"
-TURNED_AWAY = f"{ACCEPTS}, but is not a ringlog broker or has reached max_connections"
+HANDSHAKE_REFUSED = f"{ACCEPTS}, but is not a ringlog broker or has reached max_connections"
 
 _RESET = struct.pack("ii", 1, 0)
 """The SO_LINGER value that makes the kernel discard unsent data on close."""
@@ -51,7 +51,7 @@ _EVENT = struct.Struct("=HI")
 
 _FAILED_EVENTS: dict[int, str] = {
     zmq.EVENT_DISCONNECTED: HUNG_UP,
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: TURNED_AWAY,
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: HANDSHAKE_REFUSED,
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: f"{ACCEPTS}, but is not a ringlog broker",
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "rejected this client (authentication failed)",
     zmq.EVENT_CLOSED: "the connection was closed",
@@ -62,15 +62,15 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 """Keeps contexts from being garbage-collected, which would block forever on their open sockets."""
 
 
-class Wire:
+class Transport:
     """One open connection: a DEALER socket and the monitor socket that reports its events."""
 
-    __slots__ = ("_descriptor", "_traffic", "dealer", "monitor", "owed")
+    __slots__ = ("_descriptor", "_traffic", "dealer", "monitor", "outstanding")
 
     def __init__(self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
         self.dealer = dealer
         self.monitor = monitor
-        self.owed = 0
+        self.outstanding = 0
         """The number of messages sent without a response yet.
 
         A broker responds to each at most once.
@@ -78,7 +78,7 @@ class Wire:
         self._descriptor = -1
         self._traffic = Traffic()
 
-    def files(self) -> tuple[int, int]:
+    def descriptors(self) -> tuple[int, int]:
         """Return the descriptors that signal a change in `has_message` or `disconnect_reasons`.
 
         They are edge-triggered, so check again after each `send` and each batch of received
@@ -94,10 +94,10 @@ class Wire:
         last = len(frames) - 1
         try:
             for index, frame in enumerate(frames):
-                self.dealer.send(frame, AT_ONCE if index == last else AT_ONCE_AND_MORE)
+                self.dealer.send(frame, NOBLOCK if index == last else NOBLOCK_SNDMORE)
         except zmq.Again:
             return  # ZeroMQ has dropped the socket's only pipe, as it does after a bad frame
-        self.owed += 1
+        self.outstanding += 1
         self._traffic.on_sent(frames)
 
     def has_message(self) -> bool:
@@ -109,16 +109,16 @@ class Wire:
 
     def receive(self) -> list[Buffer]:
         """Return the frames of the next message, which must already be waiting."""
-        frames = [self.dealer.recv(AT_ONCE, copy=False)]
+        frames = [self.dealer.recv(NOBLOCK, copy=False)]
         while frames[-1].more:
-            frames.append(self.dealer.recv(AT_ONCE, copy=False))
+            frames.append(self.dealer.recv(NOBLOCK, copy=False))
         # Copy the data: pyzmq swallows a Ctrl-C that arrives while the main thread frees a frame.
         message: list[Buffer] = [memoryview(frame.bytes) for frame in frames]
-        self.owed = max(0, self.owed - 1)
+        self.outstanding = max(0, self.outstanding - 1)
         self._traffic.on_received(message)
         return message
 
-    def ends(self) -> Iterator[str]:
+    def disconnect_reasons(self) -> Iterator[str]:
         """Read the pending monitor events, and yield a reason for each failure."""
         while not self.monitor.closed and is_readable(self.monitor):
             fact, _address = self.monitor.recv_multipart(zmq.NOBLOCK)
@@ -128,14 +128,14 @@ class Wire:
             elif (reason := _FAILED_EVENTS.get(event)) is not None:
                 yield reason
 
-    def transit(self, now_ms: int) -> Transit:
+    def transit(self, now_ms: int) -> TransferState:
         """Return the transfer state, or an idle state if the kernel's counters are unavailable."""
         try:
             with self._copy() as copy:
                 info = copy.getsockopt(sockets.SOL_TCP, sockets.TCP_INFO, TCP_INFO.size)
-            return self._traffic.look(Counted(*TCP_INFO.unpack(info)), now_ms)
+            return self._traffic.update(TcpCounters(*TCP_INFO.unpack(info)), now_ms)
         except (OSError, struct.error):
-            return Transit()
+            return TransferState()
 
     def discard_unsent(self) -> None:
         """Make the kernel discard unsent data when the socket closes. Call before `close`."""
@@ -155,7 +155,7 @@ class Wire:
         self.dealer.close(linger=linger_ms)
 
 
-class WireMaker:
+class TransportFactory:
     """Creates a client's transports in one shared ZeroMQ context."""
 
     __slots__ = ("_context", "_handshake_ms")
@@ -165,7 +165,7 @@ class WireMaker:
         self._handshake_ms = handshake_ms
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
-    def connect(self, endpoint: str) -> Wire:
+    def connect(self, endpoint: str) -> Transport:
         """Start connecting to `tcp://IP:PORT`. Raises OSError if out of descriptors or threads."""
         # Check first, because libzmq can abort the process when it runs out of either.
         if self._context is None:
@@ -175,13 +175,13 @@ class WireMaker:
                 spare.enter_context(sockets.socket())
         with contextlib.ExitStack() as half_made:
             try:
-                wire = self._make(endpoint, half_made)
+                transport = self._make(endpoint, half_made)
             except zmq.ZMQError as error:
                 raise OSError(error.errno, error.strerror) from error
             half_made.pop_all()
-        return wire
+        return transport
 
-    def _make(self, endpoint: str, half_made: contextlib.ExitStack) -> Wire:
+    def _make(self, endpoint: str, half_made: contextlib.ExitStack) -> Transport:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
             _open_contexts.add(self._context)
@@ -204,7 +204,7 @@ class WireMaker:
             mask |= event
         monitor = half_made.enter_context(dealer.get_monitor_socket(mask))
         dealer.connect(endpoint)
-        return Wire(dealer, monitor)
+        return Transport(dealer, monitor)
 
     @property
     def is_open(self) -> bool:

@@ -46,7 +46,7 @@ from ringlog.client.producer.batch import (
     Owner,
     objects_bytes,
 )
-from ringlog.client.producer.buffer_pool import Room, Ticket
+from ringlog.client.producer.buffer_pool import BufferPool, Ticket
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.serializers import Headers
@@ -56,13 +56,13 @@ from ringlog.storage.types import NO_TIMESTAMP
 
 ANY_PARTITION = -1
 
-STUCK_S = 0.1
+LOCK_TIMEOUT_S = 0.1
 """How long the I/O thread waits for the lock.
 
 The thread that holds the lock may be in a signal handler that waits for the I/O thread.
 """
 
-AHEAD = 64
+MAX_UNENCODED_BATCHES = 64
 """Number of full, unencoded batches above which a sending thread pauses for the I/O thread.
 
 Without the pause the two threads would compete for the GIL while the broker sits idle.
@@ -72,7 +72,7 @@ CATCH_UP_S = 0.01
 
 OBJECT_BYTES = 2_304
 """Measured memory overhead of a batch object and its timer."""
-FREE_BATCHES = 128
+UNCHARGED_BATCHES = 128
 """Number of live batches that are not charged `OBJECT_BYTES`.
 
 The first batch of each partition is exempt too, so only a backlog is charged.
@@ -103,7 +103,7 @@ class Topic:
 class Record:
     """A serialized record that has not been added to a batch yet."""
 
-    __slots__ = ("chosen", "headers", "key", "size_bytes", "timestamp_ms", "value", "wire_bytes")
+    __slots__ = ("headers", "key", "partition", "size_bytes", "timestamp_ms", "value", "wire_bytes")
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class Record:
         """Upper bound on the record's size in an uncompressed batch."""
         self.size_bytes = wire_bytes + objects_bytes(headers, timestamp_ms)
         """Bytes charged against `buffer_memory` until the record is encoded."""
-        self.chosen = ANY_PARTITION
+        self.partition = ANY_PARTITION
         """The partitioner's result, or `ANY_PARTITION` if it has not been called yet."""
 
 
@@ -133,7 +133,7 @@ class Accumulator:
         *,
         owner: Owner,
         on_opened: Callable[[Batch], None],
-        on_short: Callable[[], None],
+        on_buffer_full: Callable[[], None],
         is_io_thread: Callable[[], bool],
         health: Callable[[], Health],
         clock: Clock,
@@ -144,12 +144,12 @@ class Accumulator:
         """The batch that currently receives keyless records, by topic."""
         self.live: dict[Batch, None] = {}
         """All batches, oldest first, until they have completed and their callbacks have run."""
-        self.room = Room(config.buffer_memory, config.batch_bytes)
-        self.refusal: RinglogError | None = None
+        self.pool = BufferPool(config.buffer_memory, config.batch_bytes)
+        self.closed_error: RinglogError | None = None
         """The error that `add` raises once the accumulator has stopped accepting records."""
         self._filling: dict[Batch, None] = {}
         """Live batches that still accept records and are charged for their unused slots."""
-        self._behind: dict[Batch, None] = {}
+        self._unencoded: dict[Batch, None] = {}
         """Full batches that have not been encoded yet."""
         self._caught_up = Completion()
         self._encodings = 0
@@ -158,11 +158,11 @@ class Accumulator:
         """Held while a record is added on the slow path."""
         self._is_busy = False
         """True while the lock's holder is changing state. Used to detect re-entrant sends."""
-        self._in_line = threading.local()
+        self._thread_wait = threading.local()
         """Per-thread storage whose `ticket` attribute is the thread's latest wait for space."""
         self._owner = owner
         self._on_opened = on_opened
-        self._on_short = on_short
+        self._on_buffer_full = on_buffer_full
         self._is_io_thread = is_io_thread
         self._health = health
         self._clock = clock
@@ -180,7 +180,11 @@ class Accumulator:
             BufferFull: No space became free within `max_block_ms`. The record was not added.
         """
         delivery = self.offer(topic, partition, record) or self._wait(topic, partition, record)
-        if delivery.index == 0 and len(self._behind) > AHEAD and not self._is_io_thread():
+        if (
+            delivery.index == 0
+            and len(self._unencoded) > MAX_UNENCODED_BATCHES
+            and not self._is_io_thread()
+        ):
             self._let_catch_up()
         return delivery
 
@@ -198,9 +202,9 @@ class Accumulator:
         ticket = Ticket(waiter)
         # If this send has interrupted a waiting send on the same thread, it must go first: the
         # interrupted one cannot use the space that it is granted until this one returns.
-        ticket.is_urgent = self.room.has(getattr(self._in_line, "ticket", None))
+        ticket.is_urgent = self.pool.has(getattr(self._thread_wait, "ticket", None))
         if not ticket.is_urgent:
-            self._in_line.ticket = ticket
+            self._thread_wait.ticket = ticket
         try:
             while (delivery := self.offer(topic, partition, record, ticket)) is None:
                 if not signal_safe.acquire(waiter, (until_ms - self._clock()) / 1000):
@@ -224,43 +228,43 @@ class Accumulator:
         """
         if not self._is_io_thread():
             with self._lock:
-                return self._add_once(topic, partition, record, ticket)
-        if not self._lock.acquire(timeout=STUCK_S):
-            return self._add_aside(topic, partition, record, ticket)
+                return self._try_add(topic, partition, record, ticket)
+        if not self._lock.acquire(timeout=LOCK_TIMEOUT_S):
+            return self._add_separately(topic, partition, record, ticket)
         try:
-            return self._add_once(topic, partition, record, ticket)
+            return self._try_add(topic, partition, record, ticket)
         finally:
             self._lock.release()
 
     def leave(self, ticket: Ticket) -> None:
         """Remove a ticket from the wait queue, whether or not it got space. Idempotent."""
-        had_room = ticket in self.room.granted
-        self.room.leave(ticket)
-        if had_room and self.room.asking and not self.room.granted:
+        had_space = ticket in self.pool.granted
+        self.pool.leave(ticket)
+        if had_space and self.pool.queued and not self.pool.granted:
             # Send the batches that the woken sends have opened without lingering, because the
             # remaining waiters need their space.
             with contextlib.suppress(RinglogError):  # the waiters get this error themselves
-                self._on_short()
+                self._on_buffer_full()
 
     def full_error(self) -> BufferFull:
         """Build the error for a send that got no buffer space within `max_block_ms`."""
         health = self._health()
         why = f"; {health.why}" if health.why else ""
-        line = f", {waiting} other send(s) waiting" if (waiting := self.room.waiting) else ""
+        line = f", {waiting} other send(s) waiting" if (waiting := self.pool.waiting) else ""
         return BufferFull(
             f"no buffer space within max_block_ms = {self._config.max_block_ms}: "
-            f"unacknowledged records use {self.room.used_bytes} of buffer_memory = "
+            f"unacknowledged records use {self.pool.used_bytes} of buffer_memory = "
             f"{self._config.buffer_memory} bytes{line}{why}",
             hint=health.hint or "send more slowly, or raise buffer_memory",
         )
 
-    def refuse(self, error: RinglogError) -> None:
+    def close(self, error: RinglogError) -> None:
         """Stop accepting records and wake all waiters. Every later `add` raises `error`."""
-        self.refusal = error
+        self.closed_error = error
         self.sticky.clear()
-        self.room.end()
+        self.pool.close()
 
-    def forked(self, error: RinglogError) -> None:
+    def on_forked(self, error: RinglogError) -> None:
         """Stop accepting records in a forked child.
 
         The lock is replaced because a thread of the parent process may have held it.
@@ -268,33 +272,33 @@ class Accumulator:
         self._lock = threading.RLock()
         self._is_busy = False
         self.live.clear()
-        self.refuse(error)
+        self.close(error)
 
     # -- Called from the I/O thread --
 
-    def measured(self, batch: Batch, size_bytes: int) -> None:
+    def on_encoded(self, batch: Batch, size_bytes: int) -> None:
         """Charge a batch for its encoded size from now on."""
         self._encodings += 1
-        self._encoded(batch)
+        self._stop_tracking(batch)
         size_bytes += batch.object_bytes
         # Atomic section (see the `batch` module).
-        self.room.used_bytes += size_bytes - batch.reserved_bytes
+        self.pool.used_bytes += size_bytes - batch.reserved_bytes
         batch.reserved_bytes = size_bytes
-        self.room.grant()
+        self.pool.grant()
 
-    def ended(self, batch: Batch) -> None:
+    def on_completed(self, batch: Batch) -> None:
         """Release the buffer space of a completed batch."""
         self.live.pop(batch, None)
-        self._encoded(batch)
+        self._stop_tracking(batch)
         # Atomic section (see the `batch` module).
-        self.room.used_bytes -= batch.reserved_bytes
+        self.pool.used_bytes -= batch.reserved_bytes
         batch.reserved_bytes = 0
-        self.room.grant()
+        self.pool.grant()
 
-    def _encoded(self, batch: Batch) -> None:
+    def _stop_tracking(self, batch: Batch) -> None:
         self._filling.pop(batch, None)
-        self._behind.pop(batch, None)
-        if self._caught_up.waiters and len(self._behind) <= AHEAD // 2:
+        self._unencoded.pop(batch, None)
+        if self._caught_up.waiters and len(self._unencoded) <= MAX_UNENCODED_BATCHES // 2:
             following = Completion()
             # Atomic section: if two threads get here, each completes a different object.
             caught_up = self._caught_up
@@ -303,43 +307,43 @@ class Accumulator:
 
     # -- Called with the lock held --
 
-    def _add_once(
+    def _try_add(
         self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
     ) -> Delivery | None:
         if self._is_busy:
-            return self._add_aside(topic, partition, record, ticket)
+            return self._add_separately(topic, partition, record, ticket)
         self._is_busy = True
         try:
-            if self.refusal is not None:
-                raise self.refusal.with_traceback(None)
-            if not self._has_room(record.size_bytes, ticket):
+            if self.closed_error is not None:
+                raise self.closed_error.with_traceback(None)
+            if not self._has_space(record.size_bytes, ticket):
                 return None
             delivery, wanted = None, partition
             if partition == ANY_PARTITION:
                 sticky = self.sticky.get(topic.name)
                 if sticky is not None:
-                    delivery = self._join(sticky, record)
+                    delivery = self._append(sticky, record)
                 if delivery is not None:
                     return delivery
                 wanted = self._next_partition(topic)
             batch = topic.open.get(wanted)
             if batch is not None:
-                delivery = self._join(batch, record)
+                delivery = self._append(batch, record)
             if delivery is None:
                 delivery = self._open(topic, wanted, record)
             # Atomic section: the accumulator cannot be closed between check and assignment.
-            if partition == ANY_PARTITION and self.refusal is None:
+            if partition == ANY_PARTITION and self.closed_error is None:
                 self.sticky[topic.name] = delivery.batch
             return delivery
         finally:
             self._is_busy = False
 
-    def _join(self, batch: Batch, record: Record) -> Delivery | None:
+    def _append(self, batch: Batch, record: Record) -> Delivery | None:
         """Append a record to an open batch. Return None if the batch is full or closed."""
         index = next(batch.slots, None) if record.size_bytes <= batch.slot_bytes else None
         is_counted = index is None
         if index is None:
-            held_bytes = batch.weigh()
+            held_bytes = batch.measure()
             if held_bytes and held_bytes + record.size_bytes > self._config.batch_bytes:
                 return None
             index = next(batch.slots, None)
@@ -348,7 +352,7 @@ class Accumulator:
         if index is None or not _fill(batch, index, record):
             return None
         if is_counted:
-            self._weigh(batch)
+            self._update_charge(batch)
         return Delivery(batch, index)
 
     def _open(self, topic: Topic, partition: int, record: Record) -> Delivery:
@@ -368,30 +372,30 @@ class Accumulator:
         self._filling[batch] = self.live[batch] = None
         topic.open[partition] = batch
         try:
-            self._weigh(batch)
+            self._update_charge(batch)
             self._on_opened(batch)
         except RinglogError as error:
             # The batch is done if a signal handler has just flushed and closed the producer.
             if not batch.done:
                 batch.close()
                 batch.finish(NO_OFFSET, error)
-                self.ended(batch)
+                self.on_completed(batch)
                 raise
         except BaseException:
-            self._tell_after_all(batch)
+            self._announce_after_interrupt(batch)
             raise
         return Delivery(batch, 0)
 
-    def _tell_after_all(self, batch: Batch) -> None:
+    def _announce_after_interrupt(self, batch: Batch) -> None:
         """Report a new batch to the sender after Ctrl-C interrupted the first attempt.
 
         The batch is already in `live`, and would otherwise never complete.
         """
-        self._weigh(batch)
+        self._update_charge(batch)
         with contextlib.suppress(RinglogError):  # a signal handler may have closed the producer
             self._on_opened(batch)
 
-    def _add_aside(
+    def _add_separately(
         self, topic: Topic, partition: int, record: Record, ticket: Ticket | None
     ) -> Delivery | None:
         """Put the record in a batch of its own, without relying on the lock.
@@ -399,13 +403,13 @@ class Accumulator:
         The partition's open batch is closed and sent first, which keeps this thread's records in
         order.
         """
-        if self.refusal is not None:
-            raise self.refusal.with_traceback(None)
-        if record.size_bytes > self.room.unused_bytes:
+        if self.closed_error is not None:
+            raise self.closed_error.with_traceback(None)
+        if record.size_bytes > self.pool.unused_bytes:
             if ticket is not None:
                 ticket.is_urgent = True
-                self._on_short()
-                self.room.enter(ticket, record.size_bytes, is_short=False)
+                self._on_buffer_full()
+                self.pool.enter(ticket, record.size_bytes, is_short=False)
             return None
         wanted = self._next_partition(topic) if partition == ANY_PARTITION else partition
         before = topic.open.get(wanted)
@@ -416,13 +420,13 @@ class Accumulator:
         batch = self._new_batch(topic, wanted, record, 0)
         batch.close()
         # Atomic section (see the `batch` module).
-        self.room.used_bytes += record.size_bytes
+        self.pool.used_bytes += record.size_bytes
         batch.reserved_bytes = record.size_bytes
         self.live[batch] = None
         try:
             self._on_opened(batch)
         except BaseException:
-            self._tell_after_all(batch)
+            self._announce_after_interrupt(batch)
             raise
         return Delivery(batch, 0)
 
@@ -432,7 +436,7 @@ class Accumulator:
         ready = min(1 + spare, size)
         batch = Batch(topic.name, partition, size, self._clock(), self._owner, ready)
         batch.deadline_ms = batch.opened_ms + self._config.delivery_timeout_ms
-        if len(self.live) >= FREE_BATCHES and topic.open.get(partition) in self.live:
+        if len(self.live) >= UNCHARGED_BATCHES and topic.open.get(partition) in self.live:
             batch.object_bytes = OBJECT_BYTES
         _fill(batch, next(batch.slots), record)
         return batch
@@ -457,67 +461,69 @@ class Accumulator:
             held_bytes: Size of the records already in the batch.
             expected: Estimated number of batches that will soon be open at the same time.
         """
-        room = self.room
-        if room.asking or room.keeping_order:
+        pool = self.pool
+        if pool.queued or pool.keeping_order:
             return 0
         left_bytes = self._config.batch_bytes - held_bytes - record.size_bytes
-        sharing = max(len(self._filling), expected) + max(1, len(room.granted))
-        part_bytes = (room.free_bytes - record.size_bytes) // (2 * sharing)
+        sharing = max(len(self._filling), expected) + max(1, len(pool.granted))
+        part_bytes = (pool.free_bytes - record.size_bytes) // (2 * sharing)
         return max(0, min(left_bytes, part_bytes)) // (slot_bytes + SLOT_OVERHEAD_BYTES)
 
-    def _has_room(self, need_bytes: int, ticket: Ticket | None) -> bool:
-        room = self.room
-        if ticket in room.granted and ticket.keeps_order:
+    def _has_space(self, need_bytes: int, ticket: Ticket | None) -> bool:
+        pool = self.pool
+        if ticket in pool.granted and ticket.keeps_order:
             return True  # even if usage has grown since: later waiters would overtake this one
         # Check again even after a grant, because `_add_separately` may have used the space.
-        is_its_turn = ticket in room.granted or not (room.asking or room.granted)
-        if is_its_turn and need_bytes <= room.unused_bytes:
+        is_next = ticket in pool.granted or not (pool.queued or pool.granted)
+        if is_next and need_bytes <= pool.unused_bytes:
             return True
         if ticket is None:
             return False
         need_bytes += (
             SLOT_OVERHEAD_BYTES  # the overhead adds up when many waiters are granted space
         )
-        is_short = not room.asking and need_bytes > room.free_bytes
-        if is_short or (ticket.keeps_order and not room.keeping_order):
+        is_short = not pool.queued and need_bytes > pool.free_bytes
+        if is_short or (ticket.keeps_order and not pool.keeping_order):
             # Release the unused slots, so that their space goes to records that are waiting.
             for batch in list(self._filling):
                 self._close(batch)
-        room.enter(ticket, need_bytes, is_short=is_short and need_bytes > room.free_bytes)
+        pool.enter(ticket, need_bytes, is_short=is_short and need_bytes > pool.free_bytes)
         # On the I/O thread, which must not wait, the callback raises an error.
-        is_first = len(room.asking) == 1 or ticket.is_urgent
-        if ticket in room.asking and (is_first or self._is_io_thread()):
-            self._on_short()
+        is_first = len(pool.queued) == 1 or ticket.is_urgent
+        if ticket in pool.queued and (is_first or self._is_io_thread()):
+            self._on_buffer_full()
         return False
 
     def _close(self, batch: Batch) -> None:
         batch.close()
-        self._weigh(batch)
+        self._update_charge(batch)
         # Atomic section.
         if batch in self._filling and batch.count == batch.capacity:
-            self._behind[batch] = None
+            self._unencoded[batch] = None
         self._filling.pop(batch, None)
 
-    def _weigh(self, batch: Batch) -> None:
+    def _update_charge(self, batch: Batch) -> None:
         """Update the batch's charge to cover its records and its unused slots."""
-        held_bytes = batch.weigh()
-        made = batch.made if batch.count < 0 else batch.count
+        held_bytes = batch.measure()
+        allocated = batch.allocated if batch.count < 0 else batch.count
         slot_bytes = batch.slot_bytes + SLOT_OVERHEAD_BYTES
-        self._count(batch, batch.object_bytes + held_bytes + (made - batch.weighed) * slot_bytes)
+        self._set_charge(
+            batch, batch.object_bytes + held_bytes + (allocated - batch.measured_slots) * slot_bytes
+        )
 
-    def _count(self, batch: Batch, size_bytes: int) -> None:
+    def _set_charge(self, batch: Batch, size_bytes: int) -> None:
         # Atomic section. The I/O thread may just have encoded the batch and updated its charge.
         if batch in self._filling:
-            self.room.used_bytes += size_bytes - batch.reserved_bytes
+            self.pool.used_bytes += size_bytes - batch.reserved_bytes
             batch.reserved_bytes = size_bytes
 
 
 def _fill(batch: Batch, index: int, record: Record) -> bool:
     """Write a record into its slot. Return False if the batch was already sent without it."""
     if record.key is not None:
-        batch.column("keys")
+        batch.ensure_column("keys")
     if record.headers:
-        batch.column("headers")
+        batch.ensure_column("headers")
     if record.timestamp_ms != NO_TIMESTAMP:
-        batch.column("timestamps")
+        batch.ensure_column("timestamps")
     return batch.write(index, record.value, record.key, record.headers, record.timestamp_ms)

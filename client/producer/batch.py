@@ -102,7 +102,7 @@ class Owner(Protocol):
     watch: CallbackWatch
     forked: bool
 
-    def hurry(self, batch: "Batch") -> None:
+    def expedite(self, batch: "Batch") -> None:
         """Send `batch` without lingering, because a caller is waiting for it."""
 
 
@@ -110,24 +110,25 @@ class Batch(Completion):
     """Records for one partition that are sent together. Completes on success or failure."""
 
     __slots__ = (
+        "allocated",
         "base_offset",
         "base_sequence",
         "body",
         "capacity",
-        "carrier",
         "closed",
         "count",
         "deadline_ms",
         "empty_since_ms",
         "error",
+        "expedited",
         "headers",
         "holes",
-        "hurried",
         "keys",
-        "known",
-        "made",
+        "measured_bytes",
+        "measured_slots",
         "object_bytes",
         "opened_ms",
+        "outcome_unknown",
         "outstanding",
         "overtaken",
         "owner",
@@ -135,8 +136,10 @@ class Batch(Completion):
         "partition",
         "parts",
         "payload",
-        "place",
+        "registered",
+        "request",
         "reserved_bytes",
+        "send_index",
         "sent_ms",
         "slot_bytes",
         "slots",
@@ -144,10 +147,7 @@ class Batch(Completion):
         "timestamp",
         "timestamps",
         "topic",
-        "unknown",
         "values",
-        "weighed",
-        "weighed_bytes",
     )
 
     def __init__(
@@ -173,29 +173,29 @@ class Batch(Completion):
         self.partition = partition
         # Records and slots.
         self.capacity = capacity
-        self.made = capacity if ready is None else ready  # slots allocated so far
-        self.slots: Iterator[int] = iter(_indexes(capacity)[: self.made])
-        self.values: list[bytes | _Empty | None] = [EMPTY] * self.made
+        self.allocated = capacity if ready is None else ready  # slots allocated so far
+        self.slots: Iterator[int] = iter(_indexes(capacity)[: self.allocated])
+        self.values: list[bytes | _Empty | None] = [EMPTY] * self.allocated
         self.keys: list[bytes | None] | None = None
         self.headers: list[Headers] | None = None
         self.timestamps: list[int] | None = None
         self.closed, self.count = False, -1
         self.holes: tuple[int, ...] = ()
-        self.weighed = self.weighed_bytes = self.slot_bytes = 0
+        self.measured_slots = self.measured_bytes = self.slot_bytes = 0
         self.reserved_bytes = self.object_bytes = 0
         # Send state, changed only on the I/O thread.
         self.opened_ms, self.deadline_ms = opened_ms, 0
         self.empty_since_ms: int | None = None
-        self.known = self.hurried = False  # registered: the sender has seen this batch
+        self.registered = self.expedited = False  # registered: the sender has seen this batch
         self.body: EncodedRecords | None = None
         self.payload: bytes = b""
-        self.base_sequence = self.place = -1  # send_index: position in send order
+        self.base_sequence = self.send_index = -1  # send_index: position in send order
         self.outstanding = False
-        self.carrier: Request | None = None
+        self.request: Request | None = None
         """The produce request that contains this batch, while `outstanding` is True."""
         self.sent_ms = -1
         """Monotonic time of the last send attempt, or -1 if there was none."""
-        self.unknown = False
+        self.outcome_unknown = False
         """True if an attempt had an unknown outcome, so the batch may be stored now or later."""
         self.overtaken = False
         """True if a later batch was acknowledged, so storing this one now would break the order."""
@@ -212,14 +212,14 @@ class Batch(Completion):
 
     # -- Filling --
 
-    def taken(self) -> int:
+    def claimed(self) -> int:
         """Return the number of slots claimed so far."""
         if self.count >= 0:
             return self.count
         slots = self.slots  # atomic section, with the next line
-        made = self.made
+        allocated = self.allocated
         left: int = slots.__length_hint__()  # type: ignore[attr-defined]  # tuple iterator
-        return made - left
+        return allocated - left
 
     def put(
         self, value: bytes | None, key: bytes | None, headers: Headers, timestamp_ms: int
@@ -273,14 +273,14 @@ class Batch(Completion):
             return False
         return True
 
-    def column(self, name: str) -> None:
+    def ensure_column(self, name: str) -> None:
         """Create the column `keys`, `headers` or `timestamps` if needed. Not thread-safe."""
         if name == "keys" and self.keys is None:
-            self.keys = [None] * self.made
+            self.keys = [None] * self.allocated
         elif name == "headers" and self.headers is None:
-            self.headers = [()] * self.made
+            self.headers = [()] * self.allocated
         elif name == "timestamps" and self.timestamps is None:
-            self.timestamps = [NO_TIMESTAMP] * self.made
+            self.timestamps = [NO_TIMESTAMP] * self.allocated
 
     def extend(self, more: int) -> int | None:
         """Allocate one slot for the caller and up to `more` spare slots.
@@ -290,7 +290,7 @@ class Batch(Completion):
         Returns:
             The caller's slot index, or None if the batch is full or closed.
         """
-        index = self.made
+        index = self.allocated
         end = min(index + 1 + more, self.capacity)
         if end <= index:
             return None
@@ -310,22 +310,22 @@ class Batch(Completion):
             self.headers += headers
         if self.timestamps is not None:
             self.timestamps += timestamps
-        self.made = end
+        self.allocated = end
         self.slots = slots
         return index
 
-    def weigh(self) -> int:
+    def measure(self) -> int:
         """Return the memory used by the records so far. Call from one thread at a time.
 
         A slot that is claimed but not yet written counts as `slot_bytes`.
         """
-        end = self.taken()
-        if end > self.weighed:
-            self.weighed_bytes += self._weigh(slice(self.weighed, end))
-            self.weighed = end
-        return self.weighed_bytes
+        end = self.claimed()
+        if end > self.measured_slots:
+            self.measured_bytes += self._measure(slice(self.measured_slots, end))
+            self.measured_slots = end
+        return self.measured_bytes
 
-    def _weigh(self, part: slice) -> int:
+    def _measure(self, part: slice) -> int:
         values, keys, headers = self.values[part], self.keys, self.headers
         try:
             size = sum(map(len, values))  # type: ignore[arg-type]  # None and EMPTY raise TypeError
@@ -354,9 +354,9 @@ class Batch(Completion):
         self.closed = True
         if self.count < 0:
             slots = self.slots  # atomic section, with the next line
-            made = self.made
+            allocated = self.allocated
             # A single C call drains the iterator, so no slot can be claimed while it counts.
-            self.count = made - len(list(slots))
+            self.count = allocated - len(list(slots))
 
     def take_columns(self, now_ms: int) -> Columns | None:
         """Close the batch and return its records, or None if a claimed slot is still unwritten.
@@ -371,7 +371,7 @@ class Batch(Completion):
         self.timestamp = now_ms
         return self._columns(range(self.count), values, now_ms)
 
-    def give_up_empty(self, now_ms: int) -> Columns:
+    def skip_unwritten(self, now_ms: int) -> Columns:
         """Return the records that were written, and turn the unwritten slots into holes."""
         values = self.values
         # A writer that resumes after this line gets an IndexError.
@@ -392,8 +392,8 @@ class Batch(Completion):
                 for index in indexes
             ]
             # Keep the final timestamps for `RecordMetadata`.
-            for index, moment in zip(indexes, times, strict=True):
-                timestamps[index] = moment
+            for index, timestamp in zip(indexes, times, strict=True):
+                timestamps[index] = timestamp
         return Columns(
             values,  # type: ignore[arg-type]  # none of them is EMPTY
             None if keys is None else [keys[index] for index in indexes],
@@ -434,13 +434,13 @@ class Batch(Completion):
     def on_wait(self) -> None:
         """Skip the linger time, because a caller is about to wait for this batch."""
         if (owner := self.owner) is not None:
-            owner.hurry(self)
+            owner.expedite(self)
 
     @property
     def may_be_stored(self) -> bool:
         """True if any send attempt has gone out and its outcome is unknown."""
-        left = self.carrier is not None and self.carrier.sent
-        return self.unknown or (self.outstanding and left)
+        left = self.request is not None and self.request.sent
+        return self.outcome_unknown or (self.outstanding and left)
 
     def cancel_deadline(self) -> None:
         """Cancel the delivery timeout."""
@@ -452,23 +452,23 @@ class Batch(Completion):
 
     def offset_of(self, index: int) -> int:
         """Return the offset of the record in slot `index`, or `NO_OFFSET` if it has none."""
-        place = index - bisect_left(self.holes, index)
+        position = index - bisect_left(self.holes, index)
         if self.parts:
-            part, place = self._in_part(place)
-            return part.offset_of(place)
-        return NO_OFFSET if self.base_offset < 0 else self.base_offset + place
+            part, position = self._in_part(position)
+            return part.offset_of(position)
+        return NO_OFFSET if self.base_offset < 0 else self.base_offset + position
 
     def error_of(self, index: int) -> RinglogError | None:
         """Return the error of the record in slot `index`, or None if it succeeded."""
         if self.parts:
-            part, place = self._in_part(index - bisect_left(self.holes, index))
-            return part.error_of(place)
+            part, position = self._in_part(index - bisect_left(self.holes, index))
+            return part.error_of(position)
         return self.error
 
-    def _in_part(self, place: int) -> "tuple[Batch, int]":
-        for places, part in self.parts:
-            found = bisect_left(places, place)
-            if found < len(places) and places[found] == place:
+    def _in_part(self, position: int) -> "tuple[Batch, int]":
+        for positions, part in self.parts:
+            found = bisect_left(positions, position)
+            if found < len(positions) and positions[found] == position:
                 return part, found
         raise AssertionError("the record is in none of the batch's parts")
 

@@ -32,32 +32,32 @@ class Ticket:
         self.size_bytes = 0
 
 
-class Room:
+class BufferPool:
     """Tracks used buffer space and grants free space to waiting sends."""
 
     def __init__(self, size_bytes: int, batch_bytes: int) -> None:
         self.used_bytes = 0
         """Bytes charged to batches. Call `grant` after lowering it."""
         # A plain dict would scan all deleted entries to find its first key.
-        self.asking: OrderedDict[Ticket, None] = OrderedDict()
+        self.queued: OrderedDict[Ticket, None] = OrderedDict()
         self.granted: dict[Ticket, None] = {}
         self.keeping_order = 0
         """Number of queued or granted tickets that have `keeps_order` set."""
         self._granted_bytes = 0
         self._size_bytes = size_bytes
-        self._batch_bytes = min(batch_bytes, size_bytes // 2)
+        self._resume_bytes = min(batch_bytes, size_bytes // 2)
         """Free space needed to resume after the buffer has filled up.
 
         It is at most half the buffer, so that one record for an unreachable broker cannot block the
         records for other brokers.
         """
-        self._is_short = False
-        self._is_over = False
+        self._is_exhausted = False
+        self._is_closed = False
 
     @property
     def waiting(self) -> int:
         """Number of tickets that are queued or have been granted space."""
-        return len(self.asking) + len(self.granted)
+        return len(self.queued) + len(self.granted)
 
     @property
     def unused_bytes(self) -> int:
@@ -71,7 +71,7 @@ class Room:
 
     def has(self, ticket: Ticket | None) -> bool:
         """Return True if the ticket is queued or has been granted space."""
-        return ticket in self.asking or ticket in self.granted
+        return ticket in self.queued or ticket in self.granted
 
     def enter(self, ticket: Ticket, size_bytes: int, *, is_short: bool) -> None:
         """Queue a ticket, at the front if it is urgent or has lost the space that it was granted.
@@ -82,11 +82,11 @@ class Room:
         self._remove(ticket)
         ticket.size_bytes = min(size_bytes, self._size_bytes)
         # Atomic section.
-        self._is_short |= is_short
+        self._is_exhausted |= is_short
         self.keeping_order += ticket.keeps_order
-        self.asking[ticket] = None
+        self.queued[ticket] = None
         if is_first:
-            self.asking.move_to_end(ticket, last=False)
+            self.queued.move_to_end(ticket, last=False)
         self.grant()
 
     def leave(self, ticket: Ticket) -> None:
@@ -94,9 +94,9 @@ class Room:
         self._remove(ticket)
         self.grant()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Wake all current and future waiters, because the producer is closing."""
-        self._is_over = True
+        self._is_closed = True
         self.grant()
 
     def grant(self) -> None:
@@ -107,20 +107,20 @@ class Room:
     def _grant_first(self) -> bool:
         # One atomic section, including the wake-up, so that Ctrl-C cannot leave a waiter asleep
         # with granted space.
-        for ticket in self.asking:
+        for ticket in self.queued:
             unused_bytes = self._size_bytes - self.used_bytes
             kept_bytes = 0 if ticket.is_urgent else self._granted_bytes
-            self._is_short = ticket.size_bytes > unused_bytes - kept_bytes or (
-                self._is_short and unused_bytes < self._batch_bytes
+            self._is_exhausted = ticket.size_bytes > unused_bytes - kept_bytes or (
+                self._is_exhausted and unused_bytes < self._resume_bytes
             )
-            if self._is_short and not self._is_over:
+            if self._is_exhausted and not self._is_closed:
                 return False
-            del self.asking[ticket]
+            del self.queued[ticket]
             self.granted[ticket] = None
             self._granted_bytes += ticket.size_bytes
             ticket.waiter.release()
             return True
-        self._is_short = False
+        self._is_exhausted = False
         return False
 
     def _remove(self, ticket: Ticket) -> None:
@@ -129,6 +129,6 @@ class Room:
             del self.granted[ticket]
             self._granted_bytes -= ticket.size_bytes
             self.keeping_order -= ticket.keeps_order
-        elif ticket in self.asking:
-            del self.asking[ticket]
+        elif ticket in self.queued:
+            del self.queued[ticket]
             self.keeping_order -= ticket.keeps_order

@@ -19,9 +19,9 @@ import msgspec
 from ringlog.client.errors import DeadlineExceeded, RinglogError, own_copy
 from ringlog.client.network.engine import forked_error
 from ringlog.client.producer.batch import NO_OFFSET, Batch
-from ringlog.client.producer.callback_watch import held_up
+from ringlog.client.producer.callback_watch import callback_timeout_error
 from ringlog.client.runtime.arguments import optional_timeout
-from ringlog.client.runtime.config import check_function, refuse_unrun
+from ringlog.client.runtime.config import check_callback_result, check_function
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
@@ -85,7 +85,7 @@ def _wait(batch: Batch, timeout: float | None) -> None:
         if not batch.wait(timeout):
             raise not_ended(timeout)
     elif not owner.watch.wait(batch, batch.opened_ms, timeout, told=False):
-        raise held_up(1) if timeout is None else not_ended(timeout)
+        raise callback_timeout_error(1) if timeout is None else not_ended(timeout)
 
 
 class Delivery(msgspec.Struct, gc=False, eq=False):
@@ -144,4 +144,4 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         a topic that this producer has not used yet, `send` raises `InvalidArgument`.
         """
         check_function("callback", callback)
-        call_at_end(self.batch, lambda: refuse_unrun("callback", callback(self)))
+        call_at_end(self.batch, lambda: check_callback_result("callback", callback(self)))

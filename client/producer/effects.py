@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
-from ringlog.client.network.flow_control import Passage
+from ringlog.client.network.flow_control import SentRequest
 from ringlog.client.network.requests import Request
 from ringlog.client.producer.batch import Batch
 from ringlog.client.protocol.messages import ProduceRequest
@@ -16,13 +16,13 @@ class Produce(NamedTuple):
     body: ProduceRequest
     batches: list[Batch]
     timeout_ms: int
-    passage: Passage
+    transfer: SentRequest
 
 
 class Withdraw(NamedTuple):
     """Stop waiting for the response to a request, because its broker is no longer the leader."""
 
-    carrier: Request
+    request: Request
 
 
 class WantProducerId(NamedTuple):
@@ -35,14 +35,14 @@ class WantMetadata(NamedTuple):
     topics: tuple[str, ...]
 
 
-class Closed(NamedTuple):
+class Encoded(NamedTuple):
     """Update the buffer space charged to a batch that has just been encoded."""
 
     batch: Batch
     size_bytes: int
 
 
-class Ended(NamedTuple):
+class Completed(NamedTuple):
     """Complete a batch. `error` is None on success."""
 
     batch: Batch
@@ -50,4 +50,4 @@ class Ended(NamedTuple):
     error: RinglogError | None
 
 
-Effect = Produce | Withdraw | WantProducerId | WantMetadata | Closed | Ended
+Effect = Produce | Withdraw | WantProducerId | WantMetadata | Encoded | Completed

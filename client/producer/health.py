@@ -24,18 +24,18 @@ from ringlog.client.errors import (
 )
 from ringlog.client.health import Health
 from ringlog.client.network.metadata import NO_LEADER, MetadataCache
-from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import Lane
+from ringlog.client.producer.partition_queue import PartitionQueue
 
-_NOBODY = "no broker has assigned a producer id; check `ringlog cluster status`"
+_NO_PRODUCER_ID_HINT = "no broker has assigned a producer id; check `ringlog cluster status`"
 
-_OF_THE_RECORDS = (BatchTooLarge, InvalidTimestamp, RecordTooLarge)
+_RECORD_ERRORS = (BatchTooLarge, InvalidTimestamp, RecordTooLarge)
 
 
 def producer_health(
     batches: Iterable[Batch],
-    lanes: Mapping[tuple[str, int], Lane],
+    queues: Mapping[tuple[str, int], PartitionQueue],
     metadata: MetadataCache,
     now_ms: int,
     otherwise: Health,
@@ -44,73 +44,77 @@ def producer_health(
 
     Args:
         batches: The pending batches.
-        lanes: The partition queues, by topic and partition.
+        queues: The partition queues, by topic and partition.
         metadata: The cached partition leaders.
         now_ms: Monotonic time.
         otherwise: The result if no batch has a problem.
     """
-    found: dict[Lane, Health] = {}
+    found: dict[PartitionQueue, Health] = {}
     for batch in batches:
-        lane = lanes.get((batch.topic, batch.partition))
-        if lane is None or lane in found:
+        queue = queues.get((batch.topic, batch.partition))
+        if queue is None or queue in found:
             continue
-        if (trouble := _trouble(batch, lane, metadata, now_ms)) is not None:
-            found[lane] = lane.outage.dated(_health(state_of(trouble), batch, trouble))
+        if (problem := _problem(batch, queue, metadata, now_ms)) is not None:
+            found[queue] = queue.outage.backdate(_health(state_of(problem), batch, problem))
     return min(
         found.values(), key=lambda one: (one.state != "stuck", one.since_ms), default=otherwise
     )
 
 
-def state_of(trouble: RinglogError) -> str:
+def state_of(problem: RinglogError) -> str:
     """Return the health state for an error that the producer is retrying."""
-    return "stuck" if isinstance(trouble, DiskFull) else "waiting"
+    return "stuck" if isinstance(problem, DiskFull) else "waiting"
 
 
-def health_after(
-    batch: Batch, error: RinglogError, lane: Lane, metadata: MetadataCache, now_ms: int
+def health_after_failure(
+    batch: Batch, error: RinglogError, queue: PartitionQueue, metadata: MetadataCache, now_ms: int
 ) -> Health | None:
     """Return the health to report after a batch fails, or None if its records were the cause."""
-    if isinstance(error, _OF_THE_RECORDS):
+    if isinstance(error, _RECORD_ERRORS):
         return None
     if isinstance(error, DeadlineExceeded):
-        trouble = _trouble(batch, lane, metadata, now_ms) or error
-        return _health(state_of(trouble), batch, trouble)
+        problem = _problem(batch, queue, metadata, now_ms) or error
+        return _health(state_of(problem), batch, problem)
     return _health("waiting" if error.retriable else "stuck", batch, error)
 
 
-def _health(state: str, batch: Batch, trouble: RinglogError) -> Health:
-    why = f"{batch.topic}-{batch.partition}: {trouble.cause}"
-    return Health(state, batch.opened_ms, why, trouble.hint)
+def _health(state: str, batch: Batch, problem: RinglogError) -> Health:
+    why = f"{batch.topic}-{batch.partition}: {problem.cause}"
+    return Health(state, batch.opened_ms, why, problem.hint)
 
 
-def _trouble(batch: Batch, lane: Lane, metadata: MetadataCache, now_ms: int) -> RinglogError | None:
+def _problem(
+    batch: Batch, queue: PartitionQueue, metadata: MetadataCache, now_ms: int
+) -> RinglogError | None:
     if metadata.leader(batch.topic, batch.partition) == NO_LEADER:
-        known = metadata.trouble(batch.topic, batch.partition) or lane.last_error
+        known = metadata.partition_error(batch.topic, batch.partition) or queue.last_error
         return known or LeaderNotAvailable(
             "no leader is known", hint="the producer is refreshing its metadata"
         )
-    if (error := lane.trouble(now_ms)) is not None:
+    if (error := queue.current_error(now_ms)) is not None:
         return error
     if batch.sent_ms < 0:  # not `send_index`, which the I/O thread sets slightly earlier
         waited_ms = now_ms - batch.opened_ms
-        if lane.in_flight or waited_ms < PATIENCE_MS:
+        if queue.in_flight or waited_ms < LEADER_CHECK_MS:
             return None
-        if (broker_id := lane.waits_for) != NO_LEADER:
+        if (broker_id := queue.blocked_on) != NO_LEADER:
             return DeadlineExceeded(
                 f"queued for {waited_ms} ms behind earlier requests to broker {broker_id}",
                 hint="the network is slow, or the broker is not responding",
             )
-        return DeadlineExceeded(f"nothing could be sent for {waited_ms} ms", hint=_NOBODY)
-    waited_ms = now_ms - batch.sent_ms
-    if waited_ms < PATIENCE_MS:
-        return None
-    if lane.awaits_connection:
         return DeadlineExceeded(
-            f"no connection to broker {lane.sent_to} for {waited_ms} ms",
+            f"nothing could be sent for {waited_ms} ms", hint=_NO_PRODUCER_ID_HINT
+        )
+    waited_ms = now_ms - batch.sent_ms
+    if waited_ms < LEADER_CHECK_MS:
+        return None
+    if queue.awaits_connection:
+        return DeadlineExceeded(
+            f"no connection to broker {queue.sent_to} for {waited_ms} ms",
             hint="the cause will be reported when the connection attempt ends, within "
             "connect_timeout_ms",
         )
     return DeadlineExceeded(
-        f"no response from broker {lane.sent_to} for {waited_ms} ms",
+        f"no response from broker {queue.sent_to} for {waited_ms} ms",
         hint="the batch will be retried when the connection closes or the leader changes",
     )

@@ -20,25 +20,25 @@ from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.network.engine import Host
 from ringlog.client.network.metadata import NO_LEADER, TopicView
-from ringlog.client.network.request_timeouts import outran
-from ringlog.client.network.requests import ANY_BROKER, Answer, AtBroker, Request
+from ringlog.client.network.request_timeouts import slow_connection_error
+from ringlog.client.network.requests import ANY_BROKER, AtBroker, Request, Response
 from ringlog.client.producer.accumulator import Accumulator, Topic
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import (
-    Closed,
+    Completed,
     Effect,
-    Ended,
+    Encoded,
     Produce,
     WantMetadata,
     WantProducerId,
     Withdraw,
 )
 from ringlog.client.producer.failures import FailureLog
-from ringlog.client.producer.health import health_after, producer_health, state_of
+from ringlog.client.producer.health import health_after_failure, producer_health, state_of
 from ringlog.client.producer.outage import Outage
-from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.producer.sender import Sender
 from ringlog.client.protocol.messages import InitProducerIdRequest, InitProducerIdResponse
 from ringlog.client.runtime.backoff import Backoff
 
@@ -73,155 +73,163 @@ class ProducerAgent:
         self.forked = False
         """True in a forked child, where no batch will ever complete."""
         self.watch = CallbackWatch(config.delivery_timeout_ms)
-        self.well_ms = 0
+        self.last_success_ms = 0
         """Monotonic time of the last acknowledgement, or 0 if there was none."""
         self._outage = Outage()
         """The outage across all partitions, needed because keyless records switch partitions."""
-        self.changed = client.session.metadata.watch()
+        self.changed_topics = client.network.metadata.watch()
         """Topics to update after the next metadata response. Used only on the I/O thread."""
         self._client = client
         self._config = config
         self._topics = topics
         self._wall_ms = wall_ms
-        self._seen_answers = 0
+        self._metadata_seen = 0
         self._failures = FailureLog()
-        self._now_ms = self._turn_wall_ms = 0
+        self._now_ms = self._iteration_wall_ms = 0
         """Monotonic and wall-clock time of the last event-loop iteration."""
-        self._new_core = partial(
-            ProducerCore,
+        self._new_sender = partial(
+            Sender,
             config,
-            client.session.metadata,
+            client.network.metadata,
             rng,
             backoff=Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms),
             request_timeout_ms=client.config.request_timeout_ms,
         )
-        self._core = self._new_core()
+        self._sender = self._new_sender()
 
     # -- Called from any thread --
 
-    def opened(self, batch: Batch) -> None:
+    def on_opened(self, batch: Batch) -> None:
         """Notify the sender of a new batch."""
-        self._client.post(lambda now_ms: self._core.on_opened(batch, now_ms))
+        self._client.post(lambda now_ms: self._sender.on_opened(batch, now_ms))
 
-    def hurry(self, batch: Batch) -> None:
+    def expedite(self, batch: Batch) -> None:
         """Send `batch` without lingering, because a thread is about to wait for it."""
-        self._client.refuse_io_thread("waiting for a delivery")
+        self._client.check_not_io_thread("waiting for a delivery")
         # A closing client still completes the batch, after the callbacks of earlier batches.
         # Raising here would report a failure for a record that may be stored.
         with contextlib.suppress(ClientClosed):
-            self._client.post(lambda now_ms: self._core.on_hurry(batch, now_ms))
+            self._client.post(lambda now_ms: self._sender.on_expedite(batch, now_ms))
 
-    def hurry_all(self) -> None:
+    def expedite_all(self) -> None:
         """Send all open batches without lingering."""
-        self._client.post(lambda _: self._core.on_hurry_all())
+        self._client.post(lambda _: self._sender.on_expedite_all())
 
-    def short(self) -> None:
+    def on_buffer_full(self) -> None:
         """Send all open batches, because a thread is about to wait for buffer space."""
-        self._client.refuse_io_thread("send() with a full buffer")
-        self.hurry_all()
+        self._client.check_not_io_thread("send() with a full buffer")
+        self.expedite_all()
 
     def health(self, batches: list[Batch], now_ms: int, since_ms: int) -> Health:
         """Return the producer's health, given its live batches."""
         if (held := self.watch.health(self._now_ms, now_ms)) is not None:
             return held
         batches = [batch for batch in batches if not batch.done]
-        otherwise = self._outage.news(now_ms) or Health("ok", self.well_ms or since_ms, "", "")
-        metadata = self._client.session.metadata
-        found = producer_health(batches, self._core.lanes, metadata, now_ms, otherwise)
-        return found if found is otherwise else self._outage.dated(found)
+        otherwise = self._outage.recent_failure(now_ms) or Health(
+            "ok", self.last_success_ms or since_ms, "", ""
+        )
+        metadata = self._client.network.metadata
+        found = producer_health(batches, self._sender.queues, metadata, now_ms, otherwise)
+        return found if found is otherwise else self._outage.backdate(found)
 
-    def unanswered(self, error: RinglogError, now_ms: int) -> None:
+    def on_lookup_failed(self, error: RinglogError, now_ms: int) -> None:
         """Record an outage when a topic lookup fails on an unreachable broker or a full disk."""
-        self._outage.failed(Health(state_of(error), now_ms, error.cause, error.hint), now_ms)
+        self._outage.record_failure(
+            Health(state_of(error), now_ms, error.cause, error.hint), now_ms
+        )
 
     # -- Called from the I/O thread --
 
-    def turn(self, now_ms: int) -> int | None:
+    def tick(self, now_ms: int) -> int | None:
         """Run the sender for one event-loop iteration and return its next deadline."""
         self._now_ms = now_ms
-        core, session = self._core, self._client.session
+        sender, session = self._sender, self._client.network
         if (limit_bytes := session.max_message_bytes) is not None:
-            self.max_message_bytes = core.max_message_bytes = limit_bytes
+            self.max_message_bytes = sender.max_message_bytes = limit_bytes
         self.is_connected = limit_bytes is not None
         has_lost_topics = False
-        if has_news := session.metadata_answers != self._seen_answers:
-            self._seen_answers = session.metadata_answers
-            for name in self.changed:
+        if has_new_metadata := session.metadata_responses != self._metadata_seen:
+            self._metadata_seen = session.metadata_responses
+            for name in self.changed_topics:
                 view = session.metadata.topic(name)
                 has_lost_topics |= view is None
                 self._update(name, view)
-            self.changed.clear()
-            core.on_metadata(now_ms)
-        due_ms = core.next_deadline_ms()
+            self.changed_topics.clear()
+            sender.on_metadata(now_ms)
+        due_ms = sender.next_deadline_ms()
         if due_ms is not None and due_ms <= now_ms:
-            core.on_deadline(now_ms)
-        self._turn_wall_ms = self._wall_ms()
-        core.turn(now_ms, self._turn_wall_ms)
-        effects = core.take_effects()
+            sender.on_deadline(now_ms)
+        self._iteration_wall_ms = self._wall_ms()
+        sender.run_once(now_ms, self._iteration_wall_ms)
+        effects = sender.take_effects()
         self._count_failed(effects)
-        tell_ms = self._failures.tell_due(now_ms)
+        log_due_ms = self._failures.log_due(now_ms)
         for effect in effects:
             self._execute(effect, now_ms)
-        if has_news:
-            core.forget_deleted(also_at_rest=has_lost_topics)
-        due_ms = core.next_deadline_ms()
-        return due_ms if tell_ms is None or (due_ms is not None and due_ms < tell_ms) else tell_ms
+        if has_new_metadata:
+            sender.forget_deleted(include_idle=has_lost_topics)
+        due_ms = sender.next_deadline_ms()
+        return (
+            due_ms
+            if log_due_ms is None or (due_ms is not None and due_ms < log_due_ms)
+            else log_due_ms
+        )
 
     def _execute(self, effect: Effect, now_ms: int) -> None:
-        session = self._client.session
+        session = self._client.network
         match effect:
             case Produce():
                 self._produce(effect, now_ms)
-            case Ended(batch, base_offset, error):
-                self._note(batch, error, now_ms)
-                self._ended(batch, base_offset, error)
-            case Closed(batch, size_bytes):
-                self._accumulator().measured(batch, size_bytes)
+            case Completed(batch, base_offset, error):
+                self._record_result(batch, error, now_ms)
+                self._complete(batch, base_offset, error)
+            case Encoded(batch, size_bytes):
+                self._accumulator().on_encoded(batch, size_bytes)
             case WantProducerId():
-                self._ask_for_id(now_ms)
+                self._request_producer_id(now_ms)
             case WantMetadata(topics):
                 session.refresh(topics, now_ms)
-            case Withdraw(carrier):
-                session.withdraw(carrier)
+            case Withdraw(request):
+                session.withdraw(request)
 
-    def _note(self, batch: Batch, error: RinglogError | None, now_ms: int) -> None:
+    def _record_result(self, batch: Batch, error: RinglogError | None, now_ms: int) -> None:
         """Record the result of a batch for health reporting."""
-        lane = self._core.lanes[batch.topic, batch.partition]
+        queue = self._sender.queues[batch.topic, batch.partition]
         if error is None:
-            self.well_ms = now_ms
-            lane.outage.end()
+            self.last_success_ms = now_ms
+            queue.outage.end()
             self._outage.end()
             return
-        found = self.watch.health_after(batch.opened_ms, now_ms) or health_after(
-            batch, error, lane, self._client.session.metadata, now_ms
+        found = self.watch.health_after_expiry(batch.opened_ms, now_ms) or health_after_failure(
+            batch, error, queue, self._client.network.metadata, now_ms
         )
         if found is not None:
-            lane.outage.failed(found, now_ms)
-            self._outage.failed(lane.outage.dated(found), now_ms)
+            queue.outage.record_failure(found, now_ms)
+            self._outage.record_failure(queue.outage.backdate(found), now_ms)
 
     def on_client_ended(self, error: RinglogError) -> None:
         """Fail all pending batches, because the I/O thread is stopping."""
         self.failure = error
-        self._core.abandon(error)
-        effects = self._core.take_effects()
+        self._sender.abandon(error)
+        effects = self._sender.take_effects()
         self._count_failed(effects)
-        self._failures.tell_all()
+        self._failures.log_all()
         for effect in effects:
-            if isinstance(effect, Ended):
-                self._ended(effect.batch, effect.base_offset, effect.error)
+            if isinstance(effect, Completed):
+                self._complete(effect.batch, effect.base_offset, effect.error)
 
-    def begin_anew(self) -> None:
+    def recover(self) -> None:
         """Rebuild the sender after an exception interrupted the event loop. Idempotent."""
-        accumulator, core = self._accumulator(), self._new_core()
+        accumulator, sender = self._accumulator(), self._new_sender()
         for batch in list(accumulator.live):
-            _finish_begun(batch)
+            _resume_completion(batch)
             if batch.done:
-                accumulator.ended(batch)
-        accumulator.room.grant()
-        for ticket in accumulator.room.granted:
+                accumulator.on_completed(batch)
+        accumulator.pool.grant()
+        for ticket in accumulator.pool.granted:
             ticket.waiter.release()  # an asyncio waiter, so a second release is harmless
-        core.take_over(self._core.lanes, accumulator.live)
-        self._core, self._seen_answers, self.watch.ending = core, -1, None
+        sender.take_over(self._sender.queues, accumulator.live)
+        self._sender, self._metadata_seen, self.watch.completing = sender, -1, None
 
     def _produce(self, produce: Produce, now_ms: int) -> None:
         left_ms = min(
@@ -229,48 +237,50 @@ class ProducerAgent:
             default=self._config.delivery_timeout_ms,
         )
 
-        def on_done(answer: Answer, now_ms: int) -> None:
-            is_late = isinstance(answer.error, DeadlineExceeded) and answer.sent
+        def on_done(response: Response, now_ms: int) -> None:
+            is_late = isinstance(response.error, DeadlineExceeded) and response.sent
             # The request's own flag is not enough: the kernel counts data that is buffered in a
             # proxy as sent.
-            is_outrun = is_late and self._core.outlets[produce.broker_id].is_outrun(produce, now_ms)
-            self._core.on_produced(produce, answer, now_ms)
-            if request.outran or is_outrun:
-                self._shed(produce.broker_id, outran(request.address), now_ms)
+            is_congested = is_late and self._sender.channels[produce.broker_id].is_congested(
+                produce, now_ms
+            )
+            self._sender.on_produced(produce, response, now_ms)
+            if request.expired_in_transit or is_congested:
+                self._shed(produce.broker_id, slow_connection_error(request.address), now_ms)
 
         request = Request(
             AtBroker(produce.broker_id),
             produce.body,
             [batch.payload for batch in produce.batches],
-            timeout_ms=max(1, min(left_ms, produce.timeout_ms * produce.passage.timeouts)),
+            timeout_ms=max(1, min(left_ms, produce.timeout_ms * produce.transfer.timeouts)),
             on_done=on_done,
             retry=False,
         )
-        request.most_ms = left_ms
+        request.hard_timeout_ms = left_ms
         for batch in produce.batches:
-            batch.carrier = request
-        self._client.session.submit(request, now_ms)
+            batch.request = request
+        self._client.network.submit(request, now_ms)
 
     def _shed(self, broker_id: int, error: RinglogError, now_ms: int) -> None:
         """Fail the batches for a congested broker that have used half their delivery timeout."""
         soon_ms = now_ms + self._config.delivery_timeout_ms // 2
-        for lane in self._core.lanes.values():
-            batches = lane.unfinished
-            is_for_it = broker_id in {lane.sent_to, lane.waits_for}
+        for queue in self._sender.queues.values():
+            batches = queue.unfinished
+            is_for_it = broker_id in {queue.sent_to, queue.blocked_on}
             if is_for_it and batches and batches[0].deadline_ms <= soon_ms:
                 # Also fail later batches that already have sequence numbers. The broker would
                 # reject them because of the gap.
-                numbered = len(lane.in_flight) if self._config.enable_idempotence else 0
-                for place, batch in enumerate(batches):
-                    if place < numbered or batch.deadline_ms <= soon_ms:
-                        self._core.shed(lane, batch, error)
+                numbered = len(queue.in_flight) if self._config.enable_idempotence else 0
+                for index, batch in enumerate(batches):
+                    if index < numbered or batch.deadline_ms <= soon_ms:
+                        self._sender.shed(queue, batch, error)
 
-    def _ask_for_id(self, now_ms: int) -> None:
-        def on_done(answer: Answer, now_ms: int) -> None:
-            if isinstance(answer.body, InitProducerIdResponse):
-                self._core.on_producer_id(answer.body.producer_id, answer.body.producer_epoch)
-            elif answer.error is not None:
-                self._core.on_no_producer_id(answer.error, now_ms)
+    def _request_producer_id(self, now_ms: int) -> None:
+        def on_done(response: Response, now_ms: int) -> None:
+            if isinstance(response.body, InitProducerIdResponse):
+                self._sender.on_producer_id(response.body.producer_id, response.body.producer_epoch)
+            elif response.error is not None:
+                self._sender.on_producer_id_error(response.error, now_ms)
 
         request = Request(
             ANY_BROKER,
@@ -278,27 +288,29 @@ class ProducerAgent:
             timeout_ms=self._client.config.request_timeout_ms,
             on_done=on_done,
         )
-        self._client.session.submit(request, now_ms)
+        self._client.network.submit(request, now_ms)
 
-    def _ended(self, batch: Batch, base_offset: int, error: RinglogError | None) -> None:
+    def _complete(self, batch: Batch, base_offset: int, error: RinglogError | None) -> None:
         whole = batch
         while whole.parent is not None:
             whole = whole.parent
-        self.watch.ending, has_callbacks = whole, bool(whole.callbacks)
+        self.watch.completing, has_callbacks = whole, bool(whole.callbacks)
         batch.finish(base_offset, error)
-        self.watch.ending = None
+        self.watch.completing = None
         if has_callbacks:
             # Only the wall clock is available here. A clock jump affects only the health report.
-            took_ms = self._wall_ms() - self._turn_wall_ms
-            self.watch.on_called(self._now_ms, self._now_ms + took_ms)
+            took_ms = self._wall_ms() - self._iteration_wall_ms
+            self.watch.on_callbacks_done(self._now_ms, self._now_ms + took_ms)
         if whole.done:
-            self._accumulator().ended(whole)
+            self._accumulator().on_completed(whole)
 
     def _count_failed(self, effects: list[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Ended) and (error := effect.error) is not None:
+            if isinstance(effect, Completed) and (error := effect.error) is not None:
                 batch = effect.batch
-                self._failures.note(batch.topic, batch.partition, batch.count, error, self._now_ms)
+                self._failures.record(
+                    batch.topic, batch.partition, batch.count, error, self._now_ms
+                )
 
     def _update(self, name: str, view: TopicView | None) -> None:
         if view is None:
@@ -306,24 +318,24 @@ class ProducerAgent:
             if self._topics.pop(name, None) is not None:
                 self._accumulator().sticky.pop(name, None)
         elif (topic := self._topics.get(name)) is not None:
-            topic.update(len(view.partitions), led(view))
+            topic.update(len(view.partitions), partitions_with_leader(view))
 
     def _accumulator(self) -> Accumulator:
         assert self.accumulator is not None, "the accumulator has not been set"
         return self.accumulator
 
 
-def _finish_begun(batch: Batch) -> None:
+def _resume_completion(batch: Batch) -> None:
     """Finish completing a batch if an exception interrupted its completion."""
     for _, part in batch.parts:
-        _finish_begun(part)
-    is_amid_finish = batch.body is None and batch.owner is None
+        _resume_completion(part)
+    was_interrupted = batch.body is None and batch.owner is None
     if batch.done:
-        batch.tell()
-    elif all(part.done for _, part in batch.parts) if batch.parts else is_amid_finish:
+        batch.notify()
+    elif all(part.done for _, part in batch.parts) if batch.parts else was_interrupted:
         batch.finish(batch.base_offset, batch.error)
 
 
-def led(view: TopicView) -> list[int]:
+def partitions_with_leader(view: TopicView) -> list[int]:
     """Return the partitions that have a leader."""
     return [partition for partition, row in enumerate(view.partitions) if row.leader != NO_LEADER]

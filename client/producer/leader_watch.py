@@ -4,8 +4,8 @@
   batch therefore waits only for the election, not for its whole backoff.
 - Backoff ends as soon as a different broker is known to lead. A newer leader epoch resets the
   backoff, since the failures belonged to the old leader.
-- A request is abandoned when it is `PATIENCE_MS` old and another broker leads in a newer epoch. The
-  old leader cannot commit anything more, and the new one recognizes duplicates.
+- A request is abandoned when it is `LEADER_CHECK_MS` old and another broker leads in a newer epoch.
+  The old leader cannot commit anything more, and the new one recognizes duplicates.
 
 See section 8 of the Raft paper for how clients find the leader.
 """
@@ -14,88 +14,98 @@ from collections.abc import Iterable
 
 from ringlog.client.errors import BrokerError, RinglogError, StaleTopic
 from ringlog.client.network.metadata import NO_EPOCH, NO_LEADER, MetadataCache
-from ringlog.client.network.redirects import MAX_HOPS, learn
-from ringlog.client.network.requests import PATIENCE_MS, AtLeader, Request
+from ringlog.client.network.redirects import MAX_HOPS, apply_redirect
+from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Request
 from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import Lane
+from ringlog.client.producer.partition_queue import PartitionQueue
 from ringlog.client.protocol.messages import ACKS_ALL
 
 
-def follows(
-    lane: Lane, batch: Batch, error: RinglogError, broker_id: int, metadata: MetadataCache
+def follow_redirect(
+    queue: PartitionQueue,
+    batch: Batch,
+    error: RinglogError,
+    broker_id: int,
+    metadata: MetadataCache,
 ) -> bool:
     """Apply the leader hint in a broker's error. Return True to retry without backoff."""
-    route = AtLeader(lane.topic, lane.partition)
-    is_known = learn(metadata, route, error, refused_by=broker_id)
-    return is_known and _hops(lane, batch, error)
+    route = AtLeader(queue.topic, queue.partition)
+    is_known = apply_redirect(metadata, route, error, refused_by=broker_id)
+    return is_known and _count_redirect(queue, batch, error)
 
 
-def goes_on(lane: Lane, batch: Batch, error: RinglogError, metadata: MetadataCache) -> bool:
+def follow_known_leader(
+    queue: PartitionQueue, batch: Batch, error: RinglogError, metadata: MetadataCache
+) -> bool:
     """Return True to retry without backoff because the metadata already names a new leader."""
-    return lane.seeks_leader and has_moved(lane, metadata) and _hops(lane, batch, error)
+    return (
+        queue.needs_leader and has_moved(queue, metadata) and _count_redirect(queue, batch, error)
+    )
 
 
-def _hops(lane: Lane, batch: Batch, error: RinglogError) -> bool:
-    if batch is lane.in_flight[0]:
+def _count_redirect(queue: PartitionQueue, batch: Batch, error: RinglogError) -> bool:
+    if batch is queue.in_flight[0]:
         # Count one redirect, however many later batches were rejected along with the first.
-        lane.hops += 1
-    lane.last_error = error
-    return lane.hops <= MAX_HOPS
+        queue.redirects += 1
+    queue.last_error = error
+    return queue.redirects <= MAX_HOPS
 
 
-def has_moved(lane: Lane, metadata: MetadataCache) -> bool:
+def has_moved(queue: PartitionQueue, metadata: MetadataCache) -> bool:
     """Return True if the leader is now a different broker from the one that last failed."""
-    leader = metadata.leader(lane.topic, lane.partition)
-    return lane.refused_by != NO_LEADER and leader not in {NO_LEADER, lane.refused_by}
+    leader = metadata.leader(queue.topic, queue.partition)
+    return queue.failed_broker != NO_LEADER and leader not in {NO_LEADER, queue.failed_broker}
 
 
-def note_failure(lane: Lane, error: RinglogError, broker_id: int) -> None:
+def record_failure(queue: PartitionQueue, error: RinglogError, broker_id: int) -> None:
     """Record a retriable failure of a request to `broker_id`."""
-    lane.refused_by = broker_id
-    lane.seeks_leader = not isinstance(error, BrokerError) or error.refresh_metadata
+    queue.failed_broker = broker_id
+    queue.needs_leader = not isinstance(error, BrokerError) or error.refresh_metadata
     if isinstance(error, StaleTopic):
         # A recreated topic has no producer state.
-        lane.proven_ms = None
+        queue.last_ack_ms = None
 
 
-def note_epoch(lane: Lane, metadata: MetadataCache, acks: int) -> None:
+def update_leader_epoch(queue: PartitionQueue, metadata: MetadataCache, acks: int) -> None:
     """Update the queue's state if the leader epoch has advanced or the topic was recreated."""
-    view = metadata.topic(lane.topic)
-    if view is not None and view.topic_uuid != lane.topic_uuid:
-        if lane.topic_uuid:
+    view = metadata.topic(queue.topic)
+    if view is not None and view.topic_uuid != queue.topic_uuid:
+        if queue.topic_uuid:
             # A recreated topic has no producer state, and its leader epochs start again.
-            lane.proven_ms, lane.leader_epoch = None, NO_EPOCH
-        if not lane.awaits_answer:
+            queue.last_ack_ms, queue.leader_epoch = None, NO_EPOCH
+        if not queue.awaits_response:
             # Not earlier: a late acknowledgement from the old topic must be discounted too.
-            lane.topic_uuid = view.topic_uuid
-    epoch = metadata.leader_epoch(lane.topic, lane.partition)
-    if epoch > lane.leader_epoch:
-        lane.leader_epoch = epoch
-        lane.failures = 0
+            queue.topic_uuid = view.topic_uuid
+    epoch = metadata.leader_epoch(queue.topic, queue.partition)
+    if epoch > queue.leader_epoch:
+        queue.leader_epoch = epoch
+        queue.failures = 0
         if acks != ACKS_ALL:
             # The new leader may lack batches that the old one acknowledged before replicating.
-            lane.proven_ms = None
+            queue.last_ack_ms = None
 
 
-def late_topics(lanes: Iterable[Lane], now_ms: int) -> tuple[str, ...]:
+def overdue_topics(queues: Iterable[PartitionQueue], now_ms: int) -> tuple[str, ...]:
     """Return the topics that have a batch whose response is overdue."""
-    late = {lane.topic for lane in lanes if _oldest_ms(lane, now_ms) >= PATIENCE_MS}
+    late = {queue.topic for queue in queues if _oldest_ms(queue, now_ms) >= LEADER_CHECK_MS}
     return tuple(sorted(late))
 
 
-def given_up(lane: Lane, metadata: MetadataCache, now_ms: int) -> list[Request]:
+def abandoned_requests(
+    queue: PartitionQueue, metadata: MetadataCache, now_ms: int
+) -> list[Request]:
     """Return the overdue requests that were sent to a leader that has since been replaced."""
-    leader = metadata.leader(lane.topic, lane.partition)
-    epoch = metadata.leader_epoch(lane.topic, lane.partition)
-    if leader == NO_LEADER or epoch <= lane.sent_epoch or leader == lane.sent_to:
+    leader = metadata.leader(queue.topic, queue.partition)
+    epoch = metadata.leader_epoch(queue.topic, queue.partition)
+    if leader == NO_LEADER or epoch <= queue.sent_epoch or leader == queue.sent_to:
         return []
-    if _oldest_ms(lane, now_ms) < PATIENCE_MS:
+    if _oldest_ms(queue, now_ms) < LEADER_CHECK_MS:
         return []
-    carriers = [batch.carrier for batch in lane.in_flight if batch.outstanding]
-    return list({id(one): one for one in carriers if one is not None}.values())
+    requests = [batch.request for batch in queue.in_flight if batch.outstanding]
+    return list({id(one): one for one in requests if one is not None}.values())
 
 
-def _oldest_ms(lane: Lane, now_ms: int) -> int:
+def _oldest_ms(queue: PartitionQueue, now_ms: int) -> int:
     """Return the age of the oldest request that awaits a response, or -1 if there is none."""
-    sent = [batch.sent_ms for batch in lane.in_flight if batch.outstanding]
+    sent = [batch.sent_ms for batch in queue.in_flight if batch.outstanding]
     return now_ms - min(sent) if sent else -1

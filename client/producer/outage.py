@@ -7,38 +7,38 @@ it.
 
 from ringlog.client.health import Health
 
-FAILURE_COUNTS_MS = 60_000
+PRODUCER_OUTAGE_EXPIRY_MS = 60_000
 """Time without failures after which a producer's outage expires. A success ends it sooner."""
-PARTITION_LULL_MS = 5_000
+PARTITION_OUTAGE_EXPIRY_MS = 5_000
 """The shorter expiry time for one partition, which may see no success if it is rarely written."""
 
 
 class Outage:
     """The current outage of a partition or a producer. Uses monotonic time; any thread may read."""
 
-    __slots__ = ("_last", "_lull_ms")
+    __slots__ = ("_expiry_ms", "_last")
 
-    def __init__(self, lull_ms: int = FAILURE_COUNTS_MS) -> None:
-        self._lull_ms = lull_ms
+    def __init__(self, expiry_ms: int = PRODUCER_OUTAGE_EXPIRY_MS) -> None:
+        self._expiry_ms = expiry_ms
         self._last: tuple[Health, int] | None = None
         """The health report and the time of the last failure."""
 
-    def failed(self, found: Health, now_ms: int) -> None:
+    def record_failure(self, found: Health, now_ms: int) -> None:
         """Record a failed delivery and its health report."""
-        self._last = self.dated(found), now_ms
+        self._last = self.backdate(found), now_ms
 
     def end(self) -> None:
         """End the outage, because a delivery has succeeded."""
         self._last = None
 
-    def dated(self, found: Health) -> Health:
+    def backdate(self, found: Health) -> Health:
         """Return the report with `since_ms` moved back to the start of its outage."""
-        before = self.news(found.since_ms)
+        before = self.recent_failure(found.since_ms)
         if before is None:
             return found
         return found._replace(since_ms=min(before.since_ms, found.since_ms))
 
-    def news(self, now_ms: int) -> Health | None:
+    def recent_failure(self, now_ms: int) -> Health | None:
         """Return the health report of the last failure, or None if there is no recent one."""
         last = self._last
-        return last[0] if last is not None and now_ms - last[1] < self._lull_ms else None
+        return last[0] if last is not None and now_ms - last[1] < self._expiry_ms else None

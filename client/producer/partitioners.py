@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from ringlog.client.errors import InvalidArgument, UnknownPartition
-from ringlog.client.runtime.config import as_int, check_function, refuse_unrun
+from ringlog.client.runtime.config import as_int, check_callback_result, check_function
 
 Partitioner = Callable[[bytes, int], int]
 """A function that takes a key and the number of partitions, and returns a partition."""
@@ -94,7 +94,7 @@ def _checked(own: Partitioner) -> Partitioner:
         number = as_int(result)
         wanted = f"return an int from 0 to {partitions - 1}, such as zlib.crc32(key) % partitions"
         if isinstance(number, bool) or not isinstance(number, int):
-            refuse_unrun(f"the partitioner {name}", result)
+            check_callback_result(f"the partitioner {name}", result)
             raise InvalidArgument(
                 f"the partitioner {name} returned {result!r}, not an integer", hint=wanted
             )

@@ -14,72 +14,72 @@
 from collections.abc import Iterator, Sequence
 
 from ringlog.client.errors import BrokerError
-from ringlog.client.network.flow_control import SPAN_MS, Outflow
+from ringlog.client.network.flow_control import SPAN_MS, SendWindow
 from ringlog.client.network.metadata import NO_LEADER, MetadataCache
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import Produce
-from ringlog.client.producer.partition_queue import Lane
+from ringlog.client.producer.partition_queue import PartitionQueue
 from ringlog.client.protocol.messages import ProducePartition, ProduceRequest
 
 REQUEST_BATCHES = 256
-SPANS_A_DELIVERY = 4
+WINDOWS_PER_TIMEOUT = 4
 """Limits the send window to the traffic of `delivery_timeout_ms` divided by this number."""
 
-RECEIPT = ProduceRequest(1, 0, [])
+PROBE = ProduceRequest(1, 0, [])
 """An empty produce request. Its response confirms that all earlier requests have arrived."""
 
 
-class Outlet:
+class BrokerChannel:
     """Builds the produce requests for one broker and tracks its send window."""
 
     def __init__(
         self, broker_id: int, config: ProducerConfig, metadata: MetadataCache, timeout_ms: int
     ) -> None:
         """Create a channel whose requests time out after at most `timeout_ms`."""
-        self.waiting: dict[Lane, None] = {}
+        self.waiting: dict[PartitionQueue, None] = {}
         """Partition queues that are waiting for the send window, in FIFO order."""
         self._broker_id = broker_id
         self._config = config
         self._metadata = metadata
         self._timeout_ms = timeout_ms
-        self._flow = Outflow(min(SPAN_MS, config.delivery_timeout_ms // SPANS_A_DELIVERY))
-        self._leaving: list[Batch] = []
-        self._leaving_bytes = 0
-        self._heard_ms: int | None = None
+        self._flow = SendWindow(min(SPAN_MS, config.delivery_timeout_ms // WINDOWS_PER_TIMEOUT))
+        self._outgoing: list[Batch] = []
+        self._outgoing_bytes = 0
+        self._last_response_ms: int | None = None
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """True if the send window is not full, which admits one more batch of any size."""
-        return self._leaving_bytes < self._flow.room_bytes
+        return self._outgoing_bytes < self._flow.available_bytes
 
-    def is_outrun(self, late: Produce, now_ms: int) -> bool:
+    def is_congested(self, late: Produce, now_ms: int) -> bool:
         """Return True if the timed-out request `late` is stuck in transit because of congestion.
 
         The connection must be slow but alive, with other partitions waiting for it.
         """
         since_ms = now_ms - self._config.delivery_timeout_ms // 2
-        is_at_work = self._heard_ms is not None and self._heard_ms >= since_ms
+        is_alive = self._last_response_ms is not None and self._last_response_ms >= since_ms
         is_backed_up = self._flow.is_slow and bool(self.waiting)
-        return is_at_work and is_backed_up and self._flow.is_on_way(late.passage)
+        return is_alive and is_backed_up and self._flow.is_in_transit(late.transfer)
 
-    def hold(self, lane: Lane) -> None:
+    def hold(self, queue: PartitionQueue) -> None:
         """Make a partition queue wait for space in the send window."""
-        lane.waits_for = self._broker_id
-        self.waiting[lane] = None
+        queue.blocked_on = self._broker_id
+        self.waiting[queue] = None
 
-    def release(self) -> dict[Lane, None]:
+    def release(self) -> dict[PartitionQueue, None]:
         """Remove and return the waiting partition queues, in order."""
         waiting, self.waiting = self.waiting, {}
-        for lane in waiting:
-            lane.waits_for = NO_LEADER
+        for queue in waiting:
+            queue.blocked_on = NO_LEADER
         return waiting
 
     def add(self, batch: Batch) -> None:
         """Add a sealed batch to the next group of requests."""
-        self._leaving.append(batch)
-        self._leaving_bytes += len(batch.payload)
+        self._outgoing.append(batch)
+        self._outgoing_bytes += len(batch.payload)
 
     def requests(self, now_ms: int, max_message_bytes: int | None) -> list[Produce]:
         """Build the requests for the batches added since the last call, in order.
@@ -88,38 +88,38 @@ class Outlet:
             now_ms: Monotonic time.
             max_message_bytes: The brokers' message size limit, if known.
         """
-        batches, self._leaving, self._leaving_bytes = self._leaving, [], 0
+        batches, self._outgoing, self._outgoing_bytes = self._outgoing, [], 0
         most_bytes = self._flow.request_bytes
         if max_message_bytes:
             most_bytes = min(most_bytes, max_message_bytes // 2)
-        requests = [self._receipt(now_ms)] if batches and self._flow.wants_trip else []
+        requests = [self._probe(now_ms)] if batches and self._flow.needs_rtt_probe else []
         requests += [self._request(group, now_ms) for group in _groups(batches, most_bytes)]
         if self.waiting and self._flow.ends_in_batches:
-            requests.append(self._receipt(now_ms))
+            requests.append(self._probe(now_ms))
         return requests
 
-    def on_ended(self, produce: Produce, answer: Answer, now_ms: int) -> None:
+    def on_completed(self, produce: Produce, response: Response, now_ms: int) -> None:
         """Update the send window after a request got a response or failed."""
-        if answer.error is None or isinstance(answer.error, BrokerError):
-            self._heard_ms = now_ms
-            self._flow.on_heard(produce.passage, now_ms, is_full=bool(self.waiting))
+        if response.error is None or isinstance(response.error, BrokerError):
+            self._last_response_ms = now_ms
+            self._flow.on_response(produce.transfer, now_ms, is_full=bool(self.waiting))
         else:
-            self._flow.on_lost(produce.passage, now_ms)
+            self._flow.on_lost(produce.transfer, now_ms)
 
-    def _receipt(self, now_ms: int) -> Produce:
-        return Produce(self._broker_id, RECEIPT, [], self._timeout_ms, self._flow.send(0, now_ms))
+    def _probe(self, now_ms: int) -> Produce:
+        return Produce(self._broker_id, PROBE, [], self._timeout_ms, self._flow.send(0, now_ms))
 
     def _request(self, batches: list[Batch], now_ms: int) -> Produce:
         left_ms = min(batch.deadline_ms for batch in batches) - now_ms
         time_ms = max(1, min(self._timeout_ms, left_ms))
-        rows = []
+        entries = []
         for batch in batches:
             view = self._metadata.topic(batch.topic)
             uuid = b"" if view is None else view.topic_uuid
-            rows.append(ProducePartition(batch.topic, uuid, batch.partition))
-        body = ProduceRequest(self._config.wire_acks, time_ms, rows)
-        passage = self._flow.send(sum(len(batch.payload) for batch in batches), now_ms)
-        return Produce(self._broker_id, body, batches, time_ms, passage)
+            entries.append(ProducePartition(batch.topic, uuid, batch.partition))
+        body = ProduceRequest(self._config.wire_acks, time_ms, entries)
+        transfer = self._flow.send(sum(len(batch.payload) for batch in batches), now_ms)
+        return Produce(self._broker_id, body, batches, time_ms, transfer)
 
 
 def _groups(batches: Sequence[Batch], most_bytes: int) -> Iterator[list[Batch]]:

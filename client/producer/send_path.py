@@ -28,7 +28,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.health import Health, dated
 from ringlog.client.network.engine import Driver, monotonic_ms
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
@@ -36,7 +36,7 @@ from ringlog.client.producer.io_driver import ProducerAgent
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.partitioners import partitioner as chosen_partitioner
 from ringlog.client.producer.serializers import HeadersLike, Serializer, to_bytes, to_headers
-from ringlog.client.producer.topic_lookup import LookUps
+from ringlog.client.producer.topic_lookup import TopicLookups
 from ringlog.client.protocol.messages import MetadataResponse
 from ringlog.client.runtime.arguments import topic_name
 from ringlog.client.runtime.config import as_int, check_functions, check_number
@@ -54,7 +54,7 @@ class _Never:
     """A type that no value has. It disables the bytes fast path when a serializer is set."""
 
 
-class Outlook:
+class ProducerState:
     """Topic lookups and health: the part of `SendPath` that the I/O thread may hold on to."""
 
     def __init__(
@@ -66,50 +66,50 @@ class Outlook:
         wall_ms: Callable[[], int],
     ) -> None:
         self.agent = agent
-        self.looks = LookUps(client, max_block_ms, self.learned)
+        self.lookups = TopicLookups(client, max_block_ms, self.register_topic)
         self._topics = topics
-        self._begun_ms = monotonic_ms()
+        self._started_ms = monotonic_ms()
         self._wall_ms = wall_ms
 
-    def learned(self, name: str, answer: Answer) -> Topic:
+    def register_topic(self, name: str, response: Response) -> Topic:
         """Register and return the topic in a metadata response, or raise the response's error."""
-        if isinstance(answer.error, NoBrokerReachable | DeadlineExceeded):
-            self.agent.unanswered(answer.error, monotonic_ms())
-        found = answer.expect(MetadataResponse).topics[0]
+        if isinstance(response.error, NoBrokerReachable | DeadlineExceeded):
+            self.agent.on_lookup_failed(response.error, monotonic_ms())
+        found = response.expect(MetadataResponse).topics[0]
         if found.error is not None:
             error = error_from(found.error)
             if isinstance(error, DiskFull):
-                self.agent.unanswered(error, monotonic_ms())
+                self.agent.on_lookup_failed(error, monotonic_ms())
             raise error
         with_leader = [row.partition for row in found.partitions if row.leader >= 0]
         count = len(found.partitions)
-        self.agent.changed.add(name)  # a newer response may already have been processed
+        self.agent.changed_topics.add(name)  # a newer response may already have been processed
         topic = self._topics.setdefault(name, Topic(name, count, with_leader))
         if topic.partitions < count:
             topic.update(count, with_leader)
         return topic
 
-    def begin_anew(self) -> None:
+    def recover(self) -> None:
         """Restart the sender and the topic lookups after the network client was replaced."""
-        self.agent.begin_anew()
-        self.looks.begin_anew()
+        self.agent.recover()
+        self.lookups.recover()
 
     def health(self) -> Health:
         """Return the result of `BatchProducer.health`."""
         now_ms, accumulator = monotonic_ms(), self.agent.accumulator
         assert accumulator is not None, "the accumulator has not been set"
-        failure = accumulator.refusal or self.agent.failure
+        failure = accumulator.closed_error or self.agent.failure
         if failure is not None:
-            since_ms = self.agent.well_ms or self._begun_ms
+            since_ms = self.agent.last_success_ms or self._started_ms
             found = Health("stuck", since_ms, failure.cause, failure.hint)
         else:
-            found = self.agent.health(list(accumulator.live), now_ms, self._begun_ms)
+            found = self.agent.health(list(accumulator.live), now_ms, self._started_ms)
             if found.state == "ok":
-                found = self.looks.health() or found
+                found = self.lookups.health() or found
         return dated(found, now_ms, self._wall_ms())
 
 
-class Intake:
+class SendPath:
     """Serializes, validates and partitions the records of one producer."""
 
     def __init__(
@@ -125,16 +125,16 @@ class Intake:
     ) -> None:
         """Create the agent and the accumulator. The caller must attach the agent to `client`."""
         check_functions(key_serializer=key_serializer, value_serializer=value_serializer)
-        self.choose = chosen_partitioner(partitioner)
+        self.partitioner = chosen_partitioner(partitioner)
         self.topics: dict[str, Topic] = {}
         self.agent = ProducerAgent(client, config, self.topics, rng, wall_ms)
-        self.outlook = Outlook(client, self.agent, self.topics, config.max_block_ms, wall_ms)
+        self.state = ProducerState(client, self.agent, self.topics, config.max_block_ms, wall_ms)
         self.accumulator = self.agent.accumulator = Accumulator(
             owner=self.agent,
-            on_opened=self.agent.opened,
-            on_short=self.agent.short,
+            on_opened=self.agent.on_opened,
+            on_buffer_full=self.agent.on_buffer_full,
             is_io_thread=lambda: client.is_io_thread,
-            health=self.outlook.health,
+            health=self.state.health,
             clock=monotonic_ms,
             rng=rng,
             config=config,
@@ -145,12 +145,12 @@ class Intake:
         """The type of value that may take the fast path in `send`."""
         self.max_block_ms = config.max_block_ms
         """Maximum time that `send` waits for buffer space or topic metadata."""
-        self.looks = self.outlook.looks
+        self.lookups = self.state.lookups
         self._config = config
         self._key_serializer = key_serializer
         self._value_serializer = value_serializer
 
-    def take(
+    def try_append(
         self,
         topic: str,
         value: object,
@@ -169,29 +169,29 @@ class Intake:
         if (key is not None and type(key) is not bytes) or self._key_serializer is not None:
             key = to_bytes("key", key, self._key_serializer)
         pairs = () if headers is None else to_headers(headers)
-        moment = NO_TIMESTAMP
+        timestamp = NO_TIMESTAMP
         if timestamp_ms is not None:
-            moment = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
+            timestamp = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
         if type(topic) is not str:
             topic_name(topic)
-        place, batch, chosen = self.topics.get(topic), None, ANY_PARTITION
-        if place is not None and self.accumulator.refusal is None:
+        cached, batch, chosen = self.topics.get(topic), None, ANY_PARTITION
+        if cached is not None and self.accumulator.closed_error is None:
             # An invalid partition has no open batch, and `choose_partition` reports it later.
             if partition is not None:
-                batch = place.open.get(partition) if type(partition) is int else None
+                batch = cached.open.get(partition) if type(partition) is int else None
             elif key is not None:
-                batch = place.open.get(chosen := self.choose(key, place.partitions))
+                batch = cached.open.get(chosen := self.partitioner(key, cached.partitions))
             else:
                 batch = self.accumulator.sticky.get(topic)
-        if batch is not None and (index := batch.put(value, key, pairs, moment)) is not None:
+        if batch is not None and (index := batch.put(value, key, pairs, timestamp)) is not None:
             return Delivery(batch, index)
-        record = Record(value, key, pairs, moment, record_size_bound(value, key, pairs))
-        record.chosen = chosen
+        record = Record(value, key, pairs, timestamp, record_size_bound(value, key, pairs))
+        record.partition = chosen
         if record.size_bytes > self._config.buffer_memory:
-            self._refuse_for_memory(topic, record)
+            self._raise_too_large(topic, record)
         return record
 
-    def place(self, topic: Topic, record: Record, partition: int | None) -> int:
+    def choose_partition(self, topic: Topic, record: Record, partition: int | None) -> int:
         """Validate a record and return its partition.
 
         The result is `ANY_PARTITION` if the record has neither a key nor an explicit partition.
@@ -204,10 +204,10 @@ class Intake:
             chosen = number
         elif record.key is None:
             return ANY_PARTITION
-        elif 0 <= record.chosen < topic.partitions:
-            return record.chosen
+        elif 0 <= record.partition < topic.partitions:
+            return record.partition
         else:
-            chosen = self.choose(record.key, topic.partitions)
+            chosen = self.partitioner(record.key, topic.partitions)
         if not 0 <= chosen < topic.partitions:
             raise UnknownPartition(
                 f"topic {topic.name!r} has no partition {chosen}; it has "
@@ -216,7 +216,7 @@ class Intake:
             )
         return chosen
 
-    def known(self, name: str, record: Record, partition: int | None) -> Topic | None:
+    def cached_topic(self, name: str, record: Record, partition: int | None) -> Topic | None:
         """Return the cached topic, or None if the caller must refresh its metadata first.
 
         A refresh is also needed if the cached partition count or an outdated size limit would
@@ -231,7 +231,7 @@ class Intake:
             return None
         return topic
 
-    def _refuse_for_memory(self, topic: str, record: Record) -> NoReturn:
+    def _raise_too_large(self, topic: str, record: Record) -> NoReturn:
         if self.agent.is_connected:
             self._check_limit(topic, record)  # report this first: more memory would not help
         raise RecordTooLarge(
@@ -260,11 +260,11 @@ class Intake:
 
 def _size_above(limit_bytes: int, record: Record) -> int:
     """Return the record's exact size if it exceeds the limit in a batch of its own, else 0."""
-    room_bytes = limit_bytes - HEADER_SIZE
-    if record.wire_bytes <= room_bytes:
+    available_bytes = limit_bytes - HEADER_SIZE
+    if record.wire_bytes <= available_bytes:
         return 0
     size_bytes = record_size(record.value, record.key, record.headers)
-    return size_bytes if size_bytes > room_bytes else 0
+    return size_bytes if size_bytes > available_bytes else 0
 
 
 def closed_error() -> ClientClosed:
@@ -272,7 +272,7 @@ def closed_error() -> ClientClosed:
     return ClientClosed("the producer is closed", hint="create a new producer")
 
 
-def still_open(open_records: int, timeout: float | None) -> DeadlineExceeded:
+def flush_timeout_error(open_records: int, timeout: float | None) -> DeadlineExceeded:
     """Build the error for a `flush` that timed out."""
     after = f" after {timeout} s" if timeout else ""  # 0 means that the caller already waited
     return DeadlineExceeded(

@@ -8,7 +8,7 @@ when the I/O thread encodes a batch.
 from collections.abc import Callable, Iterable, Mapping
 
 from ringlog.client.errors import InvalidArgument, SerializationFailed
-from ringlog.client.runtime.config import refuse_unrun
+from ringlog.client.runtime.config import check_callback_result
 
 Serializer = Callable[[object], bytes | str | None]
 
@@ -39,7 +39,7 @@ def to_bytes(what: str, value: object, serializer: Serializer | None) -> bytes |
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(memoryview(value))
     if serializer is not None:
-        refuse_unrun(f"{what}_serializer", value)
+        check_callback_result(f"{what}_serializer", value)
     raise InvalidArgument(
         f"the {what} has unsupported type {type(value).__name__}",
         hint=f"pass bytes, str or None, or set {what}_serializer",
@@ -55,14 +55,14 @@ def to_headers(headers: HeadersLike) -> Headers:
     try:
         # Test `dict` first, because the check against an abstract class is ten times slower.
         pairs = headers.items() if isinstance(headers, (dict, Mapping)) else map(_pair, headers)
-        made: list[tuple[str, bytes | None]] = []
+        converted: list[tuple[str, bytes | None]] = []
         for name, value in pairs:
             text = name if type(name) is str and name.isascii() else _name(name)
             if type(value) is str and value.isascii():
-                made.append((text, value.encode()))
+                converted.append((text, value.encode()))
             else:
-                made.append((text, _header_value(name, value)))
-        return tuple(made)
+                converted.append((text, _header_value(name, value)))
+        return tuple(converted)
     except (TypeError, ValueError) as error:
         if isinstance(error, InvalidArgument):
             raise

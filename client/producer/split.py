@@ -23,7 +23,7 @@ def split_batch(batch: Batch, compression: str | None) -> tuple[Batch, ...]:
     return _halves(batch, decode_records(batch.payload), compression)
 
 
-def split_ahead(batch: Batch, limit_bytes: int, compression: str | None) -> tuple[Batch, ...]:
+def split_before_send(batch: Batch, limit_bytes: int, compression: str | None) -> tuple[Batch, ...]:
     """Split an unsent batch in half, unless a single record exceeds `limit_bytes`.
 
     In that case the batch is left for the broker to check, since the cached limit may be out of
@@ -35,7 +35,7 @@ def split_ahead(batch: Batch, limit_bytes: int, compression: str | None) -> tupl
     return _halves(batch, records, compression)
 
 
-def sift(
+def split_invalid(
     batch: Batch, error: RinglogError, limit: int, compression: str | None
 ) -> tuple[Batch, ...]:
     """Split a rejected batch into a part with the valid records and a last part with the rest.
@@ -55,12 +55,12 @@ def sift(
         return ()
     if not any(faults):
         return ()
-    good = [place for place, is_at_fault in enumerate(faults) if not is_at_fault]
-    bad = [place for place, is_at_fault in enumerate(faults) if is_at_fault]
+    good = [position for position, is_at_fault in enumerate(faults) if not is_at_fault]
+    bad = [position for position, is_at_fault in enumerate(faults) if is_at_fault]
     return _divide(batch, records, (good, bad) if good else (bad,), compression)
 
 
-def of_the_record(error: RinglogError, limit: int) -> RinglogError:
+def record_error(error: RinglogError, limit: int) -> RinglogError:
     """Rephrase a broker's error about a batch for the records that caused it."""
     if isinstance(error, BatchTooLarge):
         return BatchTooLarge(
@@ -76,7 +76,7 @@ def of_the_record(error: RinglogError, limit: int) -> RinglogError:
 
 def too_large(batch: Batch, limit_bytes: int) -> RecordTooLarge:
     """Build the error for a batch that exceeds the brokers' size limit and cannot be split."""
-    if batch.unknown:
+    if batch.outcome_unknown:
         return RecordTooLarge(
             f"{batch.topic}-{batch.partition}: cannot retry a batch of "
             f"{len(batch.payload)} bytes, because the broker's max_message_bytes is now "
@@ -107,7 +107,9 @@ def _halves(batch: Batch, records: list[Record], compression: str | None) -> tup
 def _divide(
     batch: Batch, records: list[Record], groups: Sequence[Sequence[int]], compression: str | None
 ) -> tuple[Batch, ...]:
-    parts = tuple(_part(batch, [records[one] for one in places], compression) for places in groups)
+    parts = tuple(
+        _part(batch, [records[one] for one in positions], compression) for positions in groups
+    )
     batch.parts = tuple(zip(groups, parts, strict=True))
     batch.payload = b""
     batch.body = None

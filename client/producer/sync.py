@@ -25,20 +25,20 @@ from ringlog.client.network.engine import new_rng, wall_ms
 from ringlog.client.network.io_thread import Client, forked_error, monotonic_ms
 from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH, Batch
-from ringlog.client.producer.callback_watch import LOOK_MS, held_up
+from ringlog.client.producer.callback_watch import POLL_INTERVAL_MS, callback_timeout_error
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
-from ringlog.client.producer.send_path import Intake, closed_error, still_open
+from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.runtime.arguments import existing_topic, optional_timeout
-from ringlog.client.runtime.no_copy import Uncopied
+from ringlog.client.runtime.no_copy import NotCopyable
 
 CLOSE_TIMEOUT_S = 5.0
 """Maximum time that `close` waits for the I/O thread to stop after flushing."""
 
 
-class BatchProducer(Uncopied):
+class BatchProducer(NotCopyable):
     """Sends records to topics in batches. Thread-safe and usable as a context manager.
 
     Example::
@@ -87,7 +87,7 @@ class BatchProducer(Uncopied):
         """
         config, connections = configure(locals())
         self._client = Client(connections)
-        intake = Intake(
+        send_path = SendPath(
             self._client,
             config,
             # Used only for jitter and sticky partitions, so it need not be cryptographic.
@@ -97,14 +97,14 @@ class BatchProducer(Uncopied):
             key_serializer=key_serializer,
             value_serializer=value_serializer,
         )
-        self._assemble(intake)
+        self._assemble(send_path)
 
-    def _assemble(self, intake: Intake) -> None:
-        self._intake = intake
-        self._agent, self._accumulator = intake.agent, intake.accumulator
+    def _assemble(self, send_path: SendPath) -> None:
+        self._send_path = send_path
+        self._agent, self._accumulator = send_path.agent, send_path.accumulator
         # Cached so that the fast path needs only one attribute lookup for each.
         self._sticky = self._accumulator.sticky
-        self._plain_type = intake.plain_type
+        self._plain_type = send_path.plain_type
         self._closed = False
         self._client.attach(self._agent)
         shutdown.producers.add(self)
@@ -113,7 +113,7 @@ class BatchProducer(Uncopied):
         if is_finalizing():
             return  # module globals may already be cleared
         if hasattr(self, "_closed") and self._client.is_running:  # even if `close` was interrupted
-            shutdown.abandoned(self, self._client.post)
+            shutdown.close_abandoned(self, self._client.post)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"{len(self._accumulator.live)} open batches"
@@ -128,8 +128,8 @@ class BatchProducer(Uncopied):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = shutdown.timeout_of_with(error)
-        with shutdown.yielding_to(error, self):
+        timeout = shutdown.with_exit_timeout(error)
+        with shutdown.preserve_interrupt(error, self):
             if shutdown.is_cancellation(error) and not self._client.forked:
                 try:
                     self.flush(timeout)
@@ -206,28 +206,32 @@ class BatchProducer(Uncopied):
         partition: int | None,
         timestamp_ms: int | None,
     ) -> Delivery:
-        intake = self._intake
-        record = intake.take(topic, value, key, headers, partition, timestamp_ms)
+        send_path = self._send_path
+        record = send_path.try_append(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return record
-        place = intake.known(topic, record, partition) or self._look_up(topic, record, partition)
-        return self._accumulator.add(place, intake.place(place, record, partition), record)
+        cached = send_path.cached_topic(topic, record, partition) or self._look_up(
+            topic, record, partition
+        )
+        return self._accumulator.add(
+            cached, send_path.choose_partition(cached, record, partition), record
+        )
 
     def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)
         if self._closed:
             raise closed_error()
-        self._client.refuse_io_thread(f"send() to a topic whose metadata is not cached ({name})")
-        intake = self._intake
-        until_ms = monotonic_ms() + intake.max_block_ms
-        look, is_own = intake.looks.join(name)
-        look.wait(intake.max_block_ms / 1000)
-        if not (is_own or look.is_final):
-            if place := intake.known(name, record, partition):
-                return place
-            look, _ = intake.looks.join(name)
-            look.wait((until_ms - monotonic_ms()) / 1000)
-        return intake.looks.topic_of(look)
+        self._client.check_not_io_thread(f"send() to a topic whose metadata is not cached ({name})")
+        send_path = self._send_path
+        until_ms = monotonic_ms() + send_path.max_block_ms
+        lookup, is_own = send_path.lookups.join(name)
+        lookup.wait(send_path.max_block_ms / 1000)
+        if not (is_own or lookup.is_final):
+            if cached := send_path.cached_topic(name, record, partition):
+                return cached
+            lookup, _ = send_path.lookups.join(name)
+            lookup.wait((until_ms - monotonic_ms()) / 1000)
+        return send_path.lookups.topic_of(lookup)
 
     def health(self) -> Health:
         """Report whether records are being delivered, and if not, why and since when.
@@ -237,7 +241,7 @@ class BatchProducer(Uncopied):
         retried and succeed once space is free. Any other error that is being retried gives
         `waiting`, even an unreachable broker, so also alert when `since_ms` is old.
         """
-        return self._intake.outlook.health()
+        return self._send_path.state.health()
 
     # -- Flushing and closing --
 
@@ -261,11 +265,13 @@ class BatchProducer(Uncopied):
         batches = list(self._accumulator.live)
         if not batches:
             return
-        self._client.refuse_io_thread("flush()")
+        self._client.check_not_io_thread("flush()")
         try:
-            self._agent.hurry_all()
+            self._agent.expedite_all()
         except ClientClosed:
-            if not all(batch.told for batch in batches):  # else `close` just completed them
+            if not all(
+                batch.callbacks_done for batch in batches
+            ):  # else `close` just completed them
                 raise
         watch = self._agent.watch
         until_ms = None if timeout is None else monotonic_ms() + int(timeout * 1000)
@@ -273,11 +279,11 @@ class BatchProducer(Uncopied):
             left_s = None if until_ms is None else max(0, until_ms - monotonic_ms()) / 1000
             if watch.wait(batch, batch.opened_ms, left_s, told=True):
                 continue
-            open_records, callbacks = _left(batches)
+            open_records, callbacks = _count_pending(batches)
             if callbacks or (open_records and (timeout is None or watch.call is not None)):
-                raise held_up(open_records, callbacks)
+                raise callback_timeout_error(open_records, callbacks)
             if open_records:
-                raise still_open(open_records, timeout)
+                raise flush_timeout_error(open_records, timeout)
 
     def close(self, timeout: float | None = None) -> None:
         """Stop accepting records, flush, and release all resources. Idempotent.
@@ -306,7 +312,7 @@ class BatchProducer(Uncopied):
             self._close_soon(shutdown.DRAIN_S if timeout is None else timeout)
             return
         self._closed = True
-        self._accumulator.refuse(closed_error())
+        self._accumulator.close(closed_error())
         open_records = 0
         try:
             self.flush(timeout)
@@ -315,7 +321,7 @@ class BatchProducer(Uncopied):
             return
         except DeadlineExceeded:
             # Stopping the client below fails these deliveries.
-            open_records, _ = _left(list(self._accumulator.live))
+            open_records, _ = _count_pending(list(self._accumulator.live))
         except BaseException as error:
             if isinstance(error, RinglogError) or isinstance(error.__context__, KeyboardInterrupt):
                 self._stop()
@@ -324,32 +330,32 @@ class BatchProducer(Uncopied):
                 shutdown.close_soon(self, self._client.post, shutdown.drain_s())
             raise
         self._stop()
-        self._check_told()
+        self._check_finished()
         if open_records:
-            raise _given_up(open_records, timeout)
+            raise _aborted_error(open_records, timeout)
 
     def _stop(self) -> None:
         """Stop the I/O thread and wait for it to exit, unless a callback is blocking it."""
         watch = self._agent.watch
         first = before = watch.call
-        for _ in range(round(CLOSE_TIMEOUT_S * 1000 / LOOK_MS)):
-            self._client.close(LOOK_MS / 1000)
+        for _ in range(round(CLOSE_TIMEOUT_S * 1000 / POLL_INTERVAL_MS)):
+            self._client.close(POLL_INTERVAL_MS / 1000)
             call = watch.call
             if not self._client.has_thread or (call and (first or call == before)):
                 return
             before = call
 
-    def _check_told(self) -> None:
+    def _check_finished(self) -> None:
         """Raise `DeadlineExceeded` if callbacks or deliveries are still unfinished."""
-        open_records, callbacks = _left(list(self._accumulator.live))
+        open_records, callbacks = _count_pending(list(self._accumulator.live))
         if callbacks:
-            raise held_up(open_records, callbacks)
+            raise callback_timeout_error(open_records, callbacks)
         if open_records and self._client.has_thread:
-            raise _given_up(open_records, None)
+            raise _aborted_error(open_records, None)
 
     def _close_soon(self, timeout: float) -> None:
-        if self._accumulator.refusal is None:
-            self._accumulator.refuse(closed_error())
+        if self._accumulator.closed_error is None:
+            self._accumulator.close(closed_error())
             shutdown.close_soon(self, self._client.post, timeout)
 
     def _await_close(self, timeout: float | None) -> None:
@@ -362,23 +368,27 @@ class BatchProducer(Uncopied):
                 most_s = self._agent.watch.timeout_ms / 1000
                 self._client.close(most_s if timeout is None else timeout)
             self._stop()
-            self._check_told()
+            self._check_finished()
 
     def on_forked(self) -> None:
         """Disable the producer in a forked child, unless it was still unused at the fork."""
         if self._client.forked:
             self._agent.forked = True
-            self._accumulator.forked(forked_error())
+            self._accumulator.on_forked(forked_error())
 
 
-def _given_up(open_records: int, timeout: float | None) -> DeadlineExceeded:
-    return DeadlineExceeded(still_open(open_records, timeout).cause, hint="they were aborted")
+def _aborted_error(open_records: int, timeout: float | None) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        flush_timeout_error(open_records, timeout).cause, hint="they were aborted"
+    )
 
 
-def _left(batches: list[Batch]) -> tuple[int, int]:
+def _count_pending(batches: list[Batch]) -> tuple[int, int]:
     """Return the number of pending deliveries and the number of unfinished callbacks."""
-    open_records = sum(one.taken() for one in batches if not one.done)
-    return open_records, sum(len(one.callbacks) + 1 for one in batches if one.done and not one.told)
+    open_records = sum(one.claimed() for one in batches if not one.done)
+    return open_records, sum(
+        len(one.callbacks) + 1 for one in batches if one.done and not one.callbacks_done
+    )
 
 
 def _after_fork_in_child() -> None:

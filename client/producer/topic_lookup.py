@@ -4,7 +4,8 @@
   later `send` finds the topic however small `max_block_ms` is.
 - A caller that has time left is not failed by a lookup that started before its call, unless no
   broker is reachable. It starts a new lookup instead.
-- A lookup is reported as a broker problem only after `PATIENCE_MS`, or if no broker is reachable.
+- A lookup is reported as a broker problem only after `LEADER_CHECK_MS`, or if no broker is
+  reachable.
 """
 
 from collections import OrderedDict
@@ -20,7 +21,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.health import Health
 from ringlog.client.network.engine import Host, monotonic_ms
-from ringlog.client.network.requests import ANY_BROKER, PATIENCE_MS, Answer, Request
+from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS, Request, Response
 from ringlog.client.producer.accumulator import Topic
 from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.runtime.future import Completion
@@ -28,20 +29,20 @@ from ringlog.client.runtime.future import Completion
 FRESH_MS = 1_000
 """How long a lookup's result is reused for callers that cannot wait for a new lookup."""
 
-MAX_KEPT = 1024
+MAX_CACHED = 1024
 """Maximum number of cached lookup results, since topic names may come from untrusted input."""
 
 
-class LookUp(Completion):
+class TopicLookup(Completion):
     """A metadata lookup for one topic."""
 
-    __slots__ = ("begun_ms", "ended_ms", "is_asked", "name", "outcome", "request")
+    __slots__ = ("ended_ms", "is_sent", "name", "outcome", "request", "started_ms")
 
     def __init__(self, name: str) -> None:
         super().__init__()
         self.name = name
-        self.begun_ms = self.ended_ms = monotonic_ms()
-        self.is_asked = False
+        self.started_ms = self.ended_ms = monotonic_ms()
+        self.is_sent = False
         self.outcome: Topic | RinglogError | None = None
         self.request: Request | None = None
         """The metadata request, while it is in progress."""
@@ -52,44 +53,44 @@ class LookUp(Completion):
         return not self.done or isinstance(self.outcome, NoBrokerReachable)
 
 
-class LookUps:
+class TopicLookups:
     """A producer's topic lookups. Thread-safe and lock-free, since signal handlers may send."""
 
     def __init__(
-        self, client: Host, max_block_ms: int, learn: Callable[[str, Answer], Topic]
+        self, client: Host, max_block_ms: int, learn: Callable[[str, Response], Topic]
     ) -> None:
         """Create an empty set of lookups.
 
         `learn(name, answer)` runs on the I/O thread. It returns the topic or raises the response's
         error.
         """
-        self.under_way: dict[str, LookUp] = {}
-        self._last: OrderedDict[str, LookUp] = OrderedDict()
+        self.in_progress: dict[str, TopicLookup] = {}
+        self._last: OrderedDict[str, TopicLookup] = OrderedDict()
         self._client = client
         self._max_block_ms = max_block_ms
         self._learn = learn
 
-    def join(self, name: str) -> tuple[LookUp, bool]:
+    def join(self, name: str) -> tuple[TopicLookup, bool]:
         """Start or join the lookup of a topic. Return it, and True if this call started it."""
-        new = LookUp(name)
-        look = self.under_way.setdefault(name, new)
+        new = TopicLookup(name)
+        lookup = self.in_progress.setdefault(name, new)
         try:
             # Every caller posts the request, in case Ctrl-C interrupted the first one here.
-            self._client.post(partial(self._ask, look))
+            self._client.post(partial(self._send, lookup))
         except RinglogError:
-            if not look.is_asked:
-                self.under_way.pop(name, None)
+            if not lookup.is_sent:
+                self.in_progress.pop(name, None)
             raise
-        return look, look is new
+        return lookup, lookup is new
 
-    def topic_of(self, look: LookUp) -> Topic:
+    def topic_of(self, lookup: TopicLookup) -> Topic:
         """Return the topic for a caller that has finished waiting, or raise the lookup's error.
 
         If the lookup is still running, use a recent result or raise `DeadlineExceeded`.
         """
-        last = look if look.done else self._last.get(look.name)
-        if last is None or (last is not look and monotonic_ms() - last.ended_ms > FRESH_MS):
-            raise self._not_yet(look, last)
+        last = lookup if lookup.done else self._last.get(lookup.name)
+        if last is None or (last is not lookup and monotonic_ms() - last.ended_ms > FRESH_MS):
+            raise self._timeout_error(lookup, last)
         if isinstance(last.outcome, RinglogError):
             raise own_copy(last.outcome)
         assert last.outcome is not None, "a completed lookup has no result"
@@ -97,15 +98,15 @@ class LookUps:
 
     def health(self) -> Health | None:
         """Return a health report if a lookup is delayed, or None."""
-        for look in list(self.under_way.values()):
-            if (trouble := self._trouble(look)) is not None:
-                return Health("waiting", look.begun_ms, trouble.cause, trouble.hint)
+        for lookup in list(self.in_progress.values()):
+            if (problem := self._problem(lookup)) is not None:
+                return Health("waiting", lookup.started_ms, problem.cause, problem.hint)
         return None
 
-    def _not_yet(self, look: LookUp, last: LookUp | None) -> DeadlineExceeded:
-        text = f"no metadata for topic {look.name!r} within max_block_ms = {self._max_block_ms}"
-        if (trouble := self._trouble(look)) is not None:
-            return DeadlineExceeded(f"{text}: {trouble.cause}", hint=trouble.hint)
+    def _timeout_error(self, lookup: TopicLookup, last: TopicLookup | None) -> DeadlineExceeded:
+        text = f"no metadata for topic {lookup.name!r} within max_block_ms = {self._max_block_ms}"
+        if (problem := self._problem(lookup)) is not None:
+            return DeadlineExceeded(f"{text}: {problem.cause}", hint=problem.hint)
         if last is not None and isinstance(last.outcome, RinglogError):
             text += (
                 f"; the previous lookup failed {monotonic_ms() - last.ended_ms} ms ago: "
@@ -115,54 +116,57 @@ class LookUps:
             text, hint="the lookup continues in the background; send again, or raise max_block_ms"
         )
 
-    def _trouble(self, look: LookUp) -> RinglogError | None:
-        error, waited_ms = self._client.session.out_of_reach, monotonic_ms() - look.begun_ms
-        if error is not None or waited_ms < PATIENCE_MS:
+    def _problem(self, lookup: TopicLookup) -> RinglogError | None:
+        error, waited_ms = (
+            self._client.network.unreachable_error,
+            monotonic_ms() - lookup.started_ms,
+        )
+        if error is not None or waited_ms < LEADER_CHECK_MS:
             return error
-        refusal = None if (request := look.request) is None else request.last_error
+        refusal = None if (request := lookup.request) is None else request.last_error
         if isinstance(refusal, LeaderNotAvailable):
             return refusal  # the topic is being created
         return DeadlineExceeded(
-            f"no metadata response for topic {look.name!r} for {waited_ms} ms",
+            f"no metadata response for topic {lookup.name!r} for {waited_ms} ms",
             hint="the brokers or the network are slow or unresponsive; check `ringlog "
             "cluster status`",
         )
 
     # -- Called from the I/O thread --
 
-    def begin_anew(self) -> None:
+    def recover(self) -> None:
         """Resend the lookups that were lost when an exception interrupted the event loop."""
-        for look in dict.fromkeys([*self.under_way.values(), *self._last.values()]):
-            if look.done:
-                look.tell()
+        for lookup in dict.fromkeys([*self.in_progress.values(), *self._last.values()]):
+            if lookup.done:
+                lookup.notify()
                 continue
-            look.is_asked = False
-            self._ask(look, monotonic_ms())
+            lookup.is_sent = False
+            self._send(lookup, monotonic_ms())
 
-    def _ask(self, look: LookUp, now_ms: int) -> None:
-        if not look.is_asked:
-            look.is_asked = True
-            request = look.request = Request(
+    def _send(self, lookup: TopicLookup, now_ms: int) -> None:
+        if not lookup.is_sent:
+            lookup.is_sent = True
+            request = lookup.request = Request(
                 ANY_BROKER,
-                MetadataRequest([look.name], for_use=True),
+                MetadataRequest([lookup.name], for_use=True),
                 timeout_ms=max(self._max_block_ms, self._client.config.request_timeout_ms),
-                on_done=partial(self._on_answer, look),
+                on_done=partial(self._on_response, lookup),
             )
-            self._client.session.submit(request, now_ms)
+            self._client.network.submit(request, now_ms)
 
-    def _on_answer(self, look: LookUp, answer: Answer, now_ms: int) -> None:
+    def _on_response(self, lookup: TopicLookup, response: Response, now_ms: int) -> None:
         try:
-            look.outcome = self._learn(look.name, answer)
+            lookup.outcome = self._learn(lookup.name, response)
         except RinglogError as error:
-            look.outcome = error.with_traceback(None)
-        look.ended_ms, look.request = now_ms, None
+            lookup.outcome = error.with_traceback(None)
+        lookup.ended_ms, lookup.request = now_ms, None
         for old in list(self._last.values()):
             # Drop expired results, which would keep a deleted topic's batches in memory.
             if isinstance(old.outcome, Topic) and old.done and now_ms - old.ended_ms > FRESH_MS:
                 del self._last[old.name]
-        self._last[look.name] = look
-        self._last.move_to_end(look.name)
-        if len(self._last) > MAX_KEPT:
+        self._last[lookup.name] = lookup
+        self._last.move_to_end(lookup.name)
+        if len(self._last) > MAX_CACHED:
             self._last.popitem(last=False)
-        self.under_way.pop(look.name, None)
-        look.complete()
+        self.in_progress.pop(lookup.name, None)
+        lookup.complete()

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from ringlog.client.protocol.struct import Message, encode
 
-PORTION_BYTES = 60_000
+CHUNK_BYTES = 60_000
 """The maximum size of a chunk.
 
 It leaves space for the rest of the request within 64 KiB, the lowest `max_message_bytes` that a
@@ -21,14 +21,14 @@ def size_of(row: Message) -> int:
     return len(encode(row))
 
 
-def portions(rows: Sequence[Message]) -> Iterator[slice]:
+def chunk_slices(rows: Sequence[Message]) -> Iterator[slice]:
     """Yield one slice of `rows` for each request."""
     start = size_bytes = 0
-    for place, row in enumerate(rows):
+    for index, row in enumerate(rows):
         row_bytes = size_of(row)
-        if place > start and size_bytes + row_bytes > PORTION_BYTES:
-            yield slice(start, place)
-            start, size_bytes = place, 0
+        if index > start and size_bytes + row_bytes > CHUNK_BYTES:
+            yield slice(start, index)
+            start, size_bytes = index, 0
         size_bytes += row_bytes
     if rows:
         yield slice(start, len(rows))

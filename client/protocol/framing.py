@@ -35,7 +35,7 @@ that any stored batch can be read.
 MAX_HEADER_BYTES = 1 << 20
 """The maximum size of a request header. Larger ones are rejected before decoding."""
 
-MAX_ANSWER_BYTES = MAX_FRAME_BYTES
+MAX_RESPONSE_BYTES = MAX_FRAME_BYTES
 """The maximum size of a response header. Describing 1,000,000 partitions takes about 100 MB."""
 
 MAX_PAYLOAD_FRAMES = 1024
@@ -47,7 +47,7 @@ UNKNOWN_CORRELATION = -1
 
 _UINT32 = b"\xce"
 _CHECKSUM_BYTES = 4
-SEAL_BYTES = len(_UINT32) + _CHECKSUM_BYTES
+CHECKSUM_FIELD_BYTES = len(_UINT32) + _CHECKSUM_BYTES
 """The number of bytes that `add_checksum` adds to a header."""
 
 
@@ -55,7 +55,7 @@ class MalformedFrame(Exception):
     """A header or body cannot be decoded."""
 
 
-class DamagedMessage(MalformedFrame):
+class CorruptMessage(MalformedFrame):
     """A message was corrupted in transit."""
 
 
@@ -100,18 +100,18 @@ def encode_response(correlation_id: int, error: ErrorInfo | None, body: object) 
     return encode((correlation_id, error, body))
 
 
-def seal(header: bytes, frames: Sequence[Buffer]) -> bytes:
+def add_checksum(header: bytes, frames: Sequence[Buffer]) -> bytes:
     """Return `header` with a checksum of the whole message appended as its last field."""
     longer = b"".join((bytes((header[0] + 1,)), memoryview(header)[1:], _UINT32))
     return longer + _checksum(longer, frames).to_bytes(_CHECKSUM_BYTES, "big")
 
 
-def check_seal(header: Buffer, checksum: int | None, frames: Sequence[Buffer]) -> None:
+def verify_checksum(header: Buffer, checksum: int | None, frames: Sequence[Buffer]) -> None:
     """Raise CorruptMessage if the message has a checksum that does not match."""
     if checksum is not None:
         found = _checksum(memoryview(header)[:-_CHECKSUM_BYTES], frames)
         if found != checksum:
-            raise DamagedMessage(
+            raise CorruptMessage(
                 f"checksum mismatch: computed {found:#010x}, expected {checksum:#010x}"
             )
 
@@ -130,20 +130,20 @@ def decode_request(frame: bytes | memoryview) -> RequestHeader:
 
 def decode_response(frame: bytes | memoryview) -> ResponseHeader:
     """Decode a response header. Raises MalformedFrame."""
-    return _decode(_response_decoder, frame, MAX_ANSWER_BYTES)
+    return _decode(_response_decoder, frame, MAX_RESPONSE_BYTES)
 
 
 def decode_body(raw: msgspec.Raw, decoder: msgspec.msgpack.Decoder[T]) -> T:
     """Decode a header's body with the given typed decoder. Raises MalformedFrame."""
-    return _decode(decoder, raw, MAX_ANSWER_BYTES)
+    return _decode(decoder, raw, MAX_RESPONSE_BYTES)
 
 
 def _decode(
-    decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw, most_bytes: int
+    decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw, max_bytes: int
 ) -> T:
-    if len(memoryview(data)) > most_bytes:
+    if len(memoryview(data)) > max_bytes:
         raise MalformedFrame(
-            f"header of {len(memoryview(data))} bytes exceeds the limit of {most_bytes}"
+            f"header of {len(memoryview(data))} bytes exceeds the limit of {max_bytes}"
         )
     try:
         return decoder.decode(data)

@@ -210,7 +210,7 @@ class GroupHeartbeatResponse(Message):
 
 # -- Delivery ------------------------------------------------------------------------------
 
-NACK, ACK_TIMEOUT, REJECT, GIVEN_BACK = range(4)
+NACK, ACK_TIMEOUT, REJECT, RELEASED = range(4)
 """Values of `Failure.kind`: nacked, timed out, rejected (dead-letter at once), and released without
 being processed (redeliver at once, without counting an attempt).
 """
@@ -229,17 +229,17 @@ class Failure(Message):
     """The attempt that failed, so that a resent failure counts once."""
 
 
-USUAL_ATTEMPTS = 4
+DEFAULT_MAX_ATTEMPTS = 4
 """The default `max_attempts`.
 
 A record with more attempts may keep failing for a long time, so other records do not wait for it.
 """
 
-NO_LOT = -2
+END_ISOLATION_BATCH = -2
 """A value of `SettlePartition.alone`: the rest of the last isolation batch will not be delivered.
 """
 
-NO_CARE = -3
+END_ISOLATION = -3
 """A value of `SettlePartition.alone` that asks to end isolation in all of the member's partitions,
 because the application waits for more records before it acknowledges any.
 """

@@ -15,7 +15,7 @@ NO_EPOCH = -1
 EpochOffsets = tuple[tuple[Int64, Int64], ...]
 """(leader epoch, offset) pairs in ascending order."""
 
-_KEPT = 3
+_MAX_EPOCHS = 3
 """The number of recent epochs that a consumer tracks. It reports each long before it is evicted."""
 
 
@@ -36,16 +36,16 @@ class EpochsRead:
     Seeks do not reset this history.
     """
 
-    __slots__ = ("ends", "is_doubted")
+    __slots__ = ("ends", "may_have_diverged")
 
     def __init__(self) -> None:
         self.ends: EpochOffsets = ()
         """(leader epoch, exclusive end of the fetched records) for the newest epochs."""
-        self.is_doubted = False
+        self.may_have_diverged = False
         """True if a leader has reported a diverged log since `ends` was sent to the coordinator."""
 
-    def note(self, epoch: int, end: int) -> None:
+    def record_batch(self, epoch: int, end: int) -> None:
         """Record that a batch of leader epoch `epoch`, ending at `end`, was fetched."""
         ends = dict(self.ends)
         ends[epoch] = max(end, ends.get(epoch, 0))
-        self.ends = tuple(sorted(ends.items())[-_KEPT:])
+        self.ends = tuple(sorted(ends.items())[-_MAX_EPOCHS:])

@@ -9,7 +9,7 @@ from typing import Any
 
 from ringlog.client.errors import InvalidArgument, UnknownTopic
 from ringlog.client.record import Record
-from ringlog.client.runtime.config import check_number, check_text, refuse_settings
+from ringlog.client.runtime.config import check_number, check_text, reject_settings_dict
 from ringlog.storage.types import TopicPartition
 
 MAX_TIMEOUT_S = 2**31 / 1000
@@ -18,7 +18,7 @@ MAX_TIMEOUT_S = 2**31 / 1000
 TOPIC_RULE = "a topic name has 1 to 249 characters of A-Z a-z 0-9 . _ -"
 
 _PAIR_LENGTH = 2
-_EARLY_MS = 10**11
+_MIN_TIMESTAMP_MS = 10**11
 """A Unix time in 1973, in milliseconds. Plausible times in seconds and offsets are smaller."""
 
 
@@ -48,7 +48,7 @@ def optional_timeout(timeout: object) -> float | None:
 
 def is_too_early(time_ms: int) -> bool:
     """Return True if a timestamp looks like seconds or an offset. 0 is valid in any unit."""
-    return 0 < time_ms < _EARLY_MS
+    return 0 < time_ms < _MIN_TIMESTAMP_MS
 
 
 def topic_name(name: object) -> str:
@@ -82,7 +82,7 @@ def topic_names(topics: object) -> tuple[str, ...]:
     """Validate one or several topic names, and return them in order without duplicates."""
     if isinstance(topics, str):
         return (existing_topic(topics),)
-    refuse_settings("topics", topics)
+    reject_settings_dict("topics", topics)
     if isinstance(topics, bytes) or not isinstance(topics, Iterable):
         raise InvalidArgument(
             f"invalid topics {topics!r}", hint="pass a topic name or a list of names"
@@ -127,7 +127,7 @@ def check_mapping(name: str, given: object, *, example: str) -> Mapping[Any, obj
     """Return `given` if it is a mapping. Raises InvalidArgument."""
     if not isinstance(given, Mapping):
         raise InvalidArgument(
-            f"{name} must be a mapping, got {_kind_of(given)}", hint=f"pass {name}={example}"
+            f"{name} must be a mapping, got {_describe_type(given)}", hint=f"pass {name}={example}"
         )
     return given
 
@@ -149,13 +149,13 @@ def check_record(call: str, record: object) -> None:
     """Raise InvalidArgument unless the argument of method `call` is a single record."""
     if not isinstance(record, Record):
         raise InvalidArgument(
-            f"{call}() takes one record, got {_kind_of(record)}",
+            f"{call}() takes one record, got {_describe_type(record)}",
             hint="pass each record as poll() returned it: for record in records: "
             f"consumer.{call}(record)",
         )
 
 
-def _kind_of(value: object) -> str:
+def _describe_type(value: object) -> str:
     """Describe a value's type without its contents, which may be large or confidential."""
     if isinstance(value, list | tuple):
         return f"a {type(value).__name__} of {len(value)}"

@@ -14,7 +14,7 @@ class Backoff(NamedTuple):
     first_ms: int = 50
     max_ms: int = 1_000
 
-    def pause_ms(self, attempts: int, rng: random.Random) -> int:
+    def delay_ms(self, attempts: int, rng: random.Random) -> int:
         """Return the delay after `attempts` consecutive failures (at least 1)."""
         # A factor of 2**20 reaches any sensible maximum. The cap avoids building huge integers.
         whole = min(self.max_ms, self.first_ms << min(attempts - 1, 20))

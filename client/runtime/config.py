@@ -131,7 +131,7 @@ def check_functions(*, awaited: bool = False, **given: object) -> None:
             check_function(name, value, awaited=awaited)
 
 
-def refuse_unrun(name: str, result: object) -> None:
+def check_callback_result(name: str, result: object) -> None:
     """Check that the callback `name` did not return a coroutine or generator.
 
     This catches what `check_function` cannot, such as a lambda that calls an `async def` function.
@@ -152,7 +152,7 @@ def refuse_unrun(name: str, result: object) -> None:
         )
 
 
-def refuse_settings(name: str, value: object) -> None:
+def reject_settings_dict(name: str, value: object) -> None:
     """Reject a settings dict as the first argument, which other client libraries accept.
 
     Raises:
@@ -179,14 +179,14 @@ def bootstrap_addresses(
         InvalidArgument: An address is invalid, or there is no address.
     """
     origin = "bootstrap_servers"
-    refuse_settings(origin, servers)
+    reject_settings_dict(origin, servers)
     if servers is None:
         servers = environment.get(BOOTSTRAP_VARIABLE) or DEFAULT_BOOTSTRAP
         if BOOTSTRAP_VARIABLE in environment:
             origin = BOOTSTRAP_VARIABLE
     if isinstance(servers, str):
         servers = servers.split(",")
-    elif not _are_texts(servers):
+    elif not _is_string_sequence(servers):
         raise InvalidArgument(
             f"{origin} is {servers!r}, not a string or a list of strings",
             hint=f'use the form "host:port", such as "{DEFAULT_BOOTSTRAP}"',
@@ -204,28 +204,36 @@ def parse_address(text: str, origin: str = "address") -> str:
         InvalidArgument: The address is invalid. The message names `origin` as its source.
     """
     if "://" in text:
-        raise _bad(origin, text, "it has a scheme", "write host:port only")
+        raise _invalid_address(origin, text, "it has a scheme", "write host:port only")
     host, colon, port = text.rpartition(":")
     if not colon or port.endswith("]"):
-        raise _bad(origin, text, "it has no port", f"write {text or 'host'}:{DEFAULT_PORT}")
+        raise _invalid_address(
+            origin, text, "it has no port", f"write {text or 'host'}:{DEFAULT_PORT}"
+        )
     if not host:
-        raise _bad(origin, text, "it has no host", f"write host:port, such as {DEFAULT_BOOTSTRAP}")
+        raise _invalid_address(
+            origin, text, "it has no host", f"write host:port, such as {DEFAULT_BOOTSTRAP}"
+        )
     if not (port.isascii() and port.isdecimal() and 1 <= int(port) <= 65_535):
-        raise _bad(origin, text, f"port {port!r} is not a number from 1 to 65535", "")
+        raise _invalid_address(origin, text, f"port {port!r} is not a number from 1 to 65535", "")
     if host.startswith("[") and host.endswith("]"):
         if not _is_ipv6(host[1:-1]):
-            raise _bad(origin, text, "the brackets do not contain an IPv6 address", "")
+            raise _invalid_address(origin, text, "the brackets do not contain an IPv6 address", "")
         ip = ipaddress.IPv6Address(host[1:-1])
         if lacks_interface(ip):
             hint = f"add the interface, as in [{ip}%eth0]:{port}"
-            raise _bad(origin, text, "a link-local address needs an interface", hint)
+            raise _invalid_address(origin, text, "a link-local address needs an interface", hint)
         return f"[{ip}]:{int(port)}"  # not lowercased: interface names are case-sensitive
     if ":" in host:
         # Guess the intent: `::1` has no port, whereas `::1:5555` most likely ends in one.
         meant = f"[{host}]:{port}" if _is_ipv6(host) else f"[{text}]:{DEFAULT_PORT}"
-        raise _bad(origin, text, "an IPv6 address needs brackets and a port", f"write {meant}")
+        raise _invalid_address(
+            origin, text, "an IPv6 address needs brackets and a port", f"write {meant}"
+        )
     if not _HOST.fullmatch(host):
-        raise _bad(origin, text, f"host {host!r} is not a host name or an IPv4 address", "")
+        raise _invalid_address(
+            origin, text, f"host {host!r} is not a host name or an IPv4 address", ""
+        )
     return f"{host.lower()}:{int(port)}"
 
 
@@ -260,10 +268,10 @@ def _is_ipv6(text: str) -> bool:
     return True
 
 
-def _are_texts(servers: object) -> bool:
+def _is_string_sequence(servers: object) -> bool:
     """Return True if `servers` is a sequence of strings."""
     return isinstance(servers, Sequence) and all(isinstance(one, str) for one in servers)
 
 
-def _bad(origin: str, text: str, why: str, hint: str) -> InvalidArgument:
+def _invalid_address(origin: str, text: str, why: str, hint: str) -> InvalidArgument:
     return InvalidArgument(f"{origin}: {text!r} is not an address: {why}", hint=hint)

@@ -30,10 +30,10 @@ class Waiter(Protocol):
 class Completion:
     """An event that completes once, then wakes its waiters and runs its callbacks."""
 
-    __slots__ = ("callbacks", "done", "told", "waiters")
+    __slots__ = ("callbacks", "callbacks_done", "done", "waiters")
 
     def __init__(self) -> None:
-        self.done = self.told = False
+        self.done = self.callbacks_done = False
         self.waiters: dict[Waiter, None] = {}
         """An ordered set. With a list, many waiters timing out would take quadratic time."""
         self.callbacks: deque[Callable[[], object]] = deque()
@@ -45,13 +45,13 @@ class Completion:
         """Mark the event as done, wake the waiters and run the callbacks."""
         assert not self.done, "already completed"
         self.done = True
-        self.tell()
+        self.notify()
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake the waiters and run the callbacks. Safe to repeat after an interruption."""
-        self.told = not self.callbacks
+        self.callbacks_done = not self.callbacks
         self._wake()
-        if self.told:
+        if self.callbacks_done:
             return
         try:
             while self.callbacks:
@@ -61,7 +61,7 @@ class Completion:
                     break
                 _call(callback)
         finally:
-            self.told = True
+            self.callbacks_done = True
             self._wake()
 
     def _wake(self) -> None:
@@ -77,23 +77,23 @@ class Completion:
             told: Also wait for the callbacks to finish. The timeout restarts at completion.
             again: This call continues an earlier wait, so do not call `on_wait`.
         """
-        while not self.has_ended(told=told):
+        while not self.has_ended(callbacks_done=told):
             waiter = threading.Lock()
             waiter.acquire()
             self.waiters[waiter] = None
-            if self.has_ended(told=told):
+            if self.has_ended(callbacks_done=told):
                 # It completed while we were registering. We may or may not have been released.
                 break
             if not again:
                 self.on_wait()
             if not signal_safe.acquire(waiter, timeout):
                 self.waiters.pop(waiter, None)
-                return self.has_ended(told=told)
+                return self.has_ended(callbacks_done=told)
         return True
 
-    def has_ended(self, *, told: bool = False) -> bool:
+    def has_ended(self, *, callbacks_done: bool = False) -> bool:
         """Read `done` or `callbacks_done` afresh, as another thread may have set it."""
-        return self.told if told else self.done
+        return self.callbacks_done if callbacks_done else self.done
 
     def add_callback(self, callback: Callable[[], object]) -> None:
         """Run `callback` on completion, or immediately if already completed."""

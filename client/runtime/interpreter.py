@@ -19,7 +19,7 @@ from ringlog.client.errors import UnsupportedRuntime
 
 def check_runtime() -> None:
     """Raise UnsupportedRuntime if the GIL is off, threads are patched or Python is exiting."""
-    refuse_at_shutdown()
+    check_not_finalizing()
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise UnsupportedRuntime(
             "this Python runs without the GIL, which ringlog needs to avoid losing records",
@@ -33,7 +33,7 @@ def check_runtime() -> None:
         )
 
 
-def refuse_at_shutdown() -> None:
+def check_not_finalizing() -> None:
     """Raise UnsupportedRuntime if the interpreter is shutting down."""
     if sys.is_finalizing():
         raise UnsupportedRuntime(

@@ -22,7 +22,7 @@ EXIT_S = 1.0
 
 log = logging.getLogger("ringlog.client")
 
-_here = threading.local()
+_thread_state = threading.local()
 
 
 class _Writer:
@@ -36,7 +36,7 @@ class _Writer:
         self._lines: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def give(self, line: logging.LogRecord) -> None:
+    def enqueue(self, line: logging.LogRecord) -> None:
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="ringlog-log", daemon=True)
             # This check and assignment are atomic under the GIL (see `client.producer.batch`).
@@ -80,7 +80,7 @@ _writer = _Writer()
 
 def enter_io_thread() -> None:
     """Mark the calling thread as an I/O thread, whose log records are queued."""
-    _here.is_io = True
+    _thread_state.is_io = True
 
 
 def flush(timeout: float = EXIT_S) -> None:
@@ -88,19 +88,19 @@ def flush(timeout: float = EXIT_S) -> None:
     _writer.wait(timeout)
 
 
-def _passes(line: logging.LogRecord) -> bool:
-    if not getattr(_here, "is_io", False):
+def _queue_if_io_thread(line: logging.LogRecord) -> bool:
+    if not getattr(_thread_state, "is_io", False):
         return True
-    _writer.give(line)
+    _writer.enqueue(line)
     return False
 
 
 def _after_fork_in_child() -> None:
     global _writer  # noqa: PLW0603  the parent's writer thread does not survive the fork
     _writer = _Writer()
-    _here.is_io = False
+    _thread_state.is_io = False
 
 
-log.addFilter(_passes)
+log.addFilter(_queue_if_io_thread)
 os.register_at_fork(after_in_child=_after_fork_in_child)
 atexit.register(flush)

@@ -6,7 +6,7 @@ A copy would share the original's connections, and close them when it is garbage
 from typing import NoReturn
 
 
-class Uncopied:
+class NotCopyable:
     """The base class of the six client classes."""
 
     __slots__ = ()

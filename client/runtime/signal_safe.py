@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 
-LOOK_S = 0.25
+SIGNAL_CHECK_S = 0.25
 
 _clock_s = time.monotonic  # noqa: TID251 lock timeouts use this clock
 
@@ -28,14 +28,14 @@ def acquire(lock: threading.Lock, timeout: float | None) -> bool:
         return lock.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
     left_s = math.inf if timeout is None else timeout
     until_s = _clock_s() + left_s
-    while left_s > LOOK_S:
-        if lock.acquire(timeout=LOOK_S):
+    while left_s > SIGNAL_CHECK_S:
+        if lock.acquire(timeout=SIGNAL_CHECK_S):
             return True
         left_s = until_s - _clock_s()
     return lock.acquire(timeout=max(0.0, left_s))
 
 
-class NotAgain:
+class ReentryGuard:
     """Prevents one method of one object from being re-entered by the same thread."""
 
     __slots__ = ("_inside",)
@@ -61,7 +61,7 @@ class Monitor(_thread.RLock):  # type: ignore[misc]  # final in typeshed, but no
         self._waiters: list[threading.Lock] = []
 
     @property
-    def is_mine(self) -> bool:
+    def is_owned(self) -> bool:
         """True if the calling thread holds the lock."""
         return self._is_owned()  # type: ignore[attr-defined,no-any-return]  # as in `Condition`
 
@@ -75,14 +75,14 @@ class Monitor(_thread.RLock):  # type: ignore[misc]  # final in typeshed, but no
                 self.release()
                 return acquire(waiter, timeout)
             finally:
-                self._take_back()
+                self._reacquire()
         finally:
-            self._take_back()  # in case Ctrl-C interrupted the first call
+            self._reacquire()  # in case Ctrl-C interrupted the first call
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
 
-    def _take_back(self) -> None:
-        if not self.is_mine:
+    def _reacquire(self) -> None:
+        if not self.is_owned:
             self.acquire()
 
     def notify_all(self) -> None:

@@ -116,12 +116,12 @@ def _directories(replicas: Sequence[int], known: Mapping[int, str]) -> tuple[str
         return found
     if len(replicas) == 1:
         return ()
-    told = ", ".join(
+    listing = ", ".join(
         f"broker {broker}: {directory or 'unknown'}"
         for broker, directory in zip(replicas, found, strict=True)
     )
     raise BadReplicationFactor(
-        f"each replica needs its own data directory, but the registered directories are: {told}",
+        f"each replica needs its own data directory, but the registered directories are: {listing}",
         hint="restart the brokers, each with its own --data-dir",
     )
 

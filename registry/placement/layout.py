@@ -18,8 +18,8 @@ from ringlog.registry.placement.shares import (
     Member,
     leader_shares,
     load_bounds,
-    lone_rack,
     members_of,
+    placeholder_rack,
     topic_share,
 )
 from ringlog.registry.plan import Move
@@ -83,7 +83,9 @@ class Layout:
         self.replicas = sum(topic.replicas for topic in self.topics)
         self.registered: Members = members_of(brokers)
         known = {member.broker_id for member in self.registered}
-        absent = (Member(other, lone_rack(other), 1) for other in self.load if other not in known)
+        absent = (
+            Member(other, placeholder_rack(other), 1) for other in self.load if other not in known
+        )
         self.members: Members = tuple(sorted((*self.registered, *absent)))
         self._racks = {member.broker_id: member.rack for member in self.members}
 
@@ -125,8 +127,8 @@ def with_weight(members: Members, broker_id: int, weight: int) -> Members:
     )
 
 
-def fullness(
-    members: Members, near: Mapping[int, int], far: Mapping[int, int]
+def load_keys(
+    members: Members, topic_load: Mapping[int, int], total_load: Mapping[int, int]
 ) -> dict[int, tuple[float, float, int]]:
     """Return a sort key for each broker that puts the least loaded first.
 
@@ -134,8 +136,8 @@ def fullness(
     """
     return {
         member.broker_id: (
-            near.get(member.broker_id, 0) / member.weight,
-            far.get(member.broker_id, 0) / member.weight,
+            topic_load.get(member.broker_id, 0) / member.weight,
+            total_load.get(member.broker_id, 0) / member.weight,
             member.broker_id,
         )
         for member in members

@@ -31,13 +31,13 @@ from ringlog.registry.model import (
     RegistryState,
     TopicState,
 )
-from ringlog.registry.placement.layout import Layout, TopicLayout, fullness, with_weight, without
+from ringlog.registry.placement.layout import Layout, TopicLayout, load_keys, with_weight, without
 from ringlog.registry.placement.rebalance import attract, release_all, release_some
 from ringlog.registry.placement.shares import leader_shares
 from ringlog.registry.plan import Plan, PlanKind
 from ringlog.storage.types import TopicPartition
 
-NOBODY = -1
+NO_BROKER = -1
 INTERNAL_REPLICAS = 3
 
 
@@ -69,12 +69,12 @@ def make_plan(
         case PlanKind.REPLACE:
             _replace(layout, broker_id, by_broker_id)
         case PlanKind.WEIGHT:
-            _weigh(layout, broker_id, weight)
+            _reweight(layout, broker_id, weight)
     return Plan(
         plan_id=plan_id,
         kind=kind,
         broker_id=broker_id,
-        by_broker_id=by_broker_id if kind is PlanKind.REPLACE else NOBODY,
+        by_broker_id=by_broker_id if kind is PlanKind.REPLACE else NO_BROKER,
         weight=weight if kind is PlanKind.WEIGHT else 0,
         registry_version=state.version,
         created_ms=now_ms,
@@ -110,7 +110,7 @@ def _join(layout: Layout, broker_id: int) -> None:
     _must_be_registered(layout, broker_id, f"ringlog cluster plan join --broker {broker_id}")
     share = leader_shares(layout.members)[broker_id]
     attract(layout, layout.members, broker_id, ceil(layout.replicas * share))
-    _raise_internal(layout)
+    _add_internal_replicas(layout)
     if not layout.moves():
         raise PlanRefused(
             f"broker {broker_id} holds {layout.load.get(broker_id, 0)} of "
@@ -120,7 +120,7 @@ def _join(layout: Layout, broker_id: int) -> None:
         )
 
 
-def _raise_internal(layout: Layout) -> None:
+def _add_internal_replicas(layout: Layout) -> None:
     """Add replicas to internal topics that have fewer than the cluster now supports."""
     wanted = min(INTERNAL_REPLICAS, len(layout.registered))
     for topic in layout.topics:
@@ -128,21 +128,21 @@ def _raise_internal(layout: Layout) -> None:
             continue
         for number in range(len(topic.rows)):
             while len(row := topic.rows[number]) < wanted:
-                keys = fullness(layout.registered, topic.load, layout.load)
+                keys = load_keys(layout.registered, topic.load, layout.load)
                 taker = min(
                     (other for other in keys if other not in row),
                     key=lambda other: (
-                        layout.in_rack_of(row, other, without=NOBODY),
+                        layout.in_rack_of(row, other, without=NO_BROKER),
                         keys[other],
                     ),
                 )
                 layout.set_row(topic, number, [*row, taker])
 
 
-def _weigh(layout: Layout, broker_id: int, weight: int) -> None:
+def _reweight(layout: Layout, broker_id: int, weight: int) -> None:
     _must_be_registered(layout, broker_id, f"ringlog cluster plan weight --broker {broker_id}")
     if not 1 <= weight <= MAX_WEIGHT:
-        less = f"to remove all its replicas, run {_spreading(broker_id)}"
+        less = f"to remove all its replicas, run {_decommission_command(broker_id)}"
         raise PlanRefused(
             f"a broker's weight must be from 1 to {MAX_WEIGHT}, not {weight}",
             hint=less
@@ -217,7 +217,7 @@ def _check_swap(
     """Reject a replacement that puts two replicas on one broker or worsens the rack spread."""
     row = topic.rows[number]
     where = TopicPartition(topic.topic.name, number)
-    hint = f"run {_spreading(broker_id)} to spread its replicas over all brokers instead"
+    hint = f"run {_decommission_command(broker_id)} to spread its replicas over all brokers instead"
     if by_broker_id in row:
         raise PlanRefused(
             f"brokers {by_broker_id} and {broker_id} both already hold a replica of {where}",
@@ -251,7 +251,8 @@ def _check_load(layout: Layout, topic: TopicLayout, broker_id: int, by_broker_id
             raise PlanRefused(
                 f"broker {by_broker_id} would hold {total} {what} of topic "
                 f"{topic.topic.name!r}; its limit is {bound[by_broker_id]}",
-                hint=f"run {_spreading(broker_id)} to spread them over all brokers instead",
+                hint=f"run {_decommission_command(broker_id)} to spread them over "
+                "all brokers instead",
             )
 
 
@@ -275,7 +276,7 @@ def _must_hold(layout: Layout, broker_id: int, *, hint: str) -> None:
     )
 
 
-def _spreading(broker_id: int) -> str:
+def _decommission_command(broker_id: int) -> str:
     return f"ringlog cluster plan decommission --broker {broker_id}"
 
 

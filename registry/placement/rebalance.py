@@ -22,31 +22,31 @@ from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from math import ceil, floor
 
-from ringlog.registry.placement.layout import Layout, Members, TopicLayout, fullness, without
+from ringlog.registry.placement.layout import Layout, Members, TopicLayout, load_keys, without
 from ringlog.registry.placement.ring import point_of
 from ringlog.registry.placement.spread import Followers, Leaders
 
 
 def attract(layout: Layout, members: Members, broker_id: int, limit: int) -> None:
     """Move up to `limit` replicas to `broker_id`. `members` includes it, with the new weights."""
-    gains = [_Gain(layout, members, topic, broker_id) for topic in layout.topics]
+    gains = [_IncomingReplicas(layout, members, topic, broker_id) for topic in layout.topics]
     share = sum((gain.share for gain in gains), start=Fraction())
     left = min(limit, floor(share) - layout.load.get(broker_id, 0))
     for gain in gains:
         while left > 0 and gain.held < floor(gain.share) and gain.take():
             left -= 1
     gains.sort(key=lambda gain: (gain.held - gain.share, gain.point))
-    _one_each(gains, left, _Gain.take)
+    _round_robin(gains, left, _IncomingReplicas.take)
     leading = sum((gain.leader_share for gain in gains), start=Fraction())
     left = floor(leading) - layout.leaders.get(broker_id, 0)
     for gain in gains:
         while left > 0 and gain.led < floor(gain.leader_share) and gain.lead():
             left -= 1
     gains.sort(key=lambda gain: (gain.led - gain.leader_share, gain.point))
-    _one_each(gains, left, _Gain.lead)
+    _round_robin(gains, left, _IncomingReplicas.lead)
 
 
-class _Gain:
+class _IncomingReplicas:
     """Tracks the replicas and leaderships of one topic that move to the target broker."""
 
     __slots__ = ("_bounds", "_broker", "_layout", "_members", "_stacks", "_taken", "leader_share",
@@ -142,16 +142,21 @@ class _Gain:
                 del stacks[donor]
 
     def _fullest(
-        self, stacks: Mapping[int, list[int]], near: Mapping[int, int], far: Mapping[int, int]
+        self,
+        stacks: Mapping[int, list[int]],
+        topic_load: Mapping[int, int],
+        total_load: Mapping[int, int],
     ) -> tuple[int, int] | None:
         """Pop a partition from the most loaded broker's stack, and return (broker, partition)."""
-        keys = fullness(self._members, near, far)
+        keys = load_keys(self._members, topic_load, total_load)
         brokers = (broker for broker, stack in stacks.items() if stack)
         fullest = max(brokers, key=keys.__getitem__, default=None)
         return None if fullest is None else (fullest, stacks[fullest].pop())
 
 
-def _one_each(gains: Sequence[_Gain], left: int, step: Callable[[_Gain], bool]) -> None:
+def _round_robin(
+    gains: Sequence[_IncomingReplicas], left: int, step: Callable[[_IncomingReplicas], bool]
+) -> None:
     """Apply `step` to the topics in turn, until it succeeds `left` times or fails for all."""
     progress = True
     while left > 0 and progress:
@@ -170,12 +175,12 @@ def release_all(layout: Layout, members: Members, broker_id: int) -> None:
     """Move all replicas off `broker_id`. `members` lists the brokers that remain."""
     for topic in layout.topics:
         numbers = [number for number, row in enumerate(topic.rows) if broker_id in row]
-        _hand_over(layout, members, topic, numbers, broker_id)
+        _reassign_replicas(layout, members, topic, numbers, broker_id)
 
 
 def release_some(layout: Layout, members: Members, broker_id: int, limit: int) -> None:
     """Move up to `limit` replicas off `broker_id`, down to its share among `members`."""
-    offers = [_Offer(layout, members, topic, broker_id) for topic in layout.topics]
+    offers = [_OutgoingReplicas(layout, members, topic, broker_id) for topic in layout.topics]
     left = min(limit, layout.load.get(broker_id, 0) - ceil(sum(offer.share for offer in offers)))
     for offer in offers:
         while left > 0 and offer.kept > ceil(offer.share) and offer.give():
@@ -188,10 +193,10 @@ def release_some(layout: Layout, members: Members, broker_id: int, limit: int) -
         if left == before:
             break
     for offer in offers:
-        _hand_over(layout, members, offer.topic, sorted(offer.given), broker_id)
+        _reassign_replicas(layout, members, offer.topic, sorted(offer.given), broker_id)
 
 
-class _Offer:
+class _OutgoingReplicas:
     """Tracks the replicas of one topic that are selected to leave the source broker."""
 
     __slots__ = ("_followed", "_led", "_to_lead", "given", "held", "point", "share", "topic")
@@ -207,7 +212,7 @@ class _Offer:
         movable = [
             number
             for number, row in enumerate(topic.rows)
-            if broker_id in row and _can_go(layout, row, broker_id)
+            if broker_id in row and _can_move(layout, row, broker_id)
         ]
         self._led = [number for number in movable if topic.rows[number][0] == broker_id]
         self._followed = [number for number in movable if topic.rows[number][0] != broker_id]
@@ -233,7 +238,7 @@ class _Offer:
         return True
 
 
-def _can_go(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
+def _can_move(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
     """Return True if a registered broker can take the replica without a worse rack spread."""
     held = layout.in_rack_of(row, broker_id, without=broker_id)
     return any(
@@ -243,7 +248,7 @@ def _can_go(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
     )
 
 
-def _hand_over(
+def _reassign_replicas(
     layout: Layout, members: Members, topic: TopicLayout, numbers: Sequence[int], broker_id: int
 ) -> None:
     """Replace `broker_id` in the given partitions, and choose new leaders where it led."""
@@ -252,14 +257,14 @@ def _hand_over(
     rows = [[other for other in topic.rows[number] if other != broker_id] for number in numbers]
     followers = Followers(takers, rows, topic.load, bounds.replicas)
     for index in range(len(rows)):
-        order = fullness(takers, followers.load, layout.load)
+        order = load_keys(takers, followers.load, layout.load)
         followers.add(index, sorted(order, key=order.__getitem__))
     leaders = Leaders(
         rows, topic.leaders, {taker.broker_id: bounds.leaders[taker.broker_id] for taker in takers}
     )
     for index, number in enumerate(numbers):
         if topic.rows[number][0] == broker_id:
-            order = fullness(takers, leaders.load, layout.leaders)
+            order = load_keys(takers, leaders.load, layout.leaders)
             able = (other for other in rows[index] if other in order)
             leaders.choose(index, sorted(able, key=order.__getitem__))
     for index, number in enumerate(numbers):

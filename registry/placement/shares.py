@@ -37,7 +37,7 @@ class Bounds(msgspec.Struct, frozen=True):
     leaders: Mapping[int, int]
 
 
-def lone_rack(broker_id: int) -> str:
+def placeholder_rack(broker_id: int) -> str:
     """Return a unique placeholder rack name for a broker whose rack is unknown."""
     return f"\0{broker_id}"
 
@@ -46,7 +46,7 @@ def members_of(brokers: Sequence[BrokerInfo]) -> tuple[Member, ...]:
     """Convert brokers to members sorted by id. Each broker without a rack gets its own."""
     found = {
         broker.broker_id: Member(
-            broker.broker_id, broker.rack or lone_rack(broker.broker_id), broker.weight
+            broker.broker_id, broker.rack or placeholder_rack(broker.broker_id), broker.weight
         )
         for broker in brokers
     }

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from ringlog.registry.placement.shares import Member, lone_rack
+from ringlog.registry.placement.shares import Member, placeholder_rack
 
 
 class _Bounded(ABC):
@@ -30,7 +30,7 @@ class _Bounded(ABC):
         self._bound = dict(bound)
         self._given: dict[int, dict[tuple[int, str], None]] = {broker: {} for broker in bound}
 
-    def has_room(self, broker: int) -> bool:
+    def has_capacity(self, broker: int) -> bool:
         """Return True if the broker is below its bound."""
         return self.load[broker] < self._bound[broker]
 
@@ -42,63 +42,63 @@ class _Bounded(ABC):
         """
 
     @abstractmethod
-    def _others(self, row: int, broker: int, unmet: Sequence[int]) -> Iterator[int]:
+    def _others(self, row: int, broker: int, unvisited: Sequence[int]) -> Iterator[int]:
         """Yield the brokers in `unvisited` that could take over `broker`'s item in `row`."""
 
     @abstractmethod
     def _exchange(self, row: int, before: int, after: int) -> None:
         """Reassign the item in `row` from broker `before` to broker `after`."""
 
-    def _note(self, row: int, broker: int) -> None:
+    def _record(self, row: int, broker: int) -> None:
         self._given[broker][self._key(row, broker)] = None
         self.load[broker] += 1
 
-    def _make_room(self, allowed: Sequence[int]) -> int:
+    def _free_slot(self, allowed: Sequence[int]) -> int:
         """Free a slot on one of the `allowed` brokers and return that broker.
 
         Move other items if possible, and raise the bounds otherwise.
         """
         assert allowed, "no broker is eligible for the assignment"
         while True:
-            came: dict[int, tuple[int, int] | None] = dict.fromkeys(allowed)
-            end = self._search(came)
+            parents: dict[int, tuple[int, int] | None] = dict.fromkeys(allowed)
+            end = self._search(parents)
             if end is not None:
-                return self._shift(end, came)
-            for broker in came:
+                return self._shift(end, parents)
+            for broker in parents:
                 self._bound[broker] += 1 + self._bound[broker] // 16
 
-    def _search(self, came: dict[int, tuple[int, int] | None]) -> int | None:
+    def _search(self, parents: dict[int, tuple[int, int] | None]) -> int | None:
         """Search breadth-first for a broker below its bound, and return it or None.
 
         `parents` is filled with the row and broker through which each broker was reached.
         """
-        queue = deque(came)
-        unmet = [broker for broker in self.load if broker not in came]
+        queue = deque(parents)
+        unvisited = [broker for broker in self.load if broker not in parents]
         expanded: set[tuple[int, str]] = set()
         while queue:
             broker = queue.popleft()
-            if self.has_room(broker):
+            if self.has_capacity(broker):
                 return broker
             for key in self._given[broker]:
-                if not unmet:
+                if not unvisited:
                     break
                 if key in expanded:
                     continue
                 expanded.add(key)
-                found = list(self._others(key[0], broker, unmet))
-                came.update((other, (key[0], broker)) for other in found)
+                found = list(self._others(key[0], broker, unvisited))
+                parents.update((other, (key[0], broker)) for other in found)
                 queue.extend(found)
-                unmet = [other for other in unmet if other not in came]
+                unvisited = [other for other in unvisited if other not in parents]
         return None
 
-    def _shift(self, end: int, came: Mapping[int, tuple[int, int] | None]) -> int:
+    def _shift(self, end: int, parents: Mapping[int, tuple[int, int] | None]) -> int:
         """Move items along the path that ends at `end`, and return the broker that was freed."""
-        while (step := came[end]) is not None:
+        while (step := parents[end]) is not None:
             row, before = step
             del self._given[before][self._key(row, before)]
             self.load[before] -= 1
             self._exchange(row, before, end)
-            self._note(row, end)
+            self._record(row, end)
             end = before
         return end
 
@@ -128,13 +128,13 @@ class Followers(_Bounded):
         least = self._least(replicas, racks)
         for broker in order:
             if (
-                self.has_room(broker)
+                self.has_capacity(broker)
                 and broker not in replicas
                 and racks.count(self._racks[broker]) == least
             ):
                 break
         else:
-            broker = self._make_room(
+            broker = self._free_slot(
                 [
                     other
                     for other, rack in self._racks.items()
@@ -142,10 +142,10 @@ class Followers(_Bounded):
                 ]
             )
         replicas.append(broker)
-        self._note(row, broker)
+        self._record(row, broker)
 
     def _rack(self, broker: int) -> str:
-        return self._racks.get(broker) or lone_rack(broker)
+        return self._racks.get(broker) or placeholder_rack(broker)
 
     def _least(self, replicas: Sequence[int], racks: Sequence[str]) -> int:
         """Return the lowest count of the row's replicas in any rack that has a free broker."""
@@ -161,12 +161,12 @@ class Followers(_Bounded):
     def _key(self, row: int, broker: int) -> tuple[int, str]:
         return row, self._racks[broker]
 
-    def _others(self, row: int, broker: int, unmet: Sequence[int]) -> Iterator[int]:
+    def _others(self, row: int, broker: int, unvisited: Sequence[int]) -> Iterator[int]:
         replicas = self._rows[row]
         racks = [self._rack(other) for other in replicas]
         own = self._racks[broker]
         held = racks.count(own)
-        for other in unmet:
+        for other in unvisited:
             rack = self._racks[other]
             if other not in replicas and (rack == own or racks.count(rack) < held):
                 yield other
@@ -191,12 +191,12 @@ class Leaders(_Bounded):
         """Choose the first broker below its bound from `order`, the row's eligible brokers."""
         allowed = list(order)
         for broker in allowed:
-            if self.has_room(broker):
+            if self.has_capacity(broker):
                 break
         else:
-            broker = self._make_room(allowed)
+            broker = self._free_slot(allowed)
         self.chosen[row] = broker
-        self._note(row, broker)
+        self._record(row, broker)
 
     def _key(self, row: int, broker: int) -> tuple[int, str]:  # noqa: ARG002  override
         return row, ""
@@ -205,10 +205,10 @@ class Leaders(_Bounded):
         self,
         row: int,
         broker: int,  # noqa: ARG002  override
-        unmet: Sequence[int],
+        unvisited: Sequence[int],
     ) -> Iterator[int]:
         replicas = self._rows[row]
-        return (other for other in unmet if other in replicas)
+        return (other for other in unvisited if other in replicas)
 
     def _exchange(self, row: int, before: int, after: int) -> None:  # noqa: ARG002  override
         self.chosen[row] = after

@@ -92,9 +92,9 @@ def check_acls(link: ZooKeeperLink) -> None:
         LinkLost: ZooKeeper did not respond.
     """
     paths = list(znodes.FIXED_NODES)
-    for folder in (znodes.TOPICS, znodes.DELETED, znodes.PLANS, znodes.BROKER_IDS):
-        listed = link.children(folder)
-        paths += [] if listed is None else [f"{folder}/{name}" for name in listed[0]]
+    for parent_name in (znodes.TOPICS, znodes.DELETED, znodes.PLANS, znodes.BROKER_IDS):
+        listed = link.children(parent_name)
+        paths += [] if listed is None else [f"{parent_name}/{name}" for name in listed[0]]
     found = link.open_to_world([*paths, znodes.CONTROLLER])
     if found:
         raise RegistryRefused(

@@ -36,7 +36,7 @@ from kazoo.protocol.states import EventType, KazooState, WatchedEvent, ZnodeStat
 from kazoo.retry import KazooRetry
 from kazoo.security import ACL, Permissions, make_digest_acl
 
-from ringlog.registry.errors import RegistryAway, RegistryRefused
+from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
 from ringlog.registry.zookeeper.znodes import Check, Create, Delete, Op, SetData
 
@@ -190,13 +190,13 @@ class ZooKeeperLink:
         if self._closed:
             return
         self._closed = True
-        impatience = threading.Timer(patience_ms / 1000, self._handler.give_up)
-        impatience.start()
+        abort_timer = threading.Timer(patience_ms / 1000, self._handler.abort)
+        abort_timer.start()
         try:
             self._end_client()
         finally:
-            impatience.cancel()
-            impatience.join()
+            abort_timer.cancel()
+            abort_timer.join()
 
     # ---- reads --------------------------------------------------------------------------------
 
@@ -379,19 +379,19 @@ class ZooKeeperLink:
             self._on_signal(_STATES[state])
 
         client.add_listener(on_state)
-        self._listen_to_session(client)
+        self._capture_session_timeout(client)
         return client
 
     def _end_client(self) -> None:
         if not self.is_connected:
-            self._handler.give_up()
+            self._handler.abort()
         try:
             self._client.stop()
             self._client.close()
         except KazooException as error:  # blocked in a DNS lookup; it will exit afterwards
             _log.warning("a ZooKeeper client thread has not stopped yet: %s", error)
 
-    def _listen_to_session(self, client: KazooClient) -> None:
+    def _capture_session_timeout(self, client: KazooClient) -> None:
         """Capture the negotiated session timeout, which kazoo does not expose."""
         connection = client._connection  # noqa: SLF001  no public API; covered by a test
         connect = connection._connect  # noqa: SLF001  no public API
@@ -421,7 +421,7 @@ def once_it_can(
             return make()
         except OSError as error:
             if stopping() or monotonic_ms() >= deadline_ms:
-                raise RegistryAway(
+                raise RegistryUnreachable(
                     f"cannot create a ZooKeeper client: {error}",
                     hint="raise the broker's open file limit (ulimit -n)",
                 ) from error

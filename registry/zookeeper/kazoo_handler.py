@@ -54,16 +54,16 @@ class Handler(SequentialThreadingHandler):
         self.reasons: dict[str, str] = {}
         """The latest connection error for each server address."""
         with ExitStack() as stack:
-            self._gave_up = os.eventfd(0)
-            stack.callback(os.close, self._gave_up)
+            self._abort_fd = os.eventfd(0)
+            stack.callback(os.close, self._abort_fd)
             one, other = map(stack.enter_context, socket.socketpair())
             self._wakers = one, other
             # Close the descriptors only on garbage collection, when no kazoo thread can use them.
             weakref.finalize(self, stack.pop_all().close).atexit = False
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Make all current and future network waits fail."""
-        os.eventfd_write(self._gave_up, 1)
+        os.eventfd_write(self._abort_fd, 1)
 
     def create_socket_pair(self) -> tuple[socket.socket, socket.socket]:
         """Return the preallocated sockets that wake kazoo's thread. Valid for one client start."""
@@ -90,12 +90,12 @@ class Handler(SequentialThreadingHandler):
         A socket must not appear in more than one list.
         """
         with selectors.PollSelector() as selector:  # unlike epoll, poll needs no descriptor
-            selector.register(self._gave_up, selectors.EVENT_READ)
+            selector.register(self._abort_fd, selectors.EVENT_READ)
             for sockets, event in ((rlist, selectors.EVENT_READ), (wlist, selectors.EVENT_WRITE)):
                 for one in sockets:
                     selector.register(one, event)
             ready = {key.fileobj for key, _ in selector.select(timeout)}
-        if self._gave_up in ready:
+        if self._abort_fd in ready:
             raise OSError("the connection is being closed")
         return [one for one in rlist if one in ready], [one for one in wlist if one in ready], []
 
@@ -109,9 +109,9 @@ class Handler(SequentialThreadingHandler):
         """Connect to a server, with TLS if configured, and record the reason for any failure."""
         host = hostname or address[0]
         name = f"{host}:{address[1]}"
-        patience_s = CONNECT_TIMEOUT_S if timeout is None else min(timeout, CONNECT_TIMEOUT_S)
+        timeout_s = CONNECT_TIMEOUT_S if timeout is None else min(timeout, CONNECT_TIMEOUT_S)
         try:
-            connection = socket.create_connection(address, patience_s)
+            connection = socket.create_connection(address, timeout_s)
             try:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._settings.tls_ca:

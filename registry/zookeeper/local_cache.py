@@ -26,7 +26,7 @@ DAMAGED_HINT: Final = (
 )
 
 
-class KeptRegistry(msgspec.Struct, frozen=True):
+class CachedRegistry(msgspec.Struct, frozen=True):
     """The registry contents as this broker last read them."""
 
     cluster_id: str
@@ -37,16 +37,16 @@ class KeptRegistry(msgspec.Struct, frozen=True):
     feature_level: int = 0
 
 
-class Keeper:
+class RegistryCache:
     """Reads and writes `cluster.json`. Not thread-safe."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
-        self._kept: KeptRegistry | None = None
+        self._cached: CachedRegistry | None = None
         self.failure: StorageError | None = None
         """The write error that prevents further saves, if any."""
 
-    def load(self, cluster_id: str) -> KeptRegistry | None:
+    def load(self, cluster_id: str) -> CachedRegistry | None:
         """Return the cached registry, or None if the file does not exist.
 
         Raises:
@@ -57,24 +57,24 @@ class Keeper:
         if not self._directory.exists(FILE_NAME):
             return None
         try:
-            loaded = load_state(self._directory, FILE_NAME, KeptRegistry, format=FORMAT)
+            loaded = load_state(self._directory, FILE_NAME, CachedRegistry, format=FORMAT)
         except DamagedState as error:
             error.hint = error.hint or DAMAGED_HINT
             raise
-        kept = loaded.value
-        if kept.cluster_id != cluster_id:
+        cached = loaded.value
+        if cached.cluster_id != cluster_id:
             raise RegistryRefused(
                 f"{self._directory.path}/{FILE_NAME} belongs to cluster "
-                f"{kept.cluster_id}, but this data directory belongs to cluster "
+                f"{cached.cluster_id}, but this data directory belongs to cluster "
                 f"{cluster_id}",
                 hint=f"remove {FILE_NAME} if it was copied here by mistake",
             )
         if loaded.damaged_copy:
-            write_state(self._directory, FILE_NAME, kept, format=FORMAT)
-        self._kept = kept
-        return kept
+            write_state(self._directory, FILE_NAME, cached, format=FORMAT)
+        self._cached = cached
+        return cached
 
-    def keep(self, kept: KeptRegistry) -> None:
+    def save(self, cached: CachedRegistry) -> None:
         """Save the registry durably, unless it equals the copy already saved.
 
         Raises:
@@ -83,13 +83,13 @@ class Keeper:
         """
         if self.failure is not None:
             raise self.failure
-        if kept == self._kept:
+        if cached == self._cached:
             return
         try:
-            write_state(self._directory, FILE_NAME, kept, format=FORMAT)
+            write_state(self._directory, FILE_NAME, cached, format=FORMAT)
         except DiskFull:
             raise  # the file still holds the previous state
         except StorageError as error:
             self.failure = error
             raise
-        self._kept = kept
+        self._cached = cached

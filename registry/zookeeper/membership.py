@@ -20,7 +20,7 @@ from random import Random
 import msgspec
 
 from ringlog.registry.errors import NotController
-from ringlog.registry.interface import NOBODY
+from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.connection import (
@@ -30,7 +30,7 @@ from ringlog.registry.zookeeper.connection import (
     ZooKeeperLink,
     monotonic_ms,
 )
-from ringlog.registry.zookeeper.registration import NEVER, Do, Registration
+from ringlog.registry.zookeeper.registration import NEVER, Action, Registration
 from ringlog.registry.zookeeper.znodes import (
     FORMAT,
     BadZnode,
@@ -45,7 +45,7 @@ from ringlog.registry.zookeeper.znodes import (
 _log = logging.getLogger(__name__)
 
 
-class Look(msgspec.Struct, frozen=True):
+class BrokerListing(msgspec.Struct, frozen=True):
     """One listing of `brokers/ids`: the broker ids, and the znode's cversion as `changes`."""
 
     ids: frozenset[int]
@@ -65,7 +65,7 @@ def parse_ids(children: Collection[str]) -> frozenset[int]:
     return frozenset(found)
 
 
-def to_read(before: Look | None, now: Look) -> frozenset[int]:
+def to_read(before: BrokerListing | None, now: BrokerListing) -> frozenset[int]:
     """Return the ids of the brokers whose znodes must be read after a new listing.
 
     `before` is the previous listing, or None. If the cversion shows more changes than the
@@ -98,21 +98,21 @@ class Member:
     ) -> None:
         self.registration = registration
         self.brokers = {broker.broker_id: broker for broker in brokers}
-        self.controller_id = NOBODY
-        self.controller_epoch = NOBODY
+        self.controller_id = NO_BROKER
+        self.controller_epoch = NO_BROKER
         self.problem = ""
         """The reason why no controller can be elected, or an empty string."""
-        self.look_at_brokers_ms = NEVER
-        self.look_at_controller_ms = NEVER
+        self.read_brokers_ms = NEVER
+        self.read_controller_ms = NEVER
         self.campaign_ms = NEVER
         """Monotonic due time of each task above. NEVER means waiting for a watch to fire."""
         self._link = link
         self._me = me
         self._rng = rng
         self._session = 0
-        self._born = NEVER
+        self._czxid = NEVER
         """The czxid of this broker's latest znode, or NEVER if it has not been read yet."""
-        self._look: Look | None = None
+        self._listing: BrokerListing | None = None
         self._fence: int | None = None
 
     def fence(self) -> int:
@@ -148,14 +148,14 @@ class Member:
             except BadZnode as error:
                 self.registration.on_unreadable(str(error), sent_ms=sent_ms)
                 return False
-            do = self.registration.on_seen(
+            action = self.registration.on_seen(
                 found,
                 owner=0 if node is None else node.owner,
                 session=self._session,
                 sent_ms=sent_ms,
-                is_later=node is not None and node.born > self._born,
+                is_later=node is not None and node.born > self._czxid,
             )
-            if do is not Do.CREATE:
+            if action is not Action.CREATE:
                 return self.registration.is_registered
             sent_ms = monotonic_ms()
             try:
@@ -168,7 +168,7 @@ class Member:
                 return True
         raise LinkLost(f"znode {path} keeps being created and deleted")
 
-    def beat(self) -> bool:
+    def heartbeat(self) -> bool:
         """Check that this session still owns the broker's znode, which also serves as a heartbeat.
 
         Return False if the broker must register again. May raise LinkLost.
@@ -190,7 +190,7 @@ class Member:
         """Give up the controller role, because the session or the local timer has expired."""
         self._fence = None
         if self.controller_id == self._me.broker_id:
-            self.controller_id = NOBODY
+            self.controller_id = NO_BROKER
 
     def leave(self) -> None:
         """Delete this broker's znodes from a registry that it has stopped following.
@@ -206,55 +206,55 @@ class Member:
 
     def forget_watches(self) -> None:
         """Discard the broker listing and scheduled reads, because the watches have been lost."""
-        self._look = None
-        self.look_at_brokers_ms = self.look_at_controller_ms = self.campaign_ms = NEVER
+        self._listing = None
+        self.read_brokers_ms = self.read_controller_ms = self.campaign_ms = NEVER
 
     def on_brokers_signal(self, now_ms: int) -> None:
         """Schedule a read of the broker list, with jitter to spread the load on ZooKeeper."""
-        self.look_at_brokers_ms = min(
-            self.look_at_brokers_ms, now_ms + self._rng.randrange(BROKERS_JITTER_MS)
+        self.read_brokers_ms = min(
+            self.read_brokers_ms, now_ms + self._rng.randrange(BROKERS_JITTER_MS)
         )
 
     def read_brokers(self) -> None:
         """Read the registered brokers and set a watch. May raise LinkLost or RegistryRefused."""
-        self.look_at_brokers_ms = NEVER
+        self.read_brokers_ms = NEVER
         listed = self._link.children(znodes.BROKER_IDS, watch=Signal.BROKERS)
         if listed is None:
-            self._look, self.brokers = None, {}
+            self._listing, self.brokers = None, {}
             return
-        now = Look(parse_ids(listed[0]), listed[1])
-        wanted = sorted(to_read(self._look, now))
+        now = BrokerListing(parse_ids(listed[0]), listed[1])
+        wanted = sorted(to_read(self._listing, now))
         nodes = self._link.get_many([znodes.broker_path(broker_id) for broker_id in wanted])
         brokers = {key: value for key, value in self.brokers.items() if key in now.ids}
         for broker_id, node in zip(wanted, nodes, strict=True):
             brokers.pop(broker_id, None)
             if node is not None:
                 if node.owner == self._session and broker_id == self._me.broker_id:
-                    self._born = node.born
+                    self._czxid = node.born
                 try:
                     brokers[broker_id] = znodes.decode_broker(broker_id, node.data)
                 except BadZnode as error:
                     _log.warning("%s; ignoring broker %d", error, broker_id)
         self.brokers = dict(sorted(brokers.items()))
-        self._look = now
+        self._listing = now
 
     # ---- the controller -----------------------------------------------------------------------
 
     def on_controller_signal(self, now_ms: int) -> None:
         """Schedule an immediate read of the `controller` znode."""
-        self.look_at_controller_ms = min(self.look_at_controller_ms, now_ms)
+        self.read_controller_ms = min(self.read_controller_ms, now_ms)
 
-    def look_at_controller(self) -> bool:
+    def read_controller(self) -> bool:
         """Read the `controller` znode, and schedule an election if it does not exist.
 
         Return True if this broker has just become the controller. May raise LinkLost or
         RegistryRefused.
         """
-        self.look_at_controller_ms = NEVER
+        self.read_controller_ms = NEVER
         was_controller = self._fence is not None
         node = self._link.get(znodes.CONTROLLER, watch=Signal.CONTROLLER)
         if node is None:
-            self._set_controller(NOBODY, NOBODY, None)
+            self._set_controller(NO_BROKER, NO_BROKER, None)
             now_ms = monotonic_ms()
             if self._link.owner(znodes.CONTROLLER, watch=Signal.CONTROLLER) is None:
                 pause_ms = PROBLEM_PAUSE_MS if self.problem else 0
@@ -267,7 +267,7 @@ class Member:
             if not node.owner:
                 raise BadZnode(znodes.CONTROLLER, "it is not ephemeral, so it was created manually")
         except BadZnode as error:
-            self._cannot_have_one(error)
+            self._on_bad_controller_znode(error)
             return False
         self.problem = ""
         if node.owner != self._session or found.boot_id != self._me.boot_id:
@@ -286,7 +286,7 @@ class Member:
         May raise LinkLost or RegistryRefused.
         """
         self.campaign_ms = NEVER
-        if self.controller_id != NOBODY or not self.registration.is_registered:
+        if self.controller_id != NO_BROKER or not self.registration.is_registered:
             return
         self.on_controller_signal(monotonic_ms())
         node = self._link.get(znodes.CONTROLLER_EPOCH)
@@ -295,7 +295,7 @@ class Member:
                 raise BadZnode(znodes.CONTROLLER_EPOCH, "it does not exist")
             last = znodes.decode(znodes.CONTROLLER_EPOCH, node.data, EpochNode)
         except BadZnode as error:
-            self._cannot_have_one(error)
+            self._on_bad_controller_znode(error)
             return
         self.problem = ""
         epoch = last.epoch + 1
@@ -318,7 +318,7 @@ class Member:
     def resign(self) -> None:
         """Delete this broker's `controller` znode, whose epoch is outdated. May raise LinkLost."""
         self._delete_own(znodes.CONTROLLER)
-        self._set_controller(NOBODY, NOBODY, None)
+        self._set_controller(NO_BROKER, NO_BROKER, None)
         self.on_controller_signal(monotonic_ms())
 
     # ---- internals ----------------------------------------------------------------------------
@@ -338,8 +338,8 @@ class Member:
     def _set_controller(self, broker_id: int, epoch: int, fence: int | None) -> None:
         self.controller_id, self.controller_epoch, self._fence = broker_id, epoch, fence
 
-    def _cannot_have_one(self, error: BadZnode) -> None:
-        self._set_controller(NOBODY, NOBODY, None)
+    def _on_bad_controller_znode(self, error: BadZnode) -> None:
+        self._set_controller(NO_BROKER, NO_BROKER, None)
         self.problem = f"{error}; no controller can be elected until this is fixed"
 
     def _delete_own(self, path: str) -> None:
@@ -354,7 +354,7 @@ class Member:
 
 def not_controller(controller_id: int) -> NotController:
     """Return a NotController error that names the current controller, if there is one."""
-    if controller_id == NOBODY:
+    if controller_id == NO_BROKER:
         return NotController(
             "the cluster has no controller at the moment", hint="try again in a moment"
         )

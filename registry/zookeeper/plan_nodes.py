@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from ringlog.registry.plan import UNDER_WAY, Move, Plan, PlanKind, PlanState
+from ringlog.registry.plan import IN_PROGRESS, Move, Plan, PlanKind, PlanState
 from ringlog.registry.zookeeper.znodes import (
     FORMAT,
     PLANS,
@@ -138,4 +138,4 @@ def to_remove(plans: Mapping[str, Plan], new: Plan) -> list[str]:
     Plans that are still in progress are never deleted.
     """
     others = [plan for plan in newest_first(plans) if plan.plan_id != new.plan_id]
-    return [plan.plan_id for plan in others[KEPT_PLANS - 1 :] if plan.state not in UNDER_WAY]
+    return [plan.plan_id for plan in others[KEPT_PLANS - 1 :] if plan.state not in IN_PROGRESS]

@@ -58,7 +58,7 @@ class Phase(enum.Enum):
     REFUSED = "refused"
 
 
-class Seen(enum.Enum):
+class ZnodeStatus(enum.Enum):
     """The classification of the znode at `brokers/ids/<this broker's id>`."""
 
     ABSENT = "absent"
@@ -69,7 +69,7 @@ class Seen(enum.Enum):
     UNREADABLE = "not to be read"
 
 
-class Do(enum.Enum):
+class Action(enum.Enum):
     """The action that the caller must take next."""
 
     CREATE = "create"
@@ -79,11 +79,11 @@ class Do(enum.Enum):
 
 
 _PHASES: Final = {
-    Seen.OURS: (Phase.REGISTERED, Do.NOTHING),
-    Seen.DEAD_SELF: (Phase.WAITING, Do.WAIT),
-    Seen.WIPED_SELF: (Phase.WAITING, Do.WAIT),
-    Seen.OTHER: (Phase.REFUSED, Do.REFUSE),
-    Seen.UNREADABLE: (Phase.REFUSED, Do.REFUSE),
+    ZnodeStatus.OURS: (Phase.REGISTERED, Action.NOTHING),
+    ZnodeStatus.DEAD_SELF: (Phase.WAITING, Action.WAIT),
+    ZnodeStatus.WIPED_SELF: (Phase.WAITING, Action.WAIT),
+    ZnodeStatus.OTHER: (Phase.REFUSED, Action.REFUSE),
+    ZnodeStatus.UNREADABLE: (Phase.REFUSED, Action.REFUSE),
 }
 
 
@@ -100,11 +100,11 @@ class Registration:
                 as opposed to host names or forwarded addresses.
         """
         self.phase = Phase.UNREGISTERED
-        self.trouble = ""
+        self.problem = ""
         """The reason for the WAITING or REFUSED phase."""
         self.hint = ""
         """The suggested next step for the operator."""
-        self.runs_twice = False
+        self.has_duplicate_process = False
         """Whether another process is registered with this data directory or a copy of it."""
         self._me = me
         self._session_timeout_ms = session_timeout_ms
@@ -138,7 +138,7 @@ class Registration:
         session: int,
         sent_ms: int,
         is_later: bool = False,
-    ) -> Do:
+    ) -> Action:
         """Classify the znode with this broker's id, and return the action to take.
 
         Args:
@@ -153,28 +153,28 @@ class Registration:
             self._waiting_since_ms = None
         self.on_round_trip(sent_ms)
         if node is None:
-            return Do.CREATE
+            return Action.CREATE
         if node.boot_id == self._me.boot_id and owner == session:
-            seen = Seen.OURS
+            seen = ZnodeStatus.OURS
         elif self._me.directory_id in {"", node.directory_id} or node.boot_id == self._me.boot_id:
-            seen = Seen.DEAD_SELF
-        elif not is_later and self._has_bound and _places(node) == _places(self._me):
-            seen = Seen.WIPED_SELF
+            seen = ZnodeStatus.DEAD_SELF
+        elif not is_later and self._has_bound and _endpoints(node) == _endpoints(self._me):
+            seen = ZnodeStatus.WIPED_SELF
         else:
-            seen = Seen.OTHER
+            seen = ZnodeStatus.OTHER
         return self._enter(seen, node, sent_ms, is_later=is_later)
 
-    def on_unreadable(self, why: str, *, sent_ms: int) -> Do:
+    def on_unreadable(self, why: str, *, sent_ms: int) -> Action:
         """Refuse to register because the znode with this broker's id cannot be decoded."""
         self.on_round_trip(sent_ms)
-        do = self._enter(Seen.UNREADABLE, None, sent_ms)
-        self.trouble = f"{why}; this broker cannot register until the znode is removed"
-        return do
+        action = self._enter(ZnodeStatus.UNREADABLE, None, sent_ms)
+        self.problem = f"{why}; this broker cannot register until the znode is removed"
+        return action
 
     def on_created(self, *, sent_ms: int) -> None:
         """Record that the request sent at `sent_ms` created this broker's znode."""
         self.on_round_trip(sent_ms)
-        self._enter(Seen.OURS, None, sent_ms)
+        self._enter(ZnodeStatus.OURS, None, sent_ms)
 
     def on_session_lost(self) -> None:
         """Record that the session has expired or was closed."""
@@ -199,59 +199,59 @@ class Registration:
         return True
 
     def _enter(
-        self, seen: Seen, node: BrokerInfo | None, now_ms: int, *, is_later: bool = False
-    ) -> Do:
-        self.phase, do = _PHASES[seen]
-        self.trouble, self.hint, self.runs_twice = "", ID_HINT, False
-        if seen not in {Seen.DEAD_SELF, Seen.WIPED_SELF}:
+        self, seen: ZnodeStatus, node: BrokerInfo | None, now_ms: int, *, is_later: bool = False
+    ) -> Action:
+        self.phase, action = _PHASES[seen]
+        self.problem, self.hint, self.has_duplicate_process = "", ID_HINT, False
+        if seen not in {ZnodeStatus.DEAD_SELF, ZnodeStatus.WIPED_SELF}:
             self._waiting_since_ms = None
         elif self._waiting_since_ms is None:
             self._waiting_since_ms = now_ms
-        if seen is Seen.OTHER and node is not None:
+        if seen is ZnodeStatus.OTHER and node is not None:
             self._refuse(node)
-        elif seen is Seen.WIPED_SELF and node is not None:
+        elif seen is ZnodeStatus.WIPED_SELF and node is not None:
             if not self._is_overdue(now_ms):
                 return self._wait(f" from another data directory ({node.directory_id})")
-            do = self._refuse(node)
-        elif seen is Seen.DEAD_SELF:
-            do = self._wait_for_self(node, now_ms, is_later=is_later)
-        return do
+            action = self._refuse(node)
+        elif seen is ZnodeStatus.DEAD_SELF:
+            action = self._wait_for_self(node, now_ms, is_later=is_later)
+        return action
 
-    def _refuse(self, node: BrokerInfo) -> Do:
+    def _refuse(self, node: BrokerInfo) -> Action:
         self.phase = Phase.REFUSED
-        self.trouble = (
+        self.problem = (
             f"broker id {self._me.broker_id} is taken by the live broker at {node.endpoint} "
             f"(data directory {node.directory_id})"
         )
-        return Do.REFUSE
+        return Action.REFUSE
 
     def _is_overdue(self, now_ms: int) -> bool:
         assert self._waiting_since_ms is not None, "the wait has not started"
         return now_ms - self._waiting_since_ms >= self.longest_wait_ms
 
-    def _wait(self, whence: str = "") -> Do:
-        self.trouble = (
+    def _wait(self, source: str = "") -> Action:
+        self.problem = (
             f"an earlier run of broker {self._me.broker_id} is still "
-            f"registered{whence}; ZooKeeper will remove the registration when its "
+            f"registered{source}; ZooKeeper will remove the registration when its "
             "session expires"
         )
         self.hint = f"no action is needed; this takes at most {self.longest_wait_ms // 1000} s"
-        return Do.WAIT
+        return Action.WAIT
 
-    def _wait_for_self(self, node: BrokerInfo | None, now_ms: int, *, is_later: bool) -> Do:
+    def _wait_for_self(self, node: BrokerInfo | None, now_ms: int, *, is_later: bool) -> Action:
         is_other_run = node is not None and node.boot_id != self._me.boot_id
         is_overdue = self._is_overdue(now_ms)
         if not is_overdue and not (is_other_run and is_later):
             return self._wait()
         self.phase = Phase.REFUSED
-        self.runs_twice = is_other_run
+        self.has_duplicate_process = is_other_run
         at = f" at {node.endpoint}" if node is not None else ""
         how = (
             f"and has stayed registered for over {self.longest_wait_ms} ms"
             if is_overdue
             else "by a process that registered later"
         )
-        self.trouble = (
+        self.problem = (
             f"broker {self._me.broker_id} is already registered from this data "
             f"directory{at}, {how}; the directory may be in use twice or may have been "
             "copied"
@@ -261,9 +261,9 @@ class Registration:
                 "stop one of the two brokers permanently; a new broker must start with "
                 "an empty data directory (--data-dir), not with a copy"
             )
-        return Do.REFUSE
+        return Action.REFUSE
 
 
-def _places(broker: BrokerInfo) -> tuple[str, str]:
+def _endpoints(broker: BrokerInfo) -> tuple[str, str]:
     """Return the broker's advertised client and peer endpoints."""
     return broker.endpoint, broker.peer_endpoint

@@ -14,7 +14,7 @@ from random import Random
 from typing import Final, cast
 
 from ringlog.registry.adoption import adopt_topic, check_adoptable
-from ringlog.registry.errors import RegistryAway, RegistryRefused
+from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo
 from ringlog.registry.plan import Plan, unknown_plan
@@ -31,7 +31,7 @@ from ringlog.registry.zookeeper.connection import (
     once_it_can,
 )
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
-from ringlog.registry.zookeeper.local_cache import Keeper, KeptRegistry
+from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
 from ringlog.registry.zookeeper.membership import not_controller
 from ringlog.registry.zookeeper.plan_nodes import (
     decode_plan,
@@ -43,13 +43,13 @@ from ringlog.registry.zookeeper.plan_nodes import (
 )
 from ringlog.registry.zookeeper.registration import Phase
 from ringlog.registry.zookeeper.republish import republish
-from ringlog.registry.zookeeper.resync import Verdict
+from ringlog.registry.zookeeper.resync import SyncStatus
 from ringlog.registry.zookeeper.thread import Job, RegistryThread
 from ringlog.registry.zookeeper.topic_watcher import lost_error
 from ringlog.registry.zookeeper.znodes import BadZnode, Check, Create, Delete, Op, SetData
 from ringlog.storage.fs.interface import Directory
 
-LOOK_MS: Final = 50
+POLL_INTERVAL_MS: Final = 50
 """Interval at which startup checks for a shutdown request."""
 ATTEMPTS: Final = 8
 
@@ -85,7 +85,7 @@ def fetch_cluster_id(
                 except LinkLost:
                     pass  # the client reconnects automatically; retry until the deadline
             _take_signal(signals)
-        raise _away(settings, link)
+        raise _unavailable(settings, link)
     finally:
         link.close()
 
@@ -125,18 +125,18 @@ class ZooKeeperRegistry(TopicChanges):
                 using this data directory.
             StorageError: `cluster.json` cannot be read or written.
         """
-        keeper = Keeper(directory)
-        kept = keeper.load(cluster_id)
-        if kept is not None:
-            check_feature_level(kept.feature_level)
-        start = kept or KeptRegistry(cluster_id)
+        cache = RegistryCache(directory)
+        cached = cache.load(cluster_id)
+        if cached is not None:
+            check_feature_level(cached.feature_level)
+        start = cached or CachedRegistry(cluster_id)
         make = partial(
-            RegistryThread, settings, directory, keeper, start, me, rng, has_bound=has_bound
+            RegistryThread, settings, directory, cache, start, me, rng, has_bound=has_bound
         )
         thread = once_it_can(make, settings, stopping)
         thread.start()
         try:
-            _await_start(thread, has_kept=kept is not None, stopping=stopping)
+            _await_start(thread, has_cache=cached is not None, stopping=stopping)
         except BaseException:
             thread.close()
             raise
@@ -144,13 +144,13 @@ class ZooKeeperRegistry(TopicChanges):
 
     def view(self) -> RegistryState:
         """Return the registry state as of the last change that this broker has seen."""
-        return self._thread.follower.state
+        return self._thread.watcher.state
 
     def membership(self) -> Membership:
         """Return the live brokers, the controller and the ZooKeeper connection status."""
         return self._thread.membership
 
-    def look_at_brokers(self) -> None:
+    def refresh_brokers(self) -> None:
         """Reread the registered brokers, after a sync in case the ZooKeeper server lags."""
         thread = self._thread
 
@@ -159,7 +159,7 @@ class ZooKeeperRegistry(TopicChanges):
             thread.member.read_brokers()
             thread.member.on_brokers_signal(monotonic_ms())  # the next read caches the list
 
-        thread.do(attempt)
+        thread.submit(attempt)
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
         """Register a callback to run on the registry thread after each change."""
@@ -180,9 +180,9 @@ class ZooKeeperRegistry(TopicChanges):
         """
 
         def check(_job: Job) -> None:
-            check_adoptable(self._thread.follower.state, topics)
+            check_adoptable(self._thread.watcher.state, topics)
 
-        self._thread.do(check)
+        self._thread.submit(check)
         for topic in topics:
             self._adopt_one(topic)
 
@@ -204,7 +204,7 @@ class ZooKeeperRegistry(TopicChanges):
             except Rejected as error:
                 raise self._refused(error) from error
 
-        self._thread.do(attempt)
+        self._thread.submit(attempt)
 
     def update_plan(self, plan: Plan) -> None:
         """Replace a stored reassignment plan."""
@@ -221,11 +221,11 @@ class ZooKeeperRegistry(TopicChanges):
             except Rejected as error:
                 raise self._refused(error) from error
 
-        self._thread.do(attempt)
+        self._thread.submit(attempt)
 
     def plans(self) -> Sequence[Plan]:
         """Return the stored reassignment plans, newest first."""
-        found = self._thread.do(lambda _job: newest_first(self._read_plans()))
+        found = self._thread.submit(lambda _job: newest_first(self._read_plans()))
         return cast("list[Plan]", found)
 
     def republish(self) -> None:
@@ -238,19 +238,19 @@ class ZooKeeperRegistry(TopicChanges):
         thread = self._thread
 
         def attempt(job: Job) -> None:
-            if thread.follower.was_made(stamp):
+            if thread.watcher.was_applied(stamp):
                 return
-            if thread.follower.lost is None:
+            if thread.watcher.lost is None:
                 raise RegistryRefused(
                     "the registry has not lost any data, so there is nothing to republish",
                     hint="check its state with ringlog cluster status",
                 )
             job.is_unknown = True
             epoch = thread.member.controller_epoch
-            kept, version = republish(thread.link, thread.follower.kept, stamp, epoch=epoch)
-            thread.follower.follow(kept, version)
+            cached, version = republish(thread.link, thread.watcher.cached, stamp, epoch=epoch)
+            thread.watcher.follow(cached, version)
 
-        thread.do(attempt, while_lost=True)
+        thread.submit(attempt, while_lost=True)
 
     def close(self) -> None:
         """Deregister this broker so that the others notice immediately. Idempotent."""
@@ -267,29 +267,29 @@ class ZooKeeperRegistry(TopicChanges):
         stamp = self._stamp()
 
         def attempt(job: Job) -> RegistryState:
-            follower = self._thread.follower
+            watcher = self._thread.watcher
             for _ in range(ATTEMPTS):
-                if follower.was_made(stamp):
-                    return follower.state
+                if watcher.was_applied(stamp):
+                    return watcher.state
                 job.is_unknown = False
                 fence = self._thread.member.fence() if by_controller else None
-                state = change(follower.state)
-                if state is follower.state:
+                state = change(watcher.state)
+                if state is watcher.state:
                     return state
                 job.is_unknown = True
                 try:
-                    follower.commit(state, stamp, fence=fence)
-                    return follower.state
+                    watcher.commit(state, stamp, fence=fence)
+                    return watcher.state
                 except Rejected as error:
                     if error.operation.path != znodes.TOPICS or error.reason is not Reason.VERSION:
                         job.is_unknown = False
                         raise self._refused(error) from error
-                follower.pull(thorough=True)
-                if follower.lost is not None:
-                    raise lost_error(follower.lost)
+                watcher.pull(thorough=True)
+                if watcher.lost is not None:
+                    raise lost_error(watcher.lost)
             raise LinkLost("every attempt conflicted with a concurrent change")
 
-        return cast("RegistryState", self._thread.do(attempt))
+        return cast("RegistryState", self._thread.submit(attempt))
 
     def _transact(self, job: Job, operations: Sequence[Op]) -> None:
         job.is_unknown = True
@@ -325,24 +325,24 @@ class ZooKeeperRegistry(TopicChanges):
         return f"{self._rng.getrandbits(64):016x}"
 
 
-def _await_start(thread: RegistryThread, *, has_kept: bool, stopping: Callable[[], bool]) -> None:
+def _await_start(thread: RegistryThread, *, has_cache: bool, stopping: Callable[[], bool]) -> None:
     """Wait for the first sync with ZooKeeper, or for the timeout if there is a cached state.
 
     Raise the errors listed for `ZooKeeperRegistry.open`.
     """
     deadline_ms = monotonic_ms() + thread.settings.start_timeout_ms
-    while not thread.settled.wait(LOOK_MS / 1000):
+    while not thread.first_sync_done.wait(POLL_INTERVAL_MS / 1000):
         if stopping():
-            raise RegistryAway("startup was interrupted")
+            raise RegistryUnreachable("startup was interrupted")
         waits = thread.member.registration.phase is Phase.WAITING  # has its own timeout
         if monotonic_ms() >= deadline_ms and not waits:
-            if has_kept:
+            if has_cache:
                 return
-            raise _away(thread.settings, thread.link)
+            raise _unavailable(thread.settings, thread.link)
     if thread.failure is not None:
         raise thread.failure
-    lost = thread.follower.lost
-    if lost is not None and (not has_kept or lost.verdict is Verdict.FOREIGN):
+    lost = thread.watcher.lost
+    if lost is not None and (not has_cache or lost.verdict is SyncStatus.FOREIGN):
         raise lost_error(lost)
     if thread.refusal is not None:
         raise thread.refusal
@@ -350,13 +350,13 @@ def _await_start(thread: RegistryThread, *, has_kept: bool, stopping: Callable[[
 
 def _take_signal(signals: "queue.SimpleQueue[Signal]") -> None:
     try:
-        signals.get(timeout=LOOK_MS / 1000)
+        signals.get(timeout=POLL_INTERVAL_MS / 1000)
     except queue.Empty:
         return
 
 
-def _away(settings: ZooKeeperSettings, link: ZooKeeperLink) -> RegistryAway:
-    return RegistryAway(
+def _unavailable(settings: ZooKeeperSettings, link: ZooKeeperLink) -> RegistryUnreachable:
+    return RegistryUnreachable(
         f"no ZooKeeper server responded within {settings.start_timeout_ms} ms: {link.where()}",
         hint="start ZooKeeper, correct the addresses in --zookeeper, or raise "
         "zookeeper_start_timeout_ms to wait longer",

@@ -15,8 +15,8 @@ from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import FEATURE_LEVEL, read_identity
 from ringlog.registry.zookeeper.connection import Node, Reason, Rejected, ZooKeeperLink
-from ringlog.registry.zookeeper.local_cache import KeptRegistry
-from ringlog.registry.zookeeper.resync import Known, Verdict
+from ringlog.registry.zookeeper.local_cache import CachedRegistry
+from ringlog.registry.zookeeper.resync import Known, SyncStatus
 from ringlog.registry.zookeeper.znodes import (
     FORMAT,
     BadZnode,
@@ -33,8 +33,8 @@ BATCH_OPERATIONS: Final = 100
 
 
 def republish(
-    link: ZooKeeperLink, kept: KeptRegistry, stamp: str, *, epoch: int
-) -> tuple[KeptRegistry, int]:
+    link: ZooKeeperLink, cached: CachedRegistry, stamp: str, *, epoch: int
+) -> tuple[CachedRegistry, int]:
     """Write the cached registry to ZooKeeper as its next version.
 
     Return the updated cache and the journal's znode version. `epoch` is the highest controller
@@ -51,37 +51,37 @@ def republish(
     identity = read_identity(link)
     cluster_id = None if identity is None else identity.cluster_id
     node = link.get(znodes.TOPICS)
-    _check(kept, cluster_id, None if node is None or cluster_id is None else _journal(node))
+    _check(cached, cluster_id, None if node is None or cluster_id is None else _journal(node))
     try:
-        _write_frame(link, kept.feature_level or FEATURE_LEVEL, epoch)
+        _write_fixed_nodes(link, cached.feature_level or FEATURE_LEVEL, epoch)
         node = link.get(znodes.TOPICS)
         if node is None:
             raise _raced()
-        _write_items(link, kept)
-        journal = kept.journal.extended(stamp, ())
+        _write_items(link, cached)
+        journal = cached.journal.extended(stamp, ())
         data = znodes.encode(znodes.TOPICS, journal)
         last: list[Op] = [SetData(znodes.TOPICS, data, node.version)]
         if cluster_id is None:
-            last.append(Create(znodes.CLUSTER_ID, znodes.encode_cluster_id(kept.cluster_id)))
+            last.append(Create(znodes.CLUSTER_ID, znodes.encode_cluster_id(cached.cluster_id)))
         version = link.transact(last)[0]
     except Rejected as error:
         raise _raced() from error
-    state = msgspec.structs.replace(kept.state, version=journal.version)
-    return msgspec.structs.replace(kept, state=state, journal=journal), version
+    state = msgspec.structs.replace(cached.state, version=journal.version)
+    return msgspec.structs.replace(cached, state=state, journal=journal), version
 
 
-def _check(kept: KeptRegistry, cluster_id: str | None, journal: Journal | None) -> None:
-    known = Known(kept.cluster_id, kept.state.version, kept.journal.stamp)
-    judgement = resync.judge(known, cluster_id, journal)
-    if judgement.verdict is Verdict.WIPED:
+def _check(cached: CachedRegistry, cluster_id: str | None, journal: Journal | None) -> None:
+    known = Known(cached.cluster_id, cached.state.version, cached.journal.stamp)
+    comparison = resync.compare(known, cluster_id, journal)
+    if comparison.verdict is SyncStatus.WIPED:
         return
-    if judgement.verdict is Verdict.FOREIGN:
+    if comparison.verdict is SyncStatus.FOREIGN:
         raise RegistryRefused(
-            judgement.why, hint="correct the addresses or the chroot path in --zookeeper"
+            comparison.why, hint="correct the addresses or the chroot path in --zookeeper"
         )
-    if judgement.verdict is Verdict.ROLLED_BACK:
+    if comparison.verdict is SyncStatus.ROLLED_BACK:
         assert journal is not None
-        if journal.version <= kept.state.version:
+        if journal.version <= cached.state.version:
             return
     raise RegistryRefused(
         "the registry is not older than this broker's copy, so republishing would lose data",
@@ -91,7 +91,7 @@ def _check(kept: KeptRegistry, cluster_id: str | None, journal: Journal | None) 
     )
 
 
-def _write_frame(link: ZooKeeperLink, feature_level: int, epoch: int) -> None:
+def _write_fixed_nodes(link: ZooKeeperLink, feature_level: int, epoch: int) -> None:
     """Create any missing fixed znodes except the cluster id, and increment the epoch."""
     for operation in znodes.root_operations("-", feature_level, Journal()):
         if operation.path == znodes.CLUSTER_ID:
@@ -113,13 +113,15 @@ def _write_frame(link: ZooKeeperLink, feature_level: int, epoch: int) -> None:
     link.transact([SetData(znodes.CONTROLLER_EPOCH, data, node.version)])
 
 
-def _write_items(link: ZooKeeperLink, kept: KeptRegistry) -> None:
-    items = znodes.state_items(kept.state)
+def _write_items(link: ZooKeeperLink, cached: CachedRegistry) -> None:
+    items = znodes.state_items(cached.state)
     present: set[str] = set()
-    for folder in ("topics", "deleted"):
-        listed = link.children(f"{znodes.ROOT}/{folder}")
+    for parent_name in ("topics", "deleted"):
+        listed = link.children(f"{znodes.ROOT}/{parent_name}")
         names = [] if listed is None else listed[0]
-        present |= {f"{folder}/{name}" for name in names if znodes.is_item(f"{folder}/{name}")}
+        present |= {
+            f"{parent_name}/{name}" for name in names if znodes.is_item(f"{parent_name}/{name}")
+        }
     operations: list[Op] = [
         Delete(f"{znodes.ROOT}/{path}") for path in sorted(present - set(items))
     ]
@@ -133,16 +135,16 @@ def _write_items(link: ZooKeeperLink, kept: KeptRegistry) -> None:
 def batches(operations: Sequence[Op]) -> list[list[Op]]:
     """Split the operations, in order, into transactions within ZooKeeper's 1 MiB limit."""
     found: list[list[Op]] = []
-    room_bytes = 0
+    remaining_bytes = 0
     for operation in operations:
         size_bytes = len(operation.path) + (
             len(operation.data) if isinstance(operation, Create | SetData) else 0
         )
-        if not found or size_bytes > room_bytes or len(found[-1]) == BATCH_OPERATIONS:
+        if not found or size_bytes > remaining_bytes or len(found[-1]) == BATCH_OPERATIONS:
             found.append([])
-            room_bytes = BATCH_BYTES
+            remaining_bytes = BATCH_BYTES
         found[-1].append(operation)
-        room_bytes -= size_bytes
+        remaining_bytes -= size_bytes
     return found
 
 

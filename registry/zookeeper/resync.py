@@ -32,7 +32,7 @@ from ringlog.registry.model import DeletedTopic, RegistryState, TopicInfo, Topic
 from ringlog.registry.zookeeper.znodes import Journal, state_items
 
 
-class Verdict(enum.Enum):
+class SyncStatus(enum.Enum):
     """The relation of the registry in ZooKeeper to the broker's cached copy."""
 
     SAME = "same"
@@ -45,7 +45,7 @@ class Verdict(enum.Enum):
     @property
     def is_lost(self) -> bool:
         """Whether the registry has lost data or is foreign, so the broker must not follow it."""
-        return self in {Verdict.WIPED, Verdict.FOREIGN, Verdict.ROLLED_BACK}
+        return self in {SyncStatus.WIPED, SyncStatus.FOREIGN, SyncStatus.ROLLED_BACK}
 
 
 class Known(msgspec.Struct, frozen=True):
@@ -56,48 +56,48 @@ class Known(msgspec.Struct, frozen=True):
     stamp: str = ""
 
 
-class Judgement(msgspec.Struct, frozen=True):
+class Comparison(msgspec.Struct, frozen=True):
     """The result of `compare`: a status, with the paths to read or the reason for a loss."""
 
-    verdict: Verdict
+    verdict: SyncStatus
     paths: tuple[str, ...] = ()
     """The distinct paths that changed, relative to the root znode."""
     why: str = ""
 
 
-def judge(known: Known, cluster_id: str | None, journal: Journal | None) -> Judgement:
+def compare(known: Known, cluster_id: str | None, journal: Journal | None) -> Comparison:
     """Compare the cluster id and journal read from ZooKeeper with the cached version."""
     if cluster_id is None or (journal is None and cluster_id == known.cluster_id):
-        return Judgement(
-            Verdict.WIPED, why="the registry was wiped: its cluster id or topic list is missing"
+        return Comparison(
+            SyncStatus.WIPED, why="the registry was wiped: its cluster id or topic list is missing"
         )
     if cluster_id != known.cluster_id:
-        return Judgement(
-            Verdict.FOREIGN,
+        return Comparison(
+            SyncStatus.FOREIGN,
             why=f"the registry belongs to cluster {cluster_id}, but this broker belongs to "
             f"cluster {known.cluster_id}",
         )
     assert journal is not None
     if journal.version < known.version:
-        return Judgement(
-            Verdict.ROLLED_BACK,
+        return Comparison(
+            SyncStatus.ROLLED_BACK,
             why=f"the registry was rolled back: it is at version {journal.version}, but "
             f"this broker has seen version {known.version}",
         )
     stamp = journal.stamp_of(known.version)
     if stamp is None:
-        return Judgement(Verdict.GAP)
+        return Comparison(SyncStatus.GAP)
     if stamp != known.stamp:
-        return Judgement(
-            Verdict.ROLLED_BACK,
+        return Comparison(
+            SyncStatus.ROLLED_BACK,
             why="the registry was rolled back and then changed: its version "
             f"{known.version} differs from the one that this broker has seen",
         )
     if journal.version == known.version:
-        return Judgement(Verdict.SAME)
+        return Comparison(SyncStatus.SAME)
     since = (entry.paths for entry in journal.recent if entry.version > known.version)
-    return Judgement(
-        Verdict.CHANGED, tuple(dict.fromkeys(path for paths in since for path in paths))
+    return Comparison(
+        SyncStatus.CHANGED, tuple(dict.fromkeys(path for paths in since for path in paths))
     )
 
 

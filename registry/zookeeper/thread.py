@@ -20,7 +20,12 @@ from typing import Final
 
 import msgspec
 
-from ringlog.registry.errors import ChangeUnknown, RegistryAway, RegistryError, RegistryRefused
+from ringlog.registry.errors import (
+    ChangeUnknown,
+    RegistryError,
+    RegistryRefused,
+    RegistryUnreachable,
+)
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper.bootstrap import check_acls
@@ -32,11 +37,11 @@ from ringlog.registry.zookeeper.connection import (
     monotonic_ms,
 )
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
-from ringlog.registry.zookeeper.local_cache import Keeper, KeptRegistry
+from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
 from ringlog.registry.zookeeper.membership import Member
 from ringlog.registry.zookeeper.registration import NEVER, Phase, Registration
-from ringlog.registry.zookeeper.resync import Verdict
-from ringlog.registry.zookeeper.topic_watcher import LOST_HINT, Follower, lost_error
+from ringlog.registry.zookeeper.resync import SyncStatus
+from ringlog.registry.zookeeper.topic_watcher import LOST_HINT, TopicWatcher, lost_error
 from ringlog.storage.errors import DiskFull, StorageError
 from ringlog.storage.fs.interface import Directory
 
@@ -44,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 REFUSED_RETRY_MS = 1000
 RETRY_MS: Final = 100
-AWAY_HINT: Final = (
+UNAVAILABLE_HINT: Final = (
     "producing and consuming still work, but admin operations are unavailable; check "
     "that ZooKeeper is running and reachable from this host"
 )
@@ -79,8 +84,8 @@ class RegistryThread:
         self,
         settings: ZooKeeperSettings,
         directory: Directory,
-        keeper: Keeper,
-        kept: KeptRegistry,
+        cache: RegistryCache,
+        cached: CachedRegistry,
         me: BrokerInfo,
         rng: Random,
         *,
@@ -92,31 +97,31 @@ class RegistryThread:
         registration = Registration(
             me, session_timeout_ms=settings.session_timeout_ms, has_bound=has_bound
         )
-        self.member = Member(self.link, me, registration, kept.brokers, rng)
-        self.follower = Follower(
-            self.link, keeper, kept, broker_id=me.broker_id, directory=directory
+        self.member = Member(self.link, me, registration, cached.brokers, rng)
+        self.watcher = TopicWatcher(
+            self.link, cache, cached, broker_id=me.broker_id, directory=directory
         )
         self.membership = Membership(
-            kept.brokers, connected=False, trouble="not connected to ZooKeeper yet"
+            cached.brokers, connected=False, trouble="not connected to ZooKeeper yet"
         )
         self.failure: Exception | None = None
         """The fatal error that stopped the registry, if any."""
         self.refusal: RegistryRefused | None = None
         """The reason why the registry cannot be used although ZooKeeper is reachable."""
-        self.settled = threading.Event()
+        self.first_sync_done = threading.Event()
         """Set when the first sync with ZooKeeper has succeeded or definitely failed."""
         self.subscribers: list[Callable[[], None]] = []
-        self._shown = kept.state
+        self._published = cached.state
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
         self._waiting: list[Job] = []
         self._must_resync = True
-        self._told_waiting = False
-        self._told_registered = False
-        self._told_away = False
+        self._logged_waiting = False
+        self._logged_registered = False
+        self._logged_outage = False
         self._journal_due = False
         self._checked_acls = settings.credentials is None
         self._retry_ms = 0
-        self._beat_ms = 0
+        self._heartbeat_ms = 0
         self._renew_ms = NEVER
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringlog-registry", daemon=True)
@@ -133,7 +138,7 @@ class RegistryThread:
         self.signals.put(Signal.WAKE)
         self._thread.join()
 
-    def do(self, attempt: Callable[[Job], object], *, while_lost: bool = False) -> object:
+    def submit(self, attempt: Callable[[Job], object], *, while_lost: bool = False) -> object:
         """Run `attempt` on the registry thread, and return its result or raise its error.
 
         After `change_timeout_ms`, raise ChangeUnknown if a write may have been applied, and
@@ -151,9 +156,11 @@ class RegistryThread:
             raise job.error
         return job.result
 
-    def away(self) -> RegistryAway:
+    def unavailable_error(self) -> RegistryUnreachable:
         """Return the error to raise while ZooKeeper is unreachable."""
-        return RegistryAway(f"ZooKeeper is not responding: {self.link.where()}", hint=AWAY_HINT)
+        return RegistryUnreachable(
+            f"ZooKeeper is not responding: {self.link.where()}", hint=UNAVAILABLE_HINT
+        )
 
     # ---- main loop ----------------------------------------------------------------------------
 
@@ -169,14 +176,14 @@ class RegistryThread:
         finally:
             self.link.close()
             self._end_jobs()
-            self._show()
-            self.settled.set()
+            self._publish()
+            self.first_sync_done.set()
 
     def _step(self) -> None:
         self._wait()
         now_ms = monotonic_ms()
         if self.member.registration.on_deadline(now_ms):
-            self._told_away = True
+            self._logged_outage = True
             _log.warning(
                 "ZooKeeper at %s has not responded in time, so this broker is no "
                 "longer registered; producing and consuming continue, but admin "
@@ -190,7 +197,7 @@ class RegistryThread:
         if self.link.is_connected and now_ms >= self._retry_ms:
             self._try_to_work(now_ms)
         self._end_overdue()
-        self._show()
+        self._publish()
 
     def _wait(self) -> None:
         """Wait for a signal or the next deadline, then drain the signal and job queues."""
@@ -215,8 +222,8 @@ class RegistryThread:
         if self._must_resync or self._journal_due:
             return self._retry_ms
         member = self.member
-        due = (member.look_at_brokers_ms, member.look_at_controller_ms, member.campaign_ms)
-        return max(self._retry_ms, min(*due, self._beat_ms))
+        due = (member.read_brokers_ms, member.read_controller_ms, member.campaign_ms)
+        return max(self._retry_ms, min(*due, self._heartbeat_ms))
 
     def _on_signal(self, signal: Signal) -> None:
         now_ms = monotonic_ms()
@@ -258,7 +265,7 @@ class RegistryThread:
             if self._must_resync:
                 self._resync()
             else:
-                self._follow_up(monotonic_ms())
+                self._run_due_tasks(monotonic_ms())
             self._run_jobs()
         except LinkLost as error:
             _log.debug("ZooKeeper: %s", error)
@@ -279,7 +286,7 @@ class RegistryThread:
             _log.error("%s; %s", refusal, refusal.hint)
         self.refusal = refusal
         self._must_resync = True
-        self.settled.set()
+        self.first_sync_done.set()
 
     def _resync(self) -> None:
         """Reread the topics, register this broker, then reread the brokers and the controller."""
@@ -287,70 +294,70 @@ class RegistryThread:
             check_acls(self.link)
             self._checked_acls = True
         self._journal_due = False
-        self.follower.pull(thorough=True)
-        if self.follower.lost is not None:
+        self.watcher.pull(thorough=True)
+        if self.watcher.lost is not None:
             self._on_lost()
             return
         if not self.member.register():
             registration = self.member.registration
             refused = registration.phase is Phase.REFUSED
             if refused:
-                self._on_refusal(RegistryRefused(registration.trouble, hint=registration.hint))
-            elif not self._told_waiting:
-                self._told_waiting = True
-                _log.info("%s; %s", registration.trouble, registration.hint)
-            if registration.runs_twice:
+                self._on_refusal(RegistryRefused(registration.problem, hint=registration.hint))
+            elif not self._logged_waiting:
+                self._logged_waiting = True
+                _log.info("%s; %s", registration.problem, registration.hint)
+            if registration.has_duplicate_process:
                 self.failure = self.refusal  # fatal: two brokers share a data directory
             self._retry_ms = monotonic_ms() + (REFUSED_RETRY_MS if refused else RETRY_MS)
             return
         self.member.read_brokers()
-        self._look_at_controller()
-        self._keep_brokers()
-        self._beat_ms = monotonic_ms() + self.link.session_timeout_ms // 6
+        self._read_controller()
+        self._save_brokers()
+        self._heartbeat_ms = monotonic_ms() + self.link.session_timeout_ms // 6
         self._must_resync = False
-        self._told_waiting = False
-        if not self._told_registered or self._told_away:
-            self._told_registered, self._told_away = True, False
+        self._logged_waiting = False
+        if not self._logged_registered or self._logged_outage:
+            self._logged_registered, self._logged_outage = True, False
             _log.info("registered with ZooKeeper at %s", self.settings.hosts)
         self.refusal = None
-        self._show()  # publish this broker's registration before `open` returns
-        self.settled.set()
+        self._publish()  # publish this broker's registration before `open` returns
+        self.first_sync_done.set()
 
     def _on_lost(self) -> None:
         """Deregister from a lost registry, and check it again after each heartbeat interval."""
         self.member.leave()
         self._must_resync = True
         self._retry_ms = monotonic_ms() + max(50, self.link.session_timeout_ms // 6)
-        self.settled.set()
+        self.first_sync_done.set()
 
-    def _follow_up(self, now_ms: int) -> None:
+    def _run_due_tasks(self, now_ms: int) -> None:
         """Run the journal read, broker read, election and heartbeat if they are due."""
         member = self.member
         if self._journal_due:
             self._journal_due = False
-            self.follower.pull(thorough=False)
-            if self.follower.lost is not None:
+            self.watcher.pull(thorough=False)
+            if self.watcher.lost is not None:
                 self._on_lost()
                 return
-        if now_ms >= member.look_at_brokers_ms:
+        if now_ms >= member.read_brokers_ms:
             member.read_brokers()
-            self._keep_brokers()
+            self._save_brokers()
         if now_ms >= member.campaign_ms:
             member.campaign()
-        if monotonic_ms() >= member.look_at_controller_ms:
-            self._look_at_controller()
-        if now_ms >= self._beat_ms:
-            self._beat_ms = now_ms + self.link.session_timeout_ms // 6
-            if not member.beat():
+        if monotonic_ms() >= member.read_controller_ms:
+            self._read_controller()
+        if now_ms >= self._heartbeat_ms:
+            self._heartbeat_ms = now_ms + self.link.session_timeout_ms // 6
+            if not member.heartbeat():
                 self._unregistered()
 
-    def _look_at_controller(self) -> None:
-        if self.member.look_at_controller():
+    def _read_controller(self) -> None:
+        if self.member.read_controller():
             _log.info("this broker is now the controller, epoch %d", self.member.controller_epoch)
-            self.follower.pull(thorough=True)  # catch up on the previous controller's changes
+            self.watcher.pull(thorough=True)  # catch up on the previous controller's changes
 
-    def _keep_brokers(self) -> None:
-        self.follower.keep_brokers(tuple(self.member.brokers.values()))
+    def _save_brokers(self) -> None:
+        self.watcher.save_brokers(tuple(self.member.brokers.values()))
 
     # ---- jobs ---------------------------------------------------------------------------------
 
@@ -359,7 +366,7 @@ class RegistryThread:
 
         If a job raises LinkLost, the error propagates and the job stays queued.
         """
-        is_lost = self.follower.lost is not None
+        is_lost = self.watcher.lost is not None
         if not is_lost and self._must_resync:
             return
         for job in list(self._waiting):
@@ -387,13 +394,13 @@ class RegistryThread:
         except RegistryError as error:
             job.end(error=error)
         else:
-            self._show()
+            self._publish()
             job.end(result)
 
     def _end_overdue(self) -> None:
         """Fail the jobs that have timed out or that cannot run in the current state."""
         now_ms = monotonic_ms()
-        lost = self.follower.lost
+        lost = self.watcher.lost
         for job in self._waiting:
             if job.done.is_set():
                 continue
@@ -406,12 +413,12 @@ class RegistryThread:
             elif self.refusal is not None:
                 job.end(error=self.refusal)
             elif not job.while_lost and not self.member.registration.is_registered:
-                job.end(error=self.away())
+                job.end(error=self.unavailable_error())
         self._waiting = [job for job in self._waiting if not job.done.is_set()]
 
     def _overdue(self, job: Job) -> RegistryError:
         if not job.is_unknown:
-            return self.away()
+            return self.unavailable_error()
         return ChangeUnknown(
             "the change was sent, but ZooKeeper did not respond within "
             f"{self.settings.change_timeout_ms} ms",
@@ -423,26 +430,26 @@ class RegistryThread:
             self._waiting.append(self._jobs.get())
         for job in self._waiting:
             if not job.done.is_set():
-                error = self.failure or RegistryAway("the registry is closed")
+                error = self.failure or RegistryUnreachable("the registry is closed")
                 job.end(error=self._overdue(job) if job.is_unknown else error)
         self._waiting = []
 
     # ---- published state ----------------------------------------------------------------------
 
-    def _show(self) -> None:
+    def _publish(self) -> None:
         """Update `membership`, and notify subscribers if it or the topic state has changed."""
-        trouble, hint = self._trouble()
+        trouble, hint = self._problem_and_hint()
         registered = self.member.registration.is_registered
         brokers = self.member.brokers
-        if self.follower.lost is not None:
+        if self.watcher.lost is not None:
             # Brokers deregister from a lost registry, so use their cached addresses.
-            brokers = {**{one.broker_id: one for one in self.follower.kept.brokers}, **brokers}
+            brokers = {**{one.broker_id: one for one in self.watcher.cached.brokers}, **brokers}
         now = Membership(
             tuple(brokers.values()),
             self.member.controller_id,
             self.member.controller_epoch,
             connected=registered and (not trouble or trouble == self.member.problem),
-            is_lost=self.follower.lost is not None,
+            is_lost=self.watcher.lost is not None,
             trouble=trouble,
             hint=hint,
             since_ms=self.membership.since_ms,
@@ -450,21 +457,21 @@ class RegistryThread:
         before = self.membership
         if (now.connected, now.trouble) != (before.connected, before.trouble):
             now = msgspec.structs.replace(now, since_ms=time.time_ns() // 1_000_000)
-        state = self.follower.state
-        if now == before and state is self._shown:
+        state = self.watcher.state
+        if now == before and state is self._published:
             return
-        self.membership, self._shown = now, state
+        self.membership, self._published = now, state
         for subscriber in list(self.subscribers):
             subscriber()
 
-    def _trouble(self) -> tuple[str, str]:
+    def _problem_and_hint(self) -> tuple[str, str]:
         if self.failure is not None:
             return f"the registry failed: {self.failure}", "restart this broker"
         if self._closing.is_set():
             return "the registry is closed", ""
-        lost = self.follower.lost
+        lost = self.watcher.lost
         if lost is not None:
-            hint = lost_error(lost).hint if lost.verdict is Verdict.FOREIGN else LOST_HINT
+            hint = lost_error(lost).hint if lost.verdict is SyncStatus.FOREIGN else LOST_HINT
             return lost.why, hint
         if self.refusal is not None:
             return str(self.refusal), self.refusal.hint
@@ -473,8 +480,8 @@ class RegistryThread:
             return self.member.problem, "remove or repair the znode with zkCli.sh" * bool(
                 self.member.problem
             )
-        if registration.trouble:
-            return registration.trouble, registration.hint
+        if registration.problem:
+            return registration.problem, registration.hint
         if self.link.is_connected:
             return "this broker is not registered with ZooKeeper yet", "try again in a moment"
-        return f"ZooKeeper is not responding: {self.link.where()}", AWAY_HINT
+        return f"ZooKeeper is not responding: {self.link.where()}", UNAVAILABLE_HINT

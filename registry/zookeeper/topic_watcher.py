@@ -22,8 +22,8 @@ from ringlog.registry.model import BrokerInfo, DeletedTopic, RegistryState, Topi
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import LinkLost, Node, Signal, ZooKeeperLink
-from ringlog.registry.zookeeper.local_cache import Keeper, KeptRegistry
-from ringlog.registry.zookeeper.resync import Judgement, Known, Verdict
+from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
+from ringlog.registry.zookeeper.resync import Comparison, Known, SyncStatus
 from ringlog.registry.zookeeper.znodes import BadZnode, Check, Journal, Op, SetData
 from ringlog.storage.fs.interface import Directory
 
@@ -36,33 +36,33 @@ LOST_HINT = (
 ATTEMPTS = 8
 
 
-class Follower:
+class TopicWatcher:
     """Keeps this broker's copy of the topic state and journal in sync with ZooKeeper."""
 
     def __init__(
         self,
         link: ZooKeeperLink,
-        keeper: Keeper,
-        kept: KeptRegistry,
+        cache: RegistryCache,
+        cached: CachedRegistry,
         *,
         broker_id: int,
         directory: Directory,
     ) -> None:
-        self.kept = kept
-        self.lost: Judgement | None = None
+        self.cached = cached
+        self.lost: Comparison | None = None
         """The reason why the registry is not being followed, or None while it is."""
         self._link = link
-        self._keeper = keeper
+        self._cache = cache
         self._broker_id = broker_id
         self._directory = directory
-        self._feature_level = kept.feature_level
+        self._feature_level = cached.feature_level
         self._znode_version = 0
         self._unreadable: dict[str, str] = {}
 
     @property
     def state(self) -> RegistryState:
         """The current topic state, as saved in `cluster.json`."""
-        return self.kept.state
+        return self.cached.state
 
     def pull(self, *, thorough: bool) -> None:
         """Read the latest changes from ZooKeeper and save them.
@@ -76,31 +76,31 @@ class Follower:
             StorageError: The new state could not be saved, so it was not adopted.
         """
         for _ in range(ATTEMPTS):
-            judgement = self._pull_once(thorough=thorough)
-            if judgement is None:
+            comparison = self._pull_once(thorough=thorough)
+            if comparison is None:
                 continue
-            if judgement.verdict.is_lost and not thorough:
+            if comparison.verdict.is_lost and not thorough:
                 thorough = True  # the server may just be lagging
                 continue
-            self._note(judgement)
+            self._update_lost(comparison)
             return
         raise LinkLost("the registry is changing faster than it can be read")
 
-    def keep_brokers(self, brokers: Sequence[BrokerInfo]) -> None:
+    def save_brokers(self, brokers: Sequence[BrokerInfo]) -> None:
         """Save the broker list for a later start without ZooKeeper. May raise StorageError.
 
         Offline brokers stay in the list while they hold replicas. Otherwise, when a cluster is
         stopped one broker at a time, the last broker would forget the addresses of all the others.
         """
-        known = {one.broker_id: one for one in self.kept.brokers}
+        known = {one.broker_id: one for one in self.cached.brokers}
         for broker_id in known.keys() - self.state.holders():
             del known[broker_id]
         known.update((one.broker_id, one) for one in brokers)
-        self._keep(msgspec.structs.replace(self.kept, brokers=tuple(known.values())))
+        self._save(msgspec.structs.replace(self.cached, brokers=tuple(known.values())))
 
-    def was_made(self, stamp: str) -> bool:
+    def was_applied(self, stamp: str) -> bool:
         """Return True if the journal contains the change with this stamp."""
-        return any(entry.stamp == stamp for entry in self.kept.journal.recent)
+        return any(entry.stamp == stamp for entry in self.cached.journal.recent)
 
     def commit(self, state: RegistryState, stamp: str, *, fence: int | None) -> None:
         """Write `state`, which must be the next version, to ZooKeeper in one transaction.
@@ -116,31 +116,31 @@ class Follower:
         """
         assert state.version == self.state.version + 1, "a change must increment the version by one"
         paths, operations = znodes.changes(self.state, state)
-        journal = self.kept.journal.extended(stamp, paths)
+        journal = self.cached.journal.extended(stamp, paths)
         fenced: list[Op] = [] if fence is None else [Check(znodes.CONTROLLER_EPOCH, fence)]
         data = znodes.encode(znodes.TOPICS, journal)
         journalled = SetData(znodes.TOPICS, data, self._znode_version)
         versions = self._link.transact([*fenced, journalled, *operations])
         self._znode_version = versions[len(fenced)]
-        self._keep(msgspec.structs.replace(self.kept, state=state, journal=journal))
+        self._save(msgspec.structs.replace(self.cached, state=state, journal=journal))
 
-    def follow(self, kept: KeptRegistry, znode_version: int) -> None:
+    def follow(self, cached: CachedRegistry, znode_version: int) -> None:
         """Adopt a state that was just republished, and follow the registry again.
 
         May raise StorageError.
         """
-        self._keep(kept)
+        self._save(cached)
         self._znode_version = znode_version
         self.lost = None
 
     # ---- internals ----------------------------------------------------------------------------
 
-    def _pull_once(self, *, thorough: bool) -> Judgement | None:
+    def _pull_once(self, *, thorough: bool) -> Comparison | None:
         """Compare the registry with the cache, and adopt its state unless it has lost data.
 
         Return the comparison, or None if the registry changed during the read.
         """
-        cluster_id: str | None = self.kept.cluster_id
+        cluster_id: str | None = self.cached.cluster_id
         if thorough:
             self._link.sync(znodes.ROOT)
             identity = read_identity(self._link)
@@ -148,16 +148,16 @@ class Follower:
             self._feature_level = 0 if identity is None else identity.feature_level
         # A registry without a cluster id counts as wiped, whatever its journal contains.
         node, journal = (None, None) if cluster_id is None else self._read_journal()
-        known = Known(self.kept.cluster_id, self.state.version, self.kept.journal.stamp)
-        judgement = resync.judge(known, cluster_id, journal)
-        if judgement.verdict.is_lost or judgement.verdict is Verdict.SAME:
-            if node is not None and not judgement.verdict.is_lost:
-                self._take(self.state, self.kept.journal, node)
-            return judgement
+        known = Known(self.cached.cluster_id, self.state.version, self.cached.journal.stamp)
+        comparison = resync.compare(known, cluster_id, journal)
+        if comparison.verdict.is_lost or comparison.verdict is SyncStatus.SAME:
+            if node is not None and not comparison.verdict.is_lost:
+                self._adopt(self.state, self.cached.journal, node)
+            return comparison
         assert node is not None
         assert journal is not None
-        everything = judgement.verdict is Verdict.GAP
-        paths = self._all_paths() if everything else judgement.paths
+        everything = comparison.verdict is SyncStatus.GAP
+        paths = self._all_paths() if everything else comparison.paths
         state = self._read_items(paths, journal.version, everything=everything)
         again, _ = self._read_journal()
         if again is None or again.version != node.version:
@@ -166,9 +166,9 @@ class Follower:
             names = self._directory.names()
             why = resync.rolled_back(self.state, state, broker_id=self._broker_id, names=names)
             if why:
-                return Judgement(Verdict.ROLLED_BACK, why=why)
-        self._take(state, journal, node)
-        return judgement
+                return Comparison(SyncStatus.ROLLED_BACK, why=why)
+        self._adopt(state, journal, node)
+        return comparison
 
     def _read_journal(self) -> tuple[Node | None, Journal | None]:
         node = self._link.get(znodes.TOPICS, watch=Signal.JOURNAL)
@@ -187,10 +187,12 @@ class Follower:
     def _all_paths(self) -> list[str]:
         """Return the relative paths of all topic and tombstone znodes, ignoring invalid names."""
         paths = []
-        for folder in ("topics", "deleted"):
-            listed = self._link.children(f"{znodes.ROOT}/{folder}")
+        for parent_name in ("topics", "deleted"):
+            listed = self._link.children(f"{znodes.ROOT}/{parent_name}")
             names = [] if listed is None else sorted(listed[0])
-            paths += [f"{folder}/{name}" for name in names if znodes.is_item(f"{folder}/{name}")]
+            paths += [
+                f"{parent_name}/{name}" for name in names if znodes.is_item(f"{parent_name}/{name}")
+            ]
         return paths
 
     def _read_items(self, paths: Sequence[str], version: int, *, everything: bool) -> RegistryState:
@@ -205,26 +207,26 @@ class Follower:
         for path, why in unreadable.items():
             if self._unreadable.get(path) != why:
                 _log.warning("%s; keeping its cached value", why)
-        kept = {} if everything else {p: w for p, w in self._unreadable.items() if p not in paths}
-        self._unreadable = {**kept, **unreadable}
+        cached = {} if everything else {p: w for p, w in self._unreadable.items() if p not in paths}
+        self._unreadable = {**cached, **unreadable}
         return resync.merged(
             self.state, version, found, unreadable=unreadable, everything=everything
         )
 
-    def _take(self, state: RegistryState, journal: Journal, node: Node) -> None:
-        self._keep(
+    def _adopt(self, state: RegistryState, journal: Journal, node: Node) -> None:
+        self._save(
             msgspec.structs.replace(
-                self.kept, state=state, journal=journal, feature_level=self._feature_level
+                self.cached, state=state, journal=journal, feature_level=self._feature_level
             )
         )
         self._znode_version = node.version
 
-    def _keep(self, kept: KeptRegistry) -> None:
-        self._keeper.keep(kept)
-        self.kept = kept
+    def _save(self, cached: CachedRegistry) -> None:
+        self._cache.save(cached)
+        self.cached = cached
 
-    def _note(self, judgement: Judgement) -> None:
-        if not judgement.verdict.is_lost:
+    def _update_lost(self, comparison: Comparison) -> None:
+        if not comparison.verdict.is_lost:
             if self.lost is not None:
                 _log.warning(
                     "the registry is consistent with this broker's copy again; resuming "
@@ -232,15 +234,15 @@ class Follower:
                 )
             self.lost = None
         else:
-            if self.lost is None or self.lost.why != judgement.why:
-                _log.error("%s; %s", judgement.why, LOST_HINT)
-            self.lost = judgement
+            if self.lost is None or self.lost.why != comparison.why:
+                _log.error("%s; %s", comparison.why, LOST_HINT)
+            self.lost = comparison
 
 
-def lost_error(judgement: Judgement) -> RegistryLost | RegistryRefused:
+def lost_error(comparison: Comparison) -> RegistryLost | RegistryRefused:
     """Return the error with which changes are rejected while the registry is lost."""
-    if judgement.verdict is Verdict.FOREIGN:
+    if comparison.verdict is SyncStatus.FOREIGN:
         return RegistryRefused(
-            judgement.why, hint="correct the addresses or the chroot path in --zookeeper"
+            comparison.why, hint="correct the addresses or the chroot path in --zookeeper"
         )
-    return RegistryLost(judgement.why, hint=LOST_HINT)
+    return RegistryLost(comparison.why, hint=LOST_HINT)

@@ -352,8 +352,8 @@ def decode_journal(data: bytes) -> Journal:
 
 def decode_item(relative: str, data: bytes) -> TopicInfo | DeletedTopic:
     """Decode the topic or tombstone at a relative path. Raise BadZnode if it is invalid."""
-    folder, _, name = relative.partition("/")
-    return decode_topic(name, data) if folder == "topics" else decode_deleted(name, data)
+    parent_name, _, name = relative.partition("/")
+    return decode_topic(name, data) if parent_name == "topics" else decode_deleted(name, data)
 
 
 def is_item(relative: str) -> bool:
@@ -410,11 +410,11 @@ def root_operations(cluster_id: str, feature_level: int, journal: Journal) -> li
 
 
 def _check_relative(relative: str) -> None:
-    folder, _, name = relative.partition("/")
-    if folder == "deleted":
+    parent_name, _, name = relative.partition("/")
+    if parent_name == "deleted":
         if len(name) == 32 and set(name) <= set("0123456789abcdef"):
             return
-    elif folder == "topics":
+    elif parent_name == "topics":
         try:
             check_topic_name(name)
         except BadTopicName as error:

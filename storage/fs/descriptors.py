@@ -39,7 +39,7 @@ _REFUSED: Final = frozenset(
 )
 _NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
 _PAUSE_S: Final = 0.001
-_TELL_EVERY_PAUSES: Final = 5000
+_WARN_EVERY_PAUSES: Final = 5000
 _COPY_BYTES: Final = 1 << 20
 OPEN_FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -69,37 +69,37 @@ def errno_text(error: OSError) -> str:
     return f"{os.strerror(error.errno or 0)} ({code})"
 
 
-def failed(doing: str, path: str, error: OSError) -> LogDirFailed:
-    """Return a LogDirFailed for `error`. `doing` is a verb for the message, such as "writing"."""
+def fatal_error(action: str, path: str, error: OSError) -> LogDirFailed:
+    """Return a LogDirFailed for `error`. `action` is a verb for the message, such as "writing"."""
     hint = _HINTS.get(error.errno or 0, RESTART_HINT)
-    return LogDirFailed(f"{doing} {path} failed: {errno_text(error)}", hint=hint)
+    return LogDirFailed(f"{action} {path} failed: {errno_text(error)}", hint=hint)
 
 
-def translated(doing: str, path: str, error: OSError) -> StorageError:
+def translate_error(action: str, path: str, error: OSError) -> StorageError:
     """Map an OSError to DiskFull, FileMissing or, in all other cases, LogDirFailed."""
     if error.errno in _NO_SPACE:
         return DiskFull(
-            f"{doing} {path} failed: {errno_text(error)}",
+            f"{action} {path} failed: {errno_text(error)}",
             hint="free up space on the data directory's file system by deleting unrelated "
             "files, or enlarge it; on a completely full disk, retention and deletion "
             "cannot run either",
         )
     if error.errno == errno.ENOENT:
-        return FileMissing(f"{doing} {path} failed: it does not exist")
-    return failed(doing, path, error)
+        return FileMissing(f"{action} {path} failed: it does not exist")
+    return fatal_error(action, path, error)
 
 
 @contextlib.contextmanager
-def seam_errors(doing: str, path: str) -> Iterator[None]:
+def translate_errors(action: str, path: str) -> Iterator[None]:
     """Re-raise any OSError in the block as a storage error, using `translate_error`."""
     try:
         yield
     except OSError as error:
-        raise translated(doing, path, error) from error
+        raise translate_error(action, path, error) from error
 
 
 @contextlib.contextmanager
-def access_errors(doing: str, path: str) -> Iterator[None]:
+def access_errors(action: str, path: str) -> Iterator[None]:
     """Like `translate_errors`, but raise AccessRefused for permission and file type errors.
 
     Use this around calls that only open or inspect files.
@@ -108,15 +108,15 @@ def access_errors(doing: str, path: str) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno not in _REFUSED:
-            raise translated(doing, path, error) from error
+            raise translate_error(action, path, error) from error
         hint = _HINTS.get(error.errno, RESTART_HINT)
-        raise AccessRefused(f"{doing} {path} failed: {errno_text(error)}", hint=hint) from error
+        raise AccessRefused(f"{action} {path} failed: {errno_text(error)}", hint=hint) from error
 
 
 class Handle:
     """State shared by all users of one open file. `fd` is -1 while no descriptor is open."""
 
-    __slots__ = ("dirty", "failure", "fd", "flush_lock", "gone", "path", "pins", "users")
+    __slots__ = ("dirty", "failure", "fd", "flush_lock", "path", "pins", "removed", "users")
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -124,7 +124,7 @@ class Handle:
         self.pins = 0
         self.users = 0
         self.dirty = False
-        self.gone = False
+        self.removed = False
         self.failure = ""
         self.flush_lock = threading.Lock()
 
@@ -171,7 +171,7 @@ class Descriptors:
             handle.users -= 1
             if handle.users:
                 return
-            if not handle.failure and not handle.gone:
+            if not handle.failure and not handle.removed:
                 del self._handles[
                     handle.path
                 ]  # a poisoned handle is kept, so it fails after a reopen
@@ -198,7 +198,7 @@ class Descriptors:
     def pin_if_open(self, handle: Handle) -> int:
         """Pin and return the file's descriptor, or return -1 if it has been evicted."""
         with self._table_lock:
-            if handle.gone:
+            if handle.removed:
                 raise FileMissing(f"{handle.path} was removed while it was open")
             if handle.fd >= 0:
                 handle.pins += 1
@@ -209,7 +209,7 @@ class Descriptors:
         """Undo one `pin`, and close the descriptor if the file was removed or has no users."""
         with self._table_lock:
             handle.pins -= 1
-            fd = self._detach_if_idle(handle) if handle.gone or not handle.users else -1
+            fd = self._detach_if_idle(handle) if handle.removed or not handle.users else -1
         close_fd(fd)
 
     def sync(self, handle: Handle) -> None:
@@ -221,10 +221,10 @@ class Descriptors:
                 handle.dirty = False  # cleared first, so that a concurrent write sets it again
                 try:
                     os.fdatasync(fd)
-                    is_lost = os.fstat(fd).st_nlink == 0 and not handle.gone
+                    is_lost = os.fstat(fd).st_nlink == 0 and not handle.removed
                 except OSError as error:
                     handle.failure = errno_text(error)
-                    raise failed("flushing", handle.path, error) from error
+                    raise fatal_error("flushing", handle.path, error) from error
                 if is_lost:
                     handle.failure = "the file was deleted externally while in use"
                     raise LogDirFailed(
@@ -233,7 +233,7 @@ class Descriptors:
         finally:
             self.unpin(handle)
 
-    def put_back(self, handle: Handle) -> None:
+    def restore_name(self, handle: Handle) -> None:
         """Recreate an externally deleted file from its open descriptor.
 
         The copy takes over both the path and the descriptor number, so running calls are not
@@ -242,13 +242,13 @@ class Descriptors:
         path = handle.path + COPY_SUFFIX
         fd = self.pin(handle)
         try:
-            with handle.flush_lock, seam_errors("writing", path):
+            with handle.flush_lock, translate_errors("writing", path):
                 if has_name(fd, handle.path):
                     return
-                _refuse_directory(handle.path)  # check before making a possibly large copy
+                _reject_directory(handle.path)  # check before making a possibly large copy
                 flags = OPEN_FLAGS | os.O_CREAT | os.O_TRUNC
                 # Evicting while holding the flush lock would violate the lock order.
-                copy = self.with_room(lambda: os.open(path, flags, 0o600), evict=False)
+                copy = self.retry_open(lambda: os.open(path, flags, 0o600), evict=False)
                 try:
                     position = 0
                     while data := os.pread(fd, _COPY_BYTES, position):
@@ -265,8 +265,8 @@ class Descriptors:
         """Invalidate the handle of a removed or replaced file, or all handles under a `tree`."""
         with self.names_lock, self._table_lock:
             closing = []
-            for handle in self._known(path, tree=tree):
-                handle.gone = True
+            for handle in self._handles_for(path, tree=tree):
+                handle.removed = True
                 del self._handles[handle.path]
                 closing.append(self._detach_if_idle(handle))
         for fd in closing:
@@ -278,12 +278,12 @@ class Descriptors:
         The caller must hold `names_lock`.
         """
         with self._table_lock:
-            for handle in self._known(old, tree=tree):
+            for handle in self._handles_for(old, tree=tree):
                 del self._handles[handle.path]
                 handle.path = new + handle.path[len(old) :]
                 self._handles[handle.path] = handle
 
-    def _known(self, path: str, *, tree: bool) -> list[Handle]:
+    def _handles_for(self, path: str, *, tree: bool) -> list[Handle]:
         """Return the handle for `path`, or with `tree` all handles under it (a full scan)."""
         if not tree:
             return [self._handles[path]] if path in self._handles else []
@@ -292,9 +292,9 @@ class Descriptors:
 
     def open_raw(self, path: str, flags: int) -> int:
         """Call `os.open`, retrying if no descriptor is available."""
-        return self.with_room(lambda: os.open(path, flags, 0o600))
+        return self.retry_open(lambda: os.open(path, flags, 0o600))
 
-    def with_room(self, opening: Callable[[], T], *, evict: bool = True) -> T:
+    def retry_open(self, opening: Callable[[], T], *, evict: bool = True) -> T:
         """Call `opening`. On EMFILE or ENFILE, evict a descriptor or sleep, then retry.
 
         Evicting once is not enough, because a listening socket may take the freed descriptor first.
@@ -311,7 +311,7 @@ class Descriptors:
                 if not self._keep_trying():
                     raise
                 pauses += 1
-                if pauses % _TELL_EVERY_PAUSES == 0:
+                if pauses % _WARN_EVERY_PAUSES == 0:
                     hint = _HINTS[error.errno or 0]
                     _log.warning("still waiting to open a file: %s; %s", error, hint)
             time.sleep(_PAUSE_S)  # noqa: TID251 - there is no event to wait on
@@ -379,7 +379,7 @@ def has_name(fd: int, path: str) -> bool:
             return False
 
 
-def _refuse_directory(path: str) -> None:
+def _reject_directory(path: str) -> None:
     """Raise AccessRefused if a directory occupies the path of the file to restore.
 
     The hint must not suggest a restart, which would lose data that only the open descriptor still

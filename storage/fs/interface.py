@@ -97,7 +97,7 @@ class File(Protocol):
     def has_name(self) -> bool:
         """Return False if the file was deleted or replaced externally since it was opened."""
 
-    def put_back(self) -> None:
+    def restore_name(self) -> None:
         """Recreate an externally deleted or replaced file by copying it from this open file.
 
         The file must not be written during the call. The result is durable once the directory is

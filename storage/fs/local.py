@@ -39,10 +39,10 @@ from ringlog.storage.fs.descriptors import (
     access_errors,
     close_fd,
     errno_text,
-    failed,
+    fatal_error,
     has_name,
-    seam_errors,
-    translated,
+    translate_error,
+    translate_errors,
 )
 from ringlog.storage.fs.interface import Inodes, check_name
 from ringlog.storage.fs.libc import RWF_NOWAIT, find_preadv2
@@ -157,7 +157,7 @@ class RealFile:
             self._handle.check_not_failed()
             _write_all(fd, buffers, position)
         except OSError as error:
-            raise translated("writing", self._handle.path, error) from error
+            raise translate_error("writing", self._handle.path, error) from error
         finally:
             self._handle.dirty = True  # set before unpinning, so that an eviction sees it
             self._descriptors.unpin(self._handle)
@@ -174,7 +174,7 @@ class RealFile:
             self._handle.check_not_failed()
             os.ftruncate(fd, size_bytes)
         except OSError as error:
-            raise failed("truncating", self._handle.path, error) from error
+            raise fatal_error("truncating", self._handle.path, error) from error
         finally:
             self._handle.dirty = True
             self._descriptors.unpin(self._handle)
@@ -197,10 +197,10 @@ class RealFile:
         finally:
             self._descriptors.unpin(self._handle)
 
-    def put_back(self) -> None:
+    def restore_name(self) -> None:
         """Recreate the file from its open descriptor if it was deleted or replaced externally."""
         assert not self._closed, self.name
-        self._descriptors.put_back(self._handle)
+        self._descriptors.restore_name(self._handle)
 
     def close(self) -> None:
         """Release the file's handle. Idempotent."""
@@ -276,7 +276,7 @@ class RealDirectory:
     def names(self) -> list[str]:
         """Return the sorted entry names."""
         with access_errors("listing", self.path):
-            return sorted(self._descriptors.with_room(lambda: os.listdir(self._path)))
+            return sorted(self._descriptors.retry_open(lambda: os.listdir(self._path)))
 
     def exists(self, name: str) -> bool:
         """Return True if the entry exists, without following symbolic links."""
@@ -298,7 +298,7 @@ class RealDirectory:
         """Close all open files under this directory without flushing. They become unusable."""
         self._descriptors.forget(self._path, tree=True)
 
-    def forget_pages(self) -> None:
+    def drop_page_cache(self) -> None:
         """Ask the kernel to drop all files under this directory from the page cache.
 
         Otherwise reads would return the cached data and hide corruption on the disk.
@@ -322,7 +322,7 @@ class RealDirectory:
     def make_directory(self, name: str) -> None:
         """Create a subdirectory with mode 0700 unless it exists."""
         path = self._join(name)
-        with seam_errors("creating directory", path):
+        with translate_errors("creating directory", path):
             try:
                 os.mkdir(path, 0o700)
             except FileExistsError:
@@ -337,10 +337,10 @@ class RealDirectory:
             missing.append(path)
             path = os.path.dirname(path)
         for path in reversed(missing):
-            with seam_errors("creating directory", path):
+            with translate_errors("creating directory", path):
                 os.mkdir(path, 0o700)
             self._sync_path(os.path.dirname(path))
-        with seam_errors("changing the mode of", self._path):
+        with translate_errors("changing the mode of", self._path):
             status = os.stat(self._path)
             # A directory owned by another user, such as a container volume, keeps its mode.
             if status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) != 0o700:
@@ -349,7 +349,7 @@ class RealDirectory:
     def rename(self, old: str, new: str) -> None:
         """Rename an entry, replacing `new` if it is a file."""
         source, target = self._join(old), self._join(new)
-        with self._descriptors.names_lock, seam_errors(f"renaming to {new}", source):
+        with self._descriptors.names_lock, translate_errors(f"renaming to {new}", source):
             if os.path.isdir(target) and source != target:
                 raise IsADirectoryError(errno.EISDIR, "target is a directory")
             os.rename(source, target)
@@ -360,18 +360,18 @@ class RealDirectory:
     def unlink(self, name: str) -> None:
         """Remove a file if it exists."""
         path = self._join(name)
-        with seam_errors("removing", path), contextlib.suppress(FileNotFoundError):
+        with translate_errors("removing", path), contextlib.suppress(FileNotFoundError):
             self._descriptors.forget(path)
             os.unlink(path)
 
     def remove_tree(self, name: str) -> None:
         """Remove a subdirectory recursively if it exists."""
         path = self._join(name)
-        with seam_errors("removing", path), contextlib.suppress(FileNotFoundError):
+        with translate_errors("removing", path), contextlib.suppress(FileNotFoundError):
             if not stat.S_ISDIR(os.lstat(path).st_mode):
                 raise NotADirectoryError(errno.ENOTDIR, "it is not a directory")
             self._descriptors.forget(path, tree=True)
-            self._descriptors.with_room(lambda: shutil.rmtree(path))
+            self._descriptors.retry_open(lambda: shutil.rmtree(path))
 
     def sync(self) -> None:
         """Flush the directory's entries with fsync."""
@@ -379,13 +379,13 @@ class RealDirectory:
 
     def free_bytes(self) -> int:
         """Return the file system's free space that is available to unprivileged users."""
-        with seam_errors("checking free space in", self.path):
+        with translate_errors("checking free space in", self.path):
             status = os.statvfs(self._path)
         return status.f_bavail * status.f_frsize
 
     def inodes(self) -> Inodes | None:
         """Return the file system's inode counts, or None if it has no inode limit."""
-        with seam_errors("checking free inodes in", self.path):
+        with translate_errors("checking free inodes in", self.path):
             status = os.statvfs(self._path)
         free, total = status.f_favail, status.f_files
         # With no limit, btrfs reports a total of 0. Others report -1, signed or unsigned.
@@ -408,7 +408,7 @@ class RealDirectory:
             os.fsync(fd)
         except OSError as error:
             poisoned.add(path)
-            raise failed("flushing directory", path, error) from error
+            raise fatal_error("flushing directory", path, error) from error
         finally:
             close_fd(fd)
 
@@ -437,7 +437,7 @@ def lock_directory(path: str | os.PathLike[str]) -> FlockedDirectory:
         LogDirFailed: The file system does not support locking.
     """
     lock_path = str(pathlib.Path(path) / LOCK_FILE_NAME)
-    with seam_errors("locking", lock_path):
+    with translate_errors("locking", lock_path):
         fd = os.open(lock_path, OPEN_FLAGS | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

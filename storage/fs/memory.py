@@ -28,12 +28,12 @@ _FULL_HINT: Final = "free up space, raise the capacity, or lower retention.bytes
 class FileNode:
     """A file's contents, shared by all of its open handles. `path` is relative to the root."""
 
-    __slots__ = ("content", "gone", "lock", "path")
+    __slots__ = ("content", "lock", "path", "removed")
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.content = bytearray()
-        self.gone = False
+        self.removed = False
         self.lock = threading.Lock()
 
 
@@ -75,14 +75,14 @@ class MemoryTree:
         """Return the unused capacity."""
         return self.capacity_bytes - self._used_bytes
 
-    def take(self, size_bytes: int) -> int:
+    def reserve(self, size_bytes: int) -> int:
         """Reserve up to `size_bytes` of capacity and return the amount reserved."""
         with self._lock:
             taken = min(size_bytes, self.capacity_bytes - self._used_bytes)
             self._used_bytes += taken
         return taken
 
-    def give_back(self, size_bytes: int) -> None:
+    def release(self, size_bytes: int) -> None:
         """Release reserved capacity."""
         with self._lock:
             self._used_bytes -= size_bytes
@@ -136,15 +136,15 @@ class MemoryFile:
             if not size_bytes:
                 return
             growth = max(0, position + size_bytes - len(node.content))
-            taken = self._tree.take(growth)
+            taken = self._tree.reserve(growth)
             if taken == growth:
                 write_into(node.content, buffers, position)
                 return
-            room = len(node.content) + taken - position
-            if room > 0:
-                write_into(node.content, [b"".join(buffers)[:room]], position)
+            capacity_left = len(node.content) + taken - position
+            if capacity_left > 0:
+                write_into(node.content, [b"".join(buffers)[:capacity_left]], position)
             else:
-                self._tree.give_back(taken)
+                self._tree.release(taken)
         raise DiskFull(f"writing {node.path}: no space is left", hint=_FULL_HINT)
 
     def sync(self) -> None:
@@ -158,11 +158,11 @@ class MemoryFile:
             grown = size_bytes - len(node.content)
             if grown <= 0:
                 del node.content[size_bytes:]
-                self._tree.give_back(-grown)
-            elif (taken := self._tree.take(grown)) == grown:
+                self._tree.release(-grown)
+            elif (taken := self._tree.reserve(grown)) == grown:
                 node.content.extend(bytes(grown))
             else:
-                self._tree.give_back(taken)
+                self._tree.release(taken)
                 raise LogDirFailed(f"truncating {node.path}: no space is left", hint=_FULL_HINT)
 
     def size_bytes(self) -> int:
@@ -171,9 +171,9 @@ class MemoryFile:
 
     def has_name(self) -> bool:
         """Return True unless the file was removed or replaced."""
-        return not self._node.gone
+        return not self._node.removed
 
-    def put_back(self) -> None:
+    def restore_name(self) -> None:
         """Check that the file is still usable. It cannot be deleted externally."""
         self._live()
 
@@ -183,7 +183,7 @@ class MemoryFile:
 
     def _live(self) -> FileNode:
         assert not self._closed, f"{self._node.path} is used after close"
-        if self._node.gone:
+        if self._node.removed:
             raise FileMissing(f"{self._node.path} was removed while it was open")
         return self._node
 
@@ -209,12 +209,12 @@ class MemoryDirectory:
 
     def __init__(self, tree: MemoryTree | None = None, steps: tuple[str, ...] = ()) -> None:
         self._tree = tree or MemoryTree()
-        self._steps = steps
+        self._parts = steps
 
     @property
     def path(self) -> str:
         """A fictitious path under `/memory`."""
-        return "/".join(("/memory", *self._steps))
+        return "/".join(("/memory", *self._parts))
 
     def names(self) -> list[str]:
         """Return the sorted entry names."""
@@ -239,7 +239,7 @@ class MemoryDirectory:
 
     def subdirectory(self, name: str) -> "MemoryDirectory":
         """Return the named subdirectory, without checking that it exists."""
-        return MemoryDirectory(self._tree, self._below(name))
+        return MemoryDirectory(self._tree, self._child_parts(name))
 
     def make_directory(self, name: str) -> None:
         """Create a subdirectory unless it exists."""
@@ -252,12 +252,12 @@ class MemoryDirectory:
 
     def create(self) -> None:
         """Create this directory and any missing parents."""
-        if self._steps:
+        if self._parts:
             parent = copy.copy(self)
-            parent._steps = self._steps[:-1]  # noqa: SLF001 - the same class
+            parent._parts = self._parts[:-1]  # noqa: SLF001 - the same class
             parent.create()
             if self._find() is None:
-                parent.make_directory(self._steps[-1])
+                parent.make_directory(self._parts[-1])
                 parent.sync()
         elif self._find() is None:
             self._tree.root = self._tree.new_directory()
@@ -278,7 +278,7 @@ class MemoryDirectory:
         node.move(old, new)
         if replaced is not None:
             self._drop(replaced)
-        _set_paths(moved, "/".join((*self._steps, new)))
+        _set_paths(moved, "/".join((*self._parts, new)))
 
     def unlink(self, name: str) -> None:
         """Remove a file if it exists."""
@@ -325,14 +325,14 @@ class MemoryDirectory:
             raise DirectoryInUse(f"{self.path} is in use by this process")
         return MemoryLock(node)
 
-    def _below(self, name: str) -> tuple[str, ...]:
-        return (*self._steps, check_name(name))
+    def _child_parts(self, name: str) -> tuple[str, ...]:
+        return (*self._parts, check_name(name))
 
     def _opened(self, node: FileNode) -> MemoryFile:
         return MemoryFile(self._tree, node)
 
     def _create_file(self, name: str) -> FileNode:
-        node = self._tree.new_file("/".join((*self._steps, name)))
+        node = self._tree.new_file("/".join((*self._parts, name)))
         self._node().link(name, node)
         return node
 
@@ -341,12 +341,12 @@ class MemoryDirectory:
 
     def _drop(self, node: FileNode) -> None:
         with node.lock:
-            node.gone = True
-            self._tree.give_back(len(node.content))
+            node.removed = True
+            self._tree.release(len(node.content))
 
     def _find(self) -> DirectoryNode | None:
         node: Node | None = self._tree.root
-        for step in self._steps:
+        for step in self._parts:
             if not isinstance(node, DirectoryNode):
                 return None
             node = node.entries.get(step)

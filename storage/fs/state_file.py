@@ -94,14 +94,14 @@ def read_state(
     *,
     format: int,  # noqa: A002 - matches the JSON key
     seed: int = 0,
-    mend: bool = False,
+    repair: bool = False,
 ) -> T:
-    """Return a state file's value. With `mend`, rewrite the file if one copy is damaged.
+    """Return a state file's value. With `repair`, rewrite the file if one copy is damaged.
 
     Raises the errors of `load_state` and, when rewriting, those of `write_state`.
     """
     loaded = load_state(directory, name, type, format=format, seed=seed)
-    if mend and loaded.damaged_copy:
+    if repair and loaded.damaged_copy:
         write_state(directory, name, loaded.value, format=format, seed=seed)
     return loaded.value
 
@@ -136,7 +136,7 @@ def load_state(
     finally:
         file.close()
     path = f"{directory.path}/{name}"
-    good = {line for line in _candidates(data) if _is_good(line, seed)}
+    good = {line for line in _candidates(data) if _is_valid(line, seed)}
     if not good:
         raise DamagedState("both copies are corrupt", path=path)
     if len(good) > 1:
@@ -152,7 +152,7 @@ def _candidates(data: bytes) -> set[bytes]:
     return {data[:half], data[half:], data[: data.find(b"\n") + 1]}
 
 
-def _is_good(line: bytes, seed: int) -> bool:
+def _is_valid(line: bytes, seed: int) -> bool:
     """Return True if `line` is a complete copy with a valid CRC."""
     if not line.startswith(_HEAD) or not line.endswith(b"}\n"):
         return False

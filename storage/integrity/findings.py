@@ -45,7 +45,7 @@ class Finding(msgspec.Struct, frozen=True):
     """Exclusive end of the affected offsets. Equal to `first_offset` if none are affected."""
 
 
-class PartitionVerdict(msgspec.Struct):
+class PartitionReport(msgspec.Struct):
     """The result of verifying one partition."""
 
     path: str

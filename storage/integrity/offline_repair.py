@@ -23,7 +23,7 @@ import msgspec
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.interface import Directory, File
 from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX
-from ringlog.storage.integrity.findings import COPY_INFIX, Finding, PartitionVerdict, Severity
+from ringlog.storage.integrity.findings import COPY_INFIX, Finding, PartitionReport, Severity
 from ringlog.storage.integrity.verify import verify_partition
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
 from ringlog.storage.segments.seal import Seal, encode_seal
@@ -31,7 +31,7 @@ from ringlog.storage.segments.segment import (
     CACHE_SUFFIXES,
     LOG_SUFFIX,
     SEAL_SUFFIX,
-    Place,
+    PartitionFiles,
     load_coverage,
     load_seal,
     read_whole,
@@ -48,19 +48,19 @@ from ringlog.storage.state.raft_state import (
     RaftState,
     load_raft_state,
     save_raft_state,
-    without_log,
+    state_after_discard,
 )
 from ringlog.storage.state.start_state import START_STATE_NAME, load_start_state
 from ringlog.storage.types import Offset, Position
 
-REPLICATED = (
+REPLICATED_REASON = (
     "other brokers have replicas of this partition; start the broker, which discards "
     "this replica and re-replicates it once another replica leads; use --replicated "
     "only if no replica is intact"
 )
 """The reason given when the repair of a replicated partition is refused."""
 
-_LOST_FOR_GOOD = (PARTITION_IDENTITY_NAME, START_STATE_NAME)
+_IRREPLACEABLE_FILES = (PARTITION_IDENTITY_NAME, START_STATE_NAME)
 
 
 class Cut(msgspec.Struct, frozen=True):
@@ -152,58 +152,58 @@ def plan_repair(
     Raises:
         ReadFailed: A disk read failed.
     """
-    verdict = verify_partition(directory, marks)
-    damage = [f for f in verdict.findings if f.severity is Severity.DAMAGE]
-    if not verdict.is_damaged:
+    report = verify_partition(directory, marks)
+    damage = [f for f in report.findings if f.severity is Severity.DAMAGE]
+    if not report.is_damaged:
         return None
-    if verdict.replicas > 1 and not replicated:
-        return refuse(verdict, REPLICATED)
-    for_good = (*_LOST_FOR_GOOD, RAFT_STATE_NAME) if replicated else _LOST_FOR_GOOD
-    lost = [finding for finding in damage if finding.path in for_good]
-    if lost or verdict.identity is None:
+    if report.replicas > 1 and not replicated:
+        return refuse(report, REPLICATED_REASON)
+    irreplaceable = (*_IRREPLACEABLE_FILES, RAFT_STATE_NAME) if replicated else _IRREPLACEABLE_FILES
+    lost = [finding for finding in damage if finding.path in irreplaceable]
+    if lost or report.identity is None:
         reasons = "; ".join(finding.text for finding in lost)
-        return refuse(verdict, f"{reasons}: restore the file from a backup")
-    plan = _plan_cut(directory, verdict, damage)
+        return refuse(report, f"{reasons}: restore the file from a backup")
+    plan = _plan_cut(directory, report, damage)
     plan = msgspec.structs.replace(plan, replicated=replicated)
     if not replicated or plan.refusal or not damage:
         return plan
-    state = load_raft_state(directory, seed=verdict.identity.checksum_seed)
-    return msgspec.structs.replace(plan, raft_state=without_log(state))
+    state = load_raft_state(directory, seed=report.identity.checksum_seed)
+    return msgspec.structs.replace(plan, raft_state=state_after_discard(state))
 
 
-def refuse(verdict: PartitionVerdict, reason: str) -> RepairPlan:
+def refuse(report: PartitionReport, reason: str) -> RepairPlan:
     """Return a plan that changes nothing and gives `reason` as its refusal."""
     nothing = Offset(0)
     return RepairPlan(
-        verdict.path, tuple(verdict.findings), reason, verdict.end, nothing, nothing, (), None, None
+        report.path, tuple(report.findings), reason, report.end, nothing, nothing, (), None, None
     )
 
 
-def _plan_cut(directory: Directory, verdict: PartitionVerdict, damage: list[Finding]) -> RepairPlan:
-    assert verdict.identity is not None
-    seed = verdict.identity.checksum_seed
+def _plan_cut(directory: Directory, report: PartitionReport, damage: list[Finding]) -> RepairPlan:
+    assert report.identity is not None
+    seed = report.identity.checksum_seed
     start = load_start_state(directory, seed=seed)
     if start is None:
-        return refuse(verdict, f"{START_STATE_NAME} is missing: restore the file from a backup")
+        return refuse(report, f"{START_STATE_NAME} is missing: restore the file from a backup")
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
     # A segment can fail its whole-file CRC with all batches valid, so damage may precede the end.
     whole = [f.first_offset for f in damage if segment_base(f.path) is not None]
-    offset = min([verdict.end.offset, *(first for first in whole if first >= start.base_offset)])
+    offset = min([report.end.offset, *(first for first in whole if first >= start.base_offset)])
     last_term = raft_log.last_term
     raft_log.truncate(raft_log.highest_at(offset).own)
-    end = Position(offset, raft_log.end_own)
-    own_size = sum(len(encode_entry(e)) for e in scanned if e.n < end.own)
-    base, position, cuts = _cuts(directory, start.base_offset, offset, verdict, damage)
-    if own_size < len(data):
-        cuts.append(Cut(RAFT_LOG_NAME, own_size, len(data) - own_size))
-    flushed = verdict.mark.position.offset if verdict.mark is not None else offset
+    end = Position(offset, raft_log.control_count)
+    control_size = sum(len(encode_entry(e)) for e in scanned if e.n < end.own)
+    base, position, cuts = _cuts(directory, start.base_offset, offset, report, damage)
+    if control_size < len(data):
+        cuts.append(Cut(RAFT_LOG_NAME, control_size, len(data) - control_size))
+    flushed = report.mark.position.offset if report.mark is not None else offset
     ends = [flushed, offset, *(finding.end_offset for finding in damage)]
     raft_state_is_lost = any(finding.path == RAFT_STATE_NAME for finding in damage)
     return RepairPlan(
-        verdict.path,
-        tuple(verdict.findings),
+        report.path,
+        tuple(report.findings),
         "",
         end,
         max(offset, start.log_start),
@@ -211,29 +211,29 @@ def _plan_cut(directory: Directory, verdict: PartitionVerdict, damage: list[Find
         tuple(cuts),
         Mark(end, base, position, clean=False),
         RaftState(term=last_term) if raft_state_is_lost else None,
-        tuple(seal for seal in verdict.unproven if seal.base_offset < base),
-        whole_from=_whole_from(directory, start.base_offset, verdict, damage),
+        tuple(seal for seal in report.unproven if seal.base_offset < base),
+        whole_from=_first_intact_offset(directory, start.base_offset, report, damage),
     )
 
 
-def _whole_from(
-    directory: Directory, base_offset: Offset, verdict: PartitionVerdict, damage: list[Finding]
+def _first_intact_offset(
+    directory: Directory, base_offset: Offset, report: PartitionReport, damage: list[Finding]
 ) -> Offset | None:
     """Compute `RepairPlan.whole_from`.
 
     The log opens despite damage in a closed segment if that segment's seal ends where the next
     segment starts, because recovery then does not read it.
     """
-    assert verdict.identity is not None
-    if verdict.mark is None or verdict.replicas > 1 or verdict.unproven:
+    assert report.identity is not None
+    if report.mark is None or report.replicas > 1 or report.unproven:
         return None
-    place = Place(directory, verdict.identity.checksum_seed, index_interval_bytes=1)
+    files = PartitionFiles(directory, report.identity.checksum_seed, index_interval_bytes=1)
     ends, base = {}, base_offset
-    while base < verdict.mark.segment_base:
-        name, told = segment_name(base), load_seal(place, base) or load_coverage(place, base)
-        if told is None or told.next_offset <= base or not directory.exists(name):
+    while base < report.mark.segment_base:
+        name, expected = segment_name(base), load_seal(files, base) or load_coverage(files, base)
+        if expected is None or expected.next_offset <= base or not directory.exists(name):
             return None
-        ends[name] = base = told.next_offset
+        ends[name] = base = expected.next_offset
     if any(finding.path not in ends for finding in damage):
         return None
     return max((ends[finding.path] for finding in damage), default=None)
@@ -243,7 +243,7 @@ def _cuts(
     directory: Directory,
     base_offset: Offset,
     offset: Offset,
-    verdict: PartitionVerdict,
+    report: PartitionReport,
     damage: list[Finding],
 ) -> tuple[Offset, int, list[Cut]]:
     """Return the base offset and size of the new last segment, and the segment truncations."""
@@ -251,7 +251,7 @@ def _cuts(
     bases = sorted(base for base in found if base is not None and base >= base_offset)
     last = max([base for base in bases if base <= offset], default=base_offset)
     sizes = {base: _size(directory, base) for base in bases}
-    position = _position_of(last, offset, sizes.get(last, 0), verdict, damage)
+    position = _position_of(last, offset, sizes.get(last, 0), report, damage)
     cuts = [
         Cut(segment_name(base), position if base == last else 0, size - position)
         if base == last
@@ -263,12 +263,12 @@ def _cuts(
 
 
 def _position_of(
-    base: Offset, offset: Offset, size: int, verdict: PartitionVerdict, damage: list[Finding]
+    base: Offset, offset: Offset, size: int, report: PartitionReport, damage: list[Finding]
 ) -> int:
     """Return the byte position at which the kept batches of the new last segment end."""
     if base == offset:
         return 0
-    for finding in verdict.findings if not damage else [*damage, *verdict.findings]:
+    for finding in report.findings if not damage else [*damage, *report.findings]:
         if segment_base(finding.path) == base and finding.first_offset == offset:
             return finding.position
     return size
@@ -303,19 +303,19 @@ def apply_repair(directory: Directory, marks: DurableMarks, plan: RepairPlan) ->
         raise StorageError(
             f"{plan.path}: changed since the plan was made", hint="create and review a new plan"
         )
-    verdict = verify_partition(directory, marks)
-    assert verdict.identity is not None
+    report = verify_partition(directory, marks)
+    assert report.identity is not None
     for cut in plan.cuts:
         if cut.size_bytes:
             _copy(directory, cut)
     for seal in plan.seals:
         name = segment_name(seal.base_offset, SEAL_SUFFIX)
-        data = encode_seal(seal, seed=verdict.identity.checksum_seed)
+        data = encode_seal(seal, seed=report.identity.checksum_seed)
         write_whole(directory, name, data, sync=True)
     directory.sync()
     if plan.raft_state is not None:
-        save_raft_state(directory, plan.raft_state, seed=verdict.identity.checksum_seed)
-    marks.lower(verdict.identity.mark_key, plan.mark)
+        save_raft_state(directory, plan.raft_state, seed=report.identity.checksum_seed)
+    marks.lower(report.identity.mark_key, plan.mark)
     for cut in sorted(plan.cuts, key=lambda cut: cut.name, reverse=True):
         _cut(directory, cut)
     directory.sync()

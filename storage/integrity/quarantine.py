@@ -38,7 +38,7 @@ from ringlog.storage.state.raft_state import (
     RaftState,
     load_raft_state,
     save_raft_state,
-    without_log,
+    state_after_discard,
 )
 from ringlog.storage.state.start_state import START_STATE_NAME, load_start_state
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
@@ -46,56 +46,56 @@ from ringlog.storage.types import LOG_BEGIN, Offset, Position
 T = TypeVar("T")
 
 
-def open_without_end(
+def open_without_tail(
     directory: Directory,
     marks: DurableMarks,
     identity: PartitionIdentity,
     open_log: Callable[[], T],
     end: Position | None = None,
-    uncut: Offset | None = None,
+    untruncatable: Offset | None = None,
 ) -> T | None:
     """Discard the damaged tail of a log that failed to open, then call `open_log`.
 
     Return None if the log still does not open, in which case the caller must use
-    `quarantine_partition`. `uncut` is the base offset of a segment that could not be
+    `quarantine_partition`. `untruncatable` is the base offset of a segment that could not be
     truncated. The other arguments are as in `quarantine_partition`.
     """
     with contextlib.suppress(DamagedLog, DamagedState, FileMissing, ReadFailed):
-        if _let_go_of_end(directory, marks, identity, end, uncut):
+        if _discard_tail(directory, marks, identity, end, untruncatable):
             return open_log()
     return None
 
 
-def _let_go_of_end(
+def _discard_tail(
     directory: Directory,
     marks: DurableMarks,
     identity: PartitionIdentity,
     end: Position | None,
-    uncut: Offset | None,
+    untruncatable: Offset | None,
 ) -> bool:
     """Lower the durable mark, so that recovery truncates the damaged tail like a torn write.
 
     Return False, without changing anything, if discarding only the tail is not possible.
     """
     seed = identity.checksum_seed
-    state = without_log(load_raft_state(directory, seed=seed), end)
+    state = state_after_discard(load_raft_state(directory, seed=seed), end)
     mark, start = marks.get(identity.mark_key), load_start_state(directory, seed=seed)
     if mark is None or start is None:
         return False
-    last = mark.segment_base if uncut is None else min(uncut, mark.segment_base)
+    last = mark.segment_base if untruncatable is None else min(untruncatable, mark.segment_base)
     if last <= start.base_offset:
         return False
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
-    if raft_log.end_own < mark.position.own:
+    if raft_log.control_count < mark.position.own:
         return False  # flushed control entries are lost, so batch epochs cannot be checked
     save_raft_state(directory, state, seed=seed)
     with contextlib.suppress(FileMissing):
         _drop_unproven(directory.open(segment_name(mark.segment_base)), mark, seed, raft_log)
     marks.lower(identity.mark_key, Mark(raft_log.highest_at(last), last, 0, clean=False))
-    if uncut is not None:
-        _drop_from(directory, uncut)
+    if untruncatable is not None:
+        _drop_from(directory, untruncatable)
     return True
 
 
@@ -114,9 +114,9 @@ def _drop_from(directory: Directory, base: Offset) -> None:
 
 def _drop_unproven(last: File, mark: Mark, seed: int, raft_log: RaftLog) -> None:
     """Empty the last segment unless it matches the mark's CRC, apart from corrupt batches."""
-    told = ExpectedBytes(mark.position_bytes, mark.position.offset, mark.segment_crc)
+    expected = ExpectedBytes(mark.position_bytes, mark.position.offset, mark.segment_crc)
     with contextlib.suppress(ReadFailed):
-        if told.held(last, seed, mark.segment_base, raft_log.epoch_at):
+        if expected.matches_except_damage(last, seed, mark.segment_base, raft_log.epoch_at):
             return
     last.truncate(0)
     last.sync()
@@ -144,7 +144,7 @@ def quarantine_partition(
         LogDirFailed: A write or flush failed. The broker must stop.
     """
     seed = identity.checksum_seed
-    state = without_log(load_raft_state(directory, seed=seed), end)
+    state = state_after_discard(load_raft_state(directory, seed=seed), end)
     save_raft_state(directory, state, seed=seed)
     directory.unlink(START_STATE_NAME)
     directory.sync()

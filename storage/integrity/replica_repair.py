@@ -44,7 +44,7 @@ from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
 PIECE_BYTES: Final = 1 << 20
 """Maximum number of bytes to fetch at a time, unless a single batch is larger."""
 
-MOST_PATCHES_BYTES: Final = 64 << 20
+MAX_PATCH_BYTES: Final = 64 << 20
 
 NEW_SEGMENT_NAME: Final = f"segment{COPY_SUFFIX}"
 """Temporary name of the patched copy that replaces a segment file."""
@@ -56,13 +56,13 @@ _PAGE_BYTES: Final = 4096
 class _Pass(enum.IntEnum):
     """The repair passes, in order. Each is used only if the previous one was not enough."""
 
-    WHAT_WAS_MET = 0
+    REPORTED_DAMAGE = 0
     EVERY_BATCH = 1
     EVERY_BYTE = 2
     """Compare all batches with another replica, since valid ones may belong to a different log."""
 
 
-class SegmentMending:
+class SegmentRepair:
     """The repair of one closed segment. Calls to `run` are made on a worker, one at a time.
 
     Attributes:
@@ -76,20 +76,20 @@ class SegmentMending:
     def __init__(self, closed: ClosedSegment, offset: Offset, position: int) -> None:
         """Prepare to repair damage found in the batch at `offset` and byte `position`."""
         self.end: Offset = closed.segment.next_offset
-        self.wanted: Offset | None = offset
-        self.is_whole = False
-        self.mended_bytes = 0
-        self.has_taken = False
+        self.next_missing: Offset | None = offset
+        self.is_intact = False
+        self.repaired_bytes = 0
+        self.made_progress = False
         self._closed = closed
         self._offset, self._position = offset, position
         # Whole-segment errors are reported at position 0, so the damage could be anywhere.
-        self._pass = _Pass.WHAT_WAS_MET if position else _Pass.EVERY_BATCH
+        self._pass = _Pass.REPORTED_DAMAGE if position else _Pass.EVERY_BATCH
         self._max_timestamp = NO_TIMESTAMP
         self._patches: dict[int, bytes] = {}
         """Replacement batches that have not been written yet, by byte position."""
 
     @property
-    def needs_proof(self) -> bool:
+    def needs_verified_source(self) -> bool:
         """True if batches must come from a segment that was just verified against its seal."""
         return self._pass is _Pass.EVERY_BYTE
 
@@ -104,36 +104,36 @@ class SegmentMending:
             AccessRefused: A file could not be opened. No write has failed.
         """
         is_stale = self._closed.is_stale
-        self.has_taken = False
+        self.made_progress = False
         try:
             if not is_stale():
-                self._closed.segment.put_back(self._closed.place)
-                self._take(memoryview(batches))
-                if self.needs_proof:
+                self._closed.segment.restore_name(self._closed.files)
+                self._accept(memoryview(batches))
+                if self.needs_verified_source:
                     self._write()
-                self._look()
+                self._find_next_gap()
                 return
         except (AssertionError, LookupError):
             if not is_stale():
                 raise
         except FileMissing:
             if not is_stale():
-                self._make_anew()
+                self._recreate_file()
                 return
-        self.wanted = None
+        self.next_missing = None
 
-    def _make_anew(self) -> None:
+    def _recreate_file(self) -> None:
         """Recreate a deleted segment file as an empty one and restart from its first batch."""
-        segment, place = self._closed.segment, self._closed.place
+        segment, files = self._closed.segment, self._closed.files
         segment.close()
-        segment.create_file(place)
-        place.directory.sync()
-        self._begin(_Pass.EVERY_BATCH)
-        self.wanted = self._offset
+        segment.create_file(files)
+        files.directory.sync()
+        self._start_pass(_Pass.EVERY_BATCH)
+        self.next_missing = self._offset
 
-    def _take(self, batches: memoryview) -> None:
+    def _accept(self, batches: memoryview) -> None:
         segment, epoch_at, at = self._closed.segment, self._closed.epoch_at, 0
-        while at < len(batches) and not self._is_over:
+        while at < len(batches) and not self._at_end:
             try:
                 header = check_at(
                     batches, at, position=self._position, offset=self._offset, epoch_at=epoch_at
@@ -141,22 +141,22 @@ class SegmentMending:
             except BrokenChain:
                 header = None
             left = segment.size_bytes - self._position
-            if header is None or not (self.needs_proof or header.size_bytes <= left):
-                if not self.needs_proof and self._has_missing(batches[at:]):
-                    self._begin(_Pass.EVERY_BYTE)
-                    self.has_taken = True
+            if header is None or not (self.needs_verified_source or header.size_bytes <= left):
+                if not self.needs_verified_source and self._contains_missing_offset(batches[at:]):
+                    self._start_pass(_Pass.EVERY_BYTE)
+                    self.made_progress = True
                 return
             batch = batches[at : at + header.size_bytes]
-            if self._holds(batch):
+            if self._matches_disk(batch):
                 self._patches.pop(self._position, None)
             else:
                 self._patches[self._position] = bytes(batch)
             at += header.size_bytes
             self._max_timestamp = max(self._max_timestamp, header.max_timestamp)
-            self.has_taken = True
-            self._go_on(self._position + header.size_bytes, header.next_offset)
+            self.made_progress = True
+            self._move_to(self._position + header.size_bytes, header.next_offset)
 
-    def _has_missing(self, batch: memoryview) -> bool:
+    def _contains_missing_offset(self, batch: memoryview) -> bool:
         """Return True if `batch` is valid on its own and contains the missing offset."""
         try:
             header = check_batch(batch, max_bytes=MAX_BATCH_BYTES)
@@ -164,50 +164,52 @@ class SegmentMending:
             return False
         return header.base_offset <= self._offset < header.next_offset
 
-    def _holds(self, batch: memoryview) -> bool:
+    def _matches_disk(self, batch: memoryview) -> bool:
         try:
-            return self._closed.segment.file(self._closed.place).pread(
+            return self._closed.segment.file(self._closed.files).pread(
                 len(batch), self._position
             ) == bytes(batch)
         except ReadFailed:
             return False
 
-    def _look(self) -> None:
+    def _find_next_gap(self) -> None:
         """Advance `next_missing`, switching to the next pass or finishing the repair as needed."""
-        if self._pass is _Pass.WHAT_WAS_MET:
-            if self._offset == self.wanted:
+        if self._pass is _Pass.REPORTED_DAMAGE:
+            if self._offset == self.next_missing:
                 return
-            if self._is_as_sealed():
-                self._end()
+            if self._matches_seal():
+                self._finish()
                 return
-            self._begin(_Pass.EVERY_BATCH)
+            self._start_pass(_Pass.EVERY_BATCH)
         if self._pass is _Pass.EVERY_BATCH:
-            self._pass_over()
-            is_too_much = sum(map(len, self._patches.values())) > MOST_PATCHES_BYTES
-            is_passed = self._is_over or self._offset >= self.end
-            if is_too_much or (is_passed and not self._is_as_sealed()):
-                self._begin(_Pass.EVERY_BYTE)
-        self.wanted = self._offset
-        if self._is_over:
-            self._end()
+            self._skip_valid_batches()
+            is_too_much = sum(map(len, self._patches.values())) > MAX_PATCH_BYTES
+            is_passed = self._at_end or self._offset >= self.end
+            if is_too_much or (is_passed and not self._matches_seal()):
+                self._start_pass(_Pass.EVERY_BYTE)
+        self.next_missing = self._offset
+        if self._at_end:
+            self._finish()
 
-    def _begin(self, what: _Pass) -> None:
+    def _start_pass(self, what: _Pass) -> None:
         self._pass = what
-        if self.needs_proof:
+        if self.needs_verified_source:
             self._patches.clear()
             self._max_timestamp = NO_TIMESTAMP
-        self._go_on(0, self._closed.segment.base_offset)
+        self._move_to(0, self._closed.segment.base_offset)
 
     @property
-    def _is_over(self) -> bool:
-        if self.needs_proof:  # the local size is unreliable, as the file may be another log's
+    def _at_end(self) -> bool:
+        if (
+            self.needs_verified_source
+        ):  # the local size is unreliable, as the file may be another log's
             return self._offset >= self.end
         return self._position >= self._closed.segment.size_bytes
 
-    def _pass_over(self) -> None:
-        segment, place, epoch_at, _ = self._closed
+    def _skip_valid_batches(self) -> None:
+        segment, files, epoch_at, _ = self._closed
         batches = scan_batches(
-            segment.file(place),
+            segment.file(files),
             begin=self._position,
             end=segment.size_bytes,
             first_offset=self._offset,
@@ -215,55 +217,55 @@ class SegmentMending:
         )
         try:
             for header, position, _data in batches:
-                self._go_on(position + header.size_bytes, header.next_offset)
+                self._move_to(position + header.size_bytes, header.next_offset)
         except (BrokenChain, ReadFailed):
             return
 
-    def _go_on(self, position: int, offset: Offset) -> None:
+    def _move_to(self, position: int, offset: Offset) -> None:
         self._position, self._offset = position, offset
 
-    def _is_as_sealed(self) -> bool:
+    def _matches_seal(self) -> bool:
         """Return True if the file, with the patches applied, matches its sealed CRC."""
-        segment, place, _, _ = self._closed
-        proof = segment.proof
-        if proof is None:
+        segment, files, _, _ = self._closed
+        expected = segment.sealed_bytes
+        if expected is None:
             return False
-        file, crc, position = segment.file(place), place.seed, 0
+        file, crc, position = segment.file(files), files.seed, 0
         try:
             for at, batch in sorted(self._patches.items()):
                 crc = crc32c(batch, crc_of(file, at, crc, position))
                 position = at + len(batch)
-            return crc_of(file, proof.size_bytes, crc, position) == proof.crc
+            return crc_of(file, expected.size_bytes, crc, position) == expected.crc
         except ReadFailed:
             return False
 
-    def _end(self) -> None:
-        segment, place, _, _ = self._closed
+    def _finish(self) -> None:
+        segment, files, _, _ = self._closed
         self._write()
-        if self.needs_proof:
+        if self.needs_verified_source:
             segment.size_bytes, segment.max_timestamp = self._position, self._max_timestamp
             segment.written_crc = None
-        file = segment.file(place)
+        file = segment.file(files)
         if file.size_bytes() > segment.size_bytes:
             file.truncate(segment.size_bytes)
             file.sync()
         segment.replace_index(None)
-        save_seal(place, segment)
+        save_seal(files, segment)
         segment.unchecked = None
-        self.wanted, self.is_whole = None, True
+        self.next_missing, self.is_intact = None, True
 
     def _write(self) -> None:
         """Write and flush the patches, falling back to a copy of the file if that fails."""
         if not self._patches:
             return
         try:
-            self._write_into(self._closed.segment.file(self._closed.place))
+            self._write_into(self._closed.segment.file(self._closed.files))
         except LogDirFailed as failure:
             try:
-                self._write_anew()
+                self._replace_file()
             except AccessRefused as refusal:
                 raise failure from refusal  # AccessRefused would imply that no write failed
-        self.mended_bytes += sum(map(len, self._patches.values()))
+        self.repaired_bytes += sum(map(len, self._patches.values()))
         self._patches.clear()
 
     def _write_into(self, file: File) -> None:
@@ -282,10 +284,10 @@ class SegmentMending:
             file.pwrite([b"".join(batches)], begin)
         file.sync()
 
-    def _write_anew(self) -> None:
+    def _replace_file(self) -> None:
         """Replace the file with a patched copy. Unreadable, unpatched pages become zeros."""
-        segment, place, _, is_stale = self._closed
-        directory, old = place.directory, segment.file(place)
+        segment, files, _, is_stale = self._closed
+        directory, old = files.directory, segment.file(files)
         new = directory.open(NEW_SEGMENT_NAME, create=True)
         new.truncate(0)
         try:
@@ -293,7 +295,7 @@ class SegmentMending:
                 with contextlib.suppress(ReadFailed):
                     new.pwrite([old.pread(_PAGE_BYTES, at)], at)
             self._write_into(new)
-            with place.open_lock:
+            with files.open_lock:
                 if is_stale():
                     raise FileMissing(f"{old.name} was removed during the repair")
                 directory.rename(NEW_SEGMENT_NAME, segment_name(segment.base_offset))

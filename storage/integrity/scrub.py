@@ -22,12 +22,12 @@ from ringlog.storage.segments.checksum import ExpectedBytes
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
 from ringlog.storage.segments.segment import (
     ClosedSegment,
-    Place,
+    PartitionFiles,
     Segment,
-    other_bytes,
-    refusal,
+    crc_mismatch_error,
     segment_name,
-    unreadable,
+    unreadable_error,
+    verification_error,
 )
 from ringlog.storage.types import Offset
 
@@ -43,7 +43,7 @@ class SegmentCheck:
         self.next_offset: Offset = closed.segment.next_offset
         """The segment's exclusive end offset, at which the next check starts."""
         self._closed = closed
-        self._pieces = _pieces(closed.segment, closed.place, closed.epoch_at)
+        self._pieces = _pieces(closed.segment, closed.files, closed.epoch_at)
 
     def run(self) -> int | None:
         """Verify the next chunk of the segment.
@@ -64,38 +64,40 @@ class SegmentCheck:
         except (FileMissing, ReadFailed) as error:
             if self._closed.is_stale():
                 return None
-            raise unreadable(self._closed.place, self._closed.segment, error) from error
+            raise unreadable_error(self._closed.files, self._closed.segment, error) from error
 
 
-def _pieces(segment: Segment, place: Place, epoch_at: EpochAt) -> Iterator[int]:
+def _pieces(segment: Segment, files: PartitionFiles, epoch_at: EpochAt) -> Iterator[int]:
     """Verify a segment, yielding the size of each chunk read."""
-    segment.check_name(place)
-    file = place.directory.open(segment_name(segment.base_offset))
+    segment.check_name(files)
+    file = files.directory.open(segment_name(segment.base_offset))
     try:
-        proof = segment.proof
-        if proof is not None and (yield from _has_crc(file, proof, place.seed)):
+        expected = segment.sealed_bytes
+        if expected is not None and (yield from _has_crc(file, expected, files.seed)):
             return
-        yield from _batches(file, segment, place, epoch_at)
-        if proof is not None:
-            raise refusal(place, segment.base_offset, proof)
+        yield from _batches(file, segment, files, epoch_at)
+        if expected is not None:
+            raise verification_error(files, segment.base_offset, expected)
     finally:
         file.close()
 
 
-def _has_crc(file: File, proof: ExpectedBytes, crc: int) -> Generator[int, None, bool]:
+def _has_crc(file: File, expected: ExpectedBytes, crc: int) -> Generator[int, None, bool]:
     """Return True if the file has the expected CRC, seeded with `crc`. Yield each chunk's size."""
     position = 0
-    while position < proof.size_bytes:
-        data = file.pread_once(min(PIECE_BYTES, proof.size_bytes - position), position)
+    while position < expected.size_bytes:
+        data = file.pread_once(min(PIECE_BYTES, expected.size_bytes - position), position)
         if not data:
             return False
         crc = crc32c(data, crc)
         position += len(data)
         yield len(data)
-    return crc == proof.crc
+    return crc == expected.crc
 
 
-def _batches(file: File, segment: Segment, place: Place, epoch_at: EpochAt) -> Iterator[int]:
+def _batches(
+    file: File, segment: Segment, files: PartitionFiles, epoch_at: EpochAt
+) -> Iterator[int]:
     """Check every batch, yielding each chunk's size. Raises DamagedLog at the first bad batch."""
     read = 0
     batches = scan_batches(
@@ -109,7 +111,7 @@ def _batches(file: File, segment: Segment, place: Place, epoch_at: EpochAt) -> I
                 read = 0
     except BrokenChain as error:
         if error.offset >= segment.next_offset:
-            raise other_bytes(place, segment.base_offset, segment.next_offset) from error
-        raise damaged_log(place, segment, error) from error
+            raise crc_mismatch_error(files, segment.base_offset, segment.next_offset) from error
+        raise damaged_log(files, segment, error) from error
     if read:
         yield read

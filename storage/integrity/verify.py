@@ -15,10 +15,15 @@ import msgspec
 from ringlog.storage.errors import DamagedState, FileMissing, WrongDirectory
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.fs.state_file import load_state
-from ringlog.storage.integrity.findings import COPY_INFIX, Finding, PartitionVerdict, Severity
+from ringlog.storage.integrity.findings import COPY_INFIX, Finding, PartitionReport, Severity
 from ringlog.storage.integrity.verify_segments import SegmentVerifier
 from ringlog.storage.log.producer_replay import PRODUCER_CACHES
-from ringlog.storage.segments.segment import SEGMENT_SUFFIXES, Place, read_whole, segment_base
+from ringlog.storage.segments.segment import (
+    SEGMENT_SUFFIXES,
+    PartitionFiles,
+    read_whole,
+    segment_base,
+)
 from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks, Mark
 from ringlog.storage.state.partition_identity import (
     PARTITION_IDENTITY_FORMAT,
@@ -26,7 +31,13 @@ from ringlog.storage.state.partition_identity import (
     PartitionIdentity,
 )
 from ringlog.storage.state.producer_state import decode_snapshot
-from ringlog.storage.state.raft_log import RAFT_LOG_NAME, EntryKind, OwnEntry, RaftLog, scan_entries
+from ringlog.storage.state.raft_log import (
+    RAFT_LOG_NAME,
+    ControlEntry,
+    EntryKind,
+    RaftLog,
+    scan_entries,
+)
 from ringlog.storage.state.raft_state import RAFT_STATE_FORMAT, RAFT_STATE_NAME, RaftState
 from ringlog.storage.state.start_state import START_STATE_FORMAT, START_STATE_NAME, StartState
 from ringlog.storage.state.voters import decode_voters
@@ -39,7 +50,7 @@ _STATE_NAMES = (PARTITION_IDENTITY_NAME, RAFT_STATE_NAME, START_STATE_NAME)
 _KNOWN_NAMES = frozenset({*_STATE_NAMES, RAFT_LOG_NAME, *PRODUCER_CACHES})
 
 
-def verify_data_directory(root: Directory) -> list[PartitionVerdict]:
+def verify_data_directory(root: Directory) -> list[PartitionReport]:
     """Verify all partitions under `root` in name order. No broker may be using the directory.
 
     Raises:
@@ -47,14 +58,14 @@ def verify_data_directory(root: Directory) -> list[PartitionVerdict]:
         ReadFailed: A disk read failed.
     """
     has_marks = root.exists(DURABLE_MARKS_NAME)
-    marks = DurableMarks.open(root, mend=False) if has_marks else None
+    marks = DurableMarks.open(root, repair=False) if has_marks else None
     names = [
         name for name in root.names() if root.subdirectory(name).exists(PARTITION_IDENTITY_NAME)
     ]
     return [verify_partition(root.subdirectory(name), marks) for name in names]
 
 
-def verify_partition(directory: Directory, marks: DurableMarks | None) -> PartitionVerdict:
+def verify_partition(directory: Directory, marks: DurableMarks | None) -> PartitionReport:
     """Verify one partition, which must not be open.
 
     Args:
@@ -64,30 +75,30 @@ def verify_partition(directory: Directory, marks: DurableMarks | None) -> Partit
     Raises:
         ReadFailed: A disk read failed.
     """
-    verdict = PartitionVerdict(directory.path, [])
-    identity = _state(
-        directory, PARTITION_IDENTITY_NAME, PartitionIdentity, PARTITION_IDENTITY_FORMAT, verdict
+    report = PartitionReport(directory.path, [])
+    identity = _verify_state_file(
+        directory, PARTITION_IDENTITY_NAME, PartitionIdentity, PARTITION_IDENTITY_FORMAT, report
     )
-    verdict.identity = identity
+    report.identity = identity
     names = directory.names()
     # The other files' checksums are seeded from the identity, so they need it to be verified.
     if identity is not None:
         seed = identity.checksum_seed
-        _state(directory, RAFT_STATE_NAME, RaftState, RAFT_STATE_FORMAT, verdict, seed)
-        mark = verdict.mark = _mark(marks, identity, verdict)
+        _verify_state_file(directory, RAFT_STATE_NAME, RaftState, RAFT_STATE_FORMAT, report, seed)
+        mark = report.mark = _verify_mark(marks, identity, report)
         has_log = RAFT_LOG_NAME in names or any(segment_base(name) is not None for name in names)
         if has_log or START_STATE_NAME in names or (mark and mark.position > LOG_BEGIN):
-            start = _state(
-                directory, START_STATE_NAME, StartState, START_STATE_FORMAT, verdict, seed
+            start = _verify_state_file(
+                directory, START_STATE_NAME, StartState, START_STATE_FORMAT, report, seed
             )
             if start is not None:
-                _log(directory, identity, start, verdict)
+                _verify_log(directory, identity, start, report)
     for name in names:
         if COPY_INFIX in name:
-            verdict.add(Severity.HARMLESS, name, "is a backup of data dropped by a repair")
+            report.add(Severity.HARMLESS, name, "is a backup of data dropped by a repair")
         elif not _is_known(name):
-            verdict.add(Severity.HARMLESS, name, "is not used by this version of ringlog")
-    return verdict
+            report.add(Severity.HARMLESS, name, "is not used by this version of ringlog")
+    return report
 
 
 def _is_known(name: str) -> bool:
@@ -95,81 +106,81 @@ def _is_known(name: str) -> bool:
     return is_segment or name in _KNOWN_NAMES
 
 
-def _state(
+def _verify_state_file(
     directory: Directory,
     name: str,
     kind: type[_T],
     newest_format: int,
-    verdict: PartitionVerdict,
+    report: PartitionReport,
     seed: int = 0,
 ) -> _T | None:
     """Return a state file's value. If it is unusable, add a finding and return None."""
     try:
         loaded = load_state(directory, name, kind, format=newest_format, seed=seed)
     except (DamagedState, FileMissing, WrongDirectory) as error:
-        verdict.add(Severity.DAMAGE, name, str(error))
+        report.add(Severity.DAMAGE, name, str(error))
         return None
     if loaded.damaged_copy:
-        verdict.add(Severity.HARMLESS, name, "one of its two copies is damaged")
+        report.add(Severity.HARMLESS, name, "one of its two copies is damaged")
     return loaded.value
 
 
-def _mark(
-    marks: DurableMarks | None, identity: PartitionIdentity, verdict: PartitionVerdict
+def _verify_mark(
+    marks: DurableMarks | None, identity: PartitionIdentity, report: PartitionReport
 ) -> Mark | None:
     path = f"../{DURABLE_MARKS_NAME}"
     try:
         mark = None if marks is None else marks.get(identity.mark_key)
     except DamagedState as error:
-        verdict.add(Severity.DAMAGE, path, str(error))
+        report.add(Severity.DAMAGE, path, str(error))
         return None
     if mark is None:
-        verdict.add(Severity.DAMAGE, path, "has no mark for this partition")
+        report.add(Severity.DAMAGE, path, "has no mark for this partition")
     return mark
 
 
-def _log(
+def _verify_log(
     directory: Directory,
     identity: PartitionIdentity,
     start: StartState,
-    verdict: PartitionVerdict,
+    report: PartitionReport,
 ) -> None:
     """Verify `raft-log`, the segments and the producer snapshots."""
-    verdict.log_start = start.log_start
-    verdict.replicas = max(1, len(start.configuration) + len(start.learners))
+    report.log_start = start.log_start
+    report.replicas = max(1, len(start.configuration) + len(start.learners))
     if start.reset_under_way:
-        verdict.add(
+        report.add(
             Severity.HARMLESS,
             START_STATE_NAME,
             "a reset was interrupted; the next start completes it",
         )
-        verdict.end = start.base
+        report.end = start.base
         return
-    mark = start.base if verdict.mark is None else max(verdict.mark.position, start.base)
+    mark = start.base if report.mark is None else max(report.mark.position, start.base)
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     try:
         scanned, good_size = scan_entries(data, first_n=None, seed=identity.checksum_seed)
     except WrongDirectory as error:
-        verdict.add(Severity.DAMAGE, RAFT_LOG_NAME, str(error))
+        report.add(Severity.DAMAGE, RAFT_LOG_NAME, str(error))
         return
-    verdict.replicas = max([verdict.replicas, *map(_members, scanned)])
+    report.replicas = max([report.replicas, *map(_replica_count, scanned)])
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
-    place = Place(directory, identity.checksum_seed, _INDEX_INTERVAL_BYTES)
-    mark_segment = start.base_offset if verdict.mark is None else verdict.mark.segment_base
-    segments = SegmentVerifier(place, raft_log.epoch_at, mark.offset, mark_segment, verdict)
+    files = PartitionFiles(directory, identity.checksum_seed, _INDEX_INTERVAL_BYTES)
+    mark_segment = start.base_offset if report.mark is None else report.mark.segment_base
+    segments = SegmentVerifier(files, raft_log.epoch_at, mark.offset, mark_segment, report)
     end_offset = segments.run(start.base_offset)
-    own_end = raft_log.end_own
+    control_count = raft_log.control_count
     raft_log.truncate(raft_log.highest_at(end_offset).own)
-    verdict.end = Position(end_offset, raft_log.end_own)
-    if own_end < mark.own:
-        _lost_own_entries(verdict, good_size, own_end, mark)
+    report.end = Position(end_offset, raft_log.control_count)
+    if control_count < mark.own:
+        _report_lost_control_entries(report, good_size, control_count, mark)
     elif good_size < len(data):
-        text = f"{len(data) - good_size} invalid bytes follow control entry {own_end - 1}"
-        verdict.add(Severity.TORN_TAIL, RAFT_LOG_NAME, text, position=good_size)
-    _producer_caches(place, verdict)
+        text = f"{len(data) - good_size} invalid bytes follow control entry {control_count - 1}"
+        report.add(Severity.TORN_TAIL, RAFT_LOG_NAME, text, position=good_size)
+    _verify_producer_caches(files, report)
 
 
-def _members(entry: OwnEntry) -> int:
+def _replica_count(entry: ControlEntry) -> int:
     """Return the number of replicas in a configuration entry, or 1 for other entries."""
     if entry.kind is not EntryKind.CONFIGURATION:
         return 1
@@ -180,16 +191,17 @@ def _members(entry: OwnEntry) -> int:
     return len(members.voters) + len(members.learners)
 
 
-def _lost_own_entries(
-    verdict: PartitionVerdict, good_size: int, own_end: int, mark: Position
+def _report_lost_control_entries(
+    report: PartitionReport, good_size: int, control_count: int, mark: Position
 ) -> None:
-    first = min(verdict.end.offset, mark.offset)
-    verdict.findings.insert(
+    first = min(report.end.offset, mark.offset)
+    report.findings.insert(
         0,
         Finding(
             Severity.DAMAGE,
             RAFT_LOG_NAME,
-            f"control entries from number {own_end} on cannot be read, but {mark.own} were flushed",
+            f"control entries from number {control_count} on cannot be "
+            f"read, but {mark.own} were flushed",
             position=good_size,
             first_offset=first,
             end_offset=mark.offset,
@@ -197,8 +209,8 @@ def _lost_own_entries(
     )
 
 
-def _producer_caches(place: Place, verdict: PartitionVerdict) -> None:
+def _verify_producer_caches(files: PartitionFiles, report: PartitionReport) -> None:
     for name in PRODUCER_CACHES:
-        data = read_whole(place.directory, name)
-        if data is not None and decode_snapshot(data, seed=place.seed) is None:
-            verdict.add(Severity.HARMLESS, name, "is corrupt; it is only a cache")
+        data = read_whole(files.directory, name)
+        if data is not None and decode_snapshot(data, seed=files.seed) is None:
+            report.add(Severity.HARMLESS, name, "is corrupt; it is only a cache")

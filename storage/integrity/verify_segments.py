@@ -8,17 +8,17 @@ its seal or index, apart from individually corrupt batches. Extra bytes after th
 closed segment are harmless, because brokers never read them.
 """
 
-from ringlog.storage.integrity.findings import PartitionVerdict, Severity
+from ringlog.storage.integrity.findings import PartitionReport, Severity
 from ringlog.storage.segments.checksum import ExpectedBytes
 from ringlog.storage.segments.index import Coverage, SparseIndex
-from ringlog.storage.segments.ownership import end_in_other_log
+from ringlog.storage.segments.ownership import foreign_segment_end
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
 from ringlog.storage.segments.seal import Seal
 from ringlog.storage.segments.segment import (
     CACHE_SUFFIXES,
     INDEX_SUFFIX,
     SEAL_SUFFIX,
-    Place,
+    PartitionFiles,
     Segment,
     load_coverage,
     load_seal,
@@ -33,35 +33,44 @@ from ringlog.storage.types import Offset
 class SegmentVerifier:
     """Scans the segments of one partition and adds findings to its report."""
 
-    __slots__ = ("_bases", "_epoch_at", "_has_other_edges", "_index", "_index_entries",
-                 "_mark_offset", "_mark_segment", "_place", "_verdict")  # fmt: skip
+    __slots__ = (
+        "_bases",
+        "_epoch_at",
+        "_files",
+        "_index",
+        "_index_entries",
+        "_index_mismatch",
+        "_mark_offset",
+        "_mark_segment",
+        "_report",
+    )  # fmt: skip
 
     def __init__(
         self,
-        place: Place,
+        files: PartitionFiles,
         epoch_at: EpochAt,
         mark_offset: Offset,
         mark_segment: Offset,
-        verdict: PartitionVerdict,
+        report: PartitionReport,
     ) -> None:
         """Prepare the scan.
 
         Args:
-            place: The partition's directory and checksum seed.
+            files: The partition's directory and checksum seed.
             epoch_at: Returns the expected leader epoch for an offset.
             mark_offset: The durable mark's offset. All lower offsets were flushed.
             mark_segment: Base offset of the segment that contains the durable mark.
-            verdict: Receives the findings and counts.
+            report: Receives the findings and counts.
         """
-        self._place = place
+        self._files = files
         self._epoch_at = epoch_at
         self._mark_offset = mark_offset
         self._mark_segment = mark_segment
-        self._verdict = verdict
+        self._report = report
         self._bases: list[Offset] = []
         self._index: SparseIndex | None = None
         self._index_entries: list[tuple[Offset, int]] = []
-        self._has_other_edges = False
+        self._index_mismatch = False
         """True if an index entry of the current segment does not match a batch boundary."""
 
     def run(self, base_offset: Offset) -> Offset:
@@ -69,26 +78,26 @@ class SegmentVerifier:
 
         If there is no break, return the end offset of the last batch.
         """
-        names = self._place.directory.names()
+        names = self._files.directory.names()
         found = sorted(base for name in names if (base := segment_base(name)) is not None)
         self._bases = [base for base in found if base >= base_offset]
-        self._leftovers(names, base_offset)
+        self._report_leftovers(names, base_offset)
         offset, chain_end = base_offset, None
         for i, base in enumerate(self._bases):
             if base != offset:
                 chain_end = offset if chain_end is None else chain_end
-                self._gap(self._bases[i - 1] if i else None, offset, base)
+                self._report_gap(self._bases[i - 1] if i else None, offset, base)
             next_base = self._bases[i + 1] if i + 1 < len(self._bases) else None
-            offset, broken_at = self._segment(base, next_base)
+            offset, broken_at = self._verify_segment(base, next_base)
             if broken_at is not None and chain_end is None:
                 chain_end = broken_at
         if chain_end is None:
             chain_end = offset
             if offset < self._mark_offset:
-                self._short_end(base_offset, offset)
+                self._report_early_end(base_offset, offset)
         return chain_end
 
-    def _leftovers(self, names: list[str], base_offset: Offset) -> None:
+    def _report_leftovers(self, names: list[str], base_offset: Offset) -> None:
         """Report segments below the log's base, and seals and indexes that have no segment."""
         kept = set(self._bases)
         for name in names:
@@ -100,12 +109,12 @@ class SegmentVerifier:
                     if base < base_offset
                     else "has no segment"
                 )
-                self._verdict.add(Severity.HARMLESS, name, text)
+                self._report.add(Severity.HARMLESS, name, text)
 
-    def _gap(self, before: Offset | None, offset: Offset, base: Offset) -> None:
+    def _report_gap(self, before: Offset | None, offset: Offset, base: Offset) -> None:
         """Report that the segment `base` does not start at `offset`, where `before` ends."""
         if offset >= self._mark_offset and base > offset:
-            self._left_behind(offset, base)
+            self._report_segment_after_end(offset, base)
             return
         path = segment_name(offset if before is None else before)
         if base < offset:
@@ -114,7 +123,7 @@ class SegmentVerifier:
             text = "is missing"
         else:
             text = f"ends early: the next segment begins at offset {base}"
-        self._verdict.add(
+        self._report.add(
             Severity.DAMAGE if offset < self._mark_offset else Severity.TORN_TAIL,
             path,
             text,
@@ -123,13 +132,13 @@ class SegmentVerifier:
             end_offset=max(offset, base),
         )
 
-    def _left_behind(self, offset: Offset, base: Offset) -> None:
+    def _report_segment_after_end(self, offset: Offset, base: Offset) -> None:
         """Report a segment that lies after the log end.
 
         The gap before it is above the durable mark and is not reported. Its data may never have
         been flushed, or a repair dropped it.
         """
-        self._verdict.add(
+        self._report.add(
             Severity.TORN_TAIL if self._file_size(base) else Severity.HARMLESS,
             segment_name(base),
             f"starts after the log end at offset {offset}; the next start removes it",
@@ -137,11 +146,11 @@ class SegmentVerifier:
             end_offset=base,
         )
 
-    def _short_end(self, base_offset: Offset, offset: Offset) -> None:
+    def _report_early_end(self, base_offset: Offset, offset: Offset) -> None:
         last = self._bases[-1] if self._bases else base_offset
         is_missing = self._mark_segment == offset and offset not in self._bases
         last = offset if is_missing else last
-        self._verdict.add(
+        self._report.add(
             Severity.DAMAGE,
             segment_name(last),
             "is missing" if is_missing else "the file ends here, but more data had been flushed",
@@ -153,62 +162,66 @@ class SegmentVerifier:
     def _file_size(self, base: Offset) -> int:
         if base not in self._bases:
             return 0
-        file = self._place.directory.open(segment_name(base))
+        file = self._files.directory.open(segment_name(base))
         try:
             return file.size_bytes()
         finally:
             file.close()
 
-    def _segment(self, base: Offset, next_base: Offset | None) -> tuple[Offset, Offset | None]:
+    def _verify_segment(
+        self, base: Offset, next_base: Offset | None
+    ) -> tuple[Offset, Offset | None]:
         """Scan one segment. Return its end offset and its first bad offset, if any."""
         segment = Segment(base, created_ms=0, index=None, size_bytes=self._file_size(base))
-        self._pass_over_surplus(segment, next_base)
+        self._skip_extra_bytes(segment, next_base)
         covered = self._load_index(segment, is_closed=next_base is not None)
         offset, position, broken_at = base, 0, None
         while position < segment.size_bytes:
-            error, offset = self._stretch(segment, position, offset)
+            error, offset = self._scan_valid_run(segment, position, offset)
             if error is None:
                 break
             broken_at = offset if broken_at is None else broken_at
-            again = self._next_good(segment, error.position)
-            self._broken(segment, error, again, next_base)
-            if again is None:
+            resume_at = self._next_valid_batch(segment, error.position)
+            self._report_bad_batch(segment, error, resume_at, next_base)
+            if resume_at is None:
                 offset = next_base if next_base is not None else offset
                 break
-            offset, position = again
+            offset, position = resume_at
             while self._index_entries and self._index_entries[-1][1] < position:
                 self._index_entries.pop()
         segment.next_offset = offset
-        is_ours = self._is_ours(segment, covered, broken_at, next_base)
-        if is_ours and self._has_other_edges:
+        is_ours = self._verify_ownership(segment, covered, broken_at, next_base)
+        if is_ours and self._index_mismatch:
             name = segment_name(base, INDEX_SUFFIX)
-            self._verdict.add(
+            self._report.add(
                 Severity.HARMLESS, name, "does not match its segment; it is only a cache"
             )
         segment.close()
         return offset, broken_at
 
-    def _pass_over_surplus(self, segment: Segment, next_base: Offset | None) -> None:
+    def _skip_extra_bytes(self, segment: Segment, next_base: Offset | None) -> None:
         """Exclude extra bytes after the sealed size, if the rest matches the sealed CRC.
 
         This applies only to closed segments that recovery trusts without reading them.
         """
         base = segment.base_offset
-        told = load_seal(self._place, base) or load_coverage(self._place, base)
-        if told is None or told.next_offset != next_base or base >= self._mark_segment:
+        expected = load_seal(self._files, base) or load_coverage(self._files, base)
+        if expected is None or expected.next_offset != next_base or base >= self._mark_segment:
             return
-        surplus = segment.size_bytes - told.size_bytes
-        if surplus > 0 and _expected(told).holds(segment.file(self._place), self._place.seed):
-            segment.size_bytes = told.size_bytes
+        surplus = segment.size_bytes - expected.size_bytes
+        if surplus > 0 and _expected(expected).matches(segment.file(self._files), self._files.seed):
+            segment.size_bytes = expected.size_bytes
             text = f"has {surplus} extra bytes after its last batch, which brokers ignore"
-            self._verdict.add(Severity.HARMLESS, segment_name(base), text, position=told.size_bytes)
+            self._report.add(
+                Severity.HARMLESS, segment_name(base), text, position=expected.size_bytes
+            )
 
-    def _stretch(
+    def _scan_valid_run(
         self, segment: Segment, position: int, offset: Offset
     ) -> tuple[BrokenChain | None, Offset]:
         """Scan valid batches from `position`. Return the error, if any, and the offset reached."""
         batches = scan_batches(
-            segment.file(self._place),
+            segment.file(self._files),
             begin=position,
             end=segment.size_bytes,
             first_offset=offset,
@@ -219,21 +232,21 @@ class SegmentVerifier:
                 self._compare_index(header.base_offset, at)
                 offset = header.next_offset
                 segment.max_timestamp = max(segment.max_timestamp, header.max_timestamp)
-                self._verdict.batch_count += 1
-                self._verdict.record_count += header.record_count
-                self._verdict.size_bytes += header.size_bytes
+                self._report.batch_count += 1
+                self._report.record_count += header.record_count
+                self._report.size_bytes += header.size_bytes
         except BrokenChain as error:
             return error, offset
         return None, offset
 
-    def _next_good(self, segment: Segment, position: int) -> tuple[Offset, int] | None:
+    def _next_valid_batch(self, segment: Segment, position: int) -> tuple[Offset, int] | None:
         """Return the first index entry after `position` that points to a valid batch, or None."""
         if self._index is None:
             return None
         for offset, at in self._index.entries():
             if at > position:
                 batches = scan_batches(
-                    segment.file(self._place),
+                    segment.file(self._files),
                     begin=at,
                     end=segment.size_bytes,
                     first_offset=offset,
@@ -246,18 +259,18 @@ class SegmentVerifier:
                 return offset, at
         return None
 
-    def _broken(
+    def _report_bad_batch(
         self,
         segment: Segment,
         error: BrokenChain,
-        again: tuple[Offset, int] | None,
+        resume_at: tuple[Offset, int] | None,
         next_base: Offset | None,
     ) -> None:
         is_torn = error.offset >= self._mark_offset and next_base is None
         end = self._mark_offset if next_base is None else next_base
-        if again is not None:
-            end = again[0]
-        self._verdict.add(
+        if resume_at is not None:
+            end = resume_at[0]
+        self._report.add(
             Severity.TORN_TAIL if is_torn else Severity.DAMAGE,
             segment_name(segment.base_offset),
             str(error),
@@ -268,15 +281,15 @@ class SegmentVerifier:
 
     def _load_index(self, segment: Segment, *, is_closed: bool) -> Coverage | None:
         """Load the index and return its coverage, or None if it is missing or invalid."""
-        loaded = read_index(self._place, segment.base_offset)
-        self._index, self._index_entries, self._has_other_edges = None, [], False
+        loaded = read_index(self._files, segment.base_offset)
+        self._index, self._index_entries, self._index_mismatch = None, [], False
         name = segment_name(segment.base_offset, INDEX_SUFFIX)
         if loaded is not None and loaded[1].size_bytes <= segment.size_bytes:
             self._index = loaded[0]
             self._index_entries = list(loaded[0].entries())[::-1]
             return loaded[1]
-        if is_closed or self._place.directory.exists(name):
-            self._verdict.add(Severity.HARMLESS, name, "is missing or corrupt; it is only a cache")
+        if is_closed or self._files.directory.exists(name):
+            self._report.add(Severity.HARMLESS, name, "is missing or corrupt; it is only a cache")
         return None
 
     def _compare_index(self, offset: Offset, position: int) -> None:
@@ -285,10 +298,10 @@ class SegmentVerifier:
         while entries and entries[-1][1] <= position:
             entry = entries.pop()
             if entry != (offset, position):
-                self._has_other_edges = True
+                self._index_mismatch = True
                 entries.clear()
 
-    def _is_ours(
+    def _verify_ownership(
         self,
         segment: Segment,
         covered: Coverage | None,
@@ -301,16 +314,16 @@ class SegmentVerifier:
         """
         end = None
         if broken_at is None:
-            end = end_in_other_log(self._place, segment, segment.size_bytes)
+            end = foreign_segment_end(self._files, segment, segment.size_bytes)
         if end is None:
-            told = self._told(segment, covered, next_base)
-            if told is None or self._is_proven(segment, told):
+            expected = self._expected_bytes(segment, covered, next_base)
+            if expected is None or self._crc_matches(segment, expected):
                 return True
-            end = told.next_offset
-        if broken_at is None or (next_base is not None and self._has_other_edges):
-            self._other_bytes(segment, end)
+            end = expected.next_offset
+        if broken_at is None or (next_base is not None and self._index_mismatch):
+            self._report_crc_mismatch(segment, end)
         elif next_base is not None:
-            self._verdict.add(
+            self._report.add(
                 Severity.DAMAGE,
                 segment_name(segment.base_offset),
                 "too damaged to verify that this partition wrote the remaining "
@@ -320,29 +333,29 @@ class SegmentVerifier:
             )
         return False
 
-    def _told(
+    def _expected_bytes(
         self, segment: Segment, covered: Coverage | None, next_base: Offset | None
     ) -> ExpectedBytes | None:
         """Return the expected size and CRC from the seal, index or durable mark, if known."""
-        base, mark = segment.base_offset, self._verdict.mark
+        base, mark = segment.base_offset, self._report.mark
         if next_base is None:
             if mark is not None and mark.segment_crc is not None and mark.segment_base == base:
                 return ExpectedBytes(mark.position_bytes, mark.position.offset, mark.segment_crc)
             return None if covered is None else _expected(covered)
-        seal = load_seal(self._place, base)
+        seal = load_seal(self._files, base)
         if seal is not None:
             return _expected(seal)
         name = segment_name(base, SEAL_SUFFIX)
-        self._verdict.add(Severity.HARMLESS, name, "is missing or corrupt; it is only a cache")
-        covered = load_coverage(self._place, base)
+        self._report.add(Severity.HARMLESS, name, "is missing or corrupt; it is only a cache")
+        covered = load_coverage(self._files, base)
         if covered is not None and covered.next_offset == next_base:
             return _expected(covered)
         if base < self._mark_segment:
-            self._unproven(segment)
+            self._report_unproven(segment)
         return None
 
-    def _other_bytes(self, segment: Segment, end_offset: Offset) -> None:
-        self._verdict.add(
+    def _report_crc_mismatch(self, segment: Segment, end_offset: Offset) -> None:
+        self._report.add(
             Severity.DAMAGE,
             segment_name(segment.base_offset),
             "the file is not the one that this partition wrote: it contains batches of "
@@ -351,13 +364,13 @@ class SegmentVerifier:
             end_offset=end_offset,
         )
 
-    def _unproven(self, segment: Segment) -> None:
+    def _report_unproven(self, segment: Segment) -> None:
         seal = Seal(
             segment.base_offset, segment.size_bytes, segment.next_offset, segment.max_timestamp,
-            max(0, segment.max_timestamp), whole_crc(self._place, segment),
+            max(0, segment.max_timestamp), whole_crc(self._files, segment),
         )  # fmt: skip
-        self._verdict.unproven.append(seal)
-        self._verdict.add(
+        self._report.unproven.append(seal)
+        self._report.add(
             Severity.UNPROVEN,
             segment_name(segment.base_offset),
             "its seal and index are lost, so its batches cannot be verified as this partition's",
@@ -365,11 +378,13 @@ class SegmentVerifier:
             end_offset=segment.base_offset,
         )
 
-    def _is_proven(self, segment: Segment, told: ExpectedBytes) -> bool:
+    def _crc_matches(self, segment: Segment, expected: ExpectedBytes) -> bool:
         """Return True if the file has the expected CRC, apart from individually corrupt batches."""
-        file, seed = segment.file(self._place), self._place.seed
-        return told.holds(file, seed) or told.held(file, seed, segment.base_offset, self._epoch_at)
+        file, seed = segment.file(self._files), self._files.seed
+        return expected.matches(file, seed) or expected.matches_except_damage(
+            file, seed, segment.base_offset, self._epoch_at
+        )
 
 
-def _expected(told: Seal | Coverage) -> ExpectedBytes:
-    return ExpectedBytes(told.size_bytes, told.next_offset, told.segment_crc)
+def _expected(expected: Seal | Coverage) -> ExpectedBytes:
+    return ExpectedBytes(expected.size_bytes, expected.next_offset, expected.segment_crc)

@@ -20,7 +20,7 @@ from ringlog.storage.segments.segment import (
     CACHE_SUFFIXES,
     LOG_SUFFIX,
     SEGMENT_SUFFIXES,
-    Place,
+    PartitionFiles,
     Segment,
     segment_base,
     segment_name,
@@ -37,11 +37,22 @@ RAFT_LOG_NEW_NAME: Final = f"{RAFT_LOG_NAME}.new"
 class PartitionDisk:
     """File operations on one partition. Only one job at a time may use it."""
 
-    __slots__ = ("_dirty", "_raft_dirty", "_raft_file", "_raft_size", "ceiling", "key",
-                 "last_written", "marked", "marks", "place", "start")  # fmt: skip
+    __slots__ = (
+        "_dirty",
+        "_raft_dirty",
+        "_raft_file",
+        "_raft_size",
+        "ceiling",
+        "files",
+        "key",
+        "last_written",
+        "marked",
+        "marks",
+        "start",
+    )  # fmt: skip
 
-    def __init__(self, place: Place, marks: DurableMarks, key: MarkKey) -> None:
-        self.place = place
+    def __init__(self, files: PartitionFiles, marks: DurableMarks, key: MarkKey) -> None:
+        self.files = files
         self.marks = marks
         self.key = key
         self.ceiling: OffsetCeiling | None = None
@@ -58,25 +69,25 @@ class PartitionDisk:
 
     def open_raft_log(self, size_bytes: int) -> File:
         """Open `raft-log` for appending at byte `size_bytes`."""
-        self._raft_file = self.place.directory.open(RAFT_LOG_NAME)
+        self._raft_file = self.files.directory.open(RAFT_LOG_NAME)
         self._raft_size = size_bytes
         return self._raft_file
 
-    def append_own(self, data: bytes) -> None:
+    def append_control(self, data: bytes) -> None:
         """Append encoded control entries to `raft-log` without flushing."""
         assert self._raft_file is not None
         self._raft_file.pwrite([data], self._raft_size)
         self._raft_size += len(data)
         self._raft_dirty = True
 
-    def sync_own(self) -> None:
+    def sync_control(self) -> None:
         """Flush `raft-log` if it has unflushed entries. Raises LogDirFailed on failure."""
         if self._raft_dirty:
             assert self._raft_file is not None
             self._raft_file.sync()
             self._raft_dirty = False
 
-    def truncate_own(self, size_bytes: int) -> None:
+    def truncate_control(self, size_bytes: int) -> None:
         """Truncate `raft-log` and flush it."""
         assert self._raft_file is not None
         assert size_bytes <= self._raft_size, f"{size_bytes} > {self._raft_size}"
@@ -84,9 +95,9 @@ class PartitionDisk:
         self._raft_file.sync()
         self._raft_size, self._raft_dirty = size_bytes, False
 
-    def replace_own(self, data: bytes) -> None:
+    def replace_control(self, data: bytes) -> None:
         """Replace the contents of `raft-log` atomically and durably."""
-        directory = self.place.directory
+        directory = self.files.directory
         new = directory.open(RAFT_LOG_NEW_NAME, create=True)
         new.truncate(0)
         new.pwrite([data], 0)
@@ -102,8 +113,8 @@ class PartitionDisk:
 
     def write_batches(self, segment: Segment, position: int, buffers: list[Buffer]) -> None:
         """Flush pending control entries, then write batches at byte `position` of `segment`."""
-        self.sync_own()
-        segment.file(self.place).pwrite(buffers, position)
+        self.sync_control()
+        segment.file(self.files).pwrite(buffers, position)
         segment.note_written(buffers, position)
         self.last_written = segment
         self._dirty[id(segment)] = segment
@@ -111,7 +122,7 @@ class PartitionDisk:
     def sync_segment(self, segment: Segment) -> None:
         """Flush `segment` if it has unflushed writes. Raises LogDirFailed on failure."""
         if id(segment) in self._dirty:
-            segment.file(self.place).sync()
+            segment.file(self.files).sync()
             del self._dirty[id(segment)]
 
     def forget_dirty(self) -> None:
@@ -120,7 +131,7 @@ class PartitionDisk:
 
     def dirty_files(self) -> list[File]:
         """Return the files that have unflushed writes, with `raft-log` first."""
-        files = [segment.file(self.place) for segment in self._dirty.values()]
+        files = [segment.file(self.files) for segment in self._dirty.values()]
         if self._raft_dirty:
             assert self._raft_file is not None
             files.insert(0, self._raft_file)
@@ -152,13 +163,13 @@ class PartitionDisk:
 
     def save_start(self, start: StartState) -> None:
         """Replace `start-state` durably."""
-        save_start_state(self.place.directory, start, seed=self.place.seed)
+        save_start_state(self.files.directory, start, seed=self.files.seed)
         self.start = start
 
     def remove_segments(self, bases: list[Offset]) -> None:
         """Durably remove the segments with these base offsets, newest first, with their caches."""
-        directory = self.place.directory
-        with self.place.open_lock:
+        directory = self.files.directory
+        with self.files.open_lock:
             for base in sorted(bases, reverse=True):
                 for suffix in reversed(SEGMENT_SUFFIXES):
                     directory.unlink(segment_name(base, suffix))
@@ -167,21 +178,21 @@ class PartitionDisk:
     def remove_caches(self, base: Offset) -> None:
         """Remove a segment's seal and indexes. The caller must sync the directory."""
         for suffix in CACHE_SUFFIXES:
-            self.place.directory.unlink(segment_name(base, suffix))
+            self.files.directory.unlink(segment_name(base, suffix))
 
     def remove_producers(self) -> None:
         """Remove the producer snapshot files. The caller must sync the directory."""
         for name in PRODUCER_CACHES:
-            self.place.directory.unlink(name)
+            self.files.directory.unlink(name)
 
     def segment_bases(self) -> list[Offset]:
         """Return the sorted base offsets of all `.log` files."""
-        bases = (segment_base(name, LOG_SUFFIX) for name in self.place.directory.names())
+        bases = (segment_base(name, LOG_SUFFIX) for name in self.files.directory.names())
         return sorted(base for base in bases if base is not None)
 
     def cache_bases(self) -> list[Offset]:
         """Return the sorted base offsets of all seal and index files."""
-        names = self.place.directory.names()
+        names = self.files.directory.names()
         found = {segment_base(name, suffix) for suffix in CACHE_SUFFIXES for name in names}
         return sorted(base for base in found if base is not None)
 

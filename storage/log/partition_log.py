@@ -23,7 +23,7 @@ from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.log.retention import first_kept, is_due, must_roll
-from ringlog.storage.log.time_lookup import Searched
+from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.log.truncation import UnwrittenBatches, shorten
 from ringlog.storage.log.write_job import (
     FindProducers,
@@ -35,14 +35,14 @@ from ringlog.storage.log.write_job import (
     Step,
     Truncate,
     WriteBatches,
-    WriteOwn,
+    WriteControlEntries,
 )
 from ringlog.storage.records.batch import BatchHeader, assign
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.segment import ClosedSegment, Segment
 from ringlog.storage.segments.segment_list import SegmentList
 from ringlog.storage.state.producer_state import ProducerHistory, ProducerTable
-from ringlog.storage.state.raft_log import EntryKind, OwnEntry, RaftLog, encode_entry
+from ringlog.storage.state.raft_log import ControlEntry, EntryKind, RaftLog, encode_entry
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.state.voters import decode_voters
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
@@ -84,7 +84,8 @@ class PartitionLog:
         self._start = disk.start
         self._segments = SegmentList(segments)
         self.end = Position(
-            self._segments.active.next_offset if segments else LOG_BEGIN.offset, raft_log.end_own
+            self._segments.active.next_offset if segments else LOG_BEGIN.offset,
+            raft_log.control_count,
         )
         self.written = self.durable = self.end
         self.log_start = disk.start.log_start if disk.start is not None else LOG_BEGIN.offset
@@ -95,7 +96,7 @@ class PartitionLog:
         self._in_flight: LogJob | None = None
         self._unwritten = UnwrittenBatches()
         self._limit_segment, self._limit_bytes = Offset(-1), 0
-        self._note_written_place()
+        self._update_read_limit()
 
     # -- state
 
@@ -146,7 +147,7 @@ class PartitionLog:
     @property
     def path(self) -> str:
         """The partition directory's path, for use in messages."""
-        return self._disk.place.directory.path
+        return self._disk.files.directory.path
 
     # -- appending
 
@@ -180,13 +181,13 @@ class PartitionLog:
     def append_own(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
         """Append a control entry and return its end position."""
         assert not self.is_blank, "a blank replica must be reset first"
-        entry = OwnEntry(self.end.own, self.end.offset, term, kind, body)
+        entry = ControlEntry(self.end.own, self.end.offset, term, kind, body)
         self.raft_log.append(entry)
         last = self._pending[-1] if self._pending else None
-        if not isinstance(last, WriteOwn):
-            last = WriteOwn()
+        if not isinstance(last, WriteControlEntries):
+            last = WriteControlEntries()
             self._pending.append(last)
-        last.add(encode_entry(entry, seed=self._disk.place.seed))
+        last.add(encode_entry(entry, seed=self._disk.files.seed))
         self.end = Position(self.end.offset, entry.n + 1)
         return self.end
 
@@ -206,7 +207,7 @@ class PartitionLog:
         return new
 
     def _new_segment(self, base_offset: Offset, created_ms: int) -> Segment:
-        index = SparseIndex(base_offset, self._disk.place.index_interval_bytes)
+        index = SparseIndex(base_offset, self._disk.files.index_interval_bytes)
         return Segment(base_offset, created_ms=created_ms, index=index)
 
     def _batches_step(self, segment: Segment, position: int) -> WriteBatches:
@@ -267,7 +268,7 @@ class PartitionLog:
             elif isinstance(step, Roll):
                 self._segments.note_used(step.old)
             elif isinstance(step, FindProducers):
-                self._history.bring_back(step.found, step.offset)
+                self._history.finish_rebuild(step.found, step.offset)
         mark = job.end_mark
         if mark is None or job.truncations != self.truncations:
             return
@@ -283,7 +284,7 @@ class PartitionLog:
             segment.close()
         self._disk.close()
 
-    def _note_written_place(self) -> None:
+    def _update_read_limit(self) -> None:
         if not self.is_blank:
             active = self._segments.active
             self._limit_segment, self._limit_bytes = active.base_offset, active.size_bytes
@@ -319,12 +320,12 @@ class PartitionLog:
         is_last, changes = segment.base_offset == self._limit_segment, self.changes
         return ReadPlan(
             segment,
-            self._disk.place,
+            self._disk.files,
             offset=offset,
             end=end,
             max_bytes=max_bytes,
             limit_bytes=self._limit_bytes if is_last else segment.size_bytes,
-            is_doubted=from_base and offset in {segment.base_offset, self.log_start},
+            reverify=from_base and offset in {segment.base_offset, self.log_start},
             epoch_at=self.raft_log.epoch_at,
             is_stale=lambda: self.changes != changes,
         )
@@ -354,18 +355,18 @@ class PartitionLog:
         segment = self._segments.containing(max(offset, self.base.offset))
         if not segment.is_sealed or segment.next_offset > self.written.offset:
             return None
-        changes, place = self.changes, self._disk.place
+        changes, files = self.changes, self._disk.files
         return ClosedSegment(
-            segment, place, self.raft_log.epoch_at, lambda: self.changes != changes
+            segment, files, self.raft_log.epoch_at, lambda: self.changes != changes
         )
 
-    def plan_search(self, *, end: Offset) -> Searched:
+    def plan_search(self, *, end: Offset) -> TimeSearch:
         """Capture the log's state for a timestamp search that can run on any thread.
 
         The search ignores records that are at or above `end` or not yet written.
         """
-        return Searched(
-            self._disk.place,
+        return TimeSearch(
+            self._disk.files,
             self._segments.snapshot(),
             begin=self.log_start,
             end=min(end, self.written.offset),
@@ -384,7 +385,7 @@ class PartitionLog:
         With `is_past_damage`, damaged segments are skipped as described in `producers_at`.
         """
         if not self._history.is_known:
-            self._history.expect(self.end.offset)
+            self._history.start_rebuild(self.end.offset)
             self._pending.append(FindProducers(
                 self.end.offset, self._segments.snapshot(), self.raft_log.copy().epoch_at,
                 is_past_damage=is_past_damage,
@@ -411,7 +412,7 @@ class PartitionLog:
         active, shortened = self._segments.active, False
         if active.is_sealed or active.next_offset != offset:
             known, shortened = self._unwritten.find(offset), True
-            active = shorten(self._disk.place, active, offset, known, self.raft_log.epoch_at)
+            active = shorten(self._disk.files, active, offset, known, self.raft_log.epoch_at)
             self._segments.replace_active(active)
         # This must follow the read above, which checks the first dropped batch's epoch.
         self.raft_log.truncate(position.own)
@@ -420,12 +421,12 @@ class PartitionLog:
         self.end = position
         self.written, self.durable = min(self.written, position), min(self.durable, position)
         if self.written == position:
-            self._note_written_place()
+            self._update_read_limit()
         # Queue this before the Truncate step, which deletes the snapshots that shorten the replay.
         self.find_producers()
-        own_size = len(self.raft_log.encode(seed=self._disk.place.seed))
+        control_size = len(self.raft_log.encode(seed=self._disk.files.seed))
         self._pending.append(Truncate(
-            mark_at(position, active), self._segments.snapshot(), dropped, own_size,
+            mark_at(position, active), self._segments.snapshot(), dropped, control_size,
             shortened=shortened, epoch_at=self.raft_log.copy().epoch_at,
         ))  # fmt: skip
 
@@ -475,10 +476,10 @@ class PartitionLog:
         before = self.raft_log.copy()
         if dropped:
             self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))
-        told = before.last_of(EntryKind.CONFIGURATION, before_own=self.base.own)
+        stored = before.last_of(EntryKind.CONFIGURATION, before_own=self.base.own)
         self._pending.append(MoveLogStart(
             offset, base=self.base, dropped=dropped,
-            configuration=None if told is None else decode_voters(told.body),
+            configuration=None if stored is None else decode_voters(stored.body),
             epoch_at=before.epoch_at, raft_log=self.raft_log,
             producers=self._history.snapshot() if dropped else None,
         ))  # fmt: skip
@@ -499,6 +500,6 @@ class PartitionLog:
         self._unwritten.cut(Offset(0))
         self.log_start = start.log_start
         self.end = self.written = self.durable = start.base
-        self._note_written_place()
+        self._update_read_limit()
         self._start = None
         self._pending.append(Reset(start, active, dropped))

@@ -14,11 +14,11 @@ from typing import Final
 from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
 from ringlog.storage.segments.segment import (
-    Place,
+    PartitionFiles,
     Segment,
     read_cache,
     segment_name,
-    unreadable,
+    unreadable_error,
     write_whole,
 )
 from ringlog.storage.state.producer_state import (
@@ -34,16 +34,18 @@ ROLL_SNAPSHOT_NAME: Final = f"{SNAPSHOT_NAME}-roll"
 PRODUCER_CACHES: Final = (SNAPSHOT_NAME, ROLL_SNAPSHOT_NAME)
 
 
-def save_producers(place: Place, name: str, producers: TableSnapshot, at: Position) -> None:
+def save_producers(
+    files: PartitionFiles, name: str, producers: TableSnapshot, at: Position
+) -> None:
     """Write a snapshot file with the producer state at position `at`."""
     table = ProducerTable()
     table.restore(producers)
-    write_whole(place.directory, name, table.encode_snapshot(at, seed=place.seed))
+    write_whole(files.directory, name, table.encode_snapshot(at, seed=files.seed))
 
 
-def note_producers(
+def replay_producers(
     table: ProducerTable,
-    place: Place,
+    files: PartitionFiles,
     segment: Segment,
     epoch_at: EpochAt,
     *,
@@ -56,9 +58,9 @@ def note_producers(
         DamagedLog: A batch or the whole segment is damaged or unreadable.
     """
     try:
-        segment.check(place, epoch_at)
+        segment.check(files, epoch_at)
         batches = scan_batches(
-            segment.file(place),
+            segment.file(files),
             begin=0,
             end=segment.size_bytes,
             first_offset=segment.base_offset,
@@ -71,14 +73,14 @@ def note_producers(
                 # Stop here, because later batches may not have been written to the file yet.
                 return
     except BrokenChain as error:
-        raise damaged_log(place, segment, error) from error
+        raise damaged_log(files, segment, error) from error
     except (FileMissing, ReadFailed) as error:
-        raise unreadable(place, segment, error) from error
+        raise unreadable_error(files, segment, error) from error
 
 
 def producers_at(
     offset: Offset,
-    place: Place,
+    files: PartitionFiles,
     start: StartState,
     segments: Iterable[Segment],
     epoch_at: EpochAt,
@@ -89,7 +91,7 @@ def producers_at(
 
     Args:
         offset: A batch boundary at or above the base of `start`.
-        place: The partition's directory and checksum seed.
+        files: The partition's directory and checksum seed.
         start: The stored `start-state`.
         segments: All segments of the log, in order.
         epoch_at: Returns the expected leader epoch for an offset.
@@ -101,8 +103,8 @@ def producers_at(
     """
     begin, snapshot = start.base_offset, start.producers
     for name in PRODUCER_CACHES:
-        data = read_cache(place.directory, name)
-        found = None if data is None else decode_snapshot(data, seed=place.seed)
+        data = read_cache(files.directory, name)
+        found = None if data is None else decode_snapshot(data, seed=files.seed)
         if found is not None and begin <= found[0].offset <= offset:
             begin, snapshot = found[0].offset, found[1]
     table = ProducerTable()
@@ -110,7 +112,7 @@ def producers_at(
     for segment in segments:
         if begin < segment.next_offset and segment.base_offset < offset:
             try:
-                note_producers(table, place, segment, epoch_at, begin=begin, end=offset)
+                replay_producers(table, files, segment, epoch_at, begin=begin, end=offset)
             except DamagedLog:
                 if not is_past_damage:
                     raise
@@ -118,14 +120,14 @@ def producers_at(
     return table.snapshot()
 
 
-def damaged_log(place: Place, segment: Segment, error: BrokenChain) -> DamagedLog:
+def damaged_log(files: PartitionFiles, segment: Segment, error: BrokenChain) -> DamagedLog:
     """Convert a scan error into a DamagedLog with the file, position and affected offsets."""
     index = segment.index_if_loaded()
-    behind = None if index is None else index.offset_behind(error.position)
+    following = None if index is None else index.offset_after(error.position)
     return DamagedLog(
         str(error),
-        path=f"{place.directory.path}/{segment_name(segment.base_offset)}",
+        path=f"{files.directory.path}/{segment_name(segment.base_offset)}",
         position=error.position,
         first_offset=error.offset,
-        end_offset=max(segment.next_offset if behind is None else behind, error.offset),
+        end_offset=max(segment.next_offset if following is None else following, error.offset),
     )

@@ -26,8 +26,8 @@ from ringlog.storage.errors import CorruptBatch, DamagedLog, FileMissing, ReadFa
 from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.records.batch import HEADER_SIZE, end_of_stored, peek_size, read_header
 from ringlog.storage.segments.index import SparseIndex
-from ringlog.storage.segments.scan import BrokenChain, EpochAt, check_at, check_room, scan_batches
-from ringlog.storage.segments.segment import Place, Segment, unreadable
+from ringlog.storage.segments.scan import BrokenChain, EpochAt, check_at, check_fits, scan_batches
+from ringlog.storage.segments.segment import PartitionFiles, Segment, unreadable_error
 from ringlog.storage.types import Offset
 
 _SMALLEST_READ_BYTES: Final = 1 << 14
@@ -46,19 +46,29 @@ class ReadResult(msgspec.Struct, frozen=True, gc=False):
 class ReadPlan:
     """A planned read from one segment. `run` may be called on any thread."""
 
-    __slots__ = ("_end", "_epoch_at", "_is_doubted", "_is_stale", "_leaves_doubts",
-                 "_limit_bytes", "_max_bytes", "_offset", "_place", "_segment")  # fmt: skip
+    __slots__ = (
+        "_end",
+        "_epoch_at",
+        "_files",
+        "_is_stale",
+        "_limit_bytes",
+        "_max_bytes",
+        "_offset",
+        "_reverify",
+        "_segment",
+        "_skips_segment_check",
+    )  # fmt: skip
 
     def __init__(
         self,
         segment: Segment,
-        place: Place,
+        files: PartitionFiles,
         *,
         offset: Offset,
         end: Offset,
         max_bytes: int,
         limit_bytes: int,
-        is_doubted: bool,
+        reverify: bool,
         epoch_at: EpochAt,
         is_stale: Callable[[], bool],
     ) -> None:
@@ -66,19 +76,19 @@ class ReadPlan:
 
         Args:
             segment: The segment that contains `offset`.
-            place: The partition's directory and checksum seed.
+            files: The partition's directory and checksum seed.
             offset: The first wanted offset, which must be below `end`.
             end: The exclusive end offset. No returned batch extends beyond it.
             max_bytes: The size limit. The first batch is returned even if it is larger.
             limit_bytes: The number of bytes of the segment that have been written.
-            is_doubted: Verify a closed segment's whole-file CRC even if that was done before.
+            reverify: Verify a closed segment's whole-file CRC even if that was done before.
             epoch_at: Returns the expected leader epoch for an offset.
             is_stale: Returns True if data was removed from the log after planning.
         """
         self._segment = segment
-        self._is_doubted = is_doubted
-        self._leaves_doubts = False
-        self._place = place
+        self._reverify = reverify
+        self._skips_segment_check = False
+        self._files = files
         self._offset = offset
         self._end = end
         self._max_bytes = max_bytes
@@ -86,9 +96,9 @@ class ReadPlan:
         self._epoch_at = epoch_at
         self._is_stale = is_stale
 
-    def leave_doubts(self) -> None:
+    def skip_segment_check(self) -> None:
         """Skip the whole-file CRC check, for a receiver that verifies the segment itself."""
-        self._leaves_doubts = True
+        self._skips_segment_check = True
 
     def run(self, *, cached_only: bool) -> ReadResult | None:
         """Read and validate the batches.
@@ -109,7 +119,7 @@ class ReadPlan:
             if self._is_stale():
                 return None
             if not self._segment.is_sealed:
-                raise damaged_log(self._place, self._segment, error) from error
+                raise damaged_log(self._files, self._segment, error) from error
             # The index may be wrong. Finding out takes a full scan, which needs a worker.
             return None if cached_only else self._read_without_index(error)
         except (DamagedLog, AssertionError, LookupError):
@@ -119,22 +129,22 @@ class ReadPlan:
         except (FileMissing, ReadFailed) as error:
             if self._is_stale():
                 return None
-            raise unreadable(self._place, self._segment, error) from error
+            raise unreadable_error(self._files, self._segment, error) from error
 
     def _read(self, *, cached_only: bool) -> ReadResult | None:
-        segment, place = self._segment, self._place
-        if self._is_doubted or segment.unchecked is not None:
+        segment, files = self._segment, self._files
+        if self._reverify or segment.unchecked is not None:
             if cached_only:
                 return None
-            self._compare_whole()
+            self._verify_segment()
         file, index = segment.file_if_open(), segment.index_if_loaded()
         if file is None or index is None:
             if cached_only:
                 return None
-            file, index = segment.file(place), segment.index(place, self._epoch_at)
+            file, index = segment.file(files), segment.index(files, self._epoch_at)
         read = file.pread_cached if cached_only else file.pread
         offset, position = index.at_offset(self._offset)
-        stop = self._stop(index, position)
+        stop = self._window_end(index, position)
         while True:
             data = read(stop - position, position)
             if data is None:
@@ -150,36 +160,36 @@ class ReadPlan:
             position += end
             if was_short:
                 raise BrokenChain("the file ends here", position=position, offset=offset)
-            stop = self._stop_behind(data, end, position, offset)
+            stop = self._next_window_end(data, end, position, offset)
 
-    def _compare_whole(self) -> None:
+    def _verify_segment(self) -> None:
         """Verify the segment's whole-file CRC, unless `skip_segment_check` was called."""
-        if self._leaves_doubts:
+        if self._skips_segment_check:
             return
-        if self._is_doubted:
-            self._segment.check_name(self._place)
-            self._segment.check_anew(self._place, self._epoch_at)
-            self._is_doubted = False
-        self._segment.check(self._place, self._epoch_at)
+        if self._reverify:
+            self._segment.check_name(self._files)
+            self._segment.recheck(self._files, self._epoch_at)
+            self._reverify = False
+        self._segment.check(self._files, self._epoch_at)
 
-    def _stop(self, index: SparseIndex, begin: int) -> int:
+    def _window_end(self, index: SparseIndex, begin: int) -> int:
         """Return the byte position at which a read from `begin` should stop.
 
         Index entries are preferred, because they are batch boundaries and leave no partial batch to
         trim.
         """
         limit = self._limit_bytes
-        behind_end = index.position_behind(self._end)
-        if behind_end is not None:
-            limit = min(limit, behind_end)
+        end_position = index.position_at_or_after(self._end)
+        if end_position is not None:
+            limit = min(limit, end_position)
         if limit - begin <= self._max_bytes:
             return limit
-        edge = index.edge_within(begin, begin + self._max_bytes)
+        edge = index.boundary_near(begin, begin + self._max_bytes)
         if edge is not None:
             return min(limit, edge)
         return min(limit, begin + max(self._max_bytes, _SMALLEST_READ_BYTES))
 
-    def _stop_behind(self, data: bytes, at: int, position: int, offset: Offset) -> int:
+    def _next_window_end(self, data: bytes, at: int, position: int, offset: Offset) -> int:
         """Return the end of a read that covers the whole batch at file position `position`.
 
         `at` is that batch's position in `data`, the previous window.
@@ -190,7 +200,7 @@ class ReadPlan:
             raise BrokenChain("the segment ends here", position=position, offset=offset)
         if size_bytes is None:
             return position + min(left, _SMALLEST_READ_BYTES)
-        check_room(size_bytes, left, position=position, offset=offset)
+        check_fits(size_bytes, left, position=position, offset=offset)
         return position + max(size_bytes, min(left, self._max_bytes))
 
     def _walk(self, data: bytes, position: int, offset: Offset) -> tuple[int, int, Offset]:
@@ -234,60 +244,60 @@ class ReadPlan:
             offset = next_offset
         return begin, at, offset
 
-    def _read_without_index(self, met: BrokenChain) -> ReadResult | None:
+    def _read_without_index(self, index_error: BrokenChain) -> ReadResult | None:
         """Find the batch by scanning the segment from its start, and rebuild the index.
 
-        `met` is the error from the attempt that used the index.
+        `index_error` is the error from the attempt that used the index.
         """
         segment = self._segment
         try:
             found = self._scan_to_offset()
         except BrokenChain as error:
             # Report the damage nearest to the wanted offset, since earlier damage is irrelevant.
-            nearest = max(met, error, key=lambda one: one.offset)
-            behind = self._pass_over(nearest)
-            if behind is not None and behind <= self._offset:
+            nearest = max(index_error, error, key=lambda one: one.offset)
+            following = self._skip_damaged_batch(nearest)
+            if following is not None and following <= self._offset:
                 return self.run(cached_only=False)
-            raise damaged_log(self._place, self._segment, nearest) from error
+            raise damaged_log(self._files, self._segment, nearest) from error
         with contextlib.suppress(BrokenChain):
             # Damage after the wanted batch is reported when a read reaches it.
-            segment.replace_index(segment.build_index(self._place, self._epoch_at))
+            segment.replace_index(segment.build_index(self._files, self._epoch_at))
         return found
 
-    def _pass_over(self, damaged: BrokenChain) -> Offset | None:
+    def _skip_damaged_batch(self, damaged: BrokenChain) -> Offset | None:
         """Add an index entry for the batch after a corrupt one, and return its offset.
 
         Return None if the corrupt batch's header does not lead to a valid batch, or if the index
         already has that entry.
         """
-        segment, place = self._segment, self._place
+        segment, files = self._segment, self._files
         index = segment.index_if_loaded()
         if index is None:  # the index is lost, and the damage prevents rebuilding it
-            index = SparseIndex(segment.base_offset, place.index_interval_bytes)
-        known, file = index.offset_behind(damaged.position), segment.file(place)
+            index = SparseIndex(segment.base_offset, files.index_interval_bytes)
+        known, file = index.offset_after(damaged.position), segment.file(files)
         try:
             header = read_header(file.pread(HEADER_SIZE, damaged.position))
-            behind = Offset(damaged.offset + header.last_offset_delta + 1)
+            following = Offset(damaged.offset + header.last_offset_delta + 1)
             position = damaged.position + header.size_bytes
-            if behind >= (segment.next_offset if known is None else known):
+            if following >= (segment.next_offset if known is None else known):
                 return None
             next(
                 scan_batches(
                     file,
                     begin=position,
                     end=segment.size_bytes,
-                    first_offset=behind,
+                    first_offset=following,
                     epoch_at=self._epoch_at,
                 )
             )
         except (CorruptBatch, StopIteration):
             return None
-        segment.replace_index(index.with_entry(behind, position, segment.max_timestamp))
-        return behind
+        segment.replace_index(index.with_entry(following, position, segment.max_timestamp))
+        return following
 
     def _scan_to_offset(self) -> ReadResult:
         batches = scan_batches(
-            self._segment.file(self._place),
+            self._segment.file(self._files),
             begin=0,
             end=self._limit_bytes,
             first_offset=self._segment.base_offset,

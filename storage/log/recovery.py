@@ -26,10 +26,10 @@ from ringlog.storage.log.segment_recovery import (
     RecoveryReport,
     open_clean_segments,
     scan_segments,
-    settle_segments,
+    truncate_and_rewrite,
 )
 from ringlog.storage.log.write_job import finish_reset
-from ringlog.storage.segments.segment import Place, Segment, read_whole, segment_name
+from ringlog.storage.segments.segment import PartitionFiles, Segment, read_whole, segment_name
 from ringlog.storage.state.durable_marks import DurableMarks, Mark
 from ringlog.storage.state.offset_ceiling import OffsetCeiling
 from ringlog.storage.state.partition_identity import (
@@ -44,7 +44,7 @@ from ringlog.storage.state.raft_state import FIRST_TERM, RaftState, load_raft_st
 from ringlog.storage.state.start_state import StartState, load_start_state, save_start_state
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
-Found = tuple[PartitionLog, RecoveryReport]
+RecoveredLog = tuple[PartitionLog, RecoveryReport]
 """An opened log and its recovery report."""
 
 
@@ -146,15 +146,15 @@ def open_partition_log(
         LogDirFailed: A write or flush failed. The broker must stop.
     """
     _check_identity(directory, identity)
-    place = Place(directory, identity.checksum_seed, config.index_interval_bytes)
-    disk = PartitionDisk(place, marks, identity.mark_key)
-    mark = _mark(directory, marks, identity)
+    files = PartitionFiles(directory, identity.checksum_seed, config.index_interval_bytes)
+    disk = PartitionDisk(files, marks, identity.mark_key)
+    mark = _load_mark(directory, marks, identity)
     disk.marked, disk.ceiling = mark.position, ceiling
     if not is_new:
         # Directory changes made by a killed process are visible but may not be durable yet.
         directory.sync()
-    raft_state = load_raft_state(directory, seed=place.seed, mend=True)
-    start = load_start_state(directory, seed=place.seed, mend=True)
+    raft_state = load_raft_state(directory, seed=files.seed, repair=True)
+    start = load_start_state(directory, seed=files.seed, repair=True)
     if start is None:
         return OpenedLog(*_open_blank(disk, mark, config), raft_state)
     disk.start = start
@@ -184,7 +184,7 @@ def _check_identity(directory: Directory, identity: PartitionIdentity) -> None:
         )
 
 
-def _mark(directory: Directory, marks: DurableMarks, identity: PartitionIdentity) -> Mark:
+def _load_mark(directory: Directory, marks: DurableMarks, identity: PartitionIdentity) -> Mark:
     mark = marks.get(identity.mark_key)
     if mark is None:
         raise DamagedState(
@@ -196,8 +196,8 @@ def _mark(directory: Directory, marks: DurableMarks, identity: PartitionIdentity
     return mark
 
 
-def _open_blank(disk: PartitionDisk, mark: Mark, config: LogConfig) -> Found:
-    directory = disk.place.directory
+def _open_blank(disk: PartitionDisk, mark: Mark, config: LogConfig) -> RecoveredLog:
+    directory = disk.files.directory
     if disk.segment_bases() or directory.exists(RAFT_LOG_NAME) or mark.position != LOG_BEGIN:
         raise DamagedState(
             "start-state is missing, but the partition has had a log",
@@ -214,7 +214,7 @@ def _open_blank(disk: PartitionDisk, mark: Mark, config: LogConfig) -> Found:
     return log, RecoveryReport(clean=True, end=LOG_BEGIN, mark=LOG_BEGIN)
 
 
-class _OwnEntries(msgspec.Struct):
+class _ControlEntries(msgspec.Struct):
     """The result of reading `raft-log`."""
 
     raft_log: RaftLog
@@ -224,13 +224,13 @@ class _OwnEntries(msgspec.Struct):
     """True if the file contains exactly the retained entries."""
 
 
-def _read_own_entries(disk: PartitionDisk) -> _OwnEntries:
+def _read_control_entries(disk: PartitionDisk) -> _ControlEntries:
     start = disk.start
     assert start is not None
-    data = read_whole(disk.place.directory, RAFT_LOG_NAME)
-    scanned, good_size = scan_entries(data or b"", first_n=None, seed=disk.place.seed)
+    data = read_whole(disk.files.directory, RAFT_LOG_NAME)
+    scanned, good_size = scan_entries(data or b"", first_n=None, seed=disk.files.seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
-    return _OwnEntries(raft_log, good_size, data == raft_log.encode(seed=disk.place.seed))
+    return _ControlEntries(raft_log, good_size, data == raft_log.encode(seed=disk.files.seed))
 
 
 def _open_clean(
@@ -241,61 +241,61 @@ def _open_clean(
     now_ms: int,
     *,
     is_new: bool,
-) -> Found | None:
+) -> RecoveredLog | None:
     """Open a cleanly closed log without scanning it, or return None if it needs recovery."""
     start = disk.start
     assert start is not None
     if not mark.clean or mark.position < start.base:
         return None
-    own = _read_own_entries(disk)
-    if not own.is_exact or own.raft_log.end_own != mark.position.own:
+    control = _read_control_entries(disk)
+    if not control.is_exact or control.raft_log.control_count != mark.position.own:
         return None
-    found = open_clean_segments(disk, mark, own.raft_log, report, now_ms=now_ms)
+    found = open_clean_segments(disk, mark, control.raft_log, report, now_ms=now_ms)
     if found is None:
         return None
-    raft_file = disk.open_raft_log(len(own.raft_log.encode(seed=disk.place.seed)))
+    raft_file = disk.open_raft_log(len(control.raft_log.encode(seed=disk.files.seed)))
     if not is_new:
         # A truncation by a killed process may be visible but not yet durable.
         raft_file.sync()
-        found.segments[-1].file(disk.place).sync()
-    return _hand_out(disk, config, own.raft_log, found, report)
+        found.segments[-1].file(disk.files).sync()
+    return _build_log(disk, config, control.raft_log, found, report)
 
 
 def _recover(
     disk: PartitionDisk, mark: Mark, config: LogConfig, report: RecoveryReport, now_ms: int
-) -> Found:
+) -> RecoveredLog:
     start = disk.start
     assert start is not None
     if mark.position < start.base:
         # A log start move crashed after writing start-state. Nothing below the base is needed.
         mark = Mark(start.base, start.base_offset, 0, clean=False)
         report.mark = mark.position
-    own = _read_own_entries(disk)
-    raft_log = own.raft_log
+    control = _read_control_entries(disk)
+    raft_log = control.raft_log
     found = scan_segments(disk, mark, raft_log, report, now_ms=now_ms)
-    own_end = raft_log.end_own
+    control_count = raft_log.control_count
     raft_log.truncate(raft_log.highest_at(found.end_offset).own)
-    report.end = Position(found.end_offset, raft_log.end_own)
-    report.cut_own_entries = own_end - raft_log.end_own
-    _check_mark(disk, mark, own, own_end, found, report.end)
-    settle_segments(disk, mark, found, report)
+    report.end = Position(found.end_offset, raft_log.control_count)
+    report.cut_own_entries = control_count - raft_log.control_count
+    _check_mark(disk, mark, control, control_count, found, report.end)
+    truncate_and_rewrite(disk, mark, found, report)
     if found.producers_at_roll is not None:
         # Without this snapshot, recovery from another crash would have to replay every segment.
         roll = raft_log.lowest_at(found.segments[-1].base_offset)
-        save_producers(disk.place, ROLL_SNAPSHOT_NAME, found.producers_at_roll, roll)
+        save_producers(disk.files, ROLL_SNAPSHOT_NAME, found.producers_at_roll, roll)
     # This syncs the directory, which also makes any renames of state files durable.
-    disk.replace_own(raft_log.encode(seed=disk.place.seed))
+    disk.replace_control(raft_log.encode(seed=disk.files.seed))
     disk.last_written = found.segments[-1]
     disk.put_mark(mark_at(report.end, found.segments[-1]))
     disk.marks.flush()
-    return _hand_out(disk, config, raft_log, found, report)
+    return _build_log(disk, config, raft_log, found, report)
 
 
 def _check_mark(
     disk: PartitionDisk,
     mark: Mark,
-    own: _OwnEntries,
-    own_end: int,
+    control: _ControlEntries,
+    control_count: int,
     found: FoundSegments,
     end: Position,
 ) -> None:
@@ -303,13 +303,13 @@ def _check_mark(
     position = mark.position
     if end.offset >= position.offset and end.own >= position.own:
         return
-    directory = disk.place.directory.path
-    if own_end < position.own:
+    directory = disk.files.directory.path
+    if control_count < position.own:
         raise DamagedLog(
-            f"control entries from number {own_end} on cannot be read, but "
+            f"control entries from number {control_count} on cannot be read, but "
             f"{position.own} were flushed",
             path=f"{directory}/{RAFT_LOG_NAME}",
-            position=own.good_size,
+            position=control.good_size,
             first_offset=min(found.end_offset, position.offset),
             end_offset=position.offset,
         )
@@ -324,13 +324,13 @@ def _check_mark(
     )
 
 
-def _hand_out(
+def _build_log(
     disk: PartitionDisk,
     config: LogConfig,
     raft_log: RaftLog,
     found: FoundSegments,
     report: RecoveryReport,
-) -> Found:
+) -> RecoveredLog:
     if found.producers is not None and disk.start is not None:
         found.producers.restore(share_rows(found.producers.snapshot(), disk.start.producers))
     log = PartitionLog(

@@ -51,7 +51,7 @@ def first_kept(segments: SegmentList, config: LogConfig, now_ms: int) -> Offset:
     keep_ms, keep_bytes = config.retention_ms, config.retention_size_bytes
     rest_bytes = segments.size_bytes
     for segment in segments:
-        segment.bound_close(now_ms)
+        segment.cap_roll_time(now_ms)
         rest_bytes -= segment.size_bytes
         is_expired = keep_ms >= 0 and segment.last_time_ms + keep_ms <= now_ms
         is_surplus = 0 <= keep_bytes <= rest_bytes

@@ -19,21 +19,21 @@ from ringlog.storage.fs.interface import COPY_SUFFIX
 from ringlog.storage.log.partition_disk import PartitionDisk
 from ringlog.storage.log.producer_replay import producers_at
 from ringlog.storage.segments.index import SparseIndex
-from ringlog.storage.segments.ownership import refuse_other_log
+from ringlog.storage.segments.ownership import reject_foreign_segment
 from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches
 from ringlog.storage.segments.seal import Seal
 from ringlog.storage.segments.segment import (
     Segment,
+    crc_mismatch_error,
     load_coverage,
     load_seal,
-    other_bytes,
     read_cache,
     read_index,
-    refusal,
     save_index,
     save_seal,
     segment_name,
-    unreadable,
+    unreadable_error,
+    verification_error,
 )
 from ringlog.storage.state.durable_marks import Mark
 from ringlog.storage.state.producer_state import (
@@ -77,11 +77,11 @@ class RecoveryReport(msgspec.Struct):
         self.lost.append(error)
 
     @property
-    def is_cut(self) -> bool:
+    def was_truncated(self) -> bool:
         """True if recovery truncated anything."""
         return bool(self.cut_bytes or self.cut_own_entries)
 
-    def cut_note(self) -> str:
+    def truncation_note(self) -> str:
         """Return a one-line description of the truncation."""
         return (
             f"truncated {self.cut_bytes} bytes and {self.cut_own_entries} control "
@@ -98,8 +98,8 @@ class RecoveryReport(msgspec.Struct):
                 f"unclean shutdown; flushed up to offset {self.mark.offset}, recovered "
                 f"to offset {self.end.offset}"
             )
-        if self.is_cut:
-            notes.append(self.cut_note())
+        if self.was_truncated:
+            notes.append(self.truncation_note())
         if self.rewritten_bytes:
             notes.append(f"rewrote {self.rewritten_bytes} unflushed bytes")
         if self.rebuilt:
@@ -140,7 +140,7 @@ def open_clean_segments(
         return None
     segments = []
     for i, base in enumerate(bases[:-1]):
-        segment = _trusted(disk, base, bases[i + 1], report, now_ms)
+        segment = _load_trusted(disk, base, bases[i + 1], report, now_ms)
         if segment is None:
             return None
         segments.append(segment)
@@ -157,29 +157,31 @@ def open_clean_segments(
     return FoundSegments(segments, table)
 
 
-def _trusted(
+def _load_trusted(
     disk: PartitionDisk, base: Offset, next_base: Offset, report: RecoveryReport, now_ms: int
 ) -> Segment | None:
     """Load a closed segment from its seal or index, without reading it.
 
     Return None if its seal does not end at `next_base`.
     """
-    seal, told = load_seal(disk.place, base), None
+    seal, stored = load_seal(disk.files, base), None
     if seal is None:
-        told = load_coverage(disk.place, base)
-        if told is None or told.next_offset != next_base:
-            return _unproven(disk, base, next_base, _file_size(disk, base), report, now_ms)
-        seal = Seal(base, told.size_bytes, next_base, told.max_timestamp, now_ms, told.segment_crc)
+        stored = load_coverage(disk.files, base)
+        if stored is None or stored.next_offset != next_base:
+            return _unproven_segment(disk, base, next_base, _file_size(disk, base), report, now_ms)
+        seal = Seal(
+            base, stored.size_bytes, next_base, stored.max_timestamp, now_ms, stored.segment_crc
+        )
     if seal.next_offset != next_base:
         return None
     segment = Segment.from_seal(seal)
-    if told is not None:
-        save_seal(disk.place, segment)
+    if stored is not None:
+        save_seal(disk.files, segment)
         report.rebuilt.append(segment_name(base, ".seal"))
     return segment
 
 
-def _unproven(
+def _unproven_segment(
     disk: PartitionDisk,
     base: Offset,
     end: Offset,
@@ -192,13 +194,13 @@ def _unproven(
     If other replicas exist, it is reported for repair. Otherwise reads of it raise UnprovenLog.
     """
     segment = Segment.unproven(base, end, size_bytes, now_ms)
-    if report.others_have and segment.proof is not None:
-        report.note_lost(refusal(disk.place, base, segment.proof))
+    if report.others_have and segment.sealed_bytes is not None:
+        report.note_lost(verification_error(disk.files, base, segment.sealed_bytes))
     return segment
 
 
 def _file_size(disk: PartitionDisk, base: Offset) -> int:
-    file = disk.place.directory.open(segment_name(base))
+    file = disk.files.directory.open(segment_name(base))
     try:
         return file.size_bytes()
     finally:
@@ -209,14 +211,14 @@ def _clean_active(
     disk: PartitionDisk, mark: Mark, raft_log: RaftLog, report: RecoveryReport, *, now_ms: int
 ) -> Segment:
     base, size_bytes = mark.segment_base, mark.position_bytes
-    loaded = read_index(disk.place, base)
+    loaded = read_index(disk.files, base)
     if loaded is not None:
         index, covered = loaded
         if (covered.size_bytes, covered.next_offset) == (size_bytes, mark.position.offset):
             return Segment.from_coverage(covered, index)
-    segment = _unread(disk, base, now_ms)
+    segment = _empty_segment(disk, base, now_ms)
     if size_bytes:
-        refuse_other_log(disk.place, segment, size_bytes)
+        reject_foreign_segment(disk.files, segment, size_bytes)
         _scan_into(disk, segment, size_bytes, raft_log, None, mark)
         report.rebuilt.append(segment_name(base, ".index"))
     return segment
@@ -229,8 +231,8 @@ def _clean_producers(
     segments: list[Segment],
     report: RecoveryReport,
 ) -> ProducerTable | None:
-    data = read_cache(disk.place.directory, SNAPSHOT_NAME)
-    saved = None if data is None else decode_snapshot(data, seed=disk.place.seed)
+    data = read_cache(disk.files.directory, SNAPSHOT_NAME)
+    saved = None if data is None else decode_snapshot(data, seed=disk.files.seed)
     if saved is not None and saved[0] == mark.position:
         table = ProducerTable()
         table.restore(saved[1])
@@ -252,17 +254,17 @@ def _producers_at(
     assert start is not None
     table = ProducerTable()
     try:
-        table.restore(producers_at(offset, disk.place, start, segments, raft_log.epoch_at))
+        table.restore(producers_at(offset, disk.files, start, segments, raft_log.epoch_at))
     except DamagedLog as error:
         report.note_lost(error)
         return None
     return table
 
 
-def _unread(disk: PartitionDisk, base: Offset, now_ms: int) -> Segment:
-    index = SparseIndex(base, disk.place.index_interval_bytes)
+def _empty_segment(disk: PartitionDisk, base: Offset, now_ms: int) -> Segment:
+    index = SparseIndex(base, disk.files.index_interval_bytes)
     segment = Segment(base, created_ms=now_ms, index=index)
-    segment.begin_crc(disk.place)
+    segment.begin_crc(disk.files)
     return segment
 
 
@@ -283,7 +285,7 @@ def _scan_into(
     is_marked = segment.base_offset == mark.segment_base and mark.segment_crc is not None
     marked_bytes = mark.position_bytes if is_marked else 0
     batches = scan_batches(
-        segment.file(disk.place),
+        segment.file(disk.files),
         begin=0,
         end=file_size,
         first_offset=segment.base_offset,
@@ -295,7 +297,7 @@ def _scan_into(
         if position < marked_bytes <= segment.size_bytes and (
             (segment.size_bytes, segment.written_crc) != (marked_bytes, mark.segment_crc)
         ):
-            raise other_bytes(disk.place, segment.base_offset, mark.position.offset)
+            raise crc_mismatch_error(disk.files, segment.base_offset, mark.position.offset)
         if producers is not None:
             producers.note(header, header.base_offset)
 
@@ -320,8 +322,8 @@ def scan_segments(
         if base != _end(segments, start.base_offset):
             found.fault = f"no segment begins at offset {_end(segments, start.base_offset)}"
             break
-        segment = _unread(disk, base, now_ms)
-        refuse_other_log(disk.place, segment, sizes[base])
+        segment = _empty_segment(disk, base, now_ms)
+        reject_foreign_segment(disk.files, segment, sizes[base])
         segments.append(segment)
         found.producers_at_roll = None if table is None else table.snapshot()
         try:
@@ -330,10 +332,10 @@ def scan_segments(
             found.fault = str(error)
             break
     if not segments or segments[-1].is_sealed:
-        segments.append(_unread(disk, _end(segments, start.base_offset), now_ms))
+        segments.append(_empty_segment(disk, _end(segments, start.base_offset), now_ms))
     for segment in segments[:-1]:
         if not segment.is_sealed:
-            seal = load_seal(disk.place, segment.base_offset)
+            seal = load_seal(disk.files, segment.base_offset)
             segment.rolled_ms = now_ms if seal is None else seal.rolled_ms
     report.cut_reason = found.fault
     return found
@@ -351,27 +353,27 @@ def _closed_segments(
     Stop at the first untrusted segment, unless other replicas can repair it.
     """
     assert disk.start is not None
-    place, base = disk.place, disk.start.base_offset
+    files, base = disk.files, disk.start.base_offset
     segments: list[Segment] = []
     edges = {*sizes, mark.segment_base}
     if report.others_have:
         edges.update(disk.cache_bases())
     while base < mark.segment_base:
         limit = min(edge for edge in edges if edge > base)
-        segment = _trusted(disk, base, limit, report, now_ms) if base in sizes else None
+        segment = _load_trusted(disk, base, limit, report, now_ms) if base in sizes else None
         if segment is None:
             if not report.others_have:
                 break
-            seal = load_seal(place, base)
+            seal = load_seal(files, base)
             if seal is not None and base < seal.next_offset <= limit:
                 segment = Segment.from_seal(seal)
             else:
-                segment = _unproven(disk, base, limit, sizes.get(base, 0), report, now_ms)
+                segment = _unproven_segment(disk, base, limit, sizes.get(base, 0), report, now_ms)
         if report.others_have and sizes.get(base) != (segment.size_bytes or None):
             text = (
                 "the segment is missing" if base not in sizes else "the segment has the wrong size"
             )
-            report.note_lost(unreadable(place, segment, FileMissing(text)))
+            report.note_lost(unreadable_error(files, segment, FileMissing(text)))
         segments.append(segment)
         base = segment.next_offset
     return segments
@@ -381,11 +383,11 @@ def _end(segments: list[Segment], base_offset: Offset) -> Offset:
     return segments[-1].next_offset if segments else base_offset
 
 
-def settle_segments(
+def truncate_and_rewrite(
     disk: PartitionDisk, mark: Mark, found: FoundSegments, report: RecoveryReport
 ) -> None:
     """Remove all data that is not part of the recovered log, then rewrite data above the mark."""
-    directory = disk.place.directory
+    directory = disk.files.directory
     active = found.segments[-1]
     kept = {segment.base_offset for segment in found.segments}
     surplus = sorted({*disk.segment_bases(), *disk.cache_bases()} - kept)
@@ -401,31 +403,31 @@ def settle_segments(
     disk.remove_segments(surplus)
     disk.remove_caches(active.base_offset)
     if active.base_offset not in found.file_sizes:
-        active.create_file(disk.place)
+        active.create_file(disk.files)
     cut_bytes = found.file_sizes.get(active.base_offset, 0) - active.size_bytes
     if cut_bytes:
-        active.file(disk.place).truncate(active.size_bytes)
+        active.file(disk.files).truncate(active.size_bytes)
         report.cut_bytes += cut_bytes
-    active.file(disk.place).sync()
+    active.file(disk.files).sync()
     directory.sync()
     for segment in found.segments:
         if segment.base_offset >= mark.segment_base:
             begin = mark.position_bytes if segment.base_offset == mark.segment_base else 0
-            report.rewritten_bytes += _write_again(disk, segment, begin)
+            report.rewritten_bytes += _rewrite(disk, segment, begin)
         if segment.is_sealed and segment.index_if_loaded() is not None:
-            save_seal(disk.place, segment)
-            save_index(disk.place, segment)
+            save_seal(disk.files, segment)
+            save_index(disk.files, segment)
             report.rebuilt.append(segment_name(segment.base_offset, ".seal"))
 
 
-def _write_again(disk: PartitionDisk, segment: Segment, begin: int) -> int:
+def _rewrite(disk: PartitionDisk, segment: Segment, begin: int) -> int:
     """Rewrite `segment` in place from byte `begin`, flush it, and return the byte count.
 
     After a failed flush, the page cache can hold data that is not on disk and is no longer marked
     dirty. Only a rewrite makes it durable. The truncation is repeated for the same reason, since a
     power cut could otherwise bring the truncated data back.
     """
-    file, position = segment.file(disk.place), begin
+    file, position = segment.file(disk.files), begin
     file.truncate(segment.size_bytes)
     while position < segment.size_bytes:
         data = file.pread(min(SCAN_READ_BYTES, segment.size_bytes - position), position)

@@ -16,14 +16,14 @@ from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.codec import decode_records
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
-from ringlog.storage.segments.segment import Place, Segment
+from ringlog.storage.segments.segment import PartitionFiles, Segment
 from ringlog.storage.types import Buffer, Offset
 
 
-class Searched(msgspec.Struct, frozen=True):
+class TimeSearch(msgspec.Struct, frozen=True):
     """The log state for a timestamp search, captured on the reactor for use on any thread."""
 
-    place: Place
+    place: PartitionFiles
     segments: tuple[Segment, ...]
     begin: Offset
     """First offset to search, which is the log start."""

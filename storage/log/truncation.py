@@ -10,14 +10,14 @@ from contextlib import contextmanager
 
 import msgspec
 
-from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed, UncutLog
+from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed, UntruncatableLog
 from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
-from ringlog.storage.segments.segment import Place, Segment, segment_name
+from ringlog.storage.segments.segment import PartitionFiles, Segment, segment_name
 from ringlog.storage.types import Offset
 
 
-class BatchPlace(msgspec.Struct, frozen=True, gc=False):
+class BatchStart(msgspec.Struct, frozen=True, gc=False):
     """The start of a batch within its segment."""
 
     size_bytes: int
@@ -29,36 +29,40 @@ class BatchPlace(msgspec.Struct, frozen=True, gc=False):
 class UnwrittenBatches:
     """The positions of batches that were appended but may not be written yet."""
 
-    __slots__ = ("_offsets", "_places")
+    __slots__ = ("_offsets", "_starts")
 
     def __init__(self) -> None:
         self._offsets: list[Offset] = []
-        self._places: list[BatchPlace] = []
+        self._starts: list[BatchStart] = []
 
     def add(self, offset: Offset, position: int, max_before: int) -> None:
         """Record the position of an appended batch."""
         self._offsets.append(offset)
-        self._places.append(BatchPlace(position, max_before))
+        self._starts.append(BatchStart(position, max_before))
 
-    def find(self, offset: Offset) -> BatchPlace | None:
+    def find(self, offset: Offset) -> BatchStart | None:
         """Return the position of the batch with base offset `offset`, or None if not tracked."""
         i = bisect_left(self._offsets, offset)
         found = i < len(self._offsets) and self._offsets[i] == offset
-        return self._places[i] if found else None
+        return self._starts[i] if found else None
 
     def forget_below(self, offset: Offset) -> None:
         """Forget the batches below `offset`, which have been written."""
         count = bisect_left(self._offsets, offset)
-        del self._offsets[:count], self._places[:count]
+        del self._offsets[:count], self._starts[:count]
 
     def cut(self, offset: Offset) -> None:
         """Forget the batches from `offset` on, which have been truncated."""
         count = bisect_left(self._offsets, offset)
-        del self._offsets[count:], self._places[count:]
+        del self._offsets[count:], self._starts[count:]
 
 
 def shorten(
-    place: Place, segment: Segment, offset: Offset, known: BatchPlace | None, epoch_at: EpochAt
+    files: PartitionFiles,
+    segment: Segment,
+    offset: Offset,
+    known: BatchStart | None,
+    epoch_at: EpochAt,
 ) -> Segment:
     """Return a copy of `segment` that ends at the batch boundary `offset`.
 
@@ -67,37 +71,39 @@ def shorten(
     Raises:
         UntruncatableLog: The segment is damaged.
     """
-    with cutting(place, segment):
-        at = known or place_of(place, segment, offset, epoch_at)
-        index = segment.index(place, epoch_at)
+    with truncation_errors(files, segment):
+        at = known or find_batch_start(files, segment, offset, epoch_at)
+        index = segment.index(files, epoch_at)
     return segment.shortened(at.size_bytes, offset, at.max_before, index.prefix(at.size_bytes))
 
 
 @contextmanager
-def cutting(place: Place, segment: Segment) -> Iterator[None]:
+def truncation_errors(files: PartitionFiles, segment: Segment) -> Iterator[None]:
     """Re-raise any damage or read error in the block as UntruncatableLog."""
     try:
         yield
     except (BrokenChain, DamagedLog, FileMissing, ReadFailed) as error:
-        raise UncutLog(
+        raise UntruncatableLog(
             f"the segment must be truncated but is damaged ({error})",
-            path=f"{place.directory.path}/{segment_name(segment.base_offset)}",
+            path=f"{files.directory.path}/{segment_name(segment.base_offset)}",
             position=0,
             first_offset=segment.base_offset,
             end_offset=segment.next_offset,
         ) from error
 
 
-def place_of(place: Place, segment: Segment, offset: Offset, epoch_at: EpochAt) -> BatchPlace:
+def find_batch_start(
+    files: PartitionFiles, segment: Segment, offset: Offset, epoch_at: EpochAt
+) -> BatchStart:
     """Read `segment` to find the position of the batch boundary `offset`.
 
     Raises:
         DamagedLog: A batch between the preceding index entry and the boundary is damaged.
     """
-    index = segment.index(place, epoch_at)
+    index = segment.index(files, epoch_at)
     first_offset, position, max_before = index.before_offset(offset)
     batches = scan_batches(
-        segment.file(place),
+        segment.file(files),
         begin=position,
         end=segment.size_bytes,
         first_offset=first_offset,
@@ -106,9 +112,9 @@ def place_of(place: Place, segment: Segment, offset: Offset, epoch_at: EpochAt) 
     try:
         for header, at, _data in batches:
             if header.base_offset >= offset:
-                return BatchPlace(at, max_before)
+                return BatchStart(at, max_before)
             max_before = max(max_before, header.max_timestamp)
             position = at + header.size_bytes
     except BrokenChain as error:
-        raise damaged_log(place, segment, error) from error
-    return BatchPlace(position, max_before)
+        raise damaged_log(files, segment, error) from error
+    return BatchStart(position, max_before)

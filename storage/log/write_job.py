@@ -25,11 +25,11 @@ from ringlog.storage.fs.interface import File
 from ringlog.storage.log.partition_disk import PartitionDisk
 from ringlog.storage.log.producer_replay import (
     ROLL_SNAPSHOT_NAME,
-    note_producers,
     producers_at,
+    replay_producers,
     save_producers,
 )
-from ringlog.storage.log.truncation import cutting
+from ringlog.storage.log.truncation import truncation_errors
 from ringlog.storage.segments.scan import EpochAt
 from ringlog.storage.segments.segment import Segment, save_index, save_seal
 from ringlog.storage.state.durable_marks import Mark
@@ -52,7 +52,7 @@ class Step(Protocol):
         """Perform the change on a worker thread."""
 
 
-class WriteOwn:
+class WriteControlEntries:
     """A step that appends control entries to `raft-log`."""
 
     __slots__ = ("_chunks",)
@@ -66,7 +66,7 @@ class WriteOwn:
 
     def run(self, disk: PartitionDisk) -> None:
         """Write the entries. They are flushed before the next batch is written, or with the job."""
-        disk.append_own(b"".join(self._chunks))
+        disk.append_control(b"".join(self._chunks))
 
 
 class WriteBatches:
@@ -106,12 +106,12 @@ class Roll:
     def run(self, disk: PartitionDisk) -> None:
         """Flush the old segment, then write its seal and indexes, then create the new segment."""
         disk.sync_segment(self.old)
-        save_seal(disk.place, self.old)
-        save_index(disk.place, self.old)
-        self._new.create_file(disk.place)
-        disk.place.directory.sync()
+        save_seal(disk.files, self.old)
+        save_index(disk.files, self.old)
+        self._new.create_file(disk.files)
+        disk.files.directory.sync()
         if self._producers is not None:
-            save_producers(disk.place, ROLL_SNAPSHOT_NAME, self._producers, self._at)
+            save_producers(disk.files, ROLL_SNAPSHOT_NAME, self._producers, self._at)
 
 
 class FindProducers:
@@ -146,7 +146,7 @@ class FindProducers:
         assert disk.start is not None
         try:
             self.found = producers_at(
-                self.offset, disk.place, disk.start, self._segments, self._epoch_at,
+                self.offset, disk.files, disk.start, self._segments, self._epoch_at,
                 is_past_damage=self._is_past_damage,
             )  # fmt: skip
         except DamagedLog as error:
@@ -156,15 +156,21 @@ class FindProducers:
 class Truncate:
     """A step that truncates the log."""
 
-    __slots__ = ("_dropped", "_epoch_at", "_mark", "_own_size", "_segments",
-                 "_shortened")  # fmt: skip
+    __slots__ = (
+        "_control_size",
+        "_dropped",
+        "_epoch_at",
+        "_mark",
+        "_segments",
+        "_shortened",
+    )  # fmt: skip
 
     def __init__(
         self,
         mark: Mark,
         segments: tuple[Segment, ...],
         dropped: list[Segment],
-        own_size: int,
+        control_size: int,
         *,
         shortened: bool,
         epoch_at: EpochAt,
@@ -175,14 +181,14 @@ class Truncate:
             mark: The durable mark for the new log end.
             segments: The remaining segments, in order.
             dropped: The segments to remove.
-            own_size: The new size of `raft-log`, in bytes.
+            control_size: The new size of `raft-log`, in bytes.
             shortened: True if the last remaining segment must be truncated.
             epoch_at: Returns the expected leader epoch for an offset.
         """
         self._mark = mark
         self._segments = segments
         self._dropped = dropped
-        self._own_size = own_size
+        self._control_size = control_size
         self._shortened = shortened
         self._epoch_at = epoch_at
 
@@ -199,26 +205,35 @@ class Truncate:
         for segment in self._dropped:
             segment.close()
         active = self._segments[-1]
-        with cutting(disk.place, active):
-            file = active.file(disk.place)
+        with truncation_errors(disk.files, active):
+            file = active.file(disk.files)
             if self._shortened:
                 # Verify now, because the stored whole-file CRC is useless after truncating.
-                active.check(disk.place, self._epoch_at)
+                active.check(disk.files, self._epoch_at)
         if self._shortened:
             disk.remove_caches(active.base_offset)
             file.truncate(self._mark.position_bytes)
         file.sync()
         # The producer snapshots may include truncated batches.
         disk.remove_producers()
-        disk.place.directory.sync()
-        disk.truncate_own(self._own_size)
+        disk.files.directory.sync()
+        disk.truncate_control(self._control_size)
 
 
 class MoveLogStart:
     """A step that advances the log start and removes the segments entirely below it."""
 
-    __slots__ = ("_base", "_configuration", "_dropped", "_epoch_at", "_log_start", "_own_rest",
-                 "_producers", "_term_before", "start")  # fmt: skip
+    __slots__ = (
+        "_base",
+        "_configuration",
+        "_dropped",
+        "_epoch_at",
+        "_log_start",
+        "_producers",
+        "_remaining_entries",
+        "_term_before",
+        "start",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -248,7 +263,7 @@ class MoveLogStart:
         self._configuration = configuration
         self._epoch_at = epoch_at
         self._term_before = raft_log.term_before(base)
-        self._own_rest = raft_log.copy()
+        self._remaining_entries = raft_log.copy()
         self._producers = producers or TableSnapshot()
         self.start: StartState | None = None
 
@@ -277,7 +292,7 @@ class MoveLogStart:
             disk.remove_segments([segment.base_offset for segment in self._dropped])
             for segment in self._dropped:
                 segment.close()
-            disk.replace_own(self._own_rest.encode(seed=disk.place.seed))
+            disk.replace_control(self._remaining_entries.encode(seed=disk.files.seed))
 
     def _producers_at_base(self, disk: PartitionDisk, old: StartState) -> TableSnapshot:
         """Return the producer state at the new base by replaying the dropped segments."""
@@ -285,7 +300,7 @@ class MoveLogStart:
         table.restore(old.producers)
         try:
             for segment in self._dropped:
-                note_producers(table, disk.place, segment, self._epoch_at)
+                replay_producers(table, disk.files, segment, self._epoch_at)
         except (DamagedLog, FileMissing, ReadFailed):
             # Damage must not block deletion. The latest sequence numbers are unknown, so forget all
             # producers. Those that have not written since may then use any sequence.
@@ -323,9 +338,9 @@ class SaveCaches:
 
     def run(self, disk: PartitionDisk) -> None:
         """Write the cache files without flushing. Their CRCs reveal incomplete writes."""
-        save_index(disk.place, self._active)
+        save_index(disk.files, self._active)
         if self._producers is not None:
-            save_producers(disk.place, SNAPSHOT_NAME, self._producers, self._at)
+            save_producers(disk.files, SNAPSHOT_NAME, self._producers, self._at)
 
 
 def finish_reset(disk: PartitionDisk, active: Segment) -> None:
@@ -340,9 +355,9 @@ def finish_reset(disk: PartitionDisk, active: Segment) -> None:
     disk.forget_dirty()
     disk.remove_segments(sorted({*disk.segment_bases(), *disk.cache_bases()}))
     disk.remove_producers()
-    disk.replace_own(b"")
-    active.create_file(disk.place).sync()
-    disk.place.directory.sync()
+    disk.replace_control(b"")
+    active.create_file(disk.files).sync()
+    disk.files.directory.sync()
     disk.save_start(msgspec.structs.replace(start, reset_under_way=False))
 
 
@@ -371,9 +386,9 @@ class LogJob:
         """True once the job's data is flushed and the durable mark is written."""
 
     @property
-    def has_own(self) -> bool:
+    def has_control_entries(self) -> bool:
         """True if the job writes control entries."""
-        return any(isinstance(step, WriteOwn) for step in self.steps)
+        return any(isinstance(step, WriteControlEntries) for step in self.steps)
 
     @property
     def damage(self) -> DamagedLog | None:

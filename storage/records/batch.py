@@ -331,11 +331,13 @@ def crc_behind(
         leader_epoch: The batch's original leader epoch.
     """
     body = damaged[_CRC_START:]
-    (_offset, _length, _epoch, _magic, said, _attributes, _delta) = _STORED.unpack_from(damaged)
+    (_offset, _length, _epoch, _magic, stored_crc, _attributes, _delta) = _STORED.unpack_from(
+        damaged
+    )
     head = assign(base_offset, leader_epoch, len(damaged))
     crc = crc32c(damaged[len(head) : _CRC_START], crc32c(head, crc))
     # CRCs are linear: XOR out the corrupt body's contribution and XOR in the original CRC.
-    return crc32c(body, crc) ^ crc32c(body) ^ int(said)
+    return crc32c(body, crc) ^ crc32c(body) ^ int(stored_crc)
 
 
 def end_of_stored(

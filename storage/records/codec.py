@@ -41,8 +41,8 @@ from ringlog.storage.records.compression import (
     CODEC_NONE,
     DEFAULT_MAX_DECOMPRESSED_BYTES,
     DEFAULT_MAX_RATIO,
-    open_compressed,
-    shrink,
+    decompress,
+    try_compress,
 )
 from ringlog.storage.records.decoder import read_records
 from ringlog.storage.records.encoder import Header, encode_parts, keyed_parts, plain_parts
@@ -227,7 +227,7 @@ def encode_body(
     data = b"".join(parts)
     codec = CODEC_NONE
     if compression is not None:
-        frame = shrink(data)
+        frame = try_compress(data)
         if frame is not None:
             data, codec = frame, CODEC_LZ4
     last = count - 1 if offset_deltas is None else offset_deltas[-1]
@@ -340,7 +340,7 @@ def decode_as(
     data = bytes(memoryview(buffer)[position + HEADER_SIZE : position + header.size_bytes])
     try:
         if header.codec != CODEC_NONE:
-            data = open_compressed(
+            data = decompress(
                 header.codec, data, max_bytes=max_decompressed_bytes, max_ratio=max_ratio
             )
         if header.record_count * MIN_RECORD_BYTES > len(data):

@@ -35,12 +35,12 @@ _LZ4_FLAG_DICTIONARY = 0x01
 _GZIP_WBITS = 31
 
 
-def opened_limit_bytes(compressed_bytes: int, max_bytes: int, max_ratio: int) -> int:
+def decompressed_limit_bytes(compressed_bytes: int, max_bytes: int, max_ratio: int) -> int:
     """Return the maximum allowed decompressed size for `compressed_bytes` of input."""
     return min(max_bytes, max(RATIO_FREE_BYTES, max_ratio * compressed_bytes))
 
 
-def shrink(data: bytes) -> bytes | None:
+def try_compress(data: bytes) -> bytes | None:
     """Compress `data` into one LZ4 frame, or return None if it should stay uncompressed.
 
     The result is None if the frame is not smaller than `data`, or if `decompress` would reject it
@@ -51,11 +51,11 @@ def shrink(data: bytes) -> bytes | None:
     )
     if len(frame) >= len(data):
         return None
-    limit = opened_limit_bytes(len(frame), DEFAULT_MAX_DECOMPRESSED_BYTES, DEFAULT_MAX_RATIO)
+    limit = decompressed_limit_bytes(len(frame), DEFAULT_MAX_DECOMPRESSED_BYTES, DEFAULT_MAX_RATIO)
     return frame if len(data) <= limit else None
 
 
-def open_compressed(codec: int, data: Buffer, *, max_bytes: int, max_ratio: int) -> bytes:
+def decompress(codec: int, data: Buffer, *, max_bytes: int, max_ratio: int) -> bytes:
     """Decompress `data`, which must be exactly one frame.
 
     Args:
@@ -69,11 +69,11 @@ def open_compressed(codec: int, data: Buffer, *, max_bytes: int, max_ratio: int)
         TooLarge: The output exceeds a limit. Decompression stops at that point.
         CorruptBatch: The frame is corrupt, truncated or followed by more data.
     """
-    limit = opened_limit_bytes(len(data), max_bytes, max_ratio)
+    limit = decompressed_limit_bytes(len(data), max_bytes, max_ratio)
     if codec == CODEC_LZ4:
-        return _open_lz4(bytes(data), limit)
+        return _decompress_lz4(bytes(data), limit)
     if codec == CODEC_GZIP:
-        return _open_gzip(data, limit)
+        return _decompress_gzip(data, limit)
     name = CODEC_NAMES[codec] if 0 <= codec < len(CODEC_NAMES) else f"codec number {codec}"
     raise CodecMissing(
         f"the batch is compressed with {name}, which ringlog cannot decompress",
@@ -82,7 +82,7 @@ def open_compressed(codec: int, data: Buffer, *, max_bytes: int, max_ratio: int)
     )
 
 
-def _open_lz4(data: bytes, limit: int) -> bytes:
+def _decompress_lz4(data: bytes, limit: int) -> bytes:
     _check_lz4_header(data, limit)
     frame = lz4.frame.LZ4FrameDecompressor()
     chunks: list[bytes] = []
@@ -95,9 +95,9 @@ def _open_lz4(data: bytes, limit: int) -> bytes:
             position += len(piece)
             if not piece:
                 raise CorruptBatch("the lz4 frame is truncated")
-        room = min(limit - total + 1, _MAX_OUTPUT_SLICE_BYTES)
+        max_output = min(limit - total + 1, _MAX_OUTPUT_SLICE_BYTES)
         try:
-            chunk = frame.decompress(piece, max_length=room)
+            chunk = frame.decompress(piece, max_length=max_output)
         except RuntimeError as error:
             raise CorruptBatch(f"the lz4 frame is damaged: {error}") from error
         if not chunk and not piece:
@@ -124,7 +124,7 @@ def _check_lz4_header(data: bytes, limit: int) -> None:
         raise _bomb("lz4", len(data), limit)
 
 
-def _open_gzip(data: Buffer, limit: int) -> bytes:
+def _decompress_gzip(data: Buffer, limit: int) -> bytes:
     stream = zlib.decompressobj(_GZIP_WBITS)
     try:
         opened = stream.decompress(data, limit + 1)

@@ -37,10 +37,10 @@ from ringlog.storage.records.varint import (
 R = TypeVar("R")
 
 
-FEWEST_ROWS = 32
+MIN_GRID_ROWS = 32
 """Minimum record count for the grid path. Smaller batches decode faster record by record."""
-_MOST_CELLS = 32_768
-_MOST_FRAME_BYTES = 256
+_MAX_CELLS = 32_768
+_MAX_FRAME_BYTES = 256
 """This and `_MAX_CELLS` limit the size of a cached grid, to about 2 MB and 1 MB respectively."""
 _NULL = -1
 
@@ -62,14 +62,14 @@ class _Grid(NamedTuple):
 
 def row_bytes(data: bytes, count: int) -> int:
     """Return the first record's size if `count` records of one shape could fill `data`, else 0."""
-    if not FEWEST_ROWS <= count <= len(VARINTS):
+    if not MIN_GRID_ROWS <= count <= len(VARINTS):
         return 0
     # Offset deltas from ONE_BYTE on take one more byte.
     size, rest = divmod(len(data) - max(0, count - ONE_BYTE), count)
     return 0 if rest else size
 
 
-def cut(
+def split_columns(
     data: bytes, count: int, key: bytes | None, value: bytes | None, headers: Sequence[Header]
 ) -> Columns | None:
     """Split `count` records shaped like the given one into columns, or return None on mismatch."""
@@ -77,7 +77,7 @@ def cut(
     fields = (key, value, *(content for _, content in headers))
     sizes = tuple(_NULL if field is None else len(field) for field in fields)
     frame_bytes = sum(len(name.encode()) + 2 for name in names)
-    if count * len(sizes) > _MOST_CELLS or frame_bytes > _MOST_FRAME_BYTES:
+    if count * len(sizes) > _MAX_CELLS or frame_bytes > _MAX_FRAME_BYTES:
         return None
     grid = _grid(names, sizes, count)
     if len(data) != grid.contents.size or any(data[at] != wanted for at, wanted in grid.frame):
@@ -154,9 +154,9 @@ def read_records(
     """
     count, base = header.record_count, header.base_offset
     columns = None
-    is_at_once = header.has_append_time or header.max_timestamp == header.base_timestamp
-    if is_at_once and header.last_offset_delta >= count - 1:
-        columns = _alike(data, header, max_headers) or _plain(data, count)
+    same_timestamp = header.has_append_time or header.max_timestamp == header.base_timestamp
+    if same_timestamp and header.last_offset_delta >= count - 1:
+        columns = _read_uniform(data, header, max_headers) or _read_plain(data, count)
     if columns is None:
         return _read_any(data, header, make, from_offset, max_headers)
     records = list(map(make, range(base, base + count), repeat(_base_time(header)), *columns))
@@ -168,7 +168,7 @@ def _base_time(header: BatchHeader) -> int:
     return header.max_timestamp if header.has_append_time else header.base_timestamp
 
 
-def _alike(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None:
+def _read_uniform(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None:
     """Return the columns if all records are valid and shaped like the first, otherwise None."""
     count = header.record_count
     size = row_bytes(data, count)
@@ -181,24 +181,24 @@ def _alike(data: bytes, header: BatchHeader, max_headers: int) -> Columns | None
         )
     except (CorruptBatch, TooLarge, IndexError):
         return None
-    return cut(data, count, *first[2:])
+    return split_columns(data, count, *first[2:])
 
 
-def _plain(data: bytes, count: int) -> Columns | None:
+def _read_plain(data: bytes, count: int) -> Columns | None:
     """Return the columns if all records are valid and have no key or headers, otherwise None."""
     may_be_plain = (
         count <= _TABLE_SIZE
         and len(data) < count * SHORT
         and data.startswith(PLAIN_HEADS[0], 1 if data[0] < 128 else 2)
     )
-    values = _cut_by_lengths(data, count) if may_be_plain else []
+    values = _split_by_lengths(data, count) if may_be_plain else []
     parts = short_parts(values) if values else None
     if parts is None or b"".join(parts) != data:
         return None
     return Columns(repeat(None), values, repeat(()))
 
 
-def _cut_by_lengths(data: bytes, count: int) -> list[bytes]:
+def _split_by_lengths(data: bytes, count: int) -> list[bytes]:
     """Extract the values, assuming no keys or headers. Return [] if a length overruns `data`."""
     values: list[bytes] = []
     position = 0
@@ -326,8 +326,8 @@ def _read_field(data: bytes, position: int, end: int) -> tuple[bytes | None, int
     return data[position:stop], stop
 
 
-def _read_headers(data: bytes, position: int, end: int, most: int) -> tuple[Header, ...]:
-    """Read one record's headers, which must end exactly at `end` and number at most `most`."""
+def _read_headers(data: bytes, position: int, end: int, limit: int) -> tuple[Header, ...]:
+    """Read one record's headers, which must end exactly at `end` and number at most `limit`."""
     raw = data[position]
     position += 1
     if raw > 127:
@@ -335,7 +335,7 @@ def _read_headers(data: bytes, position: int, end: int, most: int) -> tuple[Head
     count = raw >> 1
     if raw & 1 or 2 * count > end - position:
         raise CorruptBatch("a record has an invalid header count")
-    if count > most:
+    if count > limit:
         raise TooLarge("too many headers in one batch", hint="skip the batch")
     headers: list[Header] = []
     for _ in range(count):

@@ -43,7 +43,7 @@ PLAIN_HEADS = tuple(head + _NULL for head in HEADS)
 """`HEADS` with a null key appended to each entry."""
 _FIELD_BYTES = tuple(size + len(varint) for size, varint in enumerate(VARINTS))
 """Encoded size of a key or value including its length prefix, indexed by its length."""
-_FEWEST_ROWS = 16
+_MIN_ROWS = 16
 """Minimum record count for `keyed_parts`. Smaller batches encode faster record by record."""
 
 _Column = Sequence[bytes | None]
@@ -62,12 +62,12 @@ def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
         sizes = list(map(len, short))  # type: ignore[arg-type]  # a None is caught below
     except TypeError:
         return None
-    are_alike = sizes.count(sizes[0]) == table_end
-    if (sizes[0] if are_alike else max(sizes)) >= SHORT:
+    same_size = sizes.count(sizes[0]) == table_end
+    if (sizes[0] if same_size else max(sizes)) >= SHORT:
         return None
-    if are_alike:
+    if same_size:
         parts = [b""] * (2 * table_end)
-        parts[0::2] = _alike(sizes[0], 1 << table_end.bit_length())[:table_end]
+        parts[0::2] = _uniform_prefixes(sizes[0], 1 << table_end.bit_length())[:table_end]
         parts[1::2] = short  # type: ignore[assignment]  # contains no None
     else:
         near, far = _LENGTHS
@@ -87,7 +87,7 @@ def short_parts(values: Sequence[bytes | None]) -> list[bytes] | None:
 
 
 @lru_cache(maxsize=32)
-def _alike(size: int, count: int) -> list[bytes]:
+def _uniform_prefixes(size: int, count: int) -> list[bytes]:
     """Return the bytes that precede each of `count` values of equal `size`, a common case."""
     near, far = _LENGTHS
     heads = PLAIN_HEADS[:count]
@@ -101,10 +101,10 @@ def keyed_parts(
 ) -> list[bytes]:
     """Encode records that have the same timestamp. `keys` and `headers` are None if unused."""
     parts = None
-    if _FEWEST_ROWS <= len(values) <= _TABLE_SIZE:
+    if _MIN_ROWS <= len(values) <= _TABLE_SIZE:
         tail = [_NO_HEADERS] if headers is None else _header_pieces(headers)
         if tail is not None:
-            parts = _weave(len(values), [_NULL if keys is None else keys, values, *tail])
+            parts = _interleave(len(values), [_NULL if keys is None else keys, values, *tail])
     return parts or encode_parts(values, keys, headers, None, None)
 
 
@@ -123,7 +123,7 @@ def _header_pieces(headers: Sequence[Sequence[Header]]) -> Sequence[bytes | _Col
     return pieces
 
 
-def _weave(count: int, pieces: Sequence[bytes | _Column]) -> list[bytes] | None:
+def _interleave(count: int, pieces: Sequence[bytes | _Column]) -> list[bytes] | None:
     """Build records from constant bytes and columns. Return None if a field is null or long."""
     columns: list[_Column] = [HEADS[:count]]
     common, common_bytes = b"", 0

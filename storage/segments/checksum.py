@@ -44,7 +44,7 @@ def crc_of_pieces(pieces: Iterable[bytes], seed: int) -> int:
     return seed
 
 
-def stated_crc(
+def crc_if_intact(
     file: File, size_bytes: int, seed: int, first_offset: Offset, epoch_at: EpochAt
 ) -> int | None:
     """Return the CRC-32C that `file` would have if its corrupt batches were intact.
@@ -93,11 +93,11 @@ class ExpectedBytes:
         self._passed = False
         self._lock = threading.Lock()
 
-    def anew(self) -> "ExpectedBytes":
+    def unverified_copy(self) -> "ExpectedBytes":
         """Return a copy that has not been verified yet."""
         return ExpectedBytes(self.size_bytes, self.next_offset, self.crc)
 
-    def holds(self, file: File, seed: int) -> bool:
+    def matches(self, file: File, seed: int) -> bool:
         """Return True if `file` has the expected CRC. Raises ReadFailed if a read fails.
 
         A match is cached, and concurrent callers wait for the running check.
@@ -108,11 +108,13 @@ class ExpectedBytes:
             self._passed = self._passed or crc_of(file, self.size_bytes, seed) == self.crc
             return self._passed
 
-    def held(self, file: File, seed: int, first_offset: Offset, epoch_at: EpochAt) -> bool:
+    def matches_except_damage(
+        self, file: File, seed: int, first_offset: Offset, epoch_at: EpochAt
+    ) -> bool:
         """Return True if `file` has the expected CRC, apart from individually corrupt batches.
 
         Raises ReadFailed if a read fails.
         """
-        return self.crc is not None and self.crc == stated_crc(
+        return self.crc is not None and self.crc == crc_if_intact(
             file, self.size_bytes, seed, first_offset, epoch_at
         )

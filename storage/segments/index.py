@@ -122,12 +122,12 @@ class SparseIndex:
             return self.base_offset, 0
         return Offset(self.base_offset + self._offsets[i]), self._positions[i]
 
-    def position_behind(self, offset: Offset) -> int | None:
+    def position_at_or_after(self, offset: Offset) -> int | None:
         """Return the byte position of the first entry at or above `offset`, or None."""
         i = bisect_left(self._offsets, max(0, offset - self.base_offset))
         return self._positions[i] if i < len(self._offsets) else None
 
-    def edge_within(self, begin: int, limit: int) -> int | None:
+    def boundary_near(self, begin: int, limit: int) -> int | None:
         """Return a batch boundary near `limit` at which a read from byte `begin` can stop.
 
         This is the last entry in (begin, limit], or else the first entry after `begin`, or else
@@ -145,7 +145,7 @@ class SparseIndex:
         for offset, position in zip(self._offsets, self._positions, strict=False):
             yield Offset(self.base_offset + offset), position
 
-    def offset_behind(self, position: int) -> Offset | None:
+    def offset_after(self, position: int) -> Offset | None:
         """Return the offset of the first entry after byte `position`, or None."""
         i = bisect_right(self._positions, position, 0, len(self._offsets))
         return Offset(self.base_offset + self._offsets[i]) if i < len(self._offsets) else None
@@ -202,7 +202,7 @@ def decode_index(
     return index, coverage
 
 
-def told_by_index(index_file: Buffer) -> tuple[int, Coverage] | None:
+def decode_index_header(index_file: Buffer) -> tuple[int, Coverage] | None:
     """Return the owner seed and coverage of an `.index` file, or None if it is corrupt."""
     found = _decode_file(_OFFSET_MAGIC, index_file, 8)
     return None if found is None else found[:2]

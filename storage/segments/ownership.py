@@ -5,40 +5,40 @@ match the CRC in that file.
 """
 
 from ringlog.storage.segments.checksum import crc_of
-from ringlog.storage.segments.index import told_by_index
-from ringlog.storage.segments.seal import told_by_seal
+from ringlog.storage.segments.index import decode_index_header
+from ringlog.storage.segments.seal import decode_seal_with_owner
 from ringlog.storage.segments.segment import (
     INDEX_SUFFIX,
     SEAL_SUFFIX,
-    Place,
+    PartitionFiles,
     Segment,
-    other_bytes,
+    crc_mismatch_error,
     read_cache,
     segment_name,
 )
 from ringlog.storage.types import Offset
 
 
-def end_in_other_log(place: Place, segment: Segment, file_size: int) -> Offset | None:
+def foreign_segment_end(files: PartitionFiles, segment: Segment, file_size: int) -> Offset | None:
     """Return the segment's end offset if it matches another log's seal or index, otherwise None.
 
     The segment is read only if such a file exists. Raises ReadFailed if that read fails.
     """
-    seal = read_cache(place.directory, segment_name(segment.base_offset, SEAL_SUFFIX))
-    index = read_cache(place.directory, segment_name(segment.base_offset, INDEX_SUFFIX))
-    for told in (seal and told_by_seal(seal), index and told_by_index(index)):
-        if not told:
+    seal = read_cache(files.directory, segment_name(segment.base_offset, SEAL_SUFFIX))
+    index = read_cache(files.directory, segment_name(segment.base_offset, INDEX_SUFFIX))
+    for recorded in (seal and decode_seal_with_owner(seal), index and decode_index_header(index)):
+        if not recorded:
             continue
-        owner, said = told
-        if owner == place.seed or not 0 < said.size_bytes <= file_size:
+        owner, summary = recorded
+        if owner == files.seed or not 0 < summary.size_bytes <= file_size:
             continue
-        if crc_of(segment.file(place), said.size_bytes, owner) == said.segment_crc:
-            return said.next_offset
+        if crc_of(segment.file(files), summary.size_bytes, owner) == summary.segment_crc:
+            return summary.next_offset
     return None
 
 
-def refuse_other_log(place: Place, segment: Segment, file_size: int) -> None:
+def reject_foreign_segment(files: PartitionFiles, segment: Segment, file_size: int) -> None:
     """Raise DamagedLog if the segment belongs to another log, or ReadFailed if a read fails."""
-    end = end_in_other_log(place, segment, file_size)
+    end = foreign_segment_end(files, segment, file_size)
     if end is not None:
-        raise other_bytes(place, segment.base_offset, end)
+        raise crc_mismatch_error(files, segment.base_offset, end)

@@ -73,7 +73,7 @@ def check_at(
     return header
 
 
-def check_room(size_bytes: int, left: int, *, position: int, offset: Offset) -> None:
+def check_fits(size_bytes: int, left: int, *, position: int, offset: Offset) -> None:
     """Raise BrokenChain if a batch's declared size exceeds the `left` remaining bytes."""
     if size_bytes > left:
         raise BrokenChain(
@@ -105,11 +105,11 @@ def scan_batches(
         size_bytes = peek_size(window, at)
         if size_bytes is None or at + size_bytes > len(window):
             if size_bytes is not None:
-                check_room(size_bytes, end - position, position=position, offset=offset)
+                check_fits(size_bytes, end - position, position=position, offset=offset)
             wanted = min(end - position, max(read_bytes, HEADER_SIZE, size_bytes or 0))
             window, window_begin, at = memoryview(file.pread(wanted, position)), position, 0
             size_bytes = peek_size(window, 0) or 0
-            check_room(size_bytes, end - position, position=position, offset=offset)
+            check_fits(size_bytes, end - position, position=position, offset=offset)
             if len(window) < size_bytes:
                 window = memoryview(file.pread(size_bytes, position))
         header = check_at(window, at, position=position, offset=offset, epoch_at=epoch_at)

@@ -52,11 +52,11 @@ def encode_seal(seal: Seal, *, seed: int) -> bytes:
 
 def decode_seal(data: Buffer, *, seed: int) -> Seal | None:
     """Decode a `.seal` file. Return None if it is corrupt or its owner is not `seed`."""
-    found = told_by_seal(data)
+    found = decode_seal_with_owner(data)
     return found[1] if found is not None and found[0] == seed else None
 
 
-def told_by_seal(data: Buffer) -> tuple[int, Seal] | None:
+def decode_seal_with_owner(data: Buffer) -> tuple[int, Seal] | None:
     """Return the owner seed and contents of a `.seal` file, or None if it is corrupt."""
     if len(data) != _BODY.size + _CRC.size:
         return None

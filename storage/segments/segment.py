@@ -35,7 +35,7 @@ from ringlog.storage.errors import (
 from ringlog.storage.fs.interface import Directory, File
 from ringlog.storage.records.batch import KEEP_GIL, BatchHeader
 from ringlog.storage.segments.checksum import ExpectedBytes, crc_of
-from ringlog.storage.segments.index import Coverage, SparseIndex, decode_index, told_by_index
+from ringlog.storage.segments.index import Coverage, SparseIndex, decode_index, decode_index_header
 from ringlog.storage.segments.scan import EpochAt, scan_batches
 from ringlog.storage.segments.seal import Seal, decode_seal, encode_seal
 from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
@@ -62,7 +62,7 @@ def segment_base(name: str, suffix: str = LOG_SUFFIX) -> Offset | None:
     return Offset(int(digits))
 
 
-class Place(msgspec.Struct, frozen=True):
+class PartitionFiles(msgspec.Struct, frozen=True):
     """A partition's directory and the parameters needed to read and verify its files."""
 
     directory: Directory
@@ -76,9 +76,20 @@ class Place(msgspec.Struct, frozen=True):
 class Segment:
     """One segment. The reactor updates its metadata, and workers read and write its file."""
 
-    __slots__ = ("_file", "_index", "base_offset", "created_ms", "max_timestamp", "next_offset",
-                 "proof", "rolled_ms", "size_bytes", "unchecked", "written_crc",
-                 "written_crc_size")  # fmt: skip
+    __slots__ = (
+        "_file",
+        "_index",
+        "base_offset",
+        "created_ms",
+        "max_timestamp",
+        "next_offset",
+        "rolled_ms",
+        "sealed_bytes",
+        "size_bytes",
+        "unchecked",
+        "written_crc",
+        "written_crc_size",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -101,7 +112,7 @@ class Segment:
         self._file: File | None = None
         self.written_crc: int | None = None
         self.written_crc_size = 0
-        self.proof: ExpectedBytes | None = None
+        self.sealed_bytes: ExpectedBytes | None = None
         """The size and CRC recorded when the segment was sealed, or None if it is not sealed."""
         self.unchecked: ExpectedBytes | None = None
         """The size and CRC that `check` must verify before data is served, or None if verified."""
@@ -119,8 +130,8 @@ class Segment:
             rolled_ms=seal.rolled_ms,
         )
         segment.written_crc, segment.written_crc_size = seal.segment_crc, seal.size_bytes
-        segment.proof = ExpectedBytes(seal.size_bytes, seal.next_offset, seal.segment_crc)
-        segment.unchecked = segment.proof
+        segment.sealed_bytes = ExpectedBytes(seal.size_bytes, seal.next_offset, seal.segment_crc)
+        segment.unchecked = segment.sealed_bytes
         return segment
 
     @classmethod
@@ -137,7 +148,7 @@ class Segment:
             max_timestamp=now_ms,  # unknown; makes timestamp searches report the damage
             rolled_ms=now_ms,
         )
-        segment.unchecked = segment.proof = ExpectedBytes(size_bytes, next_offset, None)
+        segment.unchecked = segment.sealed_bytes = ExpectedBytes(size_bytes, next_offset, None)
         return segment
 
     @classmethod
@@ -167,7 +178,7 @@ class Segment:
         """The time from which retention counts: the later of max timestamp and roll time."""
         return max(self.max_timestamp, self.rolled_ms or 0)
 
-    def bound_close(self, now_ms: int) -> None:
+    def cap_roll_time(self, now_ms: int) -> None:
         """Cap the roll time at `now_ms`, in case the clock was ahead when the segment rolled."""
         if self.rolled_ms is not None:
             self.rolled_ms = min(self.rolled_ms, now_ms)
@@ -199,11 +210,11 @@ class Segment:
         short.unchecked = self.unchecked
         return short
 
-    def check(self, place: Place, epoch_at: EpochAt | None) -> None:
+    def check(self, files: PartitionFiles, epoch_at: EpochAt | None) -> None:
         """Verify the whole-file CRC unless that was already done. Must run on a worker.
 
         Args:
-            place: The partition's directory and checksum seed.
+            files: The partition's directory and checksum seed.
             epoch_at: Returns the expected leader epoch for an offset. If given, a mismatch that is
                 fully explained by individually corrupt batches is tolerated.
 
@@ -213,73 +224,75 @@ class Segment:
         """
         expected = self.unchecked
         if expected is not None:
-            self._compare(place, expected, epoch_at)
+            self._compare(files, expected, epoch_at)
             self.unchecked = None
 
-    def check_anew(self, place: Place, epoch_at: EpochAt) -> None:
+    def recheck(self, files: PartitionFiles, epoch_at: EpochAt) -> None:
         """Verify a closed segment's whole-file CRC, even if that was done before.
 
         This must run on a worker and raises like `check`. It does nothing for an active segment.
         """
-        if self.proof is not None:
-            self._compare(place, self.proof.anew(), epoch_at)
+        if self.sealed_bytes is not None:
+            self._compare(files, self.sealed_bytes.unverified_copy(), epoch_at)
 
-    def _compare(self, place: Place, expected: ExpectedBytes, epoch_at: EpochAt | None) -> None:
-        file, seed, base = self.file(place), place.seed, self.base_offset
-        if expected.holds(file, seed):
+    def _compare(
+        self, files: PartitionFiles, expected: ExpectedBytes, epoch_at: EpochAt | None
+    ) -> None:
+        file, seed, base = self.file(files), files.seed, self.base_offset
+        if expected.matches(file, seed):
             return
         # Individually corrupt batches are tolerated here, and reported when they are read.
-        if epoch_at is None or not expected.held(file, seed, base, epoch_at):
-            raise refusal(place, base, expected)
+        if epoch_at is None or not expected.matches_except_damage(file, seed, base, epoch_at):
+            raise verification_error(files, base, expected)
 
-    def file(self, place: Place) -> File:
+    def file(self, files: PartitionFiles) -> File:
         """Return the segment's file, opening it on first use. Must run on a worker."""
         file = self._file
         if file is None:
-            with place.open_lock:
-                file = self._file or place.directory.open(segment_name(self.base_offset))
+            with files.open_lock:
+                file = self._file or files.directory.open(segment_name(self.base_offset))
                 self._file = file
         return file
 
-    def check_name(self, place: Place) -> None:
+    def check_name(self, files: PartitionFiles) -> None:
         """Raise RemovedFile if a closed segment's file was deleted or replaced externally.
 
         Must run on a worker.
         """
-        if self.is_sealed and not self.file(place).has_name():
+        if self.is_sealed and not self.file(files).has_name():
             raise RemovedFile(
                 "the file was deleted or replaced externally while the broker had it open",
-                path=f"{place.directory.path}/{segment_name(self.base_offset)}",
+                path=f"{files.directory.path}/{segment_name(self.base_offset)}",
                 position=0,
                 first_offset=self.base_offset,
                 end_offset=self.next_offset,
             )
 
-    def put_back(self, place: Place) -> None:
+    def restore_name(self, files: PartitionFiles) -> None:
         """Durably recreate an externally deleted file from the open one. Must run on a worker."""
-        if not self.file(place).has_name():
-            self.file(place).put_back()
-            place.directory.sync()
+        if not self.file(files).has_name():
+            self.file(files).restore_name()
+            files.directory.sync()
 
     def file_if_open(self) -> File | None:
         """Return the segment's file if it is already open, otherwise None."""
         return self._file
 
-    def create_file(self, place: Place) -> File:
+    def create_file(self, files: PartitionFiles) -> File:
         """Create the segment's file without flushing, emptying any file left by a crash."""
-        self._file = place.directory.open(segment_name(self.base_offset), create=True)
+        self._file = files.directory.open(segment_name(self.base_offset), create=True)
         if self._file.size_bytes():
             self._file.truncate(0)
-        self.begin_crc(place)
+        self.begin_crc(files)
         return self._file
 
     def replace_file(self, file: File) -> None:
         """Switch to `file`, which replaced the old file on disk. Running calls finish normally."""
         self._file = file
 
-    def begin_crc(self, place: Place) -> None:
+    def begin_crc(self, files: PartitionFiles) -> None:
         """Reset the running CRC, before passing the file's bytes to `note_written` from byte 0."""
-        self.written_crc, self.written_crc_size = place.seed, 0
+        self.written_crc, self.written_crc_size = files.seed, 0
 
     def close(self) -> None:
         """Close the segment's file if it is open."""
@@ -291,7 +304,7 @@ class Segment:
         """Return the index if it is in memory, otherwise None."""
         return self._index
 
-    def index(self, place: Place, epoch_at: EpochAt) -> SparseIndex:
+    def index(self, files: PartitionFiles, epoch_at: EpochAt) -> SparseIndex:
         """Return the index, loading or rebuilding it on first use. Must run on a worker.
 
         Raises:
@@ -299,19 +312,19 @@ class Segment:
         """
         index = self._index
         if index is None:
-            with place.open_lock:
-                index = load_index(place, self)
+            with files.open_lock:
+                index = load_index(files, self)
             if index is None:
-                index = self.build_index(place, epoch_at)
+                index = self.build_index(files, epoch_at)
             self._index = index
         return index
 
-    def build_index(self, place: Place, epoch_at: EpochAt) -> SparseIndex:
+    def build_index(self, files: PartitionFiles, epoch_at: EpochAt) -> SparseIndex:
         """Build an index by scanning all batches. Raises CorruptBatch if one is damaged."""
-        index = SparseIndex(self.base_offset, place.index_interval_bytes)
+        index = SparseIndex(self.base_offset, files.index_interval_bytes)
         max_timestamp = NO_TIMESTAMP
         batches = scan_batches(
-            self.file(place),
+            self.file(files),
             begin=0,
             end=self.size_bytes,
             first_offset=self.base_offset,
@@ -349,51 +362,55 @@ class ClosedSegment(NamedTuple):
     """A closed segment with the context that a worker needs to scan it."""
 
     segment: Segment
-    place: Place
+    files: PartitionFiles
     epoch_at: EpochAt
     """Returns the expected leader epoch for an offset."""
     is_stale: Callable[[], bool]
     """Returns True if the log was since truncated, trimmed or reset, making errors unreliable."""
 
 
-def whole_crc(place: Place, segment: Segment) -> int:
+def whole_crc(files: PartitionFiles, segment: Segment) -> int:
     """Return the segment's whole-file CRC, reading the file if the running CRC is incomplete."""
     if segment.written_crc is None or segment.written_crc_size != segment.size_bytes:
-        segment.written_crc = crc_of(segment.file(place), segment.size_bytes, place.seed)
+        segment.written_crc = crc_of(segment.file(files), segment.size_bytes, files.seed)
         segment.written_crc_size = segment.size_bytes
     return segment.written_crc
 
 
-def refusal(place: Place, base_offset: Offset, told: ExpectedBytes) -> DamagedLog:
+def verification_error(
+    files: PartitionFiles, base_offset: Offset, recorded: ExpectedBytes
+) -> DamagedLog:
     """Return the error for a segment that failed its whole-file check or has no expected CRC."""
-    if told.crc is not None:
-        return other_bytes(place, base_offset, told.next_offset)
+    if recorded.crc is not None:
+        return crc_mismatch_error(files, base_offset, recorded.next_offset)
     return UnprovenLog(
         "its seal and index are lost, so the file cannot be verified as this partition's",
-        path=f"{place.directory.path}/{segment_name(base_offset)}",
+        path=f"{files.directory.path}/{segment_name(base_offset)}",
         position=0,
         first_offset=base_offset,
-        end_offset=told.next_offset,
+        end_offset=recorded.next_offset,
     )
 
 
-def other_bytes(place: Place, base_offset: Offset, next_offset: Offset) -> DamagedLog:
+def crc_mismatch_error(
+    files: PartitionFiles, base_offset: Offset, next_offset: Offset
+) -> DamagedLog:
     """Return the error for a segment that does not match its whole-file CRC."""
     return DamagedLog(
         "the file is not the one that this partition wrote: it is a segment of another "
         "log, an outdated copy, or damaged",
-        path=f"{place.directory.path}/{segment_name(base_offset)}",
+        path=f"{files.directory.path}/{segment_name(base_offset)}",
         position=0,
         first_offset=base_offset,
         end_offset=next_offset,
     )
 
 
-def unreadable(place: Place, segment: Segment, error: StorageError) -> DamagedLog:
+def unreadable_error(files: PartitionFiles, segment: Segment, error: StorageError) -> DamagedLog:
     """Return the error for a segment whose file is unreadable or missing."""
     return DamagedLog(
         str(error),
-        path=f"{place.directory.path}/{segment_name(segment.base_offset)}",
+        path=f"{files.directory.path}/{segment_name(segment.base_offset)}",
         position=0,
         first_offset=segment.base_offset,
         end_offset=segment.next_offset,
@@ -435,38 +452,38 @@ def read_cache(directory: Directory, name: str) -> bytes | None:
         return None
 
 
-def save_index(place: Place, segment: Segment) -> None:
+def save_index(files: PartitionFiles, segment: Segment) -> None:
     """Write both index files if the index is in memory. The segment must be fully written."""
     index = segment.index_if_loaded()
     if index is None:
         return
-    covered = segment.coverage(whole_crc(place, segment))
-    offsets, times = index.encode(covered, seed=place.seed)
-    write_whole(place.directory, segment_name(segment.base_offset, INDEX_SUFFIX), offsets)
-    write_whole(place.directory, segment_name(segment.base_offset, TIME_INDEX_SUFFIX), times)
+    covered = segment.coverage(whole_crc(files, segment))
+    offsets, times = index.encode(covered, seed=files.seed)
+    write_whole(files.directory, segment_name(segment.base_offset, INDEX_SUFFIX), offsets)
+    write_whole(files.directory, segment_name(segment.base_offset, TIME_INDEX_SUFFIX), times)
 
 
-def read_index(place: Place, base_offset: Offset) -> tuple[SparseIndex, Coverage] | None:
+def read_index(files: PartitionFiles, base_offset: Offset) -> tuple[SparseIndex, Coverage] | None:
     """Load a segment's index files, or return None if they are missing or invalid."""
-    offsets = read_cache(place.directory, segment_name(base_offset, INDEX_SUFFIX))
-    times = read_cache(place.directory, segment_name(base_offset, TIME_INDEX_SUFFIX))
+    offsets = read_cache(files.directory, segment_name(base_offset, INDEX_SUFFIX))
+    times = read_cache(files.directory, segment_name(base_offset, TIME_INDEX_SUFFIX))
     if offsets is None or times is None:
         return None
-    return decode_index(offsets, times, interval_bytes=place.index_interval_bytes, seed=place.seed)
+    return decode_index(offsets, times, interval_bytes=files.index_interval_bytes, seed=files.seed)
 
 
-def load_coverage(place: Place, base_offset: Offset) -> Coverage | None:
+def load_coverage(files: PartitionFiles, base_offset: Offset) -> Coverage | None:
     """Return the segment state stored in its `.index` file, or None if missing or invalid."""
-    data = read_cache(place.directory, segment_name(base_offset, INDEX_SUFFIX))
-    told = None if data is None else told_by_index(data)
-    if told is None or (told[0], told[1].base_offset) != (place.seed, base_offset):
+    data = read_cache(files.directory, segment_name(base_offset, INDEX_SUFFIX))
+    recorded = None if data is None else decode_index_header(data)
+    if recorded is None or (recorded[0], recorded[1].base_offset) != (files.seed, base_offset):
         return None
-    return told[1]
+    return recorded[1]
 
 
-def load_index(place: Place, segment: Segment) -> SparseIndex | None:
+def load_index(files: PartitionFiles, segment: Segment) -> SparseIndex | None:
     """Load a closed segment's index, or return None if it does not match the segment."""
-    loaded = read_index(place, segment.base_offset)
+    loaded = read_index(files, segment.base_offset)
     if loaded is None:
         return None
     index, covered = loaded
@@ -478,20 +495,20 @@ def load_index(place: Place, segment: Segment) -> SparseIndex | None:
     )
 
 
-def save_seal(place: Place, segment: Segment) -> None:
+def save_seal(files: PartitionFiles, segment: Segment) -> None:
     """Write and flush the seal of a closed, flushed segment. The caller syncs the directory."""
     assert segment.rolled_ms is not None
     seal = Seal(
         segment.base_offset, segment.size_bytes, segment.next_offset, segment.max_timestamp,
-        segment.rolled_ms, whole_crc(place, segment),
+        segment.rolled_ms, whole_crc(files, segment),
     )  # fmt: skip
     name = segment_name(segment.base_offset, SEAL_SUFFIX)
-    write_whole(place.directory, name, encode_seal(seal, seed=place.seed), sync=True)
-    segment.proof = ExpectedBytes(seal.size_bytes, seal.next_offset, seal.segment_crc)
+    write_whole(files.directory, name, encode_seal(seal, seed=files.seed), sync=True)
+    segment.sealed_bytes = ExpectedBytes(seal.size_bytes, seal.next_offset, seal.segment_crc)
 
 
-def load_seal(place: Place, base_offset: Offset) -> Seal | None:
+def load_seal(files: PartitionFiles, base_offset: Offset) -> Seal | None:
     """Load a segment's seal, or return None if it is missing or invalid."""
-    data = read_cache(place.directory, segment_name(base_offset, SEAL_SUFFIX))
-    seal = None if data is None else decode_seal(data, seed=place.seed)
+    data = read_cache(files.directory, segment_name(base_offset, SEAL_SUFFIX))
+    seal = None if data is None else decode_seal(data, seed=files.seed)
     return seal if seal is not None and seal.base_offset == base_offset else None

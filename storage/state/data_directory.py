@@ -32,12 +32,12 @@ IDENTITY_NAME: Final = "broker.json"
 IDENTITY_FORMAT: Final = 2
 """Newest format of `broker.json`. Standalone directories use format 1, which predates clusters."""
 
-_FORMAT_ALONE: Final = 1
+_STANDALONE_FORMAT: Final = 1
 
-_NOT_CONTENT: Final = frozenset({"lock", "lost+found", IDENTITY_NAME + TEMPORARY_SUFFIX})
+_IGNORED_NAMES: Final = frozenset({"lock", "lost+found", IDENTITY_NAME + TEMPORARY_SUFFIX})
 """Entries allowed in an "empty" directory, left by the file system or an interrupted start."""
 
-NAMES_OF_A_NEW_DIRECTORY: Final = _NOT_CONTENT | {IDENTITY_NAME}
+NAMES_OF_A_NEW_DIRECTORY: Final = _IGNORED_NAMES | {IDENTITY_NAME}
 """All entries that can exist after `open_data_directory` has initialized a new directory."""
 
 
@@ -78,7 +78,7 @@ class DataDirectory:
         """True if the directory was absent or empty and has just been given its identity."""
         self._lock = lock
 
-    def become(self, cluster_id: str, broker_id: BrokerId) -> None:
+    def join_cluster(self, cluster_id: str, broker_id: BrokerId) -> None:
         """Atomically and durably convert a standalone directory into a cluster member's.
 
         This commits an adoption. Afterwards the directory can only be opened with ZooKeeper.
@@ -132,20 +132,20 @@ def open_data_directory(
         DiskFull: There is no space to create the directory.
         LogDirFailed: The directory cannot be created or locked.
     """
-    asked = _Asked(cluster_id, broker_id, registry, adopt)
-    _check(directory, peek_identity(directory), asked)
+    expected = _Expected(cluster_id, broker_id, registry, adopt)
+    _check(directory, peek_identity(directory), expected)
     directory.create()
     lock = directory.lock()
     try:
         # Check again, as another process may have changed the directory before it was locked.
         found = peek_identity(directory)
-        _check(directory, found, asked)
+        _check(directory, found, expected)
         if found is None:
-            identity = _new_identity(asked, rng)
+            identity = _new_identity(expected, rng)
             _write_identity(directory, identity)
         else:
             identity = found
-            _mend(directory)
+            _repair_identity(directory)
     except BaseException:
         lock.release()
         raise
@@ -165,7 +165,7 @@ def peek_identity(directory: Directory) -> DirectoryIdentity | None:
         return None
     if IDENTITY_NAME in names:
         return _load(directory).value
-    others = [name for name in names if name not in _NOT_CONTENT]
+    others = [name for name in names if name not in _IGNORED_NAMES]
     if others:
         raise WrongDirectory(
             f"{directory.path} contains files ({', '.join(others[:3])}) but no {IDENTITY_NAME}",
@@ -175,7 +175,7 @@ def peek_identity(directory: Directory) -> DirectoryIdentity | None:
     return None
 
 
-def check_asked(
+def check_identity(
     directory: Directory,
     identity: DirectoryIdentity | None,
     *,
@@ -194,10 +194,10 @@ def check_asked(
     """
     if identity is None and registry is RegistryKind.ZOOKEEPER and not adopt:
         return
-    _check(directory, identity, _Asked(cluster_id, broker_id, registry, adopt))
+    _check(directory, identity, _Expected(cluster_id, broker_id, registry, adopt))
 
 
-class _Asked(NamedTuple):
+class _Expected(NamedTuple):
     cluster_id: str | None
     broker_id: BrokerId
     registry: RegistryKind
@@ -208,7 +208,7 @@ def _load(directory: Directory) -> LoadedState[DirectoryIdentity]:
     return load_state(directory, IDENTITY_NAME, DirectoryIdentity, format=IDENTITY_FORMAT)
 
 
-def _mend(directory: Directory) -> None:
+def _repair_identity(directory: Directory) -> None:
     loaded = _load(directory)
     if loaded.damaged_copy:
         _write_identity(directory, loaded.value)
@@ -216,70 +216,75 @@ def _mend(directory: Directory) -> None:
 
 def _write_identity(directory: Directory, identity: DirectoryIdentity) -> None:
     alone = identity.registry is RegistryKind.STANDALONE
-    written_format = _FORMAT_ALONE if alone else IDENTITY_FORMAT
+    written_format = _STANDALONE_FORMAT if alone else IDENTITY_FORMAT
     write_state(directory, IDENTITY_NAME, identity, format=written_format)
 
 
-def _new_identity(asked: _Asked, rng: random.Random) -> DirectoryIdentity:
-    cluster_id = asked.cluster_id or draw_uuid(rng)
-    return DirectoryIdentity(cluster_id, asked.broker_id, draw_uuid(rng), asked.registry)
+def _new_identity(expected: _Expected, rng: random.Random) -> DirectoryIdentity:
+    cluster_id = expected.cluster_id or random_uuid(rng)
+    return DirectoryIdentity(cluster_id, expected.broker_id, random_uuid(rng), expected.registry)
 
 
-def draw_uuid(rng: random.Random) -> str:
+def random_uuid(rng: random.Random) -> str:
     """Return a random version 4 UUID generated from `rng`."""
     return str(uuid.UUID(int=rng.getrandbits(128), version=4))
 
 
-def _check(directory: Directory, identity: DirectoryIdentity | None, asked: _Asked) -> None:
+def _check(directory: Directory, identity: DirectoryIdentity | None, expected: _Expected) -> None:
     """Raise WrongDirectory if the directory is rejected by the table in the module docstring."""
     if identity is None:
-        _check_new(directory, asked)
-    elif identity.registry is not asked.registry:
-        _check_other_registry(directory, identity, asked)
+        _check_new(directory, expected)
+    elif identity.registry is not expected.registry:
+        _check_other_registry(directory, identity, expected)
     else:
-        _check_same_registry(directory, identity, asked)
+        _check_same_registry(directory, identity, expected)
 
 
-def _check_new(directory: Directory, asked: _Asked) -> None:
-    if asked.adopt:
+def _check_new(directory: Directory, expected: _Expected) -> None:
+    if expected.adopt:
         raise WrongDirectory(
             f"{directory.path} is absent or empty: there is nothing to adopt",
             hint="omit --adopt to start a new broker, or pass the standalone broker's "
             "directory as --data-dir",
         )
-    if asked.registry is RegistryKind.ZOOKEEPER and asked.cluster_id is None:
+    if expected.registry is RegistryKind.ZOOKEEPER and expected.cluster_id is None:
         raise WrongDirectory(
             f"{directory.path} is new, and the id of the cluster to join is unknown",
             hint="restart the broker once ZooKeeper is reachable",
         )
 
 
-def _check_other_registry(directory: Directory, identity: DirectoryIdentity, asked: _Asked) -> None:
-    if asked.registry is RegistryKind.STANDALONE:
+def _check_other_registry(
+    directory: Directory, identity: DirectoryIdentity, expected: _Expected
+) -> None:
+    if expected.registry is RegistryKind.STANDALONE:
         raise WrongDirectory(
             f"{directory.path} belongs to cluster {identity.cluster_id}, but the broker "
             "was started without ZooKeeper",
             hint=f"ringlog broker --zookeeper HOST:PORT --id {identity.broker_id} "
             f"--data-dir {directory.path}",
         )
-    if not asked.adopt:
+    if not expected.adopt:
         raise WrongDirectory(
             f"{directory.path} belongs to a standalone broker, not to a cluster",
-            hint=f"ringlog broker --zookeeper HOST:PORT --id {asked.broker_id} --data-dir "
+            hint=f"ringlog broker --zookeeper HOST:PORT --id {expected.broker_id} --data-dir "
             f"{directory.path} --adopt permanently moves its topics and records into "
             "the cluster",
         )
 
 
-def _check_same_registry(directory: Directory, identity: DirectoryIdentity, asked: _Asked) -> None:
-    if identity.broker_id != asked.broker_id:
+def _check_same_registry(
+    directory: Directory, identity: DirectoryIdentity, expected: _Expected
+) -> None:
+    if identity.broker_id != expected.broker_id:
         raise WrongDirectory(
             f"{directory.path} belongs to broker {identity.broker_id}, "
-            f"not to broker {asked.broker_id}",
+            f"not to broker {expected.broker_id}",
             hint="correct broker_id (--id) or the data directory; do not copy directories",
         )
-    if asked.cluster_id is not None and identity.cluster_id != asked.cluster_id:
+    if expected.cluster_id is not None and identity.cluster_id != expected.cluster_id:
         raise WrongDirectory(
-            f"{directory.path} belongs to cluster {identity.cluster_id}, not to {asked.cluster_id}",
+            f"{directory.path} belongs to cluster {identity.cluster_id}, "
+            f"not to {expected.cluster_id}",
             hint="correct the cluster's address or the data directory",
         )

@@ -127,10 +127,10 @@ class DurableMarks:
         self._flushed = 0
 
     @classmethod
-    def open(cls, directory: Directory, *, mend: bool = True) -> "DurableMarks":
+    def open(cls, directory: Directory, *, repair: bool = True) -> "DurableMarks":
         """Open the file, creating it if needed, and read all marks.
 
-        With `mend`, a file that has an unreadable page is rebuilt, because a partial write to
+        With `repair`, a file that has an unreadable page is rebuilt, because a partial write to
         such a page would fail.
 
         Raises:
@@ -145,8 +145,8 @@ class DurableMarks:
             directory.sync()
         marks = cls(directory, file)
         is_readable = marks._read_all()
-        if mend and not is_readable:
-            marks._make_anew(directory)
+        if repair and not is_readable:
+            marks._rebuild_file(directory)
         return marks
 
     def get(self, key: MarkKey) -> Mark | None:
@@ -301,7 +301,7 @@ class DurableMarks:
         self._end_number += 1
         return self._end_number - 1
 
-    def _make_anew(self, directory: Directory) -> None:
+    def _rebuild_file(self, directory: Directory) -> None:
         """Atomically replace the file with one rebuilt from the marks in memory."""
         new_name = DURABLE_MARKS_NAME + TEMPORARY_SUFFIX
         new = directory.open(new_name, create=True)

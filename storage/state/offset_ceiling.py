@@ -15,8 +15,8 @@ from typing import Final
 from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
 from ringlog.storage.types import Offset, Position
 
-LEAST_AHEAD: Final = 1_000
-MOST_AHEAD: Final = 1_000_000
+MIN_RESERVE: Final = 1_000
+MAX_RESERVE: Final = 1_000_000
 
 
 class OffsetCeiling:
@@ -38,7 +38,7 @@ class OffsetCeiling:
     def cover(self, end: Offset) -> None:
         """Durably raise the ceiling if it is below `end`. May raise LogDirFailed or DiskFull."""
         if end > self._reserved:
-            reserved = Offset(end + min(max(end - self.first, LEAST_AHEAD), MOST_AHEAD))
+            reserved = Offset(end + min(max(end - self.first, MIN_RESERVE), MAX_RESERVE))
             self._marks.put(self._key, _mark(reserved))
             self._marks.flush()
             self._reserved = reserved

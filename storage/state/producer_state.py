@@ -161,10 +161,10 @@ class ProducerTable:
 
     def restore(self, snapshot: TableSnapshot) -> None:
         """Replace the table's contents with `snapshot`, trimmed to this table's limits."""
-        self._rows, most = {}, self._remembered
+        self._rows, limit = {}, self._remembered
         for row in snapshot.producers[-self._max_producers :]:
-            is_long = len(row.batches) > most
-            kept = msgspec.structs.replace(row, batches=row.batches[-most:]) if is_long else row
+            is_long = len(row.batches) > limit
+            kept = msgspec.structs.replace(row, batches=row.batches[-limit:]) if is_long else row
             self._rows[row.producer_id] = kept
 
     def encode_snapshot(self, position: Position, *, seed: int = 0) -> bytes:
@@ -240,8 +240,8 @@ class ProducerHistory:
         self._older, self._older_offset = self._table.snapshot(), offset
         self._begin_at(self._older, offset)
         if table is None:
-            self.expect(offset)
-            self.bring_back(None, offset)
+            self.start_rebuild(offset)
+            self.finish_rebuild(None, offset)
 
     @property
     def table(self) -> ProducerTable:
@@ -274,7 +274,7 @@ class ProducerHistory:
             self._batches.pop()
         if offset < self._older_offset or self._is_lost:
             assert not self._batches
-            self.expect(offset)
+            self.start_rebuild(offset)
             return False
         if self._newer is not None and len(self._batches) < self._newer_begin:
             self._newer, self._newer_begin = None, 0
@@ -282,7 +282,7 @@ class ProducerHistory:
             self._replay()
         return self.is_known
 
-    def expect(self, offset: Offset) -> None:
+    def start_rebuild(self, offset: Offset) -> None:
         """Mark the table at log end `offset` as unknown until `finish_rebuild` is called.
 
         Batches appended in the meantime are buffered and applied afterwards.
@@ -291,7 +291,7 @@ class ProducerHistory:
         self._newer, self._newer_begin = None, 0
         self._batches = []
 
-    def bring_back(self, snapshot: TableSnapshot | None, offset: Offset) -> None:
+    def finish_rebuild(self, snapshot: TableSnapshot | None, offset: Offset) -> None:
         """Install the rebuilt table for `offset`, unless that rebuild has become obsolete.
 
         None means that the rebuild failed. No batches are then buffered until the next

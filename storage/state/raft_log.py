@@ -48,7 +48,7 @@ class EntryKind(IntEnum):
 _KINDS = frozenset(EntryKind)
 
 
-class OwnEntry(msgspec.Struct, frozen=True, gc=False):
+class ControlEntry(msgspec.Struct, frozen=True, gc=False):
     """A Raft control entry, which spans the positions (offset, n) to (offset, n + 1)."""
 
     n: int
@@ -62,7 +62,7 @@ class OwnEntry(msgspec.Struct, frozen=True, gc=False):
     """The payload, which the `replication` package defines."""
 
 
-def encode_entry(entry: OwnEntry, *, seed: int = 0) -> bytes:
+def encode_entry(entry: ControlEntry, *, seed: int = 0) -> bytes:
     """Encode `entry` as a `raft-log` record, using the partition seed `seed`."""
     fields = _FIELDS.pack(ENTRY_FORMAT, entry.kind, entry.n, entry.offset, entry.term)
     size = _SIZE.pack(len(fields) + len(entry.body))
@@ -70,7 +70,9 @@ def encode_entry(entry: OwnEntry, *, seed: int = 0) -> bytes:
     return b"".join((size, _SIZE.pack(crc), fields, entry.body))
 
 
-def scan_entries(data: Buffer, *, first_n: int | None, seed: int = 0) -> tuple[list[OwnEntry], int]:
+def scan_entries(
+    data: Buffer, *, first_n: int | None, seed: int = 0
+) -> tuple[list[ControlEntry], int]:
     """Decode entries up to the first corrupt or out-of-order record.
 
     Args:
@@ -86,7 +88,7 @@ def scan_entries(data: Buffer, *, first_n: int | None, seed: int = 0) -> tuple[l
             entry written by a newer version.
     """
     view = memoryview(data)
-    entries: list[OwnEntry] = []
+    entries: list[ControlEntry] = []
     position = 0
     while True:
         record = _record_at(view, position, seed)
@@ -118,7 +120,7 @@ def _record_at(view: memoryview, position: int, seed: int) -> memoryview | None:
     return record
 
 
-def _decode_fields(record: memoryview) -> OwnEntry:
+def _decode_fields(record: memoryview) -> ControlEntry:
     entry_format, kind, n, offset, term = _FIELDS.unpack_from(record)
     if entry_format != ENTRY_FORMAT or kind not in _KINDS:
         raise WrongDirectory(
@@ -128,10 +130,10 @@ def _decode_fields(record: memoryview) -> OwnEntry:
             hint="use the ringlog version that wrote this data directory, or a newer one",
         )
     body = bytes(record[_FIELDS.size :])
-    return OwnEntry(n, Offset(offset), LeaderEpoch(term), EntryKind(kind), body)
+    return ControlEntry(n, Offset(offset), LeaderEpoch(term), EntryKind(kind), body)
 
 
-def _follows(entry: OwnEntry, previous: OwnEntry) -> bool:
+def _follows(entry: ControlEntry, previous: ControlEntry) -> bool:
     return (
         entry.n == previous.n + 1
         and entry.offset >= previous.offset
@@ -163,17 +165,17 @@ class RaftLog:
     __slots__ = ("_columns", "_entries", "base")
 
     def __init__(
-        self, base: Position, term_before: LeaderEpoch, entries: Iterable[OwnEntry] = ()
+        self, base: Position, term_before: LeaderEpoch, entries: Iterable[ControlEntry] = ()
     ) -> None:
         self.base = base
-        self._entries: list[OwnEntry] = []
+        self._entries: list[ControlEntry] = []
         self._columns = _Columns(term_before, [], [])
         for entry in entries:
             self.append(entry)
 
     @classmethod
     def from_scan(
-        cls, base: Position, term_before: LeaderEpoch, scanned: Iterable[OwnEntry]
+        cls, base: Position, term_before: LeaderEpoch, scanned: Iterable[ControlEntry]
     ) -> "RaftLog":
         """Build a log from the result of `scan_entries`, keeping the entries from `base` on.
 
@@ -185,7 +187,7 @@ class RaftLog:
         for entry in scanned:
             if entry.offset < base.offset:
                 continue
-            if entry.n != log.end_own or entry.term < log.last_term:
+            if entry.n != log.control_count or entry.term < log.last_term:
                 break
             log.append(entry)
         return log
@@ -195,12 +197,12 @@ class RaftLog:
         return RaftLog(self.base, self._columns.base_term, self._entries)
 
     @property
-    def entries(self) -> Sequence[OwnEntry]:
+    def entries(self) -> Sequence[ControlEntry]:
         """The retained entries, in order."""
         return self._entries
 
     @property
-    def end_own(self) -> int:
+    def control_count(self) -> int:
         """The number that the next control entry will have."""
         return self.base.own + len(self._entries)
 
@@ -210,9 +212,11 @@ class RaftLog:
         base_term, _offsets, terms = self._columns
         return terms[-1] if terms else base_term
 
-    def append(self, entry: OwnEntry) -> None:
+    def append(self, entry: ControlEntry) -> None:
         """Append `entry`, which must follow the last entry in number, offset and term."""
-        assert entry.n == self.end_own, f"entry {entry.n} is out of order, expected {self.end_own}"
+        assert entry.n == self.control_count, (
+            f"entry {entry.n} is out of order, expected {self.control_count}"
+        )
         _base_term, offsets, terms = self._columns
         last_offset = offsets[-1] if offsets else self.base.offset
         assert entry.offset >= last_offset, (
@@ -303,14 +307,14 @@ class RaftLog:
         opening = self._entries[bisect_left(terms, terms[count - 1])]
         return Position(opening.offset, opening.n)
 
-    def holds(self, position: Position, log_end: Position) -> bool:
+    def contains(self, position: Position, log_end: Position) -> bool:
         """Return True if `position` is a valid position in this log, which ends at `log_end`.
 
         If another log has the same term at this position, the offset is a batch boundary in both
         logs.
         """
         # The control entry count must be within the retained range.
-        if not self.base.own <= position.own <= self.end_own:
+        if not self.base.own <= position.own <= self.control_count:
             return False
         if not self.base <= position <= log_end:
             return False
@@ -322,7 +326,7 @@ class RaftLog:
         # and the control entry after it must not have a lower offset.
         return count == len(offsets) or offsets[count] >= position.offset
 
-    def last_of(self, kind: EntryKind, *, before_own: int | None = None) -> OwnEntry | None:
+    def last_of(self, kind: EntryKind, *, before_own: int | None = None) -> ControlEntry | None:
         """Return the last retained entry of `kind`, optionally only among n < `before_own`."""
         end = len(self._entries) if before_own is None else before_own - self.base.own
         for entry in reversed(self._entries[: max(end, 0)]):

@@ -52,7 +52,7 @@ class RaftState(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-def without_log(old: RaftState, end: Position | None = None) -> RaftState:
+def state_after_discard(old: RaftState, end: Position | None = None) -> RaftState:
     """Return the Raft state for a replica that is discarding data that it acknowledged.
 
     `end` is the end of the discarded log, which must cover all of its acks, or None if unknown.
@@ -79,13 +79,13 @@ def save_raft_state(
     )
 
 
-def load_raft_state(directory: Directory, *, seed: int = 0, mend: bool = False) -> RaftState:
-    """Read `raft-state`. With `mend`, rewrite it if one copy is damaged.
+def load_raft_state(directory: Directory, *, seed: int = 0, repair: bool = False) -> RaftState:
+    """Read `raft-state`. With `repair`, rewrite it if one copy is damaged.
 
     Raises:
         DamagedState: Both copies are corrupt. The replica must not vote.
         FileMissing: The file was lost. The replica must not vote.
     """
     return read_state(
-        directory, RAFT_STATE_NAME, RaftState, format=RAFT_STATE_FORMAT, seed=seed, mend=mend
+        directory, RAFT_STATE_NAME, RaftState, format=RAFT_STATE_FORMAT, seed=seed, repair=repair
     )

@@ -65,11 +65,11 @@ def save_start_state(
 
 
 def load_start_state(
-    directory: Directory, *, seed: int = 0, mend: bool = False
+    directory: Directory, *, seed: int = 0, repair: bool = False
 ) -> StartState | None:
     """Read `start-state`, or return None if the replica is blank.
 
-    With `mend`, rewrite the file if one copy is damaged.
+    With `repair`, rewrite the file if one copy is damaged.
 
     Raises:
         DamagedState: Both copies are corrupt, or the fields are inconsistent.
@@ -77,7 +77,7 @@ def load_start_state(
     if not directory.exists(START_STATE_NAME):
         return None
     state = read_state(
-        directory, START_STATE_NAME, StartState, format=START_STATE_FORMAT, seed=seed, mend=mend
+        directory, START_STATE_NAME, StartState, format=START_STATE_FORMAT, seed=seed, repair=repair
     )
     if not 0 <= state.base_offset <= state.log_start or min(state.base_own, state.term_before) < 0:
         raise DamagedState(

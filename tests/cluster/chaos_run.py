@@ -18,7 +18,7 @@ from pathlib import Path
 
 from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.report import judge_file
+from ringlog.tools.history.report import check_file
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.soak import Soak
 from tests.cluster.chaos_scenarios import SCENARIOS
@@ -36,17 +36,17 @@ def run(
         load = Load(TOPIC, tuple(world.cluster.addresses), members=2)
         with Journal(folder / "history", TOPIC, monotonic_ms, group=load.group) as journal:
             soak = Soak(journal, load)
-            with soak.part() as world.part:
+            with soak.phase() as world.phase:
                 end_s = time.monotonic() + seconds
                 while time.monotonic() < end_s:
                     journal.add("note", f"round {rounds}: {name}")
-                    scenario.trouble(world)
+                    scenario.inject(world)
                     journal.add("note", f"round {rounds}: healing")
                     world.heal()
                     rounds += 1
         died = [broker.failed("died by itself") for broker in world.cluster.died()]
         assert not died, died
-    verdict = judge_file(folder / "history")
+    verdict = check_file(folder / "history")
     assert not verdict.anomalies, (verdict.anomalies, verdict.examples)
     assert verdict.judged == verdict.sent > 0, verdict
     assert verdict.found >= verdict.acknowledged, "nothing is deleted in these runs"

@@ -9,14 +9,21 @@ from functools import partial
 from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan
 from ringlog.client.errors import RegistryUnavailable, RinglogError
-from tests.cluster.chaos_world import BROKERS, PARTITIONS, RESERVE_BYTES, TOPIC, ChaosWorld, filler
-from tests.cluster.troubled_broker import Troubles
+from tests.cluster.chaos_world import (
+    BROKERS,
+    PARTITIONS,
+    RESERVE_BYTES,
+    TOPIC,
+    ChaosWorld,
+    filler_path,
+)
+from tests.cluster.faulty_broker import BrokerFaults
 from tests.fixtures.waiting import until
 
 HOUR_MS = 3_600_000
 ELECTION_S = 2.0
 """The maximum election timeout."""
-MOVED_S = 120.0
+REASSIGNMENT_TIMEOUT_S = 120.0
 """The time allowed for a reassignment or a repair to finish."""
 
 
@@ -76,7 +83,7 @@ def one_way(world: ChaosWorld) -> None:
     is_deaf = world.rng.random() < 0.5
     for other in world.others(leader):
         pair = (other, leader) if is_deaf else (leader, other)
-        world.network.silence(*pair)
+        world.network.drop_one_way(*pair)
     world.wait(1, 3 * ELECTION_S)
 
 
@@ -103,20 +110,20 @@ def flapping(world: ChaosWorld) -> None:
 
 def slow_link(world: ChaosWorld) -> None:
     victim = world.leader() if world.rng.random() < 0.3 else world.follower()
-    world.network.narrow(victim, "1mbit")
+    world.network.throttle(victim, "1mbit")
     world.wait(4, 8)
 
 
 def slow_disk(world: ChaosWorld) -> None:
     victim = world.leader() if world.rng.random() < 0.3 else world.follower()
-    world.trouble(victim, Troubles(flush_ms=world.rng.choice((100, 1_000, 5_000))))
+    world.set_faults(victim, BrokerFaults(flush_ms=world.rng.choice((100, 1_000, 5_000))))
     world.wait(4, 8)
 
 
 def full_disk(world: ChaosWorld) -> None:
     """Fill one or two disks until the free space is at or below the broker's reserve."""
     for broker_id in world.rng.sample(world.brokers, world.rng.choice((1, 2))):
-        path = filler(world.cluster.folder, broker_id)
+        path = filler_path(world.cluster.folder, broker_id)
         status = os.statvfs(path.parent)
         taken = status.f_bavail * status.f_frsize - RESERVE_BYTES // world.rng.choice((1, 2, 4))
         with path.open("wb") as file:
@@ -136,10 +143,13 @@ def bad_sectors(world: ChaosWorld) -> None:
             file.write(world.rng.randbytes(world.rng.choice((1, 512, 4096)))[: path.stat().st_size])
     with Admin(world.cluster.addresses) as admin:
         for broker_id in world.brokers:
-            until(partial(_is_read, admin, partition, broker_id), patience_s=MOVED_S)
+            until(
+                partial(_is_fully_readable, admin, partition, broker_id),
+                timeout_s=REASSIGNMENT_TIMEOUT_S,
+            )
 
 
-def _is_read(admin: Admin, partition: int, broker_id: int) -> bool:
+def _is_fully_readable(admin: Admin, partition: int, broker_id: int) -> bool:
     """Return True if the broker can read its whole replica. A failed read triggers a repair."""
     offset = 0
     try:
@@ -156,7 +166,7 @@ def clock_steps(world: ChaosWorld) -> None:
     """Step the wall clocks of random brokers forwards or backwards by up to ten years."""
     for _ in range(4):
         step_ms = world.rng.choice((-1, 1)) * world.rng.choice((1, 24, 24 * 3650)) * HOUR_MS
-        world.trouble(world.rng.choice(world.brokers), Troubles(clock_ms=step_ms))
+        world.set_faults(world.rng.choice(world.brokers), BrokerFaults(clock_ms=step_ms))
         world.wait(0.5, 2)
 
 
@@ -185,9 +195,9 @@ def rolling_restart(world: ChaosWorld) -> None:
 
 def mixture(world: ChaosWorld) -> None:
     """Inject three random faults without healing in between."""
-    for trouble in world.rng.sample(MIXED, 3):
-        world.note(trouble.__name__)
-        trouble(world)
+    for fault in world.rng.sample(MIXED, 3):
+        world.note(fault.__name__)
+        fault(world)
 
 
 MIXED = (
@@ -201,18 +211,18 @@ def moves(world: ChaosWorld) -> None:
     kind, broker_id = "join", world.drained
     if not broker_id:
         kind, broker_id = "decommission", world.rng.choice(world.brokers)
-    plan = until(lambda: _begin(world, kind, broker_id), patience_s=MOVED_S)
+    plan = until(lambda: _start_plan(world, kind, broker_id), timeout_s=REASSIGNMENT_TIMEOUT_S)
     world.note(f"{kind} {broker_id}: {len(plan.moves)} moves")
-    trouble = world.rng.choice((kill_leader, kill_follower, pause_leader, isolate, one_way))
-    world.note(trouble.__name__)
-    trouble(world)
+    fault = world.rng.choice((kill_leader, kill_follower, pause_leader, isolate, one_way))
+    world.note(fault.__name__)
+    fault(world)
     world.heal()
-    ended = until(lambda: _ended(world, plan.plan_id), patience_s=MOVED_S)
+    ended = until(lambda: _finished_plan(world, plan.plan_id), timeout_s=REASSIGNMENT_TIMEOUT_S)
     assert ended.state == "done", ended
     world.drained = broker_id if kind == "decommission" else 0
 
 
-def _begin(world: ChaosWorld, kind: str, broker_id: int) -> Plan | None:
+def _start_plan(world: ChaosWorld, kind: str, broker_id: int) -> Plan | None:
     """Start a reassignment plan. Return None if it is rejected, as after a session expiry."""
     try:
         with world.cluster.admin() as admin:
@@ -222,7 +232,7 @@ def _begin(world: ChaosWorld, kind: str, broker_id: int) -> Plan | None:
         return None
 
 
-def _ended(world: ChaosWorld, plan_id: str) -> Plan | None:
+def _finished_plan(world: ChaosWorld, plan_id: str) -> Plan | None:
     """Return the plan if it has ended, or None while it runs or the registry is unavailable."""
     try:
         with world.cluster.admin() as admin:
@@ -236,7 +246,7 @@ def _ended(world: ChaosWorld, plan_id: str) -> Plan | None:
 class Scenario:
     """A function that injects one round of faults, and the setup that it needs."""
 
-    trouble: Callable[[ChaosWorld], None]
+    inject: Callable[[ChaosWorld], None]
     needs_sandbox: bool = False
     brokers: int = len(BROKERS)
 

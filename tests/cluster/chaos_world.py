@@ -13,22 +13,22 @@ from ringlog.client.errors import RinglogError
 from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import HOST
-from ringlog.tools.soak.soak import Part
-from tests.cluster import troubled_broker
+from ringlog.tools.soak.soak import Phase
+from tests.cluster import faulty_broker
+from tests.cluster.faulty_broker import BrokerFaults
 from tests.cluster.network_lab import HUB, NetworkLab, run
-from tests.cluster.troubled_broker import Troubles
 from tests.fixtures.clusters import (
     SHORT_SESSION,
-    await_whole,
+    allow_start_without_zookeeper,
     create_topic,
-    go_on_without_zookeeper,
+    wait_for_brokers,
 )
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
 BROKERS = (1, 2, 3)
 TOPIC = "chaos"
 PARTITIONS = 6
-RECOVERS_S = 60.0
+RECOVERY_TIMEOUT_S = 60.0
 """The time allowed for every partition to accept records again after healing."""
 DISK_BYTES = 160 << 20
 RESERVE_BYTES = 48 << 20
@@ -48,7 +48,7 @@ class ChaosWorld:
     cluster: LocalCluster
     rng: random.Random
     lab: NetworkLab | None = None
-    part: Part | None = None
+    phase: Phase | None = None
     """The running phase of the soak workload."""
     drained: int = 0
     """The id of the decommissioned broker, or 0 if there is none."""
@@ -88,16 +88,16 @@ class ChaosWorld:
 
     def note(self, text: str) -> None:
         """Add a note to the history file, to help with debugging."""
-        assert self.part is not None, "inside a part"
-        self.part.producers[0].client.journal.add("note", text)
+        assert self.phase is not None, "inside a part"
+        self.phase.producers[0].client.journal.add("note", text)
 
     def wait(self, low_s: float, high_s: float) -> None:
         """Sleep for a random time between `low_s` and `high_s` seconds."""
         time.sleep(self.rng.uniform(low_s, high_s))
 
-    def trouble(self, broker_id: int, troubles: Troubles) -> None:
+    def set_faults(self, broker_id: int, faults: BrokerFaults) -> None:
         """Set a broker's clock and flush faults, replacing the previous ones."""
-        troubled_broker.write(troubles_path(self.cluster.folder, broker_id), troubles)
+        faulty_broker.write(faults_path(self.cluster.folder, broker_id), faults)
 
     def heal(self) -> None:
         """Remove all faults, and wait until every partition accepts new records."""
@@ -107,33 +107,35 @@ class ChaosWorld:
             self.zookeeper.start()
         for broker_id in self.brokers:
             self.cluster.resume_broker(broker_id)
-            self.trouble(broker_id, Troubles())
-            filler(self.cluster.folder, broker_id).unlink(missing_ok=True)
+            self.set_faults(broker_id, BrokerFaults())
+            filler_path(self.cluster.folder, broker_id).unlink(missing_ok=True)
         self.cluster.start()
         self._await_service()
 
     def _await_service(self) -> None:
-        assert self.part is not None, "inside a part"
+        assert self.phase is not None, "inside a part"
         healed_s = time.monotonic()
-        while not self.part.serves_since(healed_s):
+        while not self.phase.all_partitions_acked_since(healed_s):
             waited_s = time.monotonic() - healed_s
-            assert waited_s < RECOVERS_S, f"all is healed; no service for {RECOVERS_S} s"
+            assert waited_s < RECOVERY_TIMEOUT_S, (
+                f"all is healed; no service for {RECOVERY_TIMEOUT_S} s"
+            )
             time.sleep(0.02)
         self.recovered_s = max(self.recovered_s, time.monotonic() - healed_s)
 
 
-def troubles_path(folder: Path, broker_id: int) -> Path:
+def faults_path(folder: Path, broker_id: int) -> Path:
     """Return the path of the file from which a broker reads its injected faults."""
     return folder / f"broker-{broker_id}.troubles"
 
 
-def programs_of(folder: Path, brokers: Sequence[int] = BROKERS) -> dict[int, tuple[str, ...]]:
+def broker_commands(folder: Path, brokers: Sequence[int] = BROKERS) -> dict[int, tuple[str, ...]]:
     """Return, by broker id, the command that starts the broker with fault injection."""
-    program = (PROGRAM[0], "-P", troubled_broker.__file__)
-    return {number: (*program, str(troubles_path(folder, number))) for number in brokers}
+    program = (PROGRAM[0], "-P", faulty_broker.__file__)
+    return {number: (*program, str(faults_path(folder, number))) for number in brokers}
 
 
-def filler(folder: Path, broker_id: int) -> Path:
+def filler_path(folder: Path, broker_id: int) -> Path:
     """Return the path of the file that is used to fill a broker's disk."""
     return folder / f"broker-{broker_id}" / "somebody-elses.bytes"
 
@@ -151,7 +153,7 @@ def chaos_world(
         lab = stack.enter_context(NetworkLab(ids)) if is_sandbox else None
         brokers = folder / "brokers"
         brokers.mkdir(parents=True)
-        hosts, programs = {}, programs_of(brokers, ids)
+        hosts, programs = {}, broker_commands(brokers, ids)
         if lab is not None:
             for broker_id in ids:
                 hosts[broker_id] = lab.address(broker_id)
@@ -169,8 +171,8 @@ def chaos_world(
             options=() if lab is None else ("--insecure",),
         )
         stack.enter_context(cluster)
-        await_whole(cluster)
-        go_on_without_zookeeper(cluster)
+        wait_for_brokers(cluster)
+        allow_start_without_zookeeper(cluster)
         create_topic(cluster, TOPIC, PARTITIONS, len(BROKERS))
         yield ChaosWorld(zookeeper, cluster, rng, lab)
 

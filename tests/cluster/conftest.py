@@ -29,7 +29,7 @@ def cluster(replicas: ReplicatedWorld) -> Iterator[LocalCluster]:
 
     Files that need a different cluster override this fixture.
     """
-    with replicas.whole() as running:
+    with replicas.all_running() as running:
         yield running
 
 

@@ -18,7 +18,7 @@ class CrashDisk:
 
     def __init__(self, image: Path, place: Path) -> None:
         self._image = image
-        self.place = place
+        self.mount_point = place
         with image.open("wb") as file:
             file.truncate(SIZE_BYTES)
         run("mkfs.ext4", "-q", "-F", "-m", "0", str(image))

@@ -3,7 +3,8 @@
     python crowd_of_members.py TOPIC GROUP ADDRESS...
 
 The program reads one command per line and responds with one line of JSON. `join COUNT` adds that
-many members concurrently and responds when all have joined. `look` returns their assignments.
+many members concurrently and responds when all have joined. `assignments` returns their
+assignments.
 """
 
 import asyncio
@@ -25,16 +26,16 @@ FETCH_WAIT_MS = 10_000
 """A long fetch wait, so that fetches from the empty topic do not distort the measurement."""
 
 
-class Sight(NamedTuple):
+class Assignments(NamedTuple):
     """The assignments of one process's members, as reported to their rebalance callbacks."""
 
     changed_ns: int
     """The time of the last change, on the monotonic clock that all processes share."""
-    held: list[list[int]]
+    partitions: list[list[int]]
     """The partitions of each member."""
 
 
-class Crowd:
+class MemberProcess:
     """A child process that runs group members. It starts with none."""
 
     def __init__(self, topic: str, group_id: str, addresses: list[str]) -> None:
@@ -48,7 +49,7 @@ class Crowd:
         )
 
     def __enter__(self) -> Self:
-        assert self._answer() == "ready"
+        assert self._read_response() == "ready"
         return self
 
     def __exit__(self, *_error: object) -> None:
@@ -60,25 +61,25 @@ class Crowd:
         """The process id."""
         return self._process.pid
 
-    def begin_to_join(self, count: int) -> None:
+    def start_joining(self, count: int) -> None:
         """Start adding `count` members concurrently. Call `joined_ns` to wait for them."""
-        self._ask(f"join {count}")
+        self._send(f"join {count}")
 
     def joined_ns(self) -> int:
         """Wait for the new members, and return the monotonic time of the last join."""
-        return int(self._answer())
+        return int(self._read_response())
 
-    def look(self) -> Sight:
+    def assignments(self) -> Assignments:
         """Return the current assignments."""
-        self._ask("look")
-        return Sight(*self._answer())
+        self._send("look")
+        return Assignments(*self._read_response())
 
-    def _ask(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(line + "\n")
         self._process.stdin.flush()
 
-    def _answer(self) -> Any:
+    def _read_response(self) -> Any:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         assert line, "a process of members ended"
@@ -90,7 +91,7 @@ class _Members:
 
     def __init__(self, topic: str, group_id: str, addresses: list[str]) -> None:
         self._topic, self._group_id, self._addresses = topic, group_id, addresses
-        self._held: list[set[int]] = []
+        self._assigned: list[set[int]] = []
         self._changed_ns = 0
         self._reading: list[asyncio.Task[None]] = []
 
@@ -99,16 +100,16 @@ class _Members:
         await asyncio.gather(*(self._join_one() for _ in range(count)))
         return time.monotonic_ns()
 
-    def look(self) -> Sight:
+    def assignments(self) -> Assignments:
         """Return the current assignments."""
         for task in self._reading:
             if task.done():
                 task.result()  # a reader only ends by failing, so this raises its error
-        return Sight(self._changed_ns, [sorted(held) for held in self._held])
+        return Assignments(self._changed_ns, [sorted(held) for held in self._assigned])
 
     async def _join_one(self) -> None:
         held: set[int] = set()
-        self._held.append(held)
+        self._assigned.append(held)
 
         def on_assign(partitions: list[TopicPartition]) -> None:
             held.update(one.partition for one in partitions)
@@ -139,16 +140,16 @@ async def _read(consumer: AsyncConsumer) -> None:
 async def main(topic: str, group_id: str, *addresses: str) -> None:
     """Execute commands from standard input until the process is killed."""
     members = _Members(topic, group_id, list(addresses))
-    _say("ready")
+    _respond("ready")
     while line := await asyncio.to_thread(sys.stdin.readline):
         match line.split():
             case ["join", count]:
-                _say(await members.join(int(count)))
+                _respond(await members.join(int(count)))
             case _:
-                _say(members.look())
+                _respond(members.assignments())
 
 
-def _say(answer: object) -> None:
+def _respond(answer: object) -> None:
     sys.stdout.write(json.dumps(answer) + "\n")
     sys.stdout.flush()
 

@@ -15,13 +15,13 @@ TIMEOUT_MS = 30_000
 M = TypeVar("M", bound=Message)
 
 
-class Caller:
+class CoordinatorClient:
     """Sends group requests with the client's routing and retries. Use it in a `with` block."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self.client = Client(ClientConfig(tuple(addresses)))
 
-    def __enter__(self) -> "Caller":
+    def __enter__(self) -> "CoordinatorClient":
         return self
 
     def __exit__(self, *_error: object) -> None:
@@ -33,7 +33,7 @@ class Caller:
         answer = self.client.call(AT_CONTROLLER, body, timeout_ms=TIMEOUT_MS)
         answer.expect(g.PrepareGroupResponse)
 
-    def ask(self, group_id: str, body: Message, kind: type[M]) -> M:
+    def request(self, group_id: str, body: Message, kind: type[M]) -> M:
         """Send a request to the group's coordinator and return the response."""
         route = AtLeader(g.GROUPS_TOPIC, g.coordinator_partition(group_id))
         return self.client.call(route, body, timeout_ms=TIMEOUT_MS).expect(kind)
@@ -41,14 +41,14 @@ class Caller:
     def committed(self, group_id: str) -> dict[int, tuple[int, str]]:
         """Return the committed (offset, metadata) by partition, for a group with a single topic."""
         body = g.FetchCommittedRequest(group_id)
-        answer = self.ask(group_id, body, g.FetchCommittedResponse)
+        answer = self.request(group_id, body, g.FetchCommittedResponse)
         return {row.partition: (row.offset, row.metadata) for row in answer.partitions}
 
 
 class Member:
     """The sole member of a group, which is assigned all partitions of one topic."""
 
-    def __init__(self, caller: Caller, group_id: str, topic: str) -> None:
+    def __init__(self, caller: CoordinatorClient, group_id: str, topic: str) -> None:
         """Join the group and wait for an assignment."""
         self.group_id = group_id
         self.member_id = group_id.encode().hex().rjust(32, "0")[-32:]
@@ -74,7 +74,7 @@ class Member:
         body = g.GroupHeartbeatRequest(
             self.group_id, self.member_id, self._epoch, "test", wait_ms, topics, settings
         )
-        answer = self._caller.ask(self.group_id, body, g.GroupHeartbeatResponse)
+        answer = self._caller.request(self.group_id, body, g.GroupHeartbeatResponse)
         self._epoch = answer.member_epoch
         self.grants = answer.assignment or []
 
@@ -87,7 +87,7 @@ class Member:
             for grant in self.grants
         ]
         body = g.CommitOffsetsRequest(self.group_id, self.member_id, self._epoch, rows)
-        answer = self._caller.ask(self.group_id, body, g.CommitOffsetsResponse)
+        answer = self._caller.request(self.group_id, body, g.CommitOffsetsResponse)
         for result in answer.results:
             if result.error is not None:
                 raise error_from(result.error)

@@ -13,9 +13,9 @@ from contextlib import ExitStack, suppress
 
 from ringlog.client import BatchProducer, Consumer, TopicPartition
 from ringlog.client.errors import RinglogError
-from ringlog.client.network.connection import LinkState
+from ringlog.client.network.connection import ConnectionState
 
-PACE_S = 0.02
+SEND_INTERVAL_S = 0.02
 """The pause between two records of the process. Its producers take turns to send them."""
 DELIVERY_MS = 30_000
 
@@ -39,10 +39,10 @@ def main() -> None:
         sys.stdout.write("ready\n")
         sys.stdout.flush()
         for _ in sys.stdin:
-            sessions = [client._client.session for client in clients]
-            answers = sum(session.metadata_answers for session in sessions)
-            links = [link for session in sessions for link in list(session._pool.links)]
-            ready = sum(link.state is LinkState.READY for link in links)
+            sessions = [client._client.network for client in clients]
+            answers = sum(session.metadata_responses for session in sessions)
+            links = [link for session in sessions for link in list(session._pool.connections)]
+            ready = sum(link.state is ConnectionState.READY for link in links)
             sys.stdout.write(f"{answers} {ready}\n")
             sys.stdout.flush()
         stop.set()
@@ -66,7 +66,7 @@ def _produce(
     producers: list[BatchProducer], topic: str, partitions: int, stop: threading.Event
 ) -> None:
     number = 0
-    while not stop.wait(PACE_S):
+    while not stop.wait(SEND_INTERVAL_S):
         producer = producers[number % len(producers)]
         number += 1
         with suppress(RinglogError):  # the partition's broker may be dead
@@ -74,7 +74,7 @@ def _produce(
 
 
 def _consume(consumers: list[Consumer], stop: threading.Event) -> None:
-    while not stop.wait(PACE_S):
+    while not stop.wait(SEND_INTERVAL_S):
         for consumer in consumers:
             with suppress(RinglogError):
                 consumer.poll(0)

@@ -14,7 +14,7 @@ from ringlog.client import Admin, BatchProducer, Consumer
 TOPIC, GROUP = "load", "load"
 BURST = 2_000
 PAUSE_S = 0.1
-LONGEST_MS = 600_000
+TIMEOUT_MS = 600_000
 """A generous timeout, since the test measures memory and not speed."""
 SETTINGS = {"retention.bytes": str(32 << 20), "segment.bytes": str(4 << 20)}
 
@@ -24,7 +24,7 @@ def produce(address: str) -> None:
     rng = random.Random(1)
     values = [rng.randbytes(rng.randrange(1, 2_000)) for _ in range(100)]
     with (
-        BatchProducer(address, delivery_timeout_ms=LONGEST_MS) as plain,
+        BatchProducer(address, delivery_timeout_ms=TIMEOUT_MS) as plain,
         BatchProducer(address, compression="lz4") as packed,
     ):
         for producer in itertools.cycle((plain, packed)):
@@ -33,7 +33,7 @@ def produce(address: str) -> None:
                 for number in range(BURST)
             ]
             for delivery in sent:
-                delivery.result(LONGEST_MS / 1000)
+                delivery.result(TIMEOUT_MS / 1000)
             time.sleep(PAUSE_S)
 
 
@@ -51,12 +51,12 @@ def administer(address: str) -> None:
     """Repeatedly create, use and delete a topic, with new clients each time."""
     for number in itertools.count():
         name = f"passing-{number}"
-        with Admin(address, request_timeout_ms=LONGEST_MS) as admin:
+        with Admin(address, request_timeout_ms=TIMEOUT_MS) as admin:
             admin.create_topic(name, partitions=4)
-            with BatchProducer(address, delivery_timeout_ms=LONGEST_MS) as producer:
-                producer.send(name, b"value").result(LONGEST_MS / 1000)
+            with BatchProducer(address, delivery_timeout_ms=TIMEOUT_MS) as producer:
+                producer.send(name, b"value").result(TIMEOUT_MS / 1000)
             with Consumer(name, bootstrap_servers=address, auto_offset_reset="earliest") as reader:
-                assert reader.poll(LONGEST_MS / 1000)
+                assert reader.poll(TIMEOUT_MS / 1000)
             admin.describe_topic(name)
             admin.list_groups()
             admin.delete_topic(name)

@@ -13,7 +13,7 @@ from typing import Self
 from tests.fixtures.waiting import until
 
 HUB = "10.99.0.1"
-NOBODY = "02:00:00:00:00:99"
+UNUSED_MAC = "02:00:00:00:00:99"
 """A MAC address that no interface has. Packets sent to it are silently dropped."""
 START_S = 10
 
@@ -69,13 +69,13 @@ class NetworkLab:
         for host in hosts:
             run("bridge", "link", "set", "dev", f"port{host}", "isolated", "on")
 
-    def silence(self, sender: int, receiver: int) -> None:
+    def drop_one_way(self, sender: int, receiver: int) -> None:
         """Drop all packets from `sender` to `receiver`, but not in the other direction."""
         neighbour = (self.address(receiver), "dev", "eth0")
-        what = ("ip", "neighbour", "replace", *neighbour, "lladdr", NOBODY, "nud", "permanent")
+        what = ("ip", "neighbour", "replace", *neighbour, "lladdr", UNUSED_MAC, "nud", "permanent")
         run(*self.enter(sender), *what)
 
-    def narrow(self, host: int, rate: str) -> None:
+    def throttle(self, host: int, rate: str) -> None:
         """Limit a host's bandwidth in both directions to `rate`, such as `1mbit`."""
         queue = ("root", "tbf", "rate", rate, "burst", "32kbit", "latency", "400ms")
         run("tc", "qdisc", "replace", "dev", f"port{host}", *queue)
@@ -100,7 +100,7 @@ class NetworkLab:
         self._holders[host] = holder
         space = Path(f"/proc/{holder.pid}/ns/net")
         ours = Path("/proc/self/ns/net").readlink()
-        until(lambda: space.readlink() != ours, "a network namespace", patience_s=START_S)
+        until(lambda: space.readlink() != ours, "a network namespace", timeout_s=START_S)
         cable = ("type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
         run("ip", "link", "add", f"port{host}", *cable)
         run("ip", "link", "set", f"port{host}", "master", "switch", "up")

@@ -29,20 +29,20 @@ from pathlib import Path
 from ringlog.client import Admin
 from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.report import Verdict, judge_file
+from ringlog.tools.history.report import CheckResult, check_file
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.soak.load import Load
-from ringlog.tools.soak.reading import read_from
+from ringlog.tools.soak.read_back import read_from
 from ringlog.tools.soak.soak import Soak
-from tests.cluster.chaos_world import BROKERS, SETTINGS, TOPIC, programs_of, troubles_path
+from tests.cluster.chaos_world import BROKERS, SETTINGS, TOPIC, broker_commands, faults_path
 from tests.cluster.crash_disk import CrashDisk, mount, unmount
+from tests.cluster.faulty_broker import BrokerFaults, write
 from tests.cluster.network_lab import run as run_command
-from tests.cluster.troubled_broker import Troubles, write
 from tests.fixtures.clusters import (
-    await_whole,
+    allow_start_without_zookeeper,
     create_topic,
     end_session_of,
-    go_on_without_zookeeper,
+    wait_for_brokers,
 )
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.zookeeper import ZooKeeperProcess
@@ -81,15 +81,15 @@ def three_brokers(folder: Path, *, lies: bool) -> Iterator[Machine]:
     disks = [CrashDisk(brokers / f"disk-{n}", brokers / f"broker-{n}") for n in BROKERS]
     with ZooKeeperProcess(folder / "zookeeper") as zookeeper:
         settings = {**SETTINGS, **SMALL_RESERVE}
-        programs = programs_of(brokers)
+        programs = broker_commands(brokers)
         cluster = LocalCluster(brokers, zookeeper.address, programs=programs, settings=settings)
         with cluster:
-            await_whole(cluster)
-            go_on_without_zookeeper(cluster)
+            wait_for_brokers(cluster)
+            allow_start_without_zookeeper(cluster)
             create_topic(cluster, TOPIC, PARTITIONS, len(BROKERS))
             for broker_id, disk in zip(BROKERS, disks, strict=True):
-                run_command("sync", "--file-system", str(disk.place))
-                write(troubles_path(brokers, broker_id), Troubles(lies=lies))
+                run_command("sync", "--file-system", str(disk.mount_point))
+                write(faults_path(brokers, broker_id), BrokerFaults(skip_flush=lies))
 
             def start() -> None:
                 for broker in cluster.brokers:
@@ -109,7 +109,7 @@ def take_images(machine: Machine, load: Load, folder: Path, rng: random.Random, 
     """Run the workload, and save the disk images and the history at `count` random moments."""
     with (
         Journal(folder / "history", TOPIC, monotonic_ms) as journal,
-        Soak(journal, load).part() as part,
+        Soak(journal, load).phase() as part,
     ):
         for number in range(count):
             goal = part.acknowledged + rng.randrange(1, load.records_per_second)
@@ -136,11 +136,11 @@ def frozen(pids: Sequence[int]) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def judge_image(machine: Machine, load: Load, folder: Path, number: int) -> Verdict:
+def check_image(machine: Machine, load: Load, folder: Path, number: int) -> CheckResult:
     """Start the brokers on one saved set of images, and check their records against its history."""
     for place, disk in enumerate(machine.disks):
-        unmount(disk.place)
-        mount(folder / f"image-{number}-{place}", disk.place)
+        unmount(disk.mount_point)
+        mount(folder / f"image-{number}-{place}", disk.mount_point)
     machine.start()
     found = read_from(replace(load, bootstrap_servers=machine.addresses), [0] * PARTITIONS)
     machine.kill()
@@ -150,7 +150,7 @@ def judge_image(machine: Machine, load: Load, folder: Path, number: int) -> Verd
     lines = end.read_bytes().splitlines(keepends=True)
     with history.open("ab") as file:
         file.writelines(lines[1:])
-    return judge_file(history)
+    return check_file(history)
 
 
 def run(mode: str, folder: Path, *, seed: int, images: int) -> dict[str, object]:
@@ -168,7 +168,7 @@ def run(mode: str, folder: Path, *, seed: int, images: int) -> dict[str, object]
         take_images(machine, load, folder, rng, images)
         machine.kill()
         for number in range(images):
-            verdict = judge_image(machine, load, folder, number)
+            verdict = check_image(machine, load, folder, number)
             acknowledged += verdict.acknowledged
             wrong = sum(verdict.anomalies.values())
             lost += verdict.anomalies.get("lost", 0)

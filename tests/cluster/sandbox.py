@@ -5,12 +5,12 @@ import shutil
 import subprocess
 from functools import cache
 
-SPACES = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+NAMESPACE_FLAGS = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 TOOLS = ("unshare", "nsenter", "ip", "bridge", "tc", "mount")
 
 
 @cache
-def why_not() -> str:
+def unavailable_reason() -> str:
     """Return the reason why a sandbox is unavailable, or an empty string if it is available."""
     if os.geteuid() != 0:
         return "network and disk faults require root"
@@ -18,11 +18,11 @@ def why_not() -> str:
     if missing:
         return f"{', '.join(missing)} not installed (packages iproute2 and util-linux)"
     tried = subprocess.run(
-        ("unshare", *SPACES, "true"), capture_output=True, text=True, check=False
+        ("unshare", *NAMESPACE_FLAGS, "true"), capture_output=True, text=True, check=False
     )
     return "" if tried.returncode == 0 else f"cannot create namespaces: {tried.stderr.strip()}"
 
 
 def inside(*words: str) -> tuple[str, ...]:
     """Wrap a command so that it runs in a new sandbox. Its children are killed when it exits."""
-    return ("unshare", *SPACES, *words)
+    return ("unshare", *NAMESPACE_FLAGS, *words)

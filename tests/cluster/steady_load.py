@@ -10,9 +10,9 @@ from typing import Self
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import RinglogError
 from tests.fixtures import cluster_queries as ask
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
-PACE_S = 0.02
+ROUND_INTERVAL_S = 0.02
 """The pause between two rounds, and therefore the resolution of the measured gaps."""
 
 
@@ -107,16 +107,16 @@ class SteadyLoad:
 
     def _produce(self) -> None:
         with BatchProducer(
-            self._addresses, linger_ms=0, delivery_timeout_ms=int(PATIENCE_S * 1000)
+            self._addresses, linger_ms=0, delivery_timeout_ms=int(WAIT_TIMEOUT_S * 1000)
         ) as producer:
-            while not self._stop.wait(PACE_S):
+            while not self._stop.wait(ROUND_INTERVAL_S):
                 self._begun_s.append(time.monotonic())
                 for partition in range(self._partitions):
                     producer.send(
                         self._topic, b"%d" % self._sent, partition=partition
                     ).add_done_callback(self._note)
                 self._sent += 1
-            producer.flush(PATIENCE_S)
+            producer.flush(WAIT_TIMEOUT_S)
 
     def _note(self, delivery: Delivery) -> None:
         try:

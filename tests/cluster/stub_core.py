@@ -75,7 +75,7 @@ class StubCore:
 
     def start(self, on_done: Callable[[Exception | None], None]) -> None:
         error = self.start_error
-        self.context.shell.run(lambda: None, lambda _result, _error: on_done(error))
+        self.context.runtime.run(lambda: None, lambda _result, _error: on_done(error))
 
     def stop(self, on_done: Callable[[], None]) -> None:
         self._answer_all()
@@ -87,13 +87,13 @@ class StubCore:
 
     def answer_soon(self) -> None:
         """Respond to every waiting request. Safe to call from any thread."""
-        self.context.shell.run(lambda: None, lambda _result, _error: self._answer_all())
+        self.context.runtime.run(lambda: None, lambda _result, _error: self._answer_all())
 
     def finish_stop(self) -> None:
         """Complete a shutdown that `stop_hangs` has blocked. Safe to call from any thread."""
         on_done = self._on_stopped
         assert on_done is not None
-        self.context.shell.run(lambda: None, lambda _result, _error: on_done())
+        self.context.runtime.run(lambda: None, lambda _result, _error: on_done())
 
     def abandon(self, error: BrokerError) -> None:
         self.abandoned = error
@@ -123,8 +123,8 @@ class StubCore:
             self.waiting.pop(id(reply))
             reply.send(ProduceResponse([ProduceResult(size, 0) for size in sizes]))
 
-        self.waiting[id(reply)] = (reply, self.context.shell.call_at(1 << 60, _nothing))
-        self.context.shell.flush(TopicPartition("t", 0), StubJob(self.flush_failure), done)
+        self.waiting[id(reply)] = (reply, self.context.runtime.call_at(1 << 60, _nothing))
+        self.context.runtime.flush(TopicPartition("t", 0), StubJob(self.flush_failure), done)
 
     def _fetch(
         self, request: FetchRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -134,8 +134,8 @@ class StubCore:
             data = bytes(request.max_bytes)
             reply.send(FetchResponse([FetchResult(0, 0, 0)]), [data])
 
-        deadline_ms = self.context.shell.monotonic_ms() + request.max_wait_ms
-        self.waiting[id(reply)] = (reply, self.context.shell.call_at(deadline_ms, answer))
+        deadline_ms = self.context.runtime.monotonic_ms() + request.max_wait_ms
+        self.waiting[id(reply)] = (reply, self.context.runtime.call_at(deadline_ms, answer))
 
     def _broken(self, request: object, frames: list[memoryview], reply: Reply, now_ms: int) -> None:
         raise ZeroDivisionError("a planted bug")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.fixtures.paths import ROOT
 
-PATIENCE_S = 30
+WAIT_TIMEOUT_S = 30
 WAITS_WITH_A_BROKER = """
 import sys, time, pytest
 from ringlog.tools.launch.broker_process import BrokerProcess
@@ -38,7 +38,7 @@ def test_broker_exits_when_pytest_is_killed(tmp_path: Path) -> None:
         broker = os.pidfd_open(int(run.stderr.readline()))
         run.kill()
     try:
-        assert select.select([broker], [], [], PATIENCE_S)[0]
+        assert select.select([broker], [], [], WAIT_TIMEOUT_S)[0]
     finally:
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(broker, signal.SIGKILL)

@@ -15,11 +15,11 @@ from tests.fixtures.replicated_cluster import (
     make_topic,
     values_in,
 )
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 ACKS: tuple[Acks, ...] = (0, 1, "all")
 ATTEMPTS = 10
-AT_ONCE_S = 0.4
+PROMPT_S = 0.4
 """Longer than a flush, but shorter than the 1 s for which a leader lasts without a majority."""
 
 
@@ -40,10 +40,10 @@ def followers_paused(cluster: LocalCluster, leader: int) -> Iterator[None]:
             cluster.resume_broker(broker_id)
 
 
-def ended(delivery: Delivery) -> bool:
+def succeeds_promptly(delivery: Delivery) -> bool:
     """Return True if the delivery succeeds within `PROMPT_S`."""
     try:
-        delivery.result(AT_ONCE_S)
+        delivery.result(PROMPT_S)
     except DeadlineExceeded:
         return False
     return True
@@ -55,27 +55,27 @@ def test_only_acks_all_waits_for_a_majority(cluster: LocalCluster) -> None:
     try:
         for acks, producer in producers.items():
             sent = producer.send("acks", b"warm", partition=0)
-            assert (sent.result(PATIENCE_S).offset >= 0) == (acks != 0)
+            assert (sent.result(WAIT_TIMEOUT_S).offset >= 0) == (acks != 0)
         for attempt in range(ATTEMPTS):  # retry if the leader steps down too early
             leader = leaders(cluster, "acks")[0]
             name = b"%d" % attempt
             with followers_paused(cluster, leader):
-                none = ended(producers[0].send("acks", b"0-" + name, partition=0))
-                one = ended(producers[1].send("acks", b"1-" + name, partition=0))
+                none = succeeds_promptly(producers[0].send("acks", b"0-" + name, partition=0))
+                one = succeeds_promptly(producers[1].send("acks", b"1-" + name, partition=0))
                 waiting = producers["all"].send("acks", b"all-" + name, partition=0)
-                assert not ended(waiting), "no majority has it"
-            waiting.result(PATIENCE_S)
+                assert not succeeds_promptly(waiting), "no majority has it"
+            waiting.result(WAIT_TIMEOUT_S)
             if none and one:
                 break
         else:
             raise AssertionError(f"the leader stepped down too early in all {ATTEMPTS} attempts")
     finally:
         for producer in producers.values():
-            producer.close(PATIENCE_S)
+            producer.close(WAIT_TIMEOUT_S)
     until(lambda: b"all-" + name in values_of(cluster))
     # A record sent with acks=0 may still be on its way.
     until(
         lambda: values_in(await_equal_replicas(cluster, "acks")) == values_of(cluster),
-        patience_s=PATIENCE_S,
+        timeout_s=WAIT_TIMEOUT_S,
     )
     assert values_of(cluster).count(b"all-" + name) == 1

@@ -102,7 +102,7 @@ def test_topics_records_and_clients_survive_adoption(
                 assert topics_of(alone.address) == before
                 for topic in SURVIVE:
                     assert ask.everything_in(alone.address, topic) == records[topic]
-                assert {row.leader for row in ask.led(alone.address, "orders")} == {1}
+                assert {row.leader for row in ask.wait_for_leaders(alone.address, "orders")} == {1}
                 # Repeating --adopt is harmless, even after kill -9.
                 first.kill()
                 end_session_of(first)
@@ -126,13 +126,15 @@ def check_second_broker(folder: Path, zookeeper: str, address: str) -> None:
     second = broker_in(folder, zookeeper, 2)
     second.start()
     try:
-        ask.until_settled(address, 2)
+        ask.wait_until_connected(address, 2)
         with Admin(second.place.address) as admin:
             assert sorted(admin.list_topics()) == sorted(TOPICS)
             admin.create_topic("both", partitions=8, replication_factor=1)
-        assert {row.leader for row in ask.led(address, "both")} == {1, 2}
+        assert {row.leader for row in ask.wait_for_leaders(address, "both")} == {1, 2}
         for topic, (partitions, _) in TOPICS.items():
-            assert [row.leader for row in ask.led(second.place.address, topic)] == [1] * partitions
+            assert [row.leader for row in ask.wait_for_leaders(second.place.address, topic)] == [
+                1
+            ] * partitions
         came = ask.everything_in(second.place.address, "orders")
         assert came == ask.everything_in(address, "orders")
         with BatchProducer(second.place.address) as producer:

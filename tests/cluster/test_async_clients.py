@@ -28,14 +28,14 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.processes import CliBroker
 from tests.looped import looped
 
-PATIENCE_S = 20
+WAIT_TIMEOUT_S = 20
 
 
 async def take(consumer: AsyncConsumer, count: int) -> list[Record]:
     records: list[Record] = []
     while len(records) < count:
-        got = await consumer.poll(PATIENCE_S, count - len(records))
-        assert got, f"{len(records)} of {count} records within {PATIENCE_S} s"
+        got = await consumer.poll(WAIT_TIMEOUT_S, count - len(records))
+        assert got, f"{len(records)} of {count} records within {WAIT_TIMEOUT_S} s"
         records += got
     return records
 
@@ -87,7 +87,7 @@ async def test_broker_kills_lose_and_duplicate_no_records(
     for partition in range(2):
         stored = await asyncio.to_thread(records_of, address, "orders", partition)
         assert [record.value for record in stored] == sent[partition]
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while [len(values) for values in seen.values()] != [len(values) for values in sent]:
             assert not reading.done()
             await asyncio.sleep(0.01)
@@ -199,7 +199,7 @@ async def test_consume_seek_and_replay(broker: InProcessBroker) -> None:
         await strict.assign([TopicPartition("t", 0)])
         strict.seek("t", 0, 10)
         with pytest.raises(OffsetOutOfRange):
-            await strict.poll(PATIENCE_S)
+            await strict.poll(WAIT_TIMEOUT_S)
         await strict.close()
 
 
@@ -231,8 +231,8 @@ async def test_new_member_resumes_after_last_acked_record(broker: InProcessBroke
 
         async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
             running = asyncio.create_task(member.run(handle, concurrency=4))
-            await asyncio.wait_for(all_seen.wait(), PATIENCE_S)
-            await asyncio.wait_for(member.close(), PATIENCE_S)
+            await asyncio.wait_for(all_seen.wait(), WAIT_TIMEOUT_S)
+            await asyncio.wait_for(member.close(), WAIT_TIMEOUT_S)
             await running
         assert len(set(seen)) == len(seen) == 300
         (listed,) = await admin.list_groups()
@@ -256,7 +256,7 @@ async def test_record_of_cancelled_handler_is_redelivered_as_first_attempt(
 
     async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:
         running = asyncio.create_task(member.run(handle))
-        await asyncio.wait_for(begun.wait(), PATIENCE_S)
+        await asyncio.wait_for(begun.wait(), WAIT_TIMEOUT_S)
         running.cancel()
         await asyncio.wait([running])
     async with AsyncConsumer("t", group_id="g", bootstrap_servers=address) as member:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.fixtures.processes import environment, running
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 def children_of(pid: int) -> dict[int, str]:
@@ -51,14 +51,16 @@ def test_killed_child_process_is_reported_by_name(
             started = children_of(bench.pid)
             (victim,) = (pid for pid, line in started.items() if word in line)
             os.kill(victim, signal.SIGKILL)
-            _, said = bench.communicate(timeout=PATIENCE_S / 2)  # shorter than the bench timeouts
+            _, stderr = bench.communicate(
+                timeout=WAIT_TIMEOUT_S / 2
+            )  # shorter than the bench timeouts
         finally:
             bench.terminate()  # SIGKILL would orphan its child processes
-            bench.wait(PATIENCE_S)
+            bench.wait(WAIT_TIMEOUT_S)
     assert bench.returncode == 1
-    told = f"ringlog: {name} (process {victim}) was ended by signal 9 (Killed); "
-    assert said.decode().splitlines()[-1].startswith(told)
-    assert said.count(b" (process ") == 1, "those that were ended behind it are not named"
-    assert b"Traceback" not in said
+    message = f"ringlog: {name} (process {victim}) was ended by signal 9 (Killed); "
+    assert stderr.decode().splitlines()[-1].startswith(message)
+    assert stderr.count(b" (process ") == 1, "those that were ended behind it are not named"
+    assert b"Traceback" not in stderr
     until(lambda: not any(map(command_line, started)), "all child processes exit")
     assert not list(tmp_path.iterdir())

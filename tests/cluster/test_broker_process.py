@@ -17,7 +17,7 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.framing import ResponseHeader
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.paths import ROOT
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.fixtures.wire_client import WireClient
 from tests.unit.broker.runtime.test_stdio import full_pipe
 
@@ -91,7 +91,7 @@ class PipedServer:
     def end(self) -> tuple[int, str]:
         """Wait for the process to exit, and return its exit code and standard error."""
         try:
-            _, stderr = self.process.communicate(timeout=PATIENCE_S)
+            _, stderr = self.process.communicate(timeout=WAIT_TIMEOUT_S)
         finally:
             if self.process.poll() is None:
                 self.process.kill()
@@ -210,7 +210,7 @@ def test_failed_flush_exits_1_with_cause_and_hint(tmp_path: Path) -> None:
         client.send(m.ApiKey.PRODUCE, request, [batch()])
         header, _ = client.receive()
         code, stderr = broker.end()
-    assert answer_code(header) == ErrorCode.STORAGE_FAILED
+    assert response_error_code(header) == ErrorCode.STORAGE_FAILED
     assert code == 1
     last = stderr.strip().splitlines()[-1]
     assert last.startswith("ringlog broker: ")
@@ -218,7 +218,7 @@ def test_failed_flush_exits_1_with_cause_and_hint(tmp_path: Path) -> None:
     assert "look at the disk" in last
 
 
-def answer_code(header: ResponseHeader) -> int:
+def response_error_code(header: ResponseHeader) -> int:
     """Return the error code of a single-batch produce response, at request or batch level."""
     if header.error is not None:
         return header.error.code

@@ -19,25 +19,25 @@ from tests.fixtures.processes import environment
 GATE_S = 1.0
 """Short enough that the scenario runs for a single round."""
 MINUTE_S = 60.0
-MORE_S = 240.0
+OVERHEAD_S = 240.0
 """Extra time for start-up, recovery and reading the records back on a busy machine."""
 
 
-def judged(name: str, folder: Path, seconds: float, seed: int = 1) -> dict[str, int]:
+def run_scenario(name: str, folder: Path, seconds: float, seed: int = 1) -> dict[str, int]:
     """Run a scenario in a child process, in a sandbox if possible, and return its statistics."""
     words = [sys.executable, "-m", "tests.cluster.chaos_run", name]
     words += ["--seconds", str(seconds), "--seed", str(seed), "--folder", str(folder / name)]
-    if not sandbox.why_not():
+    if not sandbox.unavailable_reason():
         words = [*sandbox.inside(*words), "--sandbox"]
     elif SCENARIOS[name].needs_sandbox:
-        pytest.skip(sandbox.why_not())
+        pytest.skip(sandbox.unavailable_reason())
     done = subprocess.run(
         words,
         cwd=ROOT,
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=seconds + MORE_S,
+        timeout=seconds + OVERHEAD_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr
@@ -46,14 +46,14 @@ def judged(name: str, folder: Path, seconds: float, seed: int = 1) -> dict[str, 
     return found
 
 
-@pytest.mark.timeout(GATE_S + MORE_S)
+@pytest.mark.timeout(GATE_S + OVERHEAD_S)
 @pytest.mark.parametrize("name", ["kill-leader", "isolate"])
 def test_one_round_of_faults_loses_no_records(tmp_path: Path, name: str) -> None:
-    assert judged(name, tmp_path, GATE_S)["judged"] > 1_000
+    assert run_scenario(name, tmp_path, GATE_S)["judged"] > 1_000
 
 
 @pytest.mark.long
-@pytest.mark.timeout(MINUTE_S + MORE_S)
+@pytest.mark.timeout(MINUTE_S + OVERHEAD_S)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_one_minute_of_faults_loses_no_records(tmp_path: Path, name: str) -> None:
-    assert judged(name, tmp_path, MINUTE_S)["judged"] > 20_000
+    assert run_scenario(name, tmp_path, MINUTE_S)["judged"] > 20_000

@@ -12,7 +12,7 @@ import pytest
 
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker, Result, command, environment, ringlog
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +21,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliBroker]:
         yield running
 
 
-def refused(result: Result, code: int, *texts: str) -> str:
+def assert_rejected(result: Result, code: int, *texts: str) -> str:
     """Assert that the command printed only a one-line error with `texts`, and return the line."""
     line = result.stderr.decode()
     assert (result.returncode, result.stdout) == (code, b""), line
@@ -51,10 +51,10 @@ def test_closed_standard_stream_is_reported(
         capture_output=True,
         env=environment(),
         cwd=ROOT,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
-    refused(done, 2, text)
+    assert_rejected(done, 2, text)
 
 
 @contextmanager
@@ -79,20 +79,20 @@ COMMANDS = (
 
 def test_connection_error_lists_each_address_and_its_failure() -> None:
     # Each command retries for several seconds, so run them in parallel.
-    with ThreadPoolExecutor() as aside, silent_addresses() as (closed, mute):
+    with ThreadPoolExecutor() as pool, silent_addresses() as (closed, mute):
         servers = f"{closed},{mute},no-such-host.invalid:1"
-        runs = [aside.submit(ringlog, *typed, "-b", servers, stdin=b"x\n") for typed in COMMANDS]
+        runs = [pool.submit(ringlog, *args, "-b", servers, stdin=b"x\n") for args in COMMANDS]
         shell = environment(RINGLOG_BOOTSTRAP_SERVERS=closed)
-        named_by_shell = aside.submit(ringlog, "topic", "list", shell=shell)
+        named_by_shell = pool.submit(ringlog, "topic", "list", shell=shell)
         for run in runs:
-            line = refused(run.result(), 4, f"{closed}: connection refused", f"{mute}: ")
+            line = assert_rejected(run.result(), 4, f"{closed}: connection refused", f"{mute}: ")
             assert re.search(r"no-such-host\.invalid:1: \S", line)
-        refused(named_by_shell.result(), 4, f"{closed}: connection refused")
+        assert_rejected(named_by_shell.result(), 4, f"{closed}: connection refused")
 
 
 @pytest.mark.parametrize("address", ["nowhere", "host:port", "tcp://127.0.0.1:1", ":1", ""])
 def test_malformed_address_is_a_usage_error(address: str) -> None:
-    refused(ringlog("topic", "list", "-b", address), 2)
+    assert_rejected(ringlog("topic", "list", "-b", address), 2)
 
 
 @pytest.mark.parametrize(
@@ -110,14 +110,14 @@ def test_malformed_address_is_a_usage_error(address: str) -> None:
     ids=" ".join,
 )
 def test_unknown_topic_is_not_auto_created(broker: CliBroker, typed: tuple[str, ...]) -> None:
-    line = refused(broker.run(*typed, stdin=b"x\n"), 3, "missing")
+    line = assert_rejected(broker.run(*typed, stdin=b"x\n"), 3, "missing")
     assert "ringlog topic create missing" in line
     assert broker.output_of("topic", "list") == b""
 
 
 @pytest.mark.parametrize("name", ["a b", "..", "é", "x" * 250, "a/b", "$(x)", "a\x1b[31m"])
 def test_invalid_topic_name_is_rejected_and_escaped(broker: CliBroker, name: str) -> None:
-    line = refused(broker.run("topic", "create", name), 3, "topic name")
+    line = assert_rejected(broker.run("topic", "create", name), 3, "topic name")
     assert "\x1b" not in line
 
 
@@ -126,15 +126,19 @@ def test_existing_topic_unknown_setting_and_invalid_numbers_are_rejected(
 ) -> None:
     broker.output_of("topic", "create", "taken")
     try:
-        refused(broker.run("topic", "create", "taken"), 3, "taken")
+        assert_rejected(broker.run("topic", "create", "taken"), 3, "taken")
         wrong = ("--config", "retention.msec=1")
-        refused(broker.run("topic", "create", "other", *wrong), 3, "retention.ms")
-        refused(broker.run("topic", "create", "other", "--partitions", "0"), 2, "partitions is 0")
-        refused(broker.run("topic", "create", "other", "--replication-factor", "3"), 3, "3")
-        refused(broker.run("topic", "add-partitions", "taken", "1"), 3, "1")
+        assert_rejected(broker.run("topic", "create", "other", *wrong), 3, "retention.ms")
+        assert_rejected(
+            broker.run("topic", "create", "other", "--partitions", "0"), 2, "partitions is 0"
+        )
+        assert_rejected(broker.run("topic", "create", "other", "--replication-factor", "3"), 3, "3")
+        assert_rejected(broker.run("topic", "add-partitions", "taken", "1"), 3, "1")
         partition = ("--partition", "5")
-        refused(broker.run("produce", "taken", *partition, stdin=b"x\n"), 3, "no partition 5")
-        refused(broker.run("consume", "taken", *partition, "--until-end"), 3, "5")
+        assert_rejected(
+            broker.run("produce", "taken", *partition, stdin=b"x\n"), 3, "no partition 5"
+        )
+        assert_rejected(broker.run("consume", "taken", *partition, "--until-end"), 3, "5")
         assert broker.output_of("topic", "list") == b"taken\n"
     finally:
         broker.output_of("topic", "delete", "taken")
@@ -148,13 +152,13 @@ def test_oversized_record_is_reported_and_earlier_records_are_stored(
     try:
         good = b"".join(b"%04d" % i + b"x" * 100 + b"\n" for i in range(100))
         result = broker.run("produce", "limited", stdin=good + b"y" * 5000 + b"\nafter\n")
-        line = refused(result, 3, "2000")
+        line = assert_rejected(result, 3, "2000")
         assert "the first 100 records are stored; resume at record 101" in line
         # The next line may have been sent before the error arrived. If so, the message says so.
         came = broker.everything_in("limited")
         assert came == good + (b"after\n" if "1 behind it are stored too" in line else b"")
         huge = broker.run("produce", "limited", stdin=b"z" * (11 << 20))
-        refused(huge, 1, "max.message.bytes")
+        assert_rejected(huge, 1, "max.message.bytes")
     finally:
         broker.output_of("topic", "delete", "limited")
 
@@ -174,7 +178,7 @@ def test_invalid_broker_config_is_rejected_without_creating_data(
 ) -> None:
     data = tmp_path / "data"
     shell = environment(**settings)
-    refused(ringlog("broker", "--data-dir", data, *options, shell=shell), 3, text)
+    assert_rejected(ringlog("broker", "--data-dir", data, *options, shell=shell), 3, text)
     assert not data.exists()
 
 
@@ -182,12 +186,12 @@ def test_unknown_config_key_is_rejected_with_suggestion(tmp_path: Path) -> None:
     path = tmp_path / "broker.toml"
     path.write_text("disk_reserve_byte = 1\n")
     result = ringlog("broker", "--config", path, "--data-dir", tmp_path / "data")
-    refused(result, 3, f"disk_reserve_byte in {path}", "did you mean disk_reserve_bytes?")
+    assert_rejected(result, 3, f"disk_reserve_byte in {path}", "did you mean disk_reserve_bytes?")
 
 
 def test_locked_data_directory_error_names_the_owning_process(broker: CliBroker) -> None:
     result = ringlog("broker", "--listen", "127.0.0.1:0", "--data-dir", broker.data)
-    refused(result, 1, f"in use by process {broker.pid}")
+    assert_rejected(result, 1, f"in use by process {broker.pid}")
     assert broker.output_of("topic", "list") == b""
 
 
@@ -202,5 +206,5 @@ def test_address_in_use_error_names_the_address(broker: CliBroker, tmp_path: Pat
 def test_directory_with_foreign_files_is_rejected_and_untouched(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years of work")
     result = ringlog("broker", "--listen", "127.0.0.1:0", "--data-dir", tmp_path)
-    refused(result, 1, "thesis.txt")
+    assert_rejected(result, 1, "thesis.txt")
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.txt"]

@@ -47,7 +47,7 @@ def test_default_is_three_replicas_and_describe_shows_each(cluster: LocalCluster
         "each partition has a leader and two followers",
     )
     assert all(row.keys() == {1, 2, 3} for row in conditions(cluster, "orders"))
-    led = [row.leader for row in ask.led(cluster.addresses[0], "orders")]
+    led = [row.leader for row in ask.wait_for_leaders(cluster.addresses[0], "orders")]
     assert max(map(led.count, led)) <= 2  # no broker leads all three partitions
     cluster.kill_broker(3)
     end_session_of(cluster.broker(3))
@@ -67,20 +67,20 @@ def test_default_is_three_replicas_and_describe_shows_each(cluster: LocalCluster
 
 
 def test_two_replicas_get_a_warning_and_too_many_are_rejected(cluster: LocalCluster) -> None:
-    code, _, said = topic(cluster, "create", "pair", "--replication-factor", "2")
+    code, _, stderr = topic(cluster, "create", "pair", "--replication-factor", "2")
     assert code == 0
-    assert "created pair with 1 partition of 2 replicas\nwarning: topic pair: repl" in said
-    code, _, said = topic(cluster, "create", "many", "--replication-factor", "4")
+    assert "created pair with 1 partition of 2 replicas\nwarning: topic pair: repl" in stderr
+    code, _, stderr = topic(cluster, "create", "many", "--replication-factor", "4")
     assert code == 3
-    assert "replication factor 4 was asked for; 3 brokers are registered" in said
-    assert "start 1 more" in said
+    assert "replication factor 4 was asked for; 3 brokers are registered" in stderr
+    assert "start 1 more" in stderr
     weak = ("--config", "flush.policy=os")
-    code, _, said = topic(cluster, "create", "weak", "--replication-factor", "3", *weak)
+    code, _, stderr = topic(cluster, "create", "weak", "--replication-factor", "3", *weak)
     assert code == 3
-    assert "flush.policy=os needs replication factor 1" in said
-    code, _, said = topic(cluster, "create", "weak", *weak)
+    assert "flush.policy=os needs replication factor 1" in stderr
+    code, _, stderr = topic(cluster, "create", "weak", *weak)
     assert code == 0
-    assert "created weak with 1 partition\nwarning: topic weak: flush.policy=os" in said
+    assert "created weak with 1 partition\nwarning: topic weak: flush.policy=os" in stderr
 
 
 def test_added_partitions_keep_the_replication_factor(cluster: LocalCluster) -> None:

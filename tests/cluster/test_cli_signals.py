@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin
-from ringlog.tools.launch.signals import SAME_S
+from ringlog.tools.launch.signals import DUPLICATE_WINDOW_S
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker, command, environment
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.usefixtures("no_ignored_signals")
 
@@ -60,17 +60,17 @@ def processes_at(folder: Path) -> list[str]:
     return found
 
 
-def by_somebody_who_insists(program: "subprocess.Popen[bytes]") -> None:
+def by_double_ctrl_c(program: "subprocess.Popen[bytes]") -> None:
     """Press Ctrl-C twice, far enough apart that the second is not ignored as a duplicate."""
     by_terminal(program)
-    threading.Event().wait(1.5 * SAME_S)
+    threading.Event().wait(1.5 * DUPLICATE_WINDOW_S)
     if program.poll() is None:
         by_terminal(program)
 
 
 @pytest.mark.parametrize(
     ("end", "code"),
-    [(by_terminal, 130), (by_timeout, 143), (by_hangup, 129), (by_somebody_who_insists, 130)],
+    [(by_terminal, 130), (by_timeout, 143), (by_hangup, 129), (by_double_ctrl_c, 130)],
 )
 def test_interrupted_benchmark_leaves_no_processes_or_data(
     end: Callable[["subprocess.Popen[bytes]"], None], code: int, tmp_path: Path
@@ -80,11 +80,11 @@ def test_interrupted_benchmark_leaves_no_processes_or_data(
     until(lambda: list(tmp_path.glob("*/raw.log")))  # written by the baseline, which starts last
     assert processes_at(tmp_path)
     end(program)
-    _, said = program.communicate(timeout=PATIENCE_S)
-    assert said.strip() == b""
+    _, stderr = program.communicate(timeout=WAIT_TIMEOUT_S)
+    assert stderr.strip() == b""
     # The second Ctrl-C may arrive during interpreter shutdown and kill the process. A shell reports
     # that as 130 too.
-    killed = -signal.SIGINT if end is by_somebody_who_insists else code
+    killed = -signal.SIGINT if end is by_double_ctrl_c else code
     assert program.returncode in {code, killed}
     assert not processes_at(tmp_path)
     assert not list(tmp_path.iterdir())
@@ -96,7 +96,7 @@ def test_consumer_leaves_its_group_on_sigterm(tmp_path: Path) -> None:
         program = started("consume", "orders", "--group", "billing", "-b", broker.address)
         until(lambda: admin.list_groups() and admin.describe_group("billing").members)
         program.send_signal(signal.SIGTERM)
-        program.communicate(timeout=PATIENCE_S)
+        program.communicate(timeout=WAIT_TIMEOUT_S)
         assert program.returncode == 143
         assert admin.describe_group("billing").members == ()
 
@@ -113,7 +113,7 @@ def test_second_ctrl_c_ends_soak_while_fault_command_runs(tmp_path: Path) -> Non
         assert lines[0].startswith("interrupted: ")
         assert lines[1].endswith(f"for the end of: {fault}\n")
         by_terminal(program)
-        program.communicate(timeout=PATIENCE_S)
+        program.communicate(timeout=WAIT_TIMEOUT_S)
         assert program.returncode == 130
         until(lambda: not [line for line in processes_at(tmp_path) if "tail" in line])
 
@@ -132,8 +132,8 @@ def test_second_ctrl_c_ends_produce_while_broker_hangs(tmp_path: Path) -> None:
             # Write more than the pipe buffer holds, so that some records are in flight.
             program.stdin.write((b"two" * 300 + b"\n") * 1_000)
             program.stdin.flush()
-            by_somebody_who_insists(program)
-            _, err = program.communicate(timeout=PATIENCE_S)
+            by_double_ctrl_c(program)
+            _, err = program.communicate(timeout=WAIT_TIMEOUT_S)
             assert program.returncode == 130
             assert b"; again to end at once\n" in err
             assert b"the first 1 records are stored; resume at record 2, which may be" in err

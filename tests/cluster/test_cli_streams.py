@@ -14,7 +14,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from tests.fixtures.processes import CliBroker, command, environment, running
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 @pytest.fixture
@@ -34,13 +34,13 @@ def until_stored(broker: CliBroker, records: int) -> None:
 
 
 def finish(process: "subprocess.Popen[bytes]") -> tuple[int, bytes, bytes]:
-    out, err = process.communicate(timeout=PATIENCE_S)
+    out, err = process.communicate(timeout=WAIT_TIMEOUT_S)
     return process.returncode, out, err
 
 
 def test_produce_sends_lines_of_slow_pipe_immediately(broker: CliBroker) -> None:
-    typed = ("produce", "lines", "-b", broker.address)
-    with running(*typed, stdin=subprocess.PIPE) as producing:
+    args = ("produce", "lines", "-b", broker.address)
+    with running(*args, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
         for number in range(1, 4):
             producing.stdin.write(b"line %d\n" % number)
@@ -50,14 +50,14 @@ def test_produce_sends_lines_of_slow_pipe_immediately(broker: CliBroker) -> None
 
 
 def test_ctrl_c_ends_produce_with_130_and_reports_resume_point(broker: CliBroker) -> None:
-    typed = ("produce", "lines", "-b", broker.address)
-    with running(*typed, stdin=subprocess.PIPE) as producing:
+    args = ("produce", "lines", "-b", broker.address)
+    with running(*args, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
         producing.stdin.write(b"one\ntwo\nthr")
         producing.stdin.flush()
         until_stored(broker, 2)
         producing.send_signal(signal.SIGINT)
-        producing.wait(PATIENCE_S)
+        producing.wait(WAIT_TIMEOUT_S)
         code, out, err = finish(producing)
     assert (code, out) == (130, b"")
     assert b"interrupted; the first 2 records are stored; resume at record 3" in err
@@ -66,8 +66,8 @@ def test_ctrl_c_ends_produce_with_130_and_reports_resume_point(broker: CliBroker
 
 
 def test_ctrl_c_ends_produce_promptly_when_broker_is_down(broker: CliBroker) -> None:
-    typed = ("produce", "lines", "-b", broker.address)
-    with running(*typed, stdin=subprocess.PIPE) as producing:
+    args = ("produce", "lines", "-b", broker.address)
+    with running(*args, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
         producing.stdin.write(b"one\n")
         producing.stdin.flush()
@@ -96,8 +96,8 @@ def test_ctrl_c_ends_consume_with_130(broker: CliBroker) -> None:
 
 def test_consume_prints_records_as_they_arrive(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"old\n")
-    typed = ("consume", "lines", "--from-beginning", "--max-records", "3", "-b", broker.address)
-    with running(*typed) as consuming:
+    args = ("consume", "lines", "--from-beginning", "--max-records", "3", "-b", broker.address)
+    with running(*args) as consuming:
         assert consuming.stdout is not None
         assert consuming.stdout.readline() == b"old\n"
         for line in (b"new\n", b"newer\n"):
@@ -109,28 +109,28 @@ def test_consume_prints_records_as_they_arrive(broker: CliBroker) -> None:
 def test_closed_output_pipe_is_not_an_error(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"".join(b"%d\n" % i for i in range(200_000)))
     for option in ((), ("--until-end",), ("--format", "json")):
-        typed = ("consume", "lines", "--from-beginning", *option, "-b", broker.address)
-        with running(*typed) as consuming:
+        args = ("consume", "lines", "--from-beginning", *option, "-b", broker.address)
+        with running(*args) as consuming:
             assert consuming.stdout is not None
             consuming.stdout.readline()
             consuming.stdout.close()
             assert consuming.stderr is not None
             assert consuming.stderr.read() == b""
-            assert consuming.wait(PATIENCE_S) == 0
+            assert consuming.wait(WAIT_TIMEOUT_S) == 0
     with running("log", "dump", "--records", broker.data) as dumping:
         assert dumping.stdout is not None
         dumping.stdout.readline()
         dumping.stdout.close()
         assert dumping.stderr is not None
         assert dumping.stderr.read() == b""
-        assert dumping.wait(PATIENCE_S) == 0
+        assert dumping.wait(WAIT_TIMEOUT_S) == 0
 
 
 def test_broker_kill_during_produce_loses_and_duplicates_nothing(broker: CliBroker) -> None:
     lines = [b"%06d %b\n" % (i, b"x" * (i % 300)) for i in range(20_000)]
     half = len(lines) // 2
-    typed = ("produce", "lines", "-b", broker.address)
-    with running(*typed, stdin=subprocess.PIPE) as producing:
+    args = ("produce", "lines", "-b", broker.address)
+    with running(*args, stdin=subprocess.PIPE) as producing:
         assert producing.stdin is not None
         producing.stdin.write(b"".join(lines[:half]))
         producing.stdin.flush()
@@ -141,7 +141,7 @@ def test_broker_kill_during_produce_loses_and_duplicates_nothing(broker: CliBrok
         )
         writer.start()
         broker.start()
-        writer.join(PATIENCE_S)
+        writer.join(WAIT_TIMEOUT_S)
         code, _out, err = finish(producing)
     assert code == 0, err
     assert b"20000 records to lines" in err
@@ -162,19 +162,19 @@ def test_client_leaving_during_fetch_logs_no_broker_warning(broker: CliBroker) -
     assert "WARNING" not in broker.log(), broker.log()
 
 
-def on_a_terminal(*typed: str) -> tuple[int, bytes, bytes]:
+def on_a_terminal(*args: str) -> tuple[int, bytes, bytes]:
     """Run a command with a terminal as standard error. Return its exit code, stdout and stderr."""
     ours, theirs = pty.openpty()
     try:
         process = subprocess.Popen(
-            command(*typed), stdout=subprocess.PIPE, stderr=theirs, env=environment(TERM="xterm")
+            command(*args), stdout=subprocess.PIPE, stderr=theirs, env=environment(TERM="xterm")
         )
         os.close(theirs)
         assert process.stdout is not None
         shown, out = b"", b""
         open_streams = {ours, process.stdout.fileno()}
         while open_streams:
-            ready, _, _ = select.select(open_streams, [], [], PATIENCE_S)
+            ready, _, _ = select.select(open_streams, [], [], WAIT_TIMEOUT_S)
             assert ready, "it does not end"
             for stream in ready:
                 try:
@@ -188,7 +188,7 @@ def on_a_terminal(*typed: str) -> tuple[int, bytes, bytes]:
                 else:
                     out += data
         process.stdout.close()
-        return process.wait(PATIENCE_S), out, shown
+        return process.wait(WAIT_TIMEOUT_S), out, shown
     finally:
         os.close(ours)
 
@@ -198,8 +198,8 @@ def test_progress_bars_appear_only_on_a_terminal_and_never_in_stdout(
 ) -> None:
     path = tmp_path / "input"
     path.write_bytes(b"".join(b"%d\n" % i for i in range(100_000)))
-    typed = ("produce", "lines", "--file", str(path), "-b", broker.address)
-    code, out, shown = on_a_terminal(*typed)
+    args = ("produce", "lines", "--file", str(path), "-b", broker.address)
+    code, out, shown = on_a_terminal(*args)
     assert (code, out) == (0, b"")
     assert b"sending" in shown
     assert b"100000 records to lines" in shown
@@ -220,7 +220,7 @@ def test_consume_with_group_resumes_where_it_stopped(broker: CliBroker) -> None:
     with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
         for number in range(5):
             producer.send("lines", b"%d" % number)
-        producer.flush(PATIENCE_S)
+        producer.flush(WAIT_TIMEOUT_S)
         first = broker.output_of("consume", "lines", "--group", "g", "--max-records", "2")
         rest = broker.output_of("consume", "lines", "--group", "g", "--until-end")
         assert (first, rest) == (b"0\n1\n", b"2\n3\n4\n")
@@ -234,34 +234,34 @@ def test_pipe_closed_mid_record_does_not_count_as_an_attempt(broker: CliBroker) 
         assert consuming.stdout is not None
         assert consuming.stdout.read(1) == b"x"
         consuming.stdout.close()
-        assert consuming.wait(PATIENCE_S) == 0
+        assert consuming.wait(WAIT_TIMEOUT_S) == 0
     with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
-        assert [one.attempt for one in consumer.poll(PATIENCE_S)] == [1]
+        assert [one.attempt for one in consumer.poll(WAIT_TIMEOUT_S)] == [1]
 
 
 def test_dead_letter_topic_can_be_consumed_with_a_group(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"bad\n")
     with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
-        consumer.reject(consumer.poll(PATIENCE_S)[0])
+        consumer.reject(consumer.poll(WAIT_TIMEOUT_S)[0])
         until(lambda: consumer.committed("lines", 0) == 1, "the record is dead-lettered")
-    typed = ("consume", "lines.g.dlq", "--until-end", "--group")
-    assert broker.output_of(*typed, "new") == b"bad\n"
-    hint = broker.run(*typed, "g").stderr.decode().partition("or: ringlog ")[2]
+    args = ("consume", "lines.g.dlq", "--until-end", "--group")
+    assert broker.output_of(*args, "new") == b"bad\n"
+    hint = broker.run(*args, "g").stderr.decode().partition("or: ringlog ")[2]
     broker.output_of(*hint.split())
-    assert broker.output_of(*typed, "g") == b"bad\n"
+    assert broker.output_of(*args, "g") == b"bad\n"
 
 
 def test_records_not_written_to_full_file_are_not_acked(broker: CliBroker, tmp_path: Path) -> None:
     """With PYTHONUNBUFFERED, common in containers, a short write raises no error."""
     broker.output_of("produce", "lines", stdin=(b"x" * 99 + b"\n") * 1_000)
-    typed = command("consume", "lines", "--group", "g", "--until-end", "-b", broker.address)
+    args = command("consume", "lines", "--group", "g", "--until-end", "-b", broker.address)
     with (tmp_path / "out").open("wb") as out:
         done = subprocess.run(
-            ["bash", "-c", 'ulimit -f 10; exec "$@"', "bash", *typed],
+            ["bash", "-c", 'ulimit -f 10; exec "$@"', "bash", *args],
             stdout=out,
             stderr=subprocess.PIPE,
             env=environment(PYTHONUNBUFFERED="1"),
-            timeout=PATIENCE_S,
+            timeout=WAIT_TIMEOUT_S,
             check=False,
         )
     assert done.returncode == 1, done.stderr
@@ -275,13 +275,15 @@ def test_records_not_written_to_full_file_are_not_acked(broker: CliBroker, tmp_p
 def test_consume_flushes_each_line_without_waiting_for_the_next(
     broker: CliBroker, variables: dict[str, str], options: tuple[str, ...]
 ) -> None:
-    typed = ("consume", "lines", *options, "-b", broker.address)
+    args = ("consume", "lines", *options, "-b", broker.address)
     with (
-        running(*typed, shell=environment(**variables)) as reader,
+        running(*args, shell=environment(**variables)) as reader,
         BatchProducer(broker.address) as producer,
     ):
         assert reader.stdout is not None
         for value in (b"first", b"second"):
-            producer.send("lines", value).result(PATIENCE_S)
-            assert select.select([reader.stdout], [], [], PATIENCE_S)[0], "it is kept in a buffer"
+            producer.send("lines", value).result(WAIT_TIMEOUT_S)
+            assert select.select([reader.stdout], [], [], WAIT_TIMEOUT_S)[0], (
+                "it is kept in a buffer"
+            )
             assert reader.stdout.readline() == value + b"\n"

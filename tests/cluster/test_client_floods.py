@@ -12,7 +12,7 @@ from pathlib import Path
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.producer.config import MAX_IN_FLIGHT
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.raw_sockets import PING, RESET, shaken_hands, zmtp
+from tests.fixtures.raw_sockets import PING, RESET, zmtp, zmtp_connection
 from tests.fixtures.waiting import until
 
 MIB = 1 << 20
@@ -43,7 +43,7 @@ def test_connection_reset_after_burst_and_ping_does_not_crash_broker(tmp_path: P
     tick = threading.Event()
     with serving(tmp_path) as broker:
         for number in range(50):
-            with shaken_hands(broker.address) as stranger:
+            with zmtp_connection(broker.address) as stranger:
                 stranger.sendall(SMALL * 500 + PING + SMALL * 5)
                 # libzmq must read the data before the reset, but the reactor must not have consumed
                 # it yet. That is a race, so try a range of delays.
@@ -54,11 +54,11 @@ def test_connection_reset_after_burst_and_ping_does_not_crash_broker(tmp_path: P
 
 def flood(broker: CliBroker, text: bytes, flooders: int) -> None:
     """Send `text` repeatedly until the broker closes the connection."""
-    with contextlib.suppress(ConnectionError), shaken_hands(broker.address) as stranger:
+    with contextlib.suppress(ConnectionError), zmtp_connection(broker.address) as stranger:
         stranger.settimeout(0.2)
         sent_bytes = 0
         # A send that is blocked when the peer closes may block forever, so check the log too.
-        while ended(broker) < flooders:
+        while closed_for_flooding(broker) < flooders:
             with contextlib.suppress(TimeoutError):
                 while True:
                     sent_bytes += stranger.send(text[sent_bytes % len(text) :])
@@ -74,7 +74,7 @@ def flooders_of(broker: CliBroker, text: bytes, count: int) -> list[threading.Th
     return threads
 
 
-def ended(broker: CliBroker) -> int:
+def closed_for_flooding(broker: CliBroker) -> int:
     """Return the number of connections that the broker logged as closed for flooding."""
     return len(re.findall("closed a connection: [0-9]+ bytes .* wait to be read", broker.log()))
 
@@ -85,7 +85,7 @@ def test_sender_of_endless_message_is_disconnected_and_others_are_served(tmp_pat
             while thread.is_alive():
                 send_one(broker)
                 thread.join(0.05)
-        until(lambda: ended(broker) == 4)
+        until(lambda: closed_for_flooding(broker) == 4)
         assert "raise max_session_bytes" in broker.log()
         assert memory_bytes(broker) < 1 << 30
 
@@ -98,7 +98,7 @@ def test_flood_of_small_messages_is_disconnected_and_others_are_served(
             while thread.is_alive():
                 send_one(broker)
                 thread.join(0.05)
-        until(lambda: ended(broker) == 2)
+        until(lambda: closed_for_flooding(broker) == 2)
 
 
 def test_producer_with_full_buffer_in_flight_survives_broker_pause(tmp_path: Path) -> None:
@@ -119,4 +119,4 @@ def test_producer_with_full_buffer_in_flight_survives_broker_pause(tmp_path: Pat
         for delivery in sent:
             delivery.result(60)
         stopped.join()
-        assert ended(broker) == 0
+        assert closed_for_flooding(broker) == 0

@@ -13,7 +13,7 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.log_files import real_files
 from tests.fixtures import cluster_queries as ask
-from tests.fixtures.clusters import cluster_of, end_session_of, make_topic, start_killed
+from tests.fixtures.clusters import cluster_of, end_session_of, make_topic, restart_killed
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperChroot
@@ -63,7 +63,7 @@ def check_stored(
 
 
 def check_shares(address: str, topic: str) -> None:
-    rows = ask.led(address, topic)
+    rows = ask.wait_for_leaders(address, topic)
     for share in (
         Counter(row.leader for row in rows),
         Counter(broker for row in rows for broker in row.replicas),
@@ -93,7 +93,7 @@ def test_files_in_24_partitions_are_readable_via_every_broker_after_kill_9(
     for is_killed in (False, True):
         if is_killed:
             cluster.kill()
-            start_killed(cluster, 1, 2, 3)
+            restart_killed(cluster, 1, 2, 3)
         for topic, of_lines in keys.items():
             for address in cluster.addresses:
                 check_stored(address, topic, lines, of_lines, places[topic])
@@ -111,7 +111,7 @@ def check_others_serve(producer: BatchProducer, consumer: Consumer, others: list
     until(read, "the records of the other partitions are read")
 
 
-def check_missed_by_name(address: str, others: list[int], dead: int) -> None:
+def check_dead_broker_is_named(address: str, others: list[int], dead: int) -> None:
     """Assert that only the dead broker's partitions are leaderless, and that errors name it."""
     until(lambda: ask.leaders(address, "orders").count(-1) > 0, "a partition is leaderless")
     rows = ask.partitions(address, "orders")
@@ -121,7 +121,7 @@ def check_missed_by_name(address: str, others: list[int], dead: int) -> None:
             continue
         number = row.partition
         assert row.error is not None
-        for error in (error_from(row.error), refusal_of(address, number)):
+        for error in (error_from(row.error), request_error(address, number)):
             assert isinstance(error, LeaderNotAvailable)
             assert error.retriable
             assert error.cause == (
@@ -129,7 +129,7 @@ def check_missed_by_name(address: str, others: list[int], dead: int) -> None:
             )
 
 
-def refusal_of(address: str, number: int) -> RinglogError:
+def request_error(address: str, number: int) -> RinglogError:
     batch = encode_batch([b"refused"], timestamps=1_700_000_000_000)
     with WireClient(address) as client, pytest.raises(RinglogError) as refused:
         client.produce("orders", batch, partition=number)
@@ -141,7 +141,7 @@ def refusal_of(address: str, number: int) -> RinglogError:
 def test_errors_name_killed_broker_and_other_partitions_keep_working(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1)
-    leaders = [row.leader for row in ask.led(cluster.addresses[0], "orders")]
+    leaders = [row.leader for row in ask.wait_for_leaders(cluster.addresses[0], "orders")]
     dead = ask.controller(cluster.addresses[0])
     survivors = [one.address for one in cluster.brokers if one.place.broker_id != dead]
     others = [number for number, leader in enumerate(leaders) if leader != dead]
@@ -160,9 +160,9 @@ def test_errors_name_killed_broker_and_other_partitions_keep_working(cluster: Lo
         assert not any(delivery.done() for delivery in open_ones)
         end_session_of(cluster.broker(dead))
         for address in survivors:
-            check_missed_by_name(address, others, dead)
-        told = f"held by broker {dead} (not there)"
-        until(lambda: told in consumer.health().why, "health() names the dead broker")
+            check_dead_broker_is_named(address, others, dead)
+        message = f"held by broker {dead} (not there)"
+        until(lambda: message in consumer.health().why, "health() names the dead broker")
         assert (consumer.health().state, consumer.health().halted) == ("waiting", ())
         lost = [impatient.send("orders", b"lost", partition=number) for number in missing]
         for number, delivery in zip(missing, lost, strict=True):
@@ -171,13 +171,13 @@ def test_errors_name_killed_broker_and_other_partitions_keep_working(cluster: Lo
             # The outcome is unknown if the record was sent before the client noticed the kill.
             assert error.retriable or isinstance(error, DeliveryUnknown)
             assert f"orders-{number}" in error.cause
-            assert told in error.cause
+            assert message in error.cause
         check_others_serve(producer, consumer, others)
-        start_killed(cluster, dead)
+        restart_killed(cluster, dead)
         assert all(delivery.result(60).offset > 0 for delivery in open_ones)
         check_others_serve(producer, consumer, list(range(PARTITIONS)))
         until(lambda: consumer.health().state == "ok", "the consumer is healthy again")
-    assert [row.leader for row in ask.led(survivors[0], "orders")] == leaders
+    assert [row.leader for row in ask.wait_for_leaders(survivors[0], "orders")] == leaders
     while_dead = {
         number: [b"on"] * 11 if number in others else [b"off"] for number in range(PARTITIONS)
     }

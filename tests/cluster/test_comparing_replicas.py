@@ -29,7 +29,7 @@ def test_diverged_replica_is_identified_and_refetched(cluster: LocalCluster) -> 
     odd = next(broker_id for broker_id in BROKERS if broker_id != leader)
     (path,) = (cluster.broker(odd).data / "compared-0").glob("*.log")
     with path.open("r+b") as file:
-        file.write(twin(before))
+        file.write(with_altered_first_batch(before))
     until(lambda: compare(cluster, "compared").returncode == 6)
     (row,) = json.loads(compare(cluster, "compared", "--json").stdout)
     assert [one["odd"] for one in row["differences"]] == [[odd]]
@@ -42,7 +42,7 @@ def test_diverged_replica_is_identified_and_refetched(cluster: LocalCluster) -> 
     until(lambda: compare(cluster, "compared").returncode == 0)
 
 
-def twin(segment: bytes) -> bytes:
+def with_altered_first_batch(segment: bytes) -> bytes:
     """Return the segment with different values, and a valid checksum, in its first batch."""
     header = read_header(segment)
     records = decode_records(segment)

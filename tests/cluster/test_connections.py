@@ -22,7 +22,7 @@ def listener() -> Iterator[socket.socket]:
 
 
 @contextlib.contextmanager
-def dialled(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.socket]]:
+def connected(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.socket]]:
     """Open a connection, and yield its client socket and its server socket."""
     with socket.create_connection(listener.getsockname(), timeout=20) as peer:
         ours, _ = listener.accept()
@@ -30,7 +30,9 @@ def dialled(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.soc
             yield peer, ours
 
 
-def guard(listener: socket.socket, *, most: int = 100, silent_ms: int = 1 << 30) -> Connections:
+def make_connections(
+    listener: socket.socket, *, most: int = 100, silent_ms: int = 1 << 30
+) -> Connections:
     made = Connections(most=most, silent_ms=silent_ms)
     made.port = listener.getsockname()[1]
     return made
@@ -45,8 +47,8 @@ def is_open(peer: socket.socket) -> bool:
 
 
 def test_only_the_connection_over_the_limit_is_closed(listener: socket.socket) -> None:
-    connections = guard(listener, most=1)
-    with dialled(listener) as (first, ours_1), dialled(listener) as (second, ours_2):
+    connections = make_connections(listener, most=1)
+    with connected(listener) as (first, ours_1), connected(listener) as (second, ours_2):
         connections.opened(ours_1.fileno(), NOW_MS)
         connections.opened(ours_2.fileno(), NOW_MS)
         assert second.recv(1) == b""
@@ -68,21 +70,21 @@ def test_only_the_connection_over_the_limit_is_closed(listener: socket.socket) -
 def test_log_of_unidentified_connection_depends_on_bytes_received(
     listener: socket.socket, caplog: pytest.LogCaptureFixture, sent_bytes: int, said: str
 ) -> None:
-    connections = guard(listener)
-    with caplog.at_level(logging.INFO), dialled(listener) as (peer, ours):
+    connections = make_connections(listener)
+    with caplog.at_level(logging.INFO), connected(listener) as (peer, ours):
         connections.opened(ours.fileno(), NOW_MS)
         peer.sendall(bytes(sent_bytes))
         while sent_bytes and len(ours.recv(1024, socket.MSG_PEEK)) < sent_bytes:
             pass
-        connections.end_stranger(ours.fileno(), NOW_MS)
+        connections.close_unidentified(ours.fileno(), NOW_MS)
         (line,) = (row.getMessage() for row in caplog.records)
     assert line.startswith(f"closed a connection on port {connections.port}, which is for other")
     assert said in line
 
 
 def test_closed_connection_frees_its_slot(listener: socket.socket) -> None:
-    connections = guard(listener, most=1)
-    with dialled(listener) as (_, ours_1), dialled(listener) as (second, ours_2):
+    connections = make_connections(listener, most=1)
+    with connected(listener) as (_, ours_1), connected(listener) as (second, ours_2):
         connections.opened(ours_1.fileno(), NOW_MS)
         connections.closed(ours_1.fileno())
         connections.opened(ours_2.fileno(), NOW_MS)
@@ -92,39 +94,39 @@ def test_closed_connection_frees_its_slot(listener: socket.socket) -> None:
 
 def test_silent_connection_is_closed_and_active_one_is_kept(listener: socket.socket) -> None:
     # Retry, because a stall between a send and the check makes the active connection look silent.
-    assert any(is_only_the_silent_one_ended(listener) for _ in range(ATTEMPTS))
+    assert any(closes_only_silent_connection(listener) for _ in range(ATTEMPTS))
 
 
-def is_only_the_silent_one_ended(listener: socket.socket) -> bool:
-    connections = guard(listener, silent_ms=200)
+def closes_only_silent_connection(listener: socket.socket) -> bool:
+    connections = make_connections(listener, silent_ms=200)
     tick = threading.Event()
-    with dialled(listener) as (silent, ours_1), dialled(listener) as (talking, ours_2):
+    with connected(listener) as (silent, ours_1), connected(listener) as (talking, ours_2):
         for ours in (ours_1, ours_2):
             connections.opened(ours.fileno(), NOW_MS)
         for _ in range(2000):
             talking.sendall(b"x")
             assert ours_2.recv(1) == b"x"
-            connections.end_silent(NOW_MS)
-            if connections.strangers:
+            connections.close_silent(NOW_MS)
+            if connections.silent_or_unidentified:
                 break
             tick.wait(0.01)
         assert silent.recv(1) == b""
-        return connections.strangers == 1 and is_open(talking)
+        return connections.silent_or_unidentified == 1 and is_open(talking)
 
 
 def test_unrelated_file_descriptors_are_left_alone(listener: socket.socket) -> None:
-    connections = guard(listener, most=0, silent_ms=0)
+    connections = make_connections(listener, most=0, silent_ms=0)
     other_listener = socket.create_server(("127.0.0.1", 0))
     reading, writing = os.pipe()
-    with other_listener, dialled(other_listener) as (peer, ours):
+    with other_listener, connected(other_listener) as (peer, ours):
         for number in (ours.fileno(), reading, writing, listener.fileno(), 1 << 20):
             connections.opened(number, NOW_MS)
-        connections.end_silent(NOW_MS)
+        connections.close_silent(NOW_MS)
         assert is_open(peer)
         os.write(writing, b"x")
         assert os.read(reading, 1) == b"x"
     assert connections.refused == 0
-    assert connections.strangers == 0
+    assert connections.silent_or_unidentified == 0
     os.close(reading)
     os.close(writing)
 
@@ -132,9 +134,9 @@ def test_unrelated_file_descriptors_are_left_alone(listener: socket.socket) -> N
 def test_received_bytes_counts_unread_data_and_is_zero_for_non_connections(
     listener: socket.socket,
 ) -> None:
-    connections = guard(listener)
+    connections = make_connections(listener)
     reading, writing = os.pipe()
-    with dialled(listener) as (peer, ours):
+    with connected(listener) as (peer, ours):
         peer.sendall(bytes(1000))
         assert ours.recv(400, socket.MSG_WAITALL)
         tick = threading.Event()
@@ -152,15 +154,19 @@ def test_received_bytes_counts_unread_data_and_is_zero_for_non_connections(
 def test_flooding_and_rejected_connections_are_closed_counted_and_logged(
     listener: socket.socket, caplog: pytest.LogCaptureFixture
 ) -> None:
-    connections = guard(listener)
-    with dialled(listener) as (flooder, ours_1), dialled(listener) as (late, ours_2):
+    connections = make_connections(listener)
+    with connected(listener) as (flooder, ours_1), connected(listener) as (late, ours_2):
         for ours in (ours_1, ours_2):
             connections.opened(ours.fileno(), NOW_MS)
-        connections.end_flooder(ours_1.fileno(), 1234, 1000, NOW_MS)
-        connections.turn_away(ours_2.fileno(), NOW_MS)
+        connections.close_flooder(ours_1.fileno(), 1234, 1000, NOW_MS)
+        connections.refuse_for_backlog(ours_2.fileno(), NOW_MS)
         assert flooder.recv(1) == late.recv(1) == b""
-        connections.end_flooder(1 << 20, 1234, 1000, NOW_MS)
-    assert (connections.flooders, connections.refused, connections.strangers) == (1, 1, 0)
+        connections.close_flooder(1 << 20, 1234, 1000, NOW_MS)
+    assert (connections.flooders, connections.refused, connections.silent_or_unidentified) == (
+        1,
+        1,
+        0,
+    )
     assert "1234 bytes that it sent wait to be read, the limit is 1000" in caplog.text
     assert "raise max_session_bytes" in caplog.text
     assert "max_request_bytes" in caplog.text
@@ -170,21 +176,21 @@ def test_stalled_reader_is_closed_and_slow_reader_is_kept(
     listener: socket.socket,
 ) -> None:
     # Retry, because a pause of this process before the check makes the slow reader look stalled.
-    assert any(is_only_the_deaf_one_ended(listener) for _ in range(ATTEMPTS))
+    assert any(closes_only_stalled_reader(listener) for _ in range(ATTEMPTS))
 
 
-def is_only_the_deaf_one_ended(listener: socket.socket) -> bool:
-    connections = guard(listener, silent_ms=400)
+def closes_only_stalled_reader(listener: socket.socket) -> bool:
+    connections = make_connections(listener, silent_ms=400)
     tick = threading.Event()
-    with dialled(listener) as (deaf, ours_1), dialled(listener) as (slow, ours_2):
+    with connected(listener) as (deaf, ours_1), connected(listener) as (slow, ours_2):
         for peer, ours in ((b"deaf", ours_1), (b"slow", ours_2)):
             connections.opened(ours.fileno(), NOW_MS)
-            connections.heard(peer, ours.fileno())
+            connections.register_peer(peer, ours.fileno())
         for _ in range(300):
             deaf.sendall(b"x")
             ours_2.sendall(b"x")
             assert slow.recv(1) == b"x"
-            connections.end_deaf([b"deaf", b"slow", b"gone"], NOW_MS)
+            connections.close_stalled([b"deaf", b"slow", b"gone"], NOW_MS)
             if not is_open(deaf):
                 return is_open(slow)
             tick.wait(0.01)

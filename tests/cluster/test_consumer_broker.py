@@ -20,7 +20,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.fetcher import Lost
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 
 def fill(address: str, topic: str, count: int, partitions: int = 1) -> None:
@@ -39,14 +39,14 @@ def fill(address: str, topic: str, count: int, partitions: int = 1) -> None:
                     partition=partition,
                     timestamp_ms=1000 * offset,
                 )
-        producer.flush(PATIENCE_S)
+        producer.flush(WAIT_TIMEOUT_S)
 
 
 def take(consumer: Consumer, count: int) -> list[Record]:
     records: list[Record] = []
     while len(records) < count:
-        got = consumer.poll(PATIENCE_S, count - len(records))
-        assert got, f"{len(records)} of {count} records within {PATIENCE_S} s"
+        got = consumer.poll(WAIT_TIMEOUT_S, count - len(records))
+        assert got, f"{len(records)} of {count} records within {WAIT_TIMEOUT_S} s"
         records += got
     return records
 
@@ -73,7 +73,7 @@ def test_latest_offset_is_resolved_in_the_constructor(broker: InProcessBroker) -
         Consumer("t", bootstrap_servers=broker.address) as consumer,
         BatchProducer(broker.address) as sender,
     ):
-        sender.send("t", b"new").result(PATIENCE_S)
+        sender.send("t", b"new").result(WAIT_TIMEOUT_S)
         assert [r.value for r in take(consumer, 1)] == [b"new"]
 
 
@@ -144,7 +144,7 @@ def test_deleted_offsets_call_on_lost_or_raise(broker: InProcessBroker) -> None:
     with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="none") as consumer:
         consumer.seek("t", 0, 3)
         with pytest.raises(OffsetOutOfRange, match="12"):
-            consumer.poll(PATIENCE_S)
+            consumer.poll(WAIT_TIMEOUT_S)
         assert consumer.health().state == "stuck"
         consumer.seek("t", 0, 19)
         assert take(consumer, 1)[0].offset == 19
@@ -166,7 +166,7 @@ def test_failing_deserializer_blocks_at_its_record_until_seek(broker: InProcessB
         assert [r.value for r in take(consumer, 5)] == [f"0:{number}" for number in range(5)]
         for _ in range(2):
             with pytest.raises(DeserializationFailed, match="seek to offset 6") as caught:
-                consumer.poll(PATIENCE_S)
+                consumer.poll(WAIT_TIMEOUT_S)
             assert isinstance(caught.value.record, Record)
             assert caught.value.record.value == b"0:5"
         consumer.seek("t", 0, 6)
@@ -181,7 +181,7 @@ def test_added_partitions_are_read_from_the_beginning(broker: InProcessBroker) -
         with Admin(broker.address) as admin:
             admin.add_partitions("t", 3)
         with BatchProducer(broker.address) as producer:
-            producer.send("t", b"early", partition=2).result(PATIENCE_S)
+            producer.send("t", b"early", partition=2).result(WAIT_TIMEOUT_S)
         assert [(r.partition, r.offset) for r in take(consumer, 1)] == [(2, 0)]
         assert [TopicPartition("t", 1), TopicPartition("t", 2)] in assigned
 
@@ -220,7 +220,7 @@ def test_corrupt_records_are_never_delivered(broker_process: CliBroker) -> None:
         error = None
         while error is None:
             try:
-                records += consumer.poll(PATIENCE_S)
+                records += consumer.poll(WAIT_TIMEOUT_S)
             except RinglogError as caught:
                 error = caught
         assert error.code in {"PARTITION_DAMAGED", CorruptRecord.__name__}
@@ -252,14 +252,14 @@ def test_invalid_arguments_raise_and_close_interrupts_poll(broker: InProcessBrok
 
     def wait() -> None:
         try:
-            consumer.poll(PATIENCE_S)
+            consumer.poll(WAIT_TIMEOUT_S)
         except ClientClosed as error:
             failed.append(error)
 
     waiter = threading.Thread(target=wait)
     waiter.start()
     consumer.close()
-    waiter.join(PATIENCE_S)
+    waiter.join(WAIT_TIMEOUT_S)
     assert len(failed) == 1
     consumer.close()
 

@@ -16,29 +16,29 @@ from tests.cluster.test_consumer_broker import fill, take
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.fixtures.wire_client import WireClient
 
 
-def errors_of(consumer: Consumer, *codes: str) -> tuple[list[Record], RinglogError]:
+def poll_until_error(consumer: Consumer, *codes: str) -> tuple[list[Record], RinglogError]:
     """Poll until an error with one of `codes` occurs. Return the records and the error."""
     records: list[Record] = []
     while True:
         try:
-            records += consumer.poll(PATIENCE_S)
+            records += consumer.poll(WAIT_TIMEOUT_S)
         except RinglogError as error:
             if error.code not in codes:
                 raise
             return records, error
 
 
-def make_again(address: str, topic: str, values: list[bytes]) -> None:
+def recreate_topic(address: str, topic: str, values: list[bytes]) -> None:
     with Admin(address) as admin, BatchProducer(address) as producer:
         admin.delete_topic(topic)
         admin.create_topic(topic)
         for value in values:
             producer.send(topic, value)
-        producer.flush(PATIENCE_S)
+        producer.flush(WAIT_TIMEOUT_S)
 
 
 def test_recreated_topic_raises_once_and_seek_resumes(
@@ -56,14 +56,14 @@ def test_recreated_topic_raises_once_and_seek_resumes(
         # Pause, because a fetch that is waiting during the deletion would report an unknown topic.
         consumer.pause()
         assert consumer.poll(0.1) == []
-        make_again(broker.address, "t", [b"new"] * 9)
+        recreate_topic(broker.address, "t", [b"new"] * 9)
         consumer.resume()
-        _, error = errors_of(consumer, "STALE_TOPIC")
+        _, error = poll_until_error(consumer, "STALE_TOPIC")
         assert isinstance(error, StaleTopic)
         assert consumer.health().state == "stuck"
         # The error is raised only once, and other topics are unaffected.
         with BatchProducer(broker.address) as producer:
-            producer.send("other", b"more").result(PATIENCE_S)
+            producer.send("other", b"more").result(WAIT_TIMEOUT_S)
         assert [one.value for one in take(consumer, 1)] == [b"more"]
         assert consumer.poll(0.1) == []
         consumer.seek("t", 0, 7)
@@ -80,8 +80,8 @@ def test_resubscribing_reads_recreated_topic_from_the_beginning(
     fill(broker.address, "t", 5)
     with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
         take(consumer, 3)
-        make_again(broker.address, "t", [b"a", b"b"])
-        errors_of(consumer, "STALE_TOPIC", "UNKNOWN_TOPIC")
+        recreate_topic(broker.address, "t", [b"a", b"b"])
+        poll_until_error(consumer, "STALE_TOPIC", "UNKNOWN_TOPIC")
         consumer.subscribe("t")
         assert [one.value for one in take(consumer, 2)] == [b"a", b"b"]
 
@@ -92,7 +92,7 @@ def test_deleted_topic_raises_once(broker: InProcessBroker) -> None:
         take(consumer, 1)
         with Admin(broker.address) as admin:
             admin.delete_topic("t")
-        _, error = errors_of(consumer, "UNKNOWN_TOPIC")
+        _, error = poll_until_error(consumer, "UNKNOWN_TOPIC")
         assert isinstance(error, UnknownTopic)
         assert consumer.poll(0.1) == []
         with pytest.raises(UnknownTopic):
@@ -120,12 +120,12 @@ def test_gzip_is_decoded_and_unsupported_codecs_are_named(broker: InProcessBroke
         raw.produce("t", packed(b"zstd", 4, squeeze=False))
         raw.produce("t", encode_batch([b"lz4" * 100], compression="lz4"))
     with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
-        records, error = errors_of(consumer, "CorruptRecord")
+        records, error = poll_until_error(consumer, "CorruptRecord")
         assert [one.value for one in records] == [b"gzip"]
         assert isinstance(error, CorruptRecord)
         assert "snappy" in error.cause
         consumer.seek("t", 0, 2)
-        records, error = errors_of(consumer, "CorruptRecord")
+        records, error = poll_until_error(consumer, "CorruptRecord")
         assert records == []
         assert "zstd" in error.cause
         consumer.seek("t", 0, 3)
@@ -143,7 +143,7 @@ def test_closing_during_long_poll_logs_no_broker_warning(
         assert consumer.poll(0.05) == []
         consumer.close()
     with BatchProducer(address) as producer:
-        producer.send("t", b"wakes the fetches that are left").result(PATIENCE_S)
+        producer.send("t", b"wakes the fetches that are left").result(WAIT_TIMEOUT_S)
     broker_process.stop()
     assert "WARN" not in broker_process.log().upper(), broker_process.log()
 
@@ -173,7 +173,7 @@ def test_ctrl_c_interrupts_iteration_promptly(broker: InProcessBroker) -> None:
     for _ in range(3):
         reader = subprocess.run(
             [sys.executable, "-c", PROGRAM, broker.address],
-            cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=False,
+            cwd=ROOT, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False,
         )  # fmt: skip
         assert (reader.returncode, reader.stderr) == (0, "")
         times.append(list(map(float, reader.stdout.split())))
@@ -195,7 +195,7 @@ def test_threads_sharing_a_consumer_get_each_record_once(broker: InProcessBroker
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_TIMEOUT_S)
     assert sorted(seen) == [(number, at) for number in range(3) for at in range(2_000)]
 
 

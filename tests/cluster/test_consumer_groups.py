@@ -19,7 +19,7 @@ from tests.fixtures.replicated_cluster import leaders, make_topic, replicated_cl
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
-PATIENCE_S = 90
+WAIT_TIMEOUT_S = 90
 BACKOFF_MS = 50
 ATTEMPTS = 4
 
@@ -61,15 +61,15 @@ def fill(cluster: LocalCluster, topic: str, values: list[bytes], partition: int 
             producer.send(
                 topic, value, key=b"k" + value, headers=[("h", b"\x00\xff")], partition=partition
             )
-        producer.flush(PATIENCE_S)
+        producer.flush(WAIT_TIMEOUT_S)
 
 
 def handle(
-    consumer: Consumer, verdict: Callable[[Record], object], done: Callable[[], bool]
+    consumer: Consumer, on_record: Callable[[Record], object], done: Callable[[], bool]
 ) -> None:
     """Pass each record to the callback until `done()` returns true."""
     for record in consumer:
-        verdict(record)
+        on_record(record)
         if done():
             return
 
@@ -80,7 +80,7 @@ def progress(cluster: LocalCluster, topic: str, group: str = "g") -> GroupProgre
     return next(row for row in rows if row.topic == topic and row.partition == 0)
 
 
-def letters(cluster: LocalCluster, topic: str, group: str = "g") -> list[DeadLetter]:
+def dead_letters(cluster: LocalCluster, topic: str, group: str = "g") -> list[DeadLetter]:
     with cluster.admin() as admin:
         return admin.list_dead_letters(topic, group)
 
@@ -108,11 +108,11 @@ def test_nacked_record_is_redelivered_with_backoff(cluster: LocalCluster) -> Non
     waits_ms = [later - earlier for earlier, later in pairwise(times_ms)]
     assert waits_ms[0] >= 0.8 * BACKOFF_MS
     assert waits_ms[1] >= 0.8 * 2 * BACKOFF_MS
-    assert letters(cluster, "twice", "twice") == []
+    assert dead_letters(cluster, "twice", "twice") == []
 
 
-def await_letter(cluster: LocalCluster, topic: str, group: str) -> DeadLetter:
-    (letter,) = until(lambda: letters(cluster, topic, group), patience_s=PATIENCE_S)
+def wait_for_dead_letter(cluster: LocalCluster, topic: str, group: str) -> DeadLetter:
+    (letter,) = until(lambda: dead_letters(cluster, topic, group), timeout_s=WAIT_TIMEOUT_S)
     return letter
 
 
@@ -135,8 +135,8 @@ def test_record_that_always_fails_is_dead_lettered_unchanged_and_alone(
 
         handle(consumer, verdict, lambda: len(attempts) == ATTEMPTS and len(acked) == 2)
         consumer.commit()
-        letter = await_letter(cluster, "always", "always")
-        until(lambda: consumer.committed("always", 0) == 3, patience_s=PATIENCE_S)
+        letter = wait_for_dead_letter(cluster, "always", "always")
+        until(lambda: consumer.committed("always", 0) == 3, timeout_s=WAIT_TIMEOUT_S)
     assert attempts == [1, 2, 3, 4]
     assert sorted(acked, key=str) == [b"0", b"2"]
     assert (letter.record.key, letter.record.value) == (b"k1", b"1")
@@ -144,10 +144,10 @@ def test_record_that_always_fails_is_dead_lettered_unchanged_and_alone(
     assert (letter.topic, letter.partition, letter.offset) == ("always", 0, 1)
     assert (letter.group_id, letter.attempts, letter.reason) == ("always", ATTEMPTS, "cannot")
     assert progress(cluster, "always", "always").parked == 1
-    assert back_once(cluster, "always") == [b"1"]
+    assert redrive_and_consume(cluster, "always") == [b"1"]
 
 
-def back_once(cluster: LocalCluster, topic: str) -> list[bytes | None]:
+def redrive_and_consume(cluster: LocalCluster, topic: str) -> list[bytes | None]:
     """Redrive twice, and return the values that the group then receives.
 
     The group has the same name as the topic. The second redrive must find nothing left to do.
@@ -168,7 +168,7 @@ def back_once(cluster: LocalCluster, topic: str) -> list[bytes | None]:
             lag = consumer.lag()
             return lag.get(TopicPartition(topic, 0)) == 0 and len(came) >= count
 
-        until(are_all_back, patience_s=PATIENCE_S)
+        until(are_all_back, timeout_s=WAIT_TIMEOUT_S)
     return came
 
 
@@ -180,10 +180,10 @@ def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
     fill(cluster, "full", [b"0", large, b"2"])
     with consumer_of(cluster, "full", group_id="full") as consumer, cluster.admin() as admin:
         taken: list[Record] = []
-        until(lambda: add_to(taken, consumer, 3), patience_s=PATIENCE_S)
+        until(lambda: add_to(taken, consumer, 3), timeout_s=WAIT_TIMEOUT_S)
         assert "full.full.dlq" not in admin.list_topics()
         consumer.reject(taken[0], reason="the first makes their topic")
-        await_letter(cluster, "full", "full")
+        wait_for_dead_letter(cluster, "full", "full")
         admin.alter_topic("full.full.dlq", {"max.message.bytes": "1024"})
         consumer.reject(taken[1], reason="cannot")
         consumer.ack(taken[2])
@@ -192,16 +192,16 @@ def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
             consumer.poll(0)
             return consumer.health().state == "stuck"
 
-        until(is_stuck, patience_s=PATIENCE_S)
+        until(is_stuck, timeout_s=WAIT_TIMEOUT_S)
         assert "1 record of full-0 cannot be parked" in consumer.health().why
         found = admin.describe_group("full")
         assert (found.health, found.partitions[0].committed) == ("stuck", 1)
         assert (found.partitions[0].parked, found.partitions[0].lost) == (1, 0)
-        assert len(letters(cluster, "full", "full")) == 1
+        assert len(dead_letters(cluster, "full", "full")) == 1
         admin.alter_topic("full.full.dlq", {"max.message.bytes": "100000"})
-        until(lambda: progress(cluster, "full", "full").committed == 3, patience_s=PATIENCE_S)
+        until(lambda: progress(cluster, "full", "full").committed == 3, timeout_s=WAIT_TIMEOUT_S)
     assert [
-        (letter.record.value, letter.reason) for letter in letters(cluster, "full", "full")
+        (letter.record.value, letter.reason) for letter in dead_letters(cluster, "full", "full")
     ] == [
         (b"0", "the first makes their topic"),
         (large, "cannot"),
@@ -218,7 +218,7 @@ def member(
     )
 
 
-def rows_of(text: str) -> list[tuple[int, int, int]]:
+def parse_deliveries(text: str) -> list[tuple[int, int, int]]:
     """Parse a member's output into (partition, offset, attempt) tuples."""
     rows = [line.split() for line in text.splitlines()]
     return [(int(row[0]), int(row[1]), int(row[2])) for row in rows if len(row) == 3]
@@ -233,21 +233,23 @@ def test_poison_record_is_dead_lettered_alone(cluster: LocalCluster) -> None:
         # The first crash may be charged to an earlier record whose ack had not been sent, so an
         # extra crash may be needed.
         assert len(handed) < 50
-        handed += life_of_a_member(cluster, parked)
+        handed += run_member_until_crash(cluster, parked)
     (letter,) = parked
     assert (letter.offset, letter.record.value, letter.attempts) == (2, b"bad", ATTEMPTS)
     attempts = [attempt for _, offset, attempt in handed if offset == 2]
     assert attempts == sorted(attempts)
     assert set(attempts) == {1, 2, 3, 4}
     with consumer_of(cluster, "poison", group_id="poison", session_timeout_ms=None) as consumer:
-        until(lambda: settle_all(consumer, "poison", 6), patience_s=PATIENCE_S)
-    assert len(letters(cluster, "poison", "poison")) == 1
+        until(lambda: ack_until_committed(consumer, "poison", 6), timeout_s=WAIT_TIMEOUT_S)
+    assert len(dead_letters(cluster, "poison", "poison")) == 1
     with cluster.admin() as admin:  # a busy machine could expire the 1 s session
         admin.alter_group("poison", session_timeout_ms=10_000)
-    assert back_once(cluster, "poison") == [b"bad"]
+    assert redrive_and_consume(cluster, "poison") == [b"bad"]
 
 
-def life_of_a_member(cluster: LocalCluster, parked: list[DeadLetter]) -> list[tuple[int, int, int]]:
+def run_member_until_crash(
+    cluster: LocalCluster, parked: list[DeadLetter]
+) -> list[tuple[int, int, int]]:
     """Run a member until it crashes or a dead letter appears, and return its deliveries."""
     with member(cluster, "poison", "poison", "bad") as process:
 
@@ -255,19 +257,19 @@ def life_of_a_member(cluster: LocalCluster, parked: list[DeadLetter]) -> list[tu
             if process.poll() is not None:
                 return True
             try:
-                parked.extend(letters(cluster, "poison", "poison"))
+                parked.extend(dead_letters(cluster, "poison", "poison"))
             except UnknownGroup:
                 return False  # the first member has not joined yet
             return bool(parked)
 
         try:
-            until(is_over, patience_s=PATIENCE_S)
+            until(is_over, timeout_s=WAIT_TIMEOUT_S)
         finally:
             process.kill()
-        return rows_of(process.communicate()[0])
+        return parse_deliveries(process.communicate()[0])
 
 
-def settle_all(consumer: Consumer, topic: str, end: int) -> bool:
+def ack_until_committed(consumer: Consumer, topic: str, end: int) -> bool:
     """Poll once and ack the records. Return True if the committed offset has reached `end`."""
     for record in consumer.poll(0.2):
         assert record.value != b"bad"
@@ -294,7 +296,7 @@ def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: Loc
                     take()
                     return 0 < len(consumer.assignment) < 3
 
-                until(until_shared, patience_s=PATIENCE_S)
+                until(until_shared, timeout_s=WAIT_TIMEOUT_S)
                 load.advance(20)
                 coordinator = leaders(cluster, GROUPS_TOPIC)[coordinator_partition("load")]
                 victim.kill()
@@ -304,14 +306,14 @@ def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: Loc
                     take()
                     return len(consumer.assignment) == 3
 
-                until(until_alone, patience_s=PATIENCE_S)
+                until(until_alone, timeout_s=WAIT_TIMEOUT_S)
                 load.advance(20)
                 cluster.start_broker(coordinator)
                 load.advance(20)
-            out, _ = victim.communicate(timeout=PATIENCE_S)
+            out, _ = victim.communicate(timeout=WAIT_TIMEOUT_S)
             # The killed member may have printed a record without acking it, so duplicates can
             # occur.
-            for partition, offset, _ in rows_of(out):
+            for partition, offset, _ in parse_deliveries(out):
                 seen[partition].add(offset)
             everything = set(range(load.rounds))
 
@@ -319,7 +321,7 @@ def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: Loc
                 take()
                 return all(offsets >= everything for offsets in seen.values())
 
-            until(until_all, patience_s=PATIENCE_S)
+            until(until_all, timeout_s=WAIT_TIMEOUT_S)
             consumer.commit()
             for partition in range(3):
                 assert consumer.committed("load", partition) == load.rounds
@@ -344,7 +346,7 @@ def test_shared_group_processes_each_record_once(cluster: LocalCluster) -> None:
                     consumer.ack(record)
             return sum(map(len, took)) >= 60
 
-        until(round_of_polls, patience_s=PATIENCE_S)
+        until(round_of_polls, timeout_s=WAIT_TIMEOUT_S)
         for consumer in members:
             consumer.commit()
         assert sorted(offset for mine in took for offset in mine) == list(range(60))
@@ -367,13 +369,13 @@ def test_close_releases_records_without_an_attempt_and_commit_keeps_metadata(
     fill(cluster, "back", [b"%d" % number for number in range(10)])
     with consumer_of(cluster, "back", group_id="back") as consumer:
         taken: list[Record] = []
-        until(lambda: add_to(taken, consumer, 10), patience_s=PATIENCE_S)
+        until(lambda: add_to(taken, consumer, 10), timeout_s=WAIT_TIMEOUT_S)
         for record in taken[:4]:
             consumer.ack(record)
     assert progress(cluster, "back", "back").committed == 4
     with consumer_of(cluster, "back", group_id="back") as consumer:
         again: list[Record] = []
-        until(lambda: add_to(again, consumer, 6), patience_s=PATIENCE_S)
+        until(lambda: add_to(again, consumer, 6), timeout_s=WAIT_TIMEOUT_S)
         assert [(record.offset, record.attempt) for record in again] == [
             (n, 1) for n in range(4, 10)
         ]
@@ -405,7 +407,7 @@ def test_replay_keeps_committed_offset_and_reset_moves_it(cluster: LocalCluster)
     with cluster.admin() as admin:
         assert admin.reset_group("replay", "replay", {0: 8}) == {0: 8}
     with consumer_of(cluster, "replay", group_id="replay") as consumer:
-        handle(consumer, verdict_of(consumer, handled), lambda: len(handled) == 15)
+        handle(consumer, acking_callback(consumer, handled), lambda: len(handled) == 15)
     assert handled[13:] == [8, 9]
 
 
@@ -414,10 +416,12 @@ def test_member_continues_after_topic_is_recreated(cluster: LocalCluster) -> Non
     fill(cluster, "anew", [b"old"])
     with consumer_of(cluster, "anew", group_id="anew") as consumer, cluster.admin() as admin:
         handled: list[int] = []
-        handle(consumer, verdict_of(consumer, handled), lambda: len(handled) == 1)
+        handle(consumer, acking_callback(consumer, handled), lambda: len(handled) == 1)
         admin.delete_topic("anew")
-        until(lambda: consumer.poll(0.1) == [] == list(consumer.assignment), patience_s=PATIENCE_S)
-        until(lambda: "does not exist" in consumer.health().why, patience_s=PATIENCE_S)
+        until(
+            lambda: consumer.poll(0.1) == [] == list(consumer.assignment), timeout_s=WAIT_TIMEOUT_S
+        )
+        until(lambda: "does not exist" in consumer.health().why, timeout_s=WAIT_TIMEOUT_S)
         make_topic(cluster, "anew", 2)
         fill(cluster, "anew", [b"new 0", b"new 1"], partition=1)
         values: list[object] = []
@@ -432,7 +436,7 @@ def test_member_continues_after_topic_is_recreated(cluster: LocalCluster) -> Non
         assert consumer.committed("anew", 1) == 2
 
 
-def verdict_of(consumer: Consumer, handled: list[int]) -> Callable[[Record], object]:
+def acking_callback(consumer: Consumer, handled: list[int]) -> Callable[[Record], object]:
     """Return a callback that acks each record and appends its offset to `handled`."""
 
     def verdict(record: Record) -> None:

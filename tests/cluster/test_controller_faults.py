@@ -14,17 +14,17 @@ from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.fixtures.clusters import (
     LONG_SESSION,
     PARTITIONS,
-    await_whole,
     directories,
     end_session_of,
     make_topic,
     read,
+    restart_killed,
     send,
-    start_killed,
     status_of,
     topic_node,
+    wait_for_brokers,
 )
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperChroot, zookeeper_client
 
@@ -42,48 +42,48 @@ def test_exactly_one_broker_wins_each_controller_epoch(
     with zookeeper_client(zookeeper.hosts) as client:
         first, epoch = -1, -1
         for _ in range(2):
-            first = await_whole(cluster)
+            first = wait_for_brokers(cluster)
             epoch = epoch_of(client)
             cluster.kill_broker(first)
             end_session_of(cluster.broker(first))  # both other brokers become candidates
             others = {1, 2, 3} - {first}
             with Admin([cluster.broker(number).address for number in others]) as admin:
                 admin.alter_topic("orders", {"retention.ms": 86_400_000 + epoch})
-            assert await_whole(cluster, others) != first
+            assert wait_for_brokers(cluster, others) != first
             assert epoch_of(client) == epoch + 1
             assert {status_of(address).controller_epoch for address in alive(cluster)} == {
                 epoch + 1
             }
             cluster.start_broker(first)
-        assert await_whole(cluster) != first  # the restarted broker does not take over
+        assert wait_for_brokers(cluster) != first  # the restarted broker does not take over
         assert epoch_of(client) == epoch + 1
 
 
 def test_topic_creation_completes_after_controller_dies(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
-    first = await_whole(cluster)
+    first = wait_for_brokers(cluster)
     waited_for = next(number for number in (1, 2, 3) if number != first)
     witness = ({1, 2, 3} - {first, waited_for}).pop()
     with (
         zookeeper_client(zookeeper.hosts) as client,
-        ThreadPoolExecutor(1) as aside,
+        ThreadPoolExecutor(1) as pool,
         cluster.admin() as admin,
     ):
         epoch = epoch_of(client)
         # A paused broker cannot report that it is ready, so the topic stays in `creating`.
         cluster.pause_broker(waited_for)
-        made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
+        made = pool.submit(admin.create_topic, "orders", PARTITIONS, 1)
         try:
             kept = until(lambda: topic_node(client, "orders"))
             assert kept["state"] == "creating"
             cluster.kill_broker(first)
         finally:
             cluster.resume_broker(waited_for)
-        start_killed(cluster, first)
+        restart_killed(cluster, first)
         until(lambda: epoch_of(client) > epoch)
-        topic_uuid = made.result(PATIENCE_S).topic_uuid
-        await_whole(cluster)
+        topic_uuid = made.result(WAIT_TIMEOUT_S).topic_uuid
+        wait_for_brokers(cluster)
         assert client.get_children("/ringlog/topics") == ["orders"]
         kept = topic_node(client, "orders")
         assert kept["state"] == "online"
@@ -101,7 +101,7 @@ def test_topic_creation_completes_after_controller_dies(
 def test_creation_is_rolled_back_when_controller_and_client_die(
     cluster: LocalCluster, zookeeper: ZooKeeperChroot
 ) -> None:
-    first = await_whole(cluster)
+    first = wait_for_brokers(cluster)
     silent = next(number for number in (1, 2, 3) if number != first)
     request = m.CreateTopicRequest("orders", PARTITIONS, 1, {}, b"r" * 16, 30_000)
     with zookeeper_client(zookeeper.hosts) as client:
@@ -119,7 +119,7 @@ def test_creation_is_rolled_back_when_controller_and_client_die(
         cluster.start()
         until(lambda: not any("orders" in name for name in names_in(cluster)))
         until(lambda: client.get_children("/ringlog/deleted") == [])
-    await_whole(cluster)
+    wait_for_brokers(cluster)
     make_topic(cluster)
     send(cluster.addresses, b"whole")
     assert read(cluster.addresses) == [[b"whole"]] * PARTITIONS

@@ -18,7 +18,7 @@ from tests.fixtures.cutting_proxy import (
 )
 from tests.fixtures.zookeeper import ZooKeeperChroot, ZooKeeperProcess, zookeeper_client
 
-PATIENCE_S = 30
+WAIT_TIMEOUT_S = 30
 SILENCE_S = 0.2
 """How long to wait to confirm that nothing arrives. Forwarding takes under a millisecond."""
 
@@ -27,7 +27,7 @@ class Shouter:
     """A server that records each chunk that it receives and echoes it in upper case."""
 
     def __init__(self) -> None:
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
         self.changed = threading.Condition()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._threads = [threading.Thread(target=self._accept, daemon=True)]
@@ -41,12 +41,14 @@ class Shouter:
     def wait_for(self, *heard: bytes) -> None:
         """Wait until the server has received exactly these chunks, over all connections."""
         with self.changed:
-            assert self.changed.wait_for(lambda: self.heard == list(heard), PATIENCE_S), self.heard
+            assert self.changed.wait_for(lambda: self.received == list(heard), WAIT_TIMEOUT_S), (
+                self.received
+            )
 
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_TIMEOUT_S)
         self._listener.close()
 
     def _accept(self) -> None:
@@ -72,7 +74,7 @@ class Shouter:
 
     def _note(self, what: bytes) -> None:
         with self.changed:
-            self.heard.append(what)
+            self.received.append(what)
             self.changed.notify_all()
 
 
@@ -89,23 +91,23 @@ def proxy(shouter: Shouter) -> Iterator[CuttingProxy]:
         yield proxy
 
 
-def dial(proxy: CuttingProxy) -> socket.socket:
+def connect(proxy: CuttingProxy) -> socket.socket:
     host, port = proxy.address.split(":")
-    return socket.create_connection((host, int(port)), PATIENCE_S)
+    return socket.create_connection((host, int(port)), WAIT_TIMEOUT_S)
 
 
-def hears_nothing(client: socket.socket) -> bool:
+def receives_nothing(client: socket.socket) -> bool:
     client.settimeout(SILENCE_S)
     try:
         client.recv(1)
     except TimeoutError:
         return True
     finally:
-        client.settimeout(PATIENCE_S)
+        client.settimeout(WAIT_TIMEOUT_S)
     return False
 
 
-def ask(client: socket.socket, text: bytes) -> bytes:
+def round_trip(client: socket.socket, text: bytes) -> bytes:
     client.sendall(text)
     return read_all(client, len(text))
 
@@ -120,8 +122,8 @@ def read_all(client: socket.socket, size: int) -> bytes:
 
 
 def test_forwards_data_and_eof_in_both_directions(shouter: Shouter, proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"hello") == b"HELLO"
+    with connect(proxy) as client:
+        assert round_trip(client, b"hello") == b"HELLO"
         assert proxy.connections == 1
         client.shutdown(socket.SHUT_WR)
         assert client.recv(1) == b""
@@ -131,94 +133,94 @@ def test_forwards_data_and_eof_in_both_directions(shouter: Shouter, proxy: Cutti
 
 def test_forwards_one_mebibyte_intact(proxy: CuttingProxy) -> None:
     body = bytes(range(97, 123)) * 40_330
-    with dial(proxy) as client:
+    with connect(proxy) as client:
         sender = threading.Thread(target=client.sendall, args=(body,))
         sender.start()
         assert read_all(client, len(body)) == body.upper()
-        sender.join(PATIENCE_S)
+        sender.join(WAIT_TIMEOUT_S)
 
 
 def test_pause_blocks_both_directions_until_restore(shouter: Shouter, proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"one") == b"ONE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"one") == b"ONE"
         proxy.pause()
         client.sendall(b"two")
-        assert hears_nothing(client)
+        assert receives_nothing(client)
         shouter.wait_for(b"one")
         proxy.restore()
         assert client.recv(3) == b"TWO"
 
 
 def test_pause_to_client_lets_requests_through(shouter: Shouter, proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"one") == b"ONE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"one") == b"ONE"
         proxy.pause(TO_CLIENT)
         client.sendall(b"two")
         shouter.wait_for(b"one", b"two")
-        assert hears_nothing(client)
+        assert receives_nothing(client)
         proxy.restore()
         assert client.recv(3) == b"TWO"
 
 
 def test_pause_to_server_lets_responses_through(proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"one") == b"ONE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"one") == b"ONE"
         proxy.pause(TO_CLIENT)
         client.sendall(b"two")
-        assert hears_nothing(client)
+        assert receives_nothing(client)
         proxy.pause(TO_SERVER)
         assert client.recv(3) == b"TWO"
         client.sendall(b"three")
-        assert hears_nothing(client)
+        assert receives_nothing(client)
 
 
 def test_pause_also_delays_disconnects(shouter: Shouter, proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"one") == b"ONE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"one") == b"ONE"
         proxy.pause()
-    with dial(proxy) as late:
+    with connect(proxy) as late:
         late.sendall(b"late")
-        assert hears_nothing(late)
+        assert receives_nothing(late)
         shouter.wait_for(b"one")
         proxy.restore()
         assert late.recv(4) == b"LATE"
         with shouter.changed:  # a different server thread sees the disconnect
-            assert shouter.changed.wait_for(lambda: b"end" in shouter.heard, PATIENCE_S)
+            assert shouter.changed.wait_for(lambda: b"end" in shouter.received, WAIT_TIMEOUT_S)
 
 
 def test_cut_resets_both_ends_and_allows_new_connections(
     shouter: Shouter, proxy: CuttingProxy
 ) -> None:
-    with dial(proxy) as client, dial(proxy) as again:
-        assert ask(client, b"one") == b"ONE"
-        assert ask(again, b"two") == b"TWO"
+    with connect(proxy) as client, connect(proxy) as again:
+        assert round_trip(client, b"one") == b"ONE"
+        assert round_trip(again, b"two") == b"TWO"
         proxy.cut()
         for each in (client, again):
             with pytest.raises(ConnectionResetError):
                 each.recv(1)
     shouter.wait_for(b"one", b"two", b"reset", b"reset")
     assert proxy.connections == 0
-    with dial(proxy) as fresh:
-        assert ask(fresh, b"three") == b"THREE"
+    with connect(proxy) as fresh:
+        assert round_trip(fresh, b"three") == b"THREE"
 
 
 def test_refuse_blocks_only_new_connections_until_restore(proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"one") == b"ONE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"one") == b"ONE"
         proxy.refuse()
         with pytest.raises(ConnectionRefusedError):
-            dial(proxy)
-        assert ask(client, b"two") == b"TWO"
+            connect(proxy)
+        assert round_trip(client, b"two") == b"TWO"
     address = proxy.address
     proxy.restore()
     assert proxy.address == address
-    with dial(proxy) as client:
-        assert ask(client, b"three") == b"THREE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"three") == b"THREE"
 
 
 def test_unreachable_server_resets_the_client() -> None:
     def dial_and_listen(proxy: CuttingProxy) -> None:
-        with dial(proxy) as client:
+        with connect(proxy) as client:
             client.recv(1)
 
     with CuttingProxy("127.0.0.1:1") as proxy:
@@ -230,23 +232,23 @@ def test_unreachable_server_resets_the_client() -> None:
 
 def test_lose_reply_delivers_the_request(shouter: Shouter, proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(contains(b"write"), contains(b"WRITE"))
-    with dial(proxy) as client, dial(proxy) as bystander:
-        assert ask(client, b"read") == b"READ"
+    with connect(proxy) as client, connect(proxy) as bystander:
+        assert round_trip(client, b"read") == b"READ"
         assert not lost.is_set()
         client.sendall(b"write")
         with pytest.raises(ConnectionResetError):
             client.recv(1)
-        assert lost.wait(PATIENCE_S)
-        assert ask(bystander, b"alive") == b"ALIVE"
-    with dial(proxy) as client:  # only one reply is lost
-        assert ask(client, b"write") == b"WRITE"
-    assert shouter.heard[:2] == [b"read", b"write"]
+        assert lost.wait(WAIT_TIMEOUT_S)
+        assert round_trip(bystander, b"alive") == b"ALIVE"
+    with connect(proxy) as client:  # only one reply is lost
+        assert round_trip(client, b"write") == b"WRITE"
+    assert shouter.received[:2] == [b"read", b"write"]
 
 
 def test_lose_reply_forwards_replies_that_do_not_match(proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(contains(b"first"), contains(b"SECOND"))
-    with dial(proxy) as client:
-        assert ask(client, b"first") == b"FIRST"
+    with connect(proxy) as client:
+        assert round_trip(client, b"first") == b"FIRST"
         client.sendall(b"second")
         with pytest.raises(ConnectionResetError):
             client.recv(1)
@@ -254,21 +256,21 @@ def test_lose_reply_forwards_replies_that_do_not_match(proxy: CuttingProxy) -> N
 
 
 def test_lose_request_never_delivers_the_request(shouter: Shouter, proxy: CuttingProxy) -> None:
-    with dial(proxy) as client:
-        assert ask(client, b"one") == b"ONE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"one") == b"ONE"
         lost = proxy.lose_request(contains(b"write"))
         client.sendall(b"write")
         with pytest.raises(ConnectionResetError):
             client.recv(1)
-        assert lost.wait(PATIENCE_S)
+        assert lost.wait(WAIT_TIMEOUT_S)
     shouter.wait_for(b"one", b"reset")
 
 
 def test_loss_can_be_triggered_by_byte_count(proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(after_bytes(10))
-    with dial(proxy) as client:
-        assert ask(client, b"four") == b"FOUR"
-        assert ask(client, b"five.") == b"FIVE."
+    with connect(proxy) as client:
+        assert round_trip(client, b"four") == b"FOUR"
+        assert round_trip(client, b"five.") == b"FIVE."
         assert not lost.is_set()
         client.sendall(b"!")
         with pytest.raises(ConnectionResetError):
@@ -278,8 +280,8 @@ def test_loss_can_be_triggered_by_byte_count(proxy: CuttingProxy) -> None:
 def test_restore_cancels_planned_loss(proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(contains(b"write"))
     proxy.restore()
-    with dial(proxy) as client:
-        assert ask(client, b"write") == b"WRITE"
+    with connect(proxy) as client:
+        assert round_trip(client, b"write") == b"WRITE"
     assert not lost.is_set()
 
 
@@ -301,7 +303,7 @@ def test_pause_expires_zookeeper_session(own_zookeeper: ZooKeeperProcess) -> Non
         gone = threading.Event()
         assert observer.exists("/held", watch=lambda _: gone.set()) is not None
         proxy.pause()
-        assert gone.wait(PATIENCE_S)
+        assert gone.wait(WAIT_TIMEOUT_S)
         assert ephemerals(own_zookeeper) == 0
         proxy.restore()
 

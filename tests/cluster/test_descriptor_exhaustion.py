@@ -10,9 +10,9 @@ import pytest
 
 from ringlog.broker.peers.transport import MAX_PEER_CONNECTIONS
 from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
-from tests.fixtures.clusters import SHORT_SESSION, await_whole, make_topic, read, send
+from tests.fixtures.clusters import SHORT_SESSION, make_topic, read, send, wait_for_brokers
 from tests.fixtures.cutting_proxy import CuttingProxy
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
 FEW_FILES = 16
@@ -31,7 +31,7 @@ def cluster(
     # Use a long handshake timeout, so that only the connection limit closes connections.
     settings = {**SHORT_SESSION, "RINGLOG_HANDSHAKE_TIMEOUT_MS": "60000"}
     with LocalCluster(tmp_path, hosts, brokers=1, settings=settings) as made:
-        await_whole(made)
+        wait_for_brokers(made)
         yield made
 
 
@@ -53,18 +53,18 @@ def test_broker_without_descriptors_reconnects_to_zookeeper_later(
         proxy.cut()
         until(
             lambda: "no new client of ZooKeeper" in broker.log() or not broker.is_running,
-            patience_s=PATIENCE_S,
+            timeout_s=WAIT_TIMEOUT_S,
         )
         assert broker.is_running
-    await_whole(cluster)
+    wait_for_brokers(cluster)
     send(cluster.addresses, b"after")
     assert {tuple(values) for values in read(cluster.addresses)} == {(b"before", b"after")}
 
 
-def stranger_at(broker: LocalBroker) -> socket.socket | None:
+def connect_to_peer_port(broker: LocalBroker) -> socket.socket | None:
     host, _, port = broker.place.peer_address.partition(":")
     try:
-        return socket.create_connection((host, int(port)), PATIENCE_S)
+        return socket.create_connection((host, int(port)), WAIT_TIMEOUT_S)
     except ConnectionRefusedError:
         return None
 
@@ -79,7 +79,7 @@ def test_peer_connection_limit_applies_while_start_waits_for_zookeeper(
     broker.spawn()
     with ExitStack() as stack:
         for _ in range(MAX_PEER_CONNECTIONS + 1):
-            stack.enter_context(until(lambda: stranger_at(broker)))
+            stack.enter_context(until(lambda: connect_to_peer_port(broker)))
         until(lambda: "closed a new connection" in broker.log())
         proxy.restore()
         broker.wait_until_ready()

@@ -23,11 +23,11 @@ from tests.cluster.steady_load import SteadyLoad
 from tests.fixtures.replicated_cluster import (
     BROKERS,
     ReplicatedWorld,
-    await_in_step,
     busiest_leader,
-    hand_over,
     leaders,
     make_topic,
+    transfer_leadership,
+    wait_until_in_sync,
 )
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
@@ -35,12 +35,12 @@ R = TypeVar("R")
 
 PARTITIONS = 12
 ATTEMPTS = 5
-KILL_BAR_MS = 3_000
-TRANSFER_BAR_MS = 200
-STOP_BAR_S = 20
-TOGETHER_S = 6
+KILL_TARGET_MS = 3_000
+TRANSFER_TARGET_MS = 200
+STOP_TARGET_S = 20
+CLUSTER_STOP_LIMIT_S = 6
 """Shorter than the 10 s for which a stopping broker tries to transfer leadership."""
-BUSY = 3
+BUSY_FACTOR = 3
 """The factor by which a gap may exceed its target on a busy machine."""
 ELECTION_MS = 1_000
 """The minimum election timeout. A shorter gap shows that no follower waited for that timeout."""
@@ -76,7 +76,7 @@ def kill_and_restart(
     load.advance(5)
     gaps = load.gaps_ms(began_s)
     cluster.start_broker(victim)
-    await_in_step(cluster, topic)
+    wait_until_in_sync(cluster, topic)
     hit = [gap for gap, leader in zip(gaps, before, strict=True) if leader == victim]
     return hit, [gap for gap, leader in zip(gaps, before, strict=True) if leader != victim]
 
@@ -86,7 +86,7 @@ def transfer(cluster: LocalCluster, topic: str, load: SteadyLoad, partition: int
     leader = leaders(cluster, topic)[partition]
     target = BROKERS[(BROKERS.index(leader) + 1) % len(BROKERS)]
     began_s = time.monotonic()
-    hand_over(cluster, topic, partition, target)
+    transfer_leadership(cluster, topic, partition, target)
     load.advance(2)
     return load.gaps_ms(began_s)[partition]
 
@@ -98,7 +98,7 @@ def report(what: str, gaps_ms: list[float], **more: object) -> None:
     sys.stdout.write(json.dumps({"what": what, "gaps": len(gaps_ms), **row, **more}) + "\n")
 
 
-def first_calm(attempt: Callable[[], R], is_calm: Callable[[R], bool]) -> R:
+def first_fast_attempt(attempt: Callable[[], R], is_fast: Callable[[R], bool]) -> R:
     """Repeat `attempt` until its result is fast enough, and return that result.
 
     A machine stall spoils only one attempt, whereas code that waits for a timeout fails them all.
@@ -106,7 +106,7 @@ def first_calm(attempt: Callable[[], R], is_calm: Callable[[R], bool]) -> R:
     seen = []
     for _ in range(ATTEMPTS):
         seen.append(attempt())
-        if is_calm(seen[-1]):
+        if is_fast(seen[-1]):
             return seen[-1]
     raise AssertionError(f"no attempt was fast enough: {seen}")
 
@@ -126,8 +126,8 @@ def test_killed_leader_is_replaced_without_loss(
 
     with load_on(cluster, topic, stopped=stopped) as load:
         for _ in range(2 if stopped is None else 1):
-            hit, _ = first_calm(lambda: kill_and_restart(cluster, topic, load), is_calm)
-            assert max(hit) <= BUSY * KILL_BAR_MS, hit
+            hit, _ = first_fast_attempt(lambda: kill_and_restart(cluster, topic, load), is_calm)
+            assert max(hit) <= BUSY_FACTOR * KILL_TARGET_MS, hit
 
 
 @pytest.mark.long
@@ -141,10 +141,10 @@ def test_thirty_leader_kills_meet_gap_target(
         hit: list[float] = []
         for _ in range(30):
             gaps, others = kill_and_restart(cluster, topic, load)
-            assert max(others, default=0.0) < BUSY * ELECTION_MS, "another leader's waited"
+            assert max(others, default=0.0) < BUSY_FACTOR * ELECTION_MS, "another leader's waited"
             hit += gaps
     report("kill -9 of a leader", hit, zookeeper=zookeeper, rounds=load.rounds)
-    assert max(hit) <= KILL_BAR_MS, hit
+    assert max(hit) <= KILL_TARGET_MS, hit
 
 
 @pytest.mark.parametrize("zookeeper", ["there", "stopped"])
@@ -156,9 +156,9 @@ def test_leadership_transfer_under_load(
     stopped = replicas.zookeeper if zookeeper == "stopped" else None
     with load_on(cluster, topic, stopped=stopped) as load:
         for number in range(3):
-            first_calm(
+            first_fast_attempt(
                 partial(transfer, cluster, topic, load, number),
-                lambda gap: gap < BUSY * TRANSFER_BAR_MS,
+                lambda gap: gap < BUSY_FACTOR * TRANSFER_TARGET_MS,
             )
 
 
@@ -173,18 +173,18 @@ def test_two_hundred_transfers_meet_gap_target(
         numbers = itertools.islice(itertools.cycle(range(PARTITIONS)), 200)
         gaps = [transfer(cluster, topic, load, number) for number in numbers]
     report("planned transfer", gaps, zookeeper=zookeeper, rounds=load.rounds)
-    assert percentile(gaps, 0.99) <= TRANSFER_BAR_MS, gaps
+    assert percentile(gaps, 0.99) <= TRANSFER_TARGET_MS, gaps
 
 
 def test_stopping_broker_transfers_leadership_first(cluster: LocalCluster) -> None:
     """Restart the brokers one at a time, as in a rolling restart."""
     with load_on(cluster, "rolling") as load:
         for broker_id in BROKERS:
-            gaps, took_s = first_calm(
+            gaps, took_s = first_fast_attempt(
                 partial(stop_and_restart, cluster, "rolling", load, broker_id),
-                lambda found: max(found[0]) < BUSY * TRANSFER_BAR_MS,
+                lambda found: max(found[0]) < BUSY_FACTOR * TRANSFER_TARGET_MS,
             )
-            assert took_s < STOP_BAR_S, gaps
+            assert took_s < STOP_TARGET_S, gaps
 
 
 def test_brokers_stopped_together_exit_promptly(cluster: LocalCluster) -> None:
@@ -193,12 +193,12 @@ def test_brokers_stopped_together_exit_promptly(cluster: LocalCluster) -> None:
 
     def stop() -> float:
         cluster.start()
-        await_in_step(cluster, "together")
+        wait_until_in_sync(cluster, "together")
         began_s = time.monotonic()
         cluster.stop()
         return time.monotonic() - began_s
 
-    first_calm(stop, lambda took_s: took_s < TOGETHER_S)
+    first_fast_attempt(stop, lambda took_s: took_s < CLUSTER_STOP_LIMIT_S)
 
 
 @pytest.mark.long
@@ -212,8 +212,8 @@ def test_thirty_graceful_stops_meet_gap_target(cluster: LocalCluster) -> None:
                 every += gaps
                 times.append(took_s)
     report("SIGTERM of a broker", every, longest_stop_s=round(max(times), 2))
-    assert percentile(every, 0.99) <= TRANSFER_BAR_MS, every
-    assert max(times) < STOP_BAR_S
+    assert percentile(every, 0.99) <= TRANSFER_TARGET_MS, every
+    assert max(times) < STOP_TARGET_S
 
 
 def stop_and_restart(
@@ -231,6 +231,6 @@ def stop_and_restart(
     load.advance(5)
     gaps = load.gaps_ms(began_s)
     cluster.start_broker(broker_id)
-    await_in_step(cluster, topic)
+    wait_until_in_sync(cluster, topic)
     hit = [gap for gap, leader in zip(gaps, before, strict=True) if leader == broker_id]
     return hit or gaps, took_s

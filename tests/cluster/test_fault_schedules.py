@@ -25,7 +25,7 @@ def test_crash_between_two_majorities_loses_no_records(
     """Crash the only broker that is in both majorities, and optionally flip a bit in its log."""
     with cluster_of(tmp_path, zookeeper.hosts, BROKERS) as cluster:
         create_topic(cluster, "five", 1, BROKERS)
-        leader = ask.led(cluster.addresses[0], "five")[0].leader
+        leader = ask.wait_for_leaders(cluster.addresses[0], "five")[0].leader
         followers = [number for number in range(1, BROKERS + 1) if number != leader]
         asleep, crasher, awake = followers[:2], followers[2], [leader, followers[3]]
         with SteadyLoad(cluster.addresses, "five", 1) as load:

@@ -10,9 +10,9 @@ from ringlog.client.errors import InvalidTopicName
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.cluster.group_member import Caller, Member
+from tests.cluster.group_member import CoordinatorClient, Member
 from tests.fixtures import cluster_queries as ask
-from tests.fixtures.clusters import await_whole, create_topic
+from tests.fixtures.clusters import create_topic, wait_for_brokers
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.replicated_cluster import busiest_leader, leaders, replicated_cluster
 from tests.fixtures.wire_client import WireClient
@@ -46,7 +46,7 @@ def test_standalone_broker_keeps_groups_across_kill_and_stop(broker_process: Cli
     with Admin(broker_process.address) as admin:
         admin.create_topic("t", partitions=2)
     fill([broker_process.address], 2, SNAPSHOT_COMMITS)
-    with Caller([broker_process.address]) as caller:
+    with CoordinatorClient([broker_process.address]) as caller:
         caller.prepare("g")
         member = Member(caller, "g", "t")
         member.commit(5, "five")
@@ -69,7 +69,9 @@ def test_standalone_broker_keeps_groups_across_kill_and_stop(broker_process: Cli
                 admin.delete_topic(GROUPS_TOPIC)
 
 
-def kill_and_look(cluster: LocalCluster, caller: Caller, offset: int) -> None:
+def kill_coordinator_and_check(
+    cluster: LocalCluster, caller: CoordinatorClient, offset: int
+) -> None:
     """Kill the busiest coordinator, and check that its successors have every committed offset."""
     members = [Member(caller, group_id, "t") for group_id in GROUPS]
     for number, member in enumerate(members):
@@ -91,12 +93,12 @@ def test_new_coordinators_have_all_committed_offsets_after_kills(
     with replicated_cluster(tmp_path, zookeeper.hosts) as cluster:
         create_topic(cluster, "t", 1, 3)
         fill(cluster.addresses, 1, 300)
-        with Caller(cluster.addresses) as caller:
+        with CoordinatorClient(cluster.addresses) as caller:
             caller.prepare(GROUPS[0])
-            rows = ask.led(cluster.addresses[0], GROUPS_TOPIC)
+            rows = ask.wait_for_leaders(cluster.addresses[0], GROUPS_TOPIC)
             assert len(rows) == 16
             assert {len(row.replicas) for row in rows} == {3}
             assert len({row.leader for row in rows}) == 3
             for offset in (0, 100, 200):
-                kill_and_look(cluster, caller, offset)
-                await_whole(cluster)
+                kill_coordinator_and_check(cluster, caller, offset)
+                wait_for_brokers(cluster)

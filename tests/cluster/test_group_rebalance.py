@@ -13,7 +13,7 @@ import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.steady_load import SteadyLoad
-from tests.cluster.working_member import Row, Worker
+from tests.cluster.working_member import ProcessedRecord, Worker
 from tests.fixtures.replicated_cluster import make_topic
 from tests.fixtures.waiting import until
 
@@ -23,20 +23,22 @@ JOINS = 10
 WINDOW_S = 10.0
 """The length of the measurement before a join, and of the one after it."""
 SESSION_MS = 10_000
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 
 
 class Join(NamedTuple):
     """The measurements from one join of a seventh member."""
 
-    flows_ms: float
+    first_record_ms: float
     """The time from the join command until the new member processes its first record."""
     before_ms: list[float]
     """The gaps between records, before the join, in the partitions that did not move."""
-    behind_ms: list[float]
+    after_ms: list[float]
 
 
-def gaps_ms(rows: list[Row], partitions: set[int], begin_ns: int, end_ns: int) -> Iterator[float]:
+def gaps_ms(
+    rows: list[ProcessedRecord], partitions: set[int], begin_ns: int, end_ns: int
+) -> Iterator[float]:
     """Yield the gaps between consecutive records of each partition that end in the time range."""
     for number in partitions:
         times = sorted(row.at_ns for row in rows if row.partition == number)
@@ -49,18 +51,18 @@ def p999(values: list[float]) -> float:
     return sorted(values)[int(len(values) * 0.999)]
 
 
-def watch_a_join(others: list[Worker], seventh: Worker) -> Join:
+def measure_join(others: list[Worker], seventh: Worker) -> Join:
     """Add a member, measure the gaps before and after it joins, and stop it again."""
     time.sleep(WINDOW_S)
     seventh.join()  # waits for interpreter start-up, which is not measured
     joined_ns = time.monotonic_ns()
-    until(seventh.rows, patience_s=PATIENCE_S)
+    until(seventh.processed, timeout_s=WAIT_TIMEOUT_S)
     time.sleep(WINDOW_S)
     ended_ns = time.monotonic_ns()
-    taken = seventh.rows()
+    taken = seventh.processed()
     seventh.stop()
     moved = {row.partition for row in taken}
-    rows = [row for worker in others for row in worker.rows()]
+    rows = [row for worker in others for row in worker.processed()]
     stayed = set(range(PARTITIONS)) - moved
     window_ns = int(WINDOW_S * 1e9)
     return Join(
@@ -86,18 +88,18 @@ def test_joining_member_does_not_pause_the_others(cluster: LocalCluster, tmp_pat
         for worker in others:
             worker.join()
         with SteadyLoad(cluster.addresses, "seventh", PARTITIONS):
-            until(lambda: all(worker.rows() for worker in others), patience_s=PATIENCE_S)
-            joins = [watch_a_join(others, start(f"join-{number}")) for number in range(JOINS)]
+            until(lambda: all(worker.processed() for worker in others), timeout_s=WAIT_TIMEOUT_S)
+            joins = [measure_join(others, start(f"join-{number}")) for number in range(JOINS)]
         for worker in others:
             worker.stop()
     before = p999([gap for join in joins for gap in join.before_ms])
-    behind = p999([gap for join in joins for gap in join.behind_ms])
+    after = p999([gap for join in joins for gap in join.after_ms])
     row = {
-        "first record after ms": [round(join.flows_ms) for join in joins],
+        "first record after ms": [round(join.first_record_ms) for join in joins],
         "p99.9 gap before ms": round(before, 1),
-        "p99.9 gap after ms": round(behind, 1),
+        "p99.9 gap after ms": round(after, 1),
         "gaps before": sum(len(join.before_ms) for join in joins),
-        "gaps after": sum(len(join.behind_ms) for join in joins),
+        "gaps after": sum(len(join.after_ms) for join in joins),
     }
     sys.stdout.write(json.dumps(row) + "\n")
-    assert behind <= 1.5 * before
+    assert after <= 1.5 * before

@@ -15,7 +15,7 @@ from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.steady_load import SteadyLoad
 from tests.cluster.working_member import Worker
-from tests.fixtures.replicated_cluster import BROKERS, await_in_step, make_topic
+from tests.fixtures.replicated_cluster import BROKERS, make_topic, wait_until_in_sync
 from tests.fixtures.waiting import until
 
 PARTITIONS = 12
@@ -23,7 +23,7 @@ MEMBERS = 6
 SPARES = 2
 RUN_S = 60.0
 SESSION_MS = 2_000
-PATIENCE_S = 600.0
+WAIT_TIMEOUT_S = 600.0
 """Long, because a dead member's suspect records may be redelivered singly, at two commits each."""
 
 
@@ -34,14 +34,14 @@ class Storm:
         self._rng = rng
         self._start = start
         self.counts: Counter[str] = Counter()
-        self.every = [start() for _ in range(MEMBERS)]
-        self._present = list(self.every)
+        self.all_workers = [start() for _ in range(MEMBERS)]
+        self._present = list(self.all_workers)
         self._spares = [start() for _ in range(SPARES)]
         """Processes started in advance, so that a replacement can join without start-up delay."""
         for worker in self._present:
             worker.join()
 
-    def strike(self) -> None:
+    def disrupt_member(self) -> None:
         """Kill, stop or pause a random member. A killed or stopped member is replaced."""
         place = self._rng.randrange(MEMBERS)
         worker = self._present[place]
@@ -58,7 +58,7 @@ class Storm:
             worker.stop()
         fresh = self._present[place] = self._spares.pop(0)
         self._spares.append(self._start())
-        self.every.append(fresh)
+        self.all_workers.append(fresh)
         fresh.join()
 
     def end(self) -> None:
@@ -79,7 +79,7 @@ def await_committed(
         return [row.committed for row in found[0].partitions] == ends
 
     try:
-        until(is_through, patience_s=PATIENCE_S)
+        until(is_through, timeout_s=WAIT_TIMEOUT_S)
     except AssertionError as error:
         error.add_note(f"wanted {ends}, found {found}")
         raise
@@ -117,14 +117,16 @@ def test_every_record_is_processed_despite_member_and_broker_failures(
                     cluster.start_broker(victim)
                     returns_s = 2 * RUN_S
                 time.sleep(rng.uniform(0, 2))
-                storm.strike()
+                storm.disrupt_member()
         ended_s = time.monotonic()
 
         wanted_ends = [load.rounds] * PARTITIONS
         rows = await_committed(cluster, group_id, wanted_ends)
         caught_up_s = time.monotonic() - ended_s
         storm.end()
-    done = Counter((row.partition, row.offset) for worker in storm.every for row in worker.rows())
+    done = Counter(
+        (row.partition, row.offset) for worker in storm.all_workers for row in worker.processed()
+    )
     wanted = {(number, offset) for number in range(PARTITIONS) for offset in range(load.rounds)}
     row = {
         "seed": seed,
@@ -136,4 +138,4 @@ def test_every_record_is_processed_despite_member_and_broker_failures(
     sys.stdout.write(json.dumps(row) + "\n")
     assert wanted == done.keys(), sorted(wanted - done.keys())[:10]
     assert [(row.parked, row.lost) for row in rows] == [(0, 0)] * PARTITIONS
-    await_in_step(cluster, topic)
+    wait_until_in_sync(cluster, topic)

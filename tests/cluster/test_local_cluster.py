@@ -9,7 +9,7 @@ import pytest
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import is_free
-from tests.fixtures.clusters import LONG_SESSION, start_killed
+from tests.fixtures.clusters import LONG_SESSION, restart_killed
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
@@ -47,7 +47,7 @@ def test_killed_broker_restarts_with_same_address_and_data(cluster: LocalCluster
         os.kill(first, 0)
     assert cluster.broker(2).is_running
     assert cluster.died() == []
-    start_killed(cluster, 1)
+    restart_killed(cluster, 1)
     assert cluster.broker(1).place == place
     assert cluster.broker(1).pid != first
     assert not is_free(int(place.address.rpartition(":")[2]))

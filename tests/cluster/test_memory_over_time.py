@@ -18,14 +18,14 @@ from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
 
 ROLES = ("produce", "consume", "administer")
-EARLY_S, LATE_S, LOOK_S = 120, 600, 20
-MOST_GROWTH = 1.05
+EARLY_S, LATE_S, SAMPLE_S = 120, 600, 20
+MAX_GROWTH = 1.05
 
 
 def resident(pids: dict[str, int]) -> dict[str, float]:
     """Return each process's median resident memory in MiB, sampled for `SAMPLE_S` seconds."""
     seen: dict[str, list[float]] = {name: [] for name in pids}
-    for _ in range(LOOK_S):
+    for _ in range(SAMPLE_S):
         time.sleep(1)
         for name, pid in pids.items():
             seen[name].append(usage_of(pid).rss_bytes / 2**20)
@@ -44,9 +44,9 @@ def test_memory_does_not_grow_between_minutes_two_and_ten(tmp_path: Path) -> Non
         }
         try:
             pids = {"broker": broker.pid, **{name: one.pid for name, one in clients.items()}}
-            time.sleep(EARLY_S - LOOK_S)
+            time.sleep(EARLY_S - SAMPLE_S)
             early = resident(pids)
-            time.sleep(LATE_S - EARLY_S - LOOK_S)
+            time.sleep(LATE_S - EARLY_S - SAMPLE_S)
             late = resident(pids)
             ended = [role for role, one in clients.items() if one.poll() is not None]
         finally:
@@ -56,4 +56,4 @@ def test_memory_does_not_grow_between_minutes_two_and_ten(tmp_path: Path) -> Non
         for name in pids:
             print(f"{name}: {early[name]:.1f} MiB, then {late[name]:.1f} MiB")  # noqa: T201  for -rP
         assert not ended, "all of them still worked"
-        assert all(late[name] <= MOST_GROWTH * early[name] for name in pids), (early, late)
+        assert all(late[name] <= MAX_GROWTH * early[name] for name in pids), (early, late)

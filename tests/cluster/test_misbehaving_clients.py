@@ -25,7 +25,7 @@ from ringlog.client.protocol.messages import (
     VersionsResponse,
 )
 from tests.cluster.stub_core import StubBroker
-from tests.fixtures.raw_sockets import PING, shaken_hands, zmtp
+from tests.fixtures.raw_sockets import PING, zmtp, zmtp_connection
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import WireClient
 
@@ -238,7 +238,7 @@ def test_clients_that_fill_response_buffer_without_reading_are_disconnected(
         request = framing.encode_request(
             int(ApiKey.FETCH), 0, 1, FetchRequest(0, 1, reply_bytes, [])
         )
-        deaf = [stack.enter_context(shaken_hands(broker.address)) for _ in range(3)]
+        deaf = [stack.enter_context(zmtp_connection(broker.address)) for _ in range(3)]
         for connection in deaf:
             connection.sendall(zmtp(request, more=False))
 
@@ -247,7 +247,7 @@ def test_clients_that_fill_response_buffer_without_reading_are_disconnected(
                 with contextlib.suppress(ConnectionError):
                     connection.sendall(PING)  # avoid the idle timeout
             is_one_ended = len(broker.server._reactor.connections) <= len(deaf)
-            return is_one_ended and sessions.room_bytes(b"anybody") > 0
+            return is_one_ended and sessions.available_bytes(b"anybody") > 0
 
         honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         until(has_room_again)
@@ -275,9 +275,9 @@ def test_handler_can_detect_disconnected_client(tmp_path: Path) -> None:
                 client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
             first, second = (reply for reply, _ in broker.core.waiting.values())
             assert first.sender != second.sender
-            assert (first.is_awaited, second.is_awaited) == (True, True)
-        until(lambda: not second.is_awaited)
-        assert first.is_awaited
+            assert (first.is_connected, second.is_connected) == (True, True)
+        until(lambda: not second.is_connected)
+        assert first.is_connected
         broker.core.answer_soon()
         staying.receive()
 
@@ -336,7 +336,7 @@ def test_silent_http_connection_is_closed_and_idle_client_is_kept(tmp_path: Path
             with contextlib.suppress(ConnectionResetError):
                 while stranger.recv(4096):
                     pass
-        until(lambda: connections.strangers == 1)
+        until(lambda: connections.silent_or_unidentified == 1)
         until(lambda: len(connections) == 1)
         idle.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 

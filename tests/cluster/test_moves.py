@@ -22,13 +22,13 @@ from tests.cluster.steady_load import SteadyLoad
 from tests.fixtures.clusters import (
     SHORT_SESSION,
     administer,
-    await_whole,
     create_topic,
     end_session_of,
-    start_killed,
+    restart_killed,
+    wait_for_brokers,
 )
 from tests.fixtures.replicated_cluster import make_topic
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
 BROKERS = 4
@@ -52,11 +52,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             folder / "brokers", server.address, brokers=BROKERS, settings=SHORT_SESSION
         ) as running,
     ):
-        await_whole(running)
+        wait_for_brokers(running)
         yield running
 
 
-def begin(
+def start_plan(
     cluster: LocalCluster,
     kind: str,
     broker_id: int,
@@ -86,10 +86,10 @@ def await_end(cluster: LocalCluster, plan_id: str) -> Plan:
                 return None
         return None if plan.is_under_way else plan
 
-    return until(ended, patience_s=3 * PATIENCE_S)
+    return until(ended, timeout_s=3 * WAIT_TIMEOUT_S)
 
 
-def holders(cluster: LocalCluster, topic: str) -> list[set[int]]:
+def replica_brokers(cluster: LocalCluster, topic: str) -> list[set[int]]:
     """Wait until each partition has a leader and two followers, and return their broker ids."""
 
     def are_whole() -> list[set[int]] | None:
@@ -104,13 +104,13 @@ def holders(cluster: LocalCluster, topic: str) -> list[set[int]]:
 def test_decommission_and_rejoin_under_load(cluster: LocalCluster) -> None:
     make_topic(cluster, "moved", PARTITIONS)
     with SteadyLoad(cluster.addresses, "moved", PARTITIONS) as load:
-        leaver = next(iter(holders(cluster, "moved")[0]))
-        emptied = await_end(cluster, begin(cluster, "decommission", leaver))
+        leaver = next(iter(replica_brokers(cluster, "moved")[0]))
+        emptied = await_end(cluster, start_plan(cluster, "decommission", leaver))
         assert emptied.state == "done"
-        assert all(leaver not in row for row in holders(cluster, "moved"))
-        filled = await_end(cluster, begin(cluster, "join", leaver))
+        assert all(leaver not in row for row in replica_brokers(cluster, "moved"))
+        filled = await_end(cluster, start_plan(cluster, "join", leaver))
         assert filled.state == "done"
-        assert sum(leaver in row for row in holders(cluster, "moved")) == len(filled.moves)
+        assert sum(leaver in row for row in replica_brokers(cluster, "moved")) == len(filled.moves)
         load.advance()
     load.check_stored(cluster.addresses)
 
@@ -118,17 +118,17 @@ def test_decommission_and_rejoin_under_load(cluster: LocalCluster) -> None:
 @pytest.mark.long
 def test_wiped_broker_counts_towards_majority_again(cluster: LocalCluster) -> None:
     make_topic(cluster, "wiped", PARTITIONS)
-    first = holders(cluster, "wiped")[0]
+    first = replica_brokers(cluster, "wiped")[0]
     victim, other = sorted(first)[:2]
     with SteadyLoad(cluster.addresses, "wiped", PARTITIONS) as load:
         cluster.kill_broker(victim)
         shutil.rmtree(cluster.broker(victim).data)
-        start_killed(cluster, victim)
-        assert holders(cluster, "wiped")[0] == first
+        restart_killed(cluster, victim)
+        assert replica_brokers(cluster, "wiped")[0] == first
         cluster.kill_broker(other)
         load.advance()
         end_session_of(cluster.broker(other))
-        start_killed(cluster, other)
+        restart_killed(cluster, other)
     load.check_stored(cluster.addresses)
 
 
@@ -162,26 +162,26 @@ def test_plan_can_be_cancelled_or_completed_after_controller_dies(
 ) -> None:
     make_bulk(cluster, "slow")
     make_topic(cluster, "beside", PARTITIONS)
-    before = holders(cluster, "slow")
+    before = replica_brokers(cluster, "slow")
     with SteadyLoad(cluster.addresses, "beside", PARTITIONS) as load:
-        controller = await_whole(cluster)
+        controller = wait_for_brokers(cluster)
         leaver = next(one for one in range(1, BROKERS + 1) if one != controller)
-        plan_id = begin(cluster, "decommission", leaver, speed=SLOW)
+        plan_id = start_plan(cluster, "decommission", leaver, speed=SLOW)
         load.advance(50)
         cluster.kill_broker(controller)
-        start_killed(cluster, *down(cluster))
-        assert await_whole(cluster)
+        restart_killed(cluster, *down(cluster))
+        assert wait_for_brokers(cluster)
         administer(cluster, lambda admin: admin.cancel_plan(plan_id))
         assert await_end(cluster, plan_id).state == "cancelled"
-        assert holders(cluster, "slow") == before
+        assert replica_brokers(cluster, "slow") == before
 
-        plan_id = begin(cluster, "decommission", leaver, speed=SLOW)
+        plan_id = start_plan(cluster, "decommission", leaver, speed=SLOW)
         load.advance(50)
-        cluster.kill_broker(await_whole(cluster))
-        start_killed(cluster, *down(cluster))
+        cluster.kill_broker(wait_for_brokers(cluster))
+        restart_killed(cluster, *down(cluster))
         administer(cluster, lambda admin: admin.apply_plan(plan_id, 1 << 30))
         assert await_end(cluster, plan_id).state == "done"
-        assert all(leaver not in row for row in holders(cluster, "slow"))
+        assert all(leaver not in row for row in replica_brokers(cluster, "slow"))
     load.check_stored(cluster.addresses)
 
 
@@ -195,18 +195,18 @@ def test_broker_replacement_under_load_completes_and_prints_latency(tmp_path: Pa
         ZooKeeperProcess(tmp_path / "zookeeper") as server,
         LocalCluster(tmp_path / "brokers", server.address, brokers=BROKERS) as cluster,
     ):
-        await_whole(cluster)
+        wait_for_brokers(cluster)
         cluster.stop_broker(BROKERS)
         three = range(1, BROKERS)
         create_topic(cluster, "bulk", BULK_PARTITIONS, 3, broker_ids=three)
         create_topic(cluster, "measured", PARTITIONS, 3, broker_ids=three)
         fill(cluster, "bulk")
         cluster.start_broker(BROKERS)
-        await_whole(cluster)
+        wait_for_brokers(cluster)
         with SteadyLoad(cluster.addresses, "measured", PARTITIONS) as load:
             time.sleep(MEASURED_S)
             begun_s = time.monotonic()
-            plan = await_end(cluster, begin(cluster, "replace", 2, by=BROKERS))
+            plan = await_end(cluster, start_plan(cluster, "replace", 2, by=BROKERS))
             ended_s = time.monotonic()
             time.sleep(MEASURED_S)
         load.check_stored(cluster.addresses)

@@ -44,7 +44,7 @@ def read(consumer: Consumer, wanted: list[bytes], *, acks: bool) -> None:
                 consumer.ack(record)
         return not missing
 
-    until(has_all, patience_s=20, what=lambda: sorted(missing))
+    until(has_all, timeout_s=20, what=lambda: sorted(missing))
 
 
 def segment_of(broker: BrokerProcess) -> Path:
@@ -125,7 +125,7 @@ def test_no_consumer_skips_records_at_reused_offsets(
             assert row.rewound == (0 if consumer is slow else OLD_END - KEPT), group_id
 
 
-def in_hand(consumer: Consumer, value: bytes) -> Record:
+def poll_until_value(consumer: Consumer, value: bytes) -> Record:
     """Poll until the record with `value` arrives, and return it without acking it."""
     got: dict[bytes, Record] = {}
 
@@ -133,7 +133,7 @@ def in_hand(consumer: Consumer, value: bytes) -> Record:
         got.update((record.value, record) for record in consumer.poll(0.05))
         return value in got
 
-    until(has_come, patience_s=20)
+    until(has_come, timeout_s=20)
     return got[value]
 
 
@@ -157,11 +157,11 @@ def test_acks_for_lost_records_do_not_apply_to_new_records(
             commits.append(False)
 
     with Consumer(TOPIC, bootstrap_servers=address, group_id="g", group_mode=mode) as consumer:
-        lost = in_hand(consumer, last)
+        lost = poll_until_value(consumer, last)
         if mode == "ordered":
             consumer.subscribe(TOPIC, on_assign=commit)
         power_cut(broker_process, kept_bytes)
-        new = in_hand(consumer, refill_unseen(broker_process, 25)[lost.offset - KEPT])
+        new = poll_until_value(consumer, refill_unseen(broker_process, 25)[lost.offset - KEPT])
         assert (consumer.ack(lost), consumer.reject(lost)) == (False, False)
         assert consumer.ack(new)
         if mode == "ordered":

@@ -18,24 +18,24 @@ from ringlog.broker.config.endpoint import Endpoint, ListenFailed
 from ringlog.broker.network.reactor import Reactor
 from ringlog.broker.peers.messages import MAX_MESSAGE_BYTES, Announce, Refusal, Wish, encode
 from ringlog.broker.peers.replica_states import Leader
-from ringlog.broker.peers.transport import SEND_QUEUE, SKIPPED_FRAMES_PER_TURN, Peers
+from ringlog.broker.peers.transport import SEND_QUEUE, SKIPPED_FRAMES_PER_ITERATION, PeerTransport
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
-from tests.cluster.mesh_node import LOOPBACK, TOPIC, MeshNode, leading, running
-from tests.cluster.mesh_peers import hello, process
-from tests.fixtures.raw_sockets import dealer, is_hung_up, shaken_hands
+from tests.cluster.gossip_node import LOOPBACK, TOPIC, GossipNode, leading, running
+from tests.cluster.gossip_peers import hello, process
+from tests.fixtures.raw_sockets import dealer, is_closed_by_peer, zmtp_connection
 from tests.fixtures.waiting import until
 
 NEVER_MS = 600_000
 
 
-def all_see_all(nodes: Sequence[MeshNode]) -> bool:
+def all_see_all(nodes: Sequence[GossipNode]) -> bool:
     return all(one.sees(other) for one in nodes for other in nodes)
 
 
-def leader_at(node: MeshNode, partition: int) -> Leader | None:
-    return node.do(lambda: node.mesh.leader_of(TOPIC, partition))
+def leader_at(node: GossipNode, partition: int) -> Leader | None:
+    return node.call(lambda: node.gossip.leader_of(TOPIC, partition))
 
 
 # -- Gossip between healthy brokers ------------------------------------------------------
@@ -43,63 +43,63 @@ def leader_at(node: MeshNode, partition: int) -> Leader | None:
 
 def test_three_brokers_exchange_full_state_and_push_changes() -> None:
     # Digests are effectively disabled, so every update must have been pushed.
-    nodes = [MeshNode(number, digest_interval_ms=NEVER_MS) for number in range(3)]
+    nodes = [GossipNode(number, digest_interval_ms=NEVER_MS) for number in range(3)]
     for node in nodes:
         for partition in range(1000):
-            node.mesh.hold(leading(partition, epoch=node.broker_id))
+            node.gossip.set_state(leading(partition, epoch=node.broker_id))
     first, _, third = nodes
     with running(*nodes):
         until(lambda: all_see_all(nodes))
         for node in nodes:
-            assert len(node.rows()) == 1000
+            assert len(node.replica_states()) == 1000
             assert leader_at(node, 999) == Leader(2, 2)
-        first.do(lambda: first.mesh.hold(leading(999, epoch=7)))
-        first.do(lambda: first.mesh.saw_version(3))
-        first.do(lambda: first.mesh.wish(2, ["orders"]))
-        until(lambda: third.do(lambda: third.mesh.version_seen(0)) == 3)
-        until(lambda: third.wished == ["orders"])
+        first.call(lambda: first.gossip.set_state(leading(999, epoch=7)))
+        first.call(lambda: first.gossip.set_registry_version(3))
+        first.call(lambda: first.gossip.request_topics(2, ["orders"]))
+        until(lambda: third.call(lambda: third.gossip.version_seen(0)) == 3)
+        until(lambda: third.requested_topics == ["orders"])
         assert leader_at(third, 999) == Leader(0, 7)
-        assert all(node.mesh.refused == {} for node in nodes)
+        assert all(node.gossip.refused == {} for node in nodes)
 
 
 def test_stopped_broker_is_detected_and_reconnected_after_restart() -> None:
-    stays, stops = MeshNode(1), MeshNode(2, boot_id="first")
-    stops.mesh.hold(leading(1))
-    stops.mesh.hold(leading(2))
+    stays, stops = GossipNode(1), GossipNode(2, boot_id="first")
+    stops.gossip.set_state(leading(1))
+    stops.gossip.set_state(leading(2))
     with running(stays):
-        stays.do(lambda: stays.mesh.set_peers([stops.info]))
-        stops.mesh.set_peers([stays.info])
+        stays.call(lambda: stays.gossip.set_peers([stops.info]))
+        stops.gossip.set_peers([stays.info])
         with running(stops, list_each_other=False):
-            until(lambda: stays.sees(stops) and len(stays.rows()) == 2)
+            until(lambda: stays.sees(stops) and len(stays.replica_states()) == 2)
         until(lambda: not stays.sees(stops))
-        assert stays.rows().keys() == {1, 2}
-        again = MeshNode(2, boot_id="second", listen=stops.endpoint)
-        again.mesh.hold(leading(2, epoch=5))
-        again.mesh.set_peers([stays.info])
+        assert stays.replica_states().keys() == {1, 2}
+        again = GossipNode(2, boot_id="second", listen=stops.endpoint)
+        again.gossip.set_state(leading(2, epoch=5))
+        again.gossip.set_peers([stays.info])
         with running(again, list_each_other=False):
             until(lambda: stays.sees(again))
-            assert stays.rows() == {2: {2: leading(2, epoch=5)}}
+            assert stays.replica_states() == {2: {2: leading(2, epoch=5)}}
 
 
 # -- Connections without gossip ----------------------------------------------------------
 
 
-class Ear:
+class PeerRecorder:
     """Runs the peer sockets on a thread, and records their events and messages."""
 
     def __init__(self, **settings: int) -> None:
         config = BrokerConfig(**settings)  # type: ignore[arg-type]  # checked by BrokerConfig
         self.reactor = Reactor(config)
-        self.peers = Peers(self.reactor, config)
+        self.peers = PeerTransport(self.reactor, config)
         self.endpoint = self.peers.bind(LOOPBACK)
         self.events: list[tuple[int, str]] = []
         self.bulk_events: list[tuple[int, str]] = []
         self.received: list[list[Buffer]] = []
-        self.believes = False
+        self.accepts_messages = False
         self.peers.attach(self)
         self._thread = threading.Thread(target=self.reactor.run, daemon=True)
 
-    def __enter__(self) -> "Ear":
+    def __enter__(self) -> "PeerRecorder":
         self._thread.start()
         return self
 
@@ -110,7 +110,7 @@ class Ear:
         self.peers.close()
         self.reactor.close()
 
-    def do(self, call: Callable[[], object]) -> None:
+    def call(self, call: Callable[[], object]) -> None:
         done = threading.Event()
 
         def run() -> None:
@@ -135,30 +135,33 @@ class Ear:
     def on_message(self, connection: bytes, frames: Sequence[Buffer]) -> bool:
         del connection
         self.received.append(list(frames))
-        return self.believes
+        return self.accepts_messages
 
 
 def test_silent_listener_is_not_reported_up() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as mute, Ear(handshake_timeout_ms=100) as ear:
-        ear.do(lambda: ear.peers.dial(5, f"127.0.0.1:{mute.getsockname()[1]}"))
-        until(lambda: len(ear.events) >= 2)
-        assert not ear.peers.send(5, [b"x"])
-        reasons = {reason for _, reason in ear.events}
+    with (
+        socket.create_server(("127.0.0.1", 0)) as mute,
+        PeerRecorder(handshake_timeout_ms=100) as recorder,
+    ):
+        recorder.call(lambda: recorder.peers.connect(5, f"127.0.0.1:{mute.getsockname()[1]}"))
+        until(lambda: len(recorder.events) >= 2)
+        assert not recorder.peers.send(5, [b"x"])
+        reasons = {reason for _, reason in recorder.events}
         assert reasons == {"something listens there, but no ringlog broker answers"}
 
 
 def test_refused_connection_is_retried_until_peer_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-    with Ear() as ear:
-        ear.do(lambda: ear.peers.dial(5, f"127.0.0.1:{port}"))
-        until(lambda: len(ear.events) >= 2)
-        assert {reason for _, reason in ear.events} == {
+    with PeerRecorder() as recorder:
+        recorder.call(lambda: recorder.peers.connect(5, f"127.0.0.1:{port}"))
+        until(lambda: len(recorder.events) >= 2)
+        assert {reason for _, reason in recorder.events} == {
             "nothing listens there, or it cannot be reached"
         }
-        with running(MeshNode(5, listen=Endpoint("127.0.0.1", port))):
-            until(lambda: ear.events[-1] == (5, "up"))
-        until(lambda: ear.events[-1] != (5, "up"))
+        with running(GossipNode(5, listen=Endpoint("127.0.0.1", port))):
+            until(lambda: recorder.events[-1] == (5, "up"))
+        until(lambda: recorder.events[-1] != (5, "up"))
 
 
 def test_host_name_is_resolved_in_background_on_every_attempt(
@@ -175,15 +178,15 @@ def test_host_name_is_resolved_in_background_on_every_attempt(
         return look_up("127.0.0.1", port, **options)
 
     monkeypatch.setattr("socket.getaddrinfo", slow)
-    with Ear() as ear, Ear() as other:
-        ear.do(lambda: ear.peers.dial(5, f"broker5.example:{other.endpoint.port}"))
+    with PeerRecorder() as recorder, PeerRecorder() as other:
+        recorder.call(lambda: recorder.peers.connect(5, f"broker5.example:{other.endpoint.port}"))
         assert asked.wait(20)
-        ear.do(lambda: None)  # the reactor is not blocked by the lookup
+        recorder.call(lambda: None)  # the reactor is not blocked by the lookup
         answer.set()
-        until(lambda: len(ear.events) >= 1)
-        assert "'broker5.example' does not resolve" in ear.events[0][1]
+        until(lambda: len(recorder.events) >= 1)
+        assert "'broker5.example' does not resolve" in recorder.events[0][1]
         unknown[0] = False
-        until(lambda: ear.events[-1] == (5, "up"))
+        until(lambda: recorder.events[-1] == (5, "up"))
 
 
 def test_numeric_address_needs_no_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,32 +197,32 @@ def test_numeric_address_needs_no_lookup(monkeypatch: pytest.MonkeyPatch) -> Non
         raise socket.gaierror(-2, "Name or service not known")
 
     monkeypatch.setattr("socket.getaddrinfo", unknown)
-    with Ear() as ear, Ear() as other:
-        ear.do(lambda: ear.peers.dial(5, str(other.endpoint)))
+    with PeerRecorder() as recorder, PeerRecorder() as other:
+        recorder.call(lambda: recorder.peers.connect(5, str(other.endpoint)))
         until(lambda: all("resolve-5" not in thread.name for thread in threading.enumerate()))
         assert asked == []
-        until(lambda: (5, "up") in ear.events)
+        until(lambda: (5, "up") in recorder.events)
 
 
 def test_invalid_address_is_reported_and_closed_connection_emits_no_events() -> None:
-    with Ear() as ear, Ear() as other:
+    with PeerRecorder() as recorder, PeerRecorder() as other:
         inside: list[tuple[int, str]] = []
 
         def dial() -> None:
-            ear.peers.dial(5, "nonsense")
-            inside.extend(ear.events)
+            recorder.peers.connect(5, "nonsense")
+            inside.extend(recorder.events)
 
-        ear.do(dial)
-        until(lambda: ear.events != [])
+        recorder.call(dial)
+        until(lambda: recorder.events != [])
         assert inside == []  # the event is not delivered re-entrantly
-        assert ear.events[0] == (5, "'nonsense' is not HOST:PORT")
-        ear.do(lambda: ear.peers.hang_up(5))
-        ear.do(lambda: ear.peers.hang_up(5))
-        ear.do(lambda: ear.peers.dial(5, str(other.endpoint)))
-        until(lambda: ear.events[-1] == (5, "up"))
-        ear.do(lambda: ear.peers.hang_up(5))
+        assert recorder.events[0] == (5, "'nonsense' is not HOST:PORT")
+        recorder.call(lambda: recorder.peers.disconnect(5))
+        recorder.call(lambda: recorder.peers.disconnect(5))
+        recorder.call(lambda: recorder.peers.connect(5, str(other.endpoint)))
+        until(lambda: recorder.events[-1] == (5, "up"))
+        recorder.call(lambda: recorder.peers.disconnect(5))
         until(lambda: len(other.peers.connections) == 0)
-        assert ear.events[-1] == (5, "up")
+        assert recorder.events[-1] == (5, "up")
 
 
 def test_connection_cancelled_during_lookup_is_not_opened(
@@ -232,24 +235,26 @@ def test_connection_cancelled_during_lookup_is_not_opened(
         return look_up("127.0.0.1", port, **options)
 
     monkeypatch.setattr("socket.getaddrinfo", slow)
-    with Ear() as ear, Ear() as other:
-        ear.do(lambda: ear.peers.dial(5, f"broker5.example:{other.endpoint.port}"))
-        ear.do(lambda: ear.peers.hang_up(5))
+    with PeerRecorder() as recorder, PeerRecorder() as other:
+        recorder.call(lambda: recorder.peers.connect(5, f"broker5.example:{other.endpoint.port}"))
+        recorder.call(lambda: recorder.peers.disconnect(5))
         answer.set()
         until(lambda: all("resolve-5" not in thread.name for thread in threading.enumerate()))
-        ear.do(lambda: ear.peers.dial(6, str(other.endpoint)))
-        until(lambda: ear.events == [(6, "up")])
-        until(lambda: ear.bulk_events == [(6, "up")])
+        recorder.call(lambda: recorder.peers.connect(6, str(other.endpoint)))
+        until(lambda: recorder.events == [(6, "up")])
+        until(lambda: recorder.bulk_events == [(6, "up")])
         assert len(other.peers.connections) == 2
 
 
 def test_reactor_keeps_running_after_peer_sockets_close() -> None:
-    with Ear() as ear, Ear() as other:
-        ear.do(lambda: ear.peers.dial(5, str(other.endpoint)))
-        until(lambda: ear.events == [(5, "up")])
-        ear.do(ear.peers.close)
-        ear.do(lambda: None)
-        watched = [made for made, _ in ear.reactor._poller.sockets if isinstance(made, zmq.Socket)]
+    with PeerRecorder() as recorder, PeerRecorder() as other:
+        recorder.call(lambda: recorder.peers.connect(5, str(other.endpoint)))
+        until(lambda: recorder.events == [(5, "up")])
+        recorder.call(recorder.peers.close)
+        recorder.call(lambda: None)
+        watched = [
+            made for made, _ in recorder.reactor._poller.sockets if isinstance(made, zmq.Socket)
+        ]
         assert not any(made.closed for made in watched)
         until(lambda: len(other.peers.connections) == 0)
 
@@ -261,29 +266,29 @@ def test_send_to_stalled_peer_fails_instead_of_blocking() -> None:
     port = stuck.bind_to_random_port("tcp://127.0.0.1")
     message = [bytes(MAX_MESSAGE_BYTES)]
     sent: list[bool] = []
-    with Ear() as ear:
-        ear.do(lambda: ear.peers.dial(5, f"127.0.0.1:{port}"))
-        until(lambda: ear.events == [(5, "up")])
+    with PeerRecorder() as recorder:
+        recorder.call(lambda: recorder.peers.connect(5, f"127.0.0.1:{port}"))
+        until(lambda: recorder.events == [(5, "up")])
 
         def send_some() -> bool:
-            ear.do(lambda: sent.extend(ear.peers.send(5, message) for _ in range(10)))
+            recorder.call(lambda: sent.extend(recorder.peers.send(5, message) for _ in range(10)))
             return not any(sent[-10:])
 
         until(send_some)
         # The bound covers the send queue, the receive queue and the kernel's socket buffers.
         assert sent.count(True) < 4 * SEND_QUEUE
-        assert ear.events == [(5, "up")]
-        ear.do(lambda: ear.peers.hang_up(5))
+        assert recorder.events == [(5, "up")]
+        recorder.call(lambda: recorder.peers.disconnect(5))
     context.destroy(linger=0)
 
 
 def test_bind_failure_includes_a_hint() -> None:
-    with Ear() as ear:
+    with PeerRecorder() as recorder:
         reactor = Reactor(BrokerConfig())
-        second = Peers(reactor, BrokerConfig())
+        second = PeerTransport(reactor, BrokerConfig())
         with pytest.raises(ListenFailed) as caught:
-            second.bind(ear.endpoint)
-        assert str(ear.endpoint) in caught.value.cause
+            second.bind(recorder.endpoint)
+        assert str(recorder.endpoint) in caught.value.cause
         assert "--peer-listen" in caught.value.hint
         second.close()
         reactor.close()
@@ -295,16 +300,16 @@ def test_bind_failure_includes_a_hint() -> None:
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hanging"])
 def test_heartbeats_detect_killed_or_paused_peer(tmp_path: Path, how: signal.Signals) -> None:
     # Digests are effectively disabled, so only heartbeats can detect a pause. They need 1.5 s.
-    node = MeshNode(1, digest_interval_ms=NEVER_MS)
+    node = GossipNode(1, digest_interval_ms=NEVER_MS)
     (tmp_path / "1").write_text(str(node.endpoint), encoding="utf-8")
     with process(2, tmp_path) as other, running(node):
         endpoint = (tmp_path / "2").read_text(encoding="utf-8")
         listed = [BrokerInfo(2, "", peer_endpoint=endpoint)]
-        node.do(lambda: node.mesh.set_peers(listed))
-        until(lambda: node.do(lambda: node.mesh.is_connected(2)))
+        node.call(lambda: node.gossip.set_peers(listed))
+        until(lambda: node.call(lambda: node.gossip.is_connected(2)))
         assert leader_at(node, 2) == Leader(2, 1)
         other.send_signal(how)
-        until(lambda: not node.do(lambda: node.mesh.is_connected(2)))
+        until(lambda: not node.call(lambda: node.gossip.is_connected(2)))
 
 
 def test_message_before_accept_event_still_identifies_the_connection(
@@ -312,30 +317,30 @@ def test_message_before_accept_event_still_identifies_the_connection(
 ) -> None:
     clock_ms = [1000]
     monkeypatch.setattr(Reactor, "monotonic_ms", staticmethod(lambda: clock_ms[0]))
-    ear = Ear()
-    ear.believes = True
-    with dealer(ear.endpoint) as speaker:
+    recorder = PeerRecorder()
+    recorder.accepts_messages = True
+    with dealer(recorder.endpoint) as speaker:
         speaker.send(b"hello")
         # Both the message and the accept event are queued before the reactor first runs.
-        assert ear.peers._router.poll(20_000)
-        with ear:
-            until(lambda: ear.received == [[b"hello"]])
+        assert recorder.peers._router.poll(20_000)
+        with recorder:
+            until(lambda: recorder.received == [[b"hello"]])
             clock_ms[0] += NEVER_MS
-            ear.do(lambda: None)
-            ear.do(lambda: None)  # all timers that were due have now fired
-            assert len(ear.peers.connections) == 1
-            assert ear.peers.connections.strangers == 0
+            recorder.call(lambda: None)
+            recorder.call(lambda: None)  # all timers that were due have now fired
+            assert len(recorder.peers.connections) == 1
+            assert recorder.peers.connections.silent_or_unidentified == 0
 
 
 # -- Unidentified connections ------------------------------------------------------------
 
 
 @contextlib.contextmanager
-def pair(*, handshake_timeout_ms: int = 3000) -> Iterator[MeshNode]:
+def pair(*, handshake_timeout_ms: int = 3000) -> Iterator[GossipNode]:
     """Connect two nodes and yield the first. Afterwards, check that gossip still works."""
     # Use a long heartbeat interval, so that a stall of this process does not disconnect the nodes.
     one, other = (
-        MeshNode(
+        GossipNode(
             number, handshake_timeout_ms=handshake_timeout_ms, peer_heartbeat_interval_ms=60_000
         )
         for number in (1, 2)
@@ -343,7 +348,7 @@ def pair(*, handshake_timeout_ms: int = 3000) -> Iterator[MeshNode]:
     with running(one, other):
         until(lambda: all_see_all([one, other]))
         yield one
-        other.do(lambda: other.mesh.hold(leading(77, epoch=7)))
+        other.call(lambda: other.gossip.set_state(leading(77, epoch=7)))
         until(lambda: leader_at(one, 77) == Leader(2, 7))
         until(lambda: all_see_all([one, other]))
 
@@ -358,12 +363,12 @@ GARBAGE = [
     [hello(2)],
     [encode(Announce(1 << 40, 0, 1, True, [leading(1, epoch=99)], []))],
     [b"x"] * 100,
-    [b""] * (SKIPPED_FRAMES_PER_TURN * 3 // 2),
+    [b""] * (SKIPPED_FRAMES_PER_ITERATION * 3 // 2),
 ]
 
 
-def has_refused(node: MeshNode, messages: int) -> bool:
-    return node.mesh.refused.total() >= messages
+def has_rejected(node: GossipNode, messages: int) -> bool:
+    return node.gossip.refused.total() >= messages
 
 
 def test_garbage_is_rejected_and_counted() -> None:
@@ -373,8 +378,8 @@ def test_garbage_is_rejected_and_counted() -> None:
             with dealer(node.endpoint) as stranger:
                 for message in GARBAGE:
                     stranger.send_multipart(message)
-                until(partial(has_refused, node, len(GARBAGE) * times))
-            assert node.mesh.refused == {
+                until(partial(has_rejected, node, len(GARBAGE) * times))
+            assert node.gossip.refused == {
                 Refusal.MALFORMED: 4 * times,
                 Refusal.TOO_LARGE: times,
                 Refusal.BEFORE_HELLO: times,
@@ -382,13 +387,13 @@ def test_garbage_is_rejected_and_counted() -> None:
                 Refusal.OWN_ID: times,
                 Refusal.OTHER_DIRECTORY: 2 * times,
             }
-        assert node.peers.connections.strangers == 0
-        assert node.rows() == {}
+        assert node.peers.connections.silent_or_unidentified == 0
+        assert node.replica_states() == {}
 
 
 def test_sender_of_only_garbage_is_disconnected() -> None:
     with pair(handshake_timeout_ms=100) as node:
-        before = node.peers.connections.strangers
+        before = node.peers.connections.silent_or_unidentified
         for _ in range(2):
             with dealer(node.endpoint, RECONNECT_IVL=-1) as stranger:
                 monitor: zmq.Socket[bytes] = stranger.get_monitor_socket(zmq.EVENT_DISCONNECTED)
@@ -397,9 +402,9 @@ def test_sender_of_only_garbage_is_disconnected() -> None:
                 assert monitor.poll(20_000)
                 monitor.close(linger=0)
         # The real peer's connection is older than the second garbage connection, and stayed open.
-        until(lambda: node.peers.connections.strangers >= before + 2)
-        assert node.peers.connections.strangers == before + 2
-        assert node.rows() == {}
+        until(lambda: node.peers.connections.silent_or_unidentified >= before + 2)
+        assert node.peers.connections.silent_or_unidentified == before + 2
+        assert node.replica_states() == {}
 
 
 @pytest.mark.parametrize(
@@ -412,7 +417,7 @@ def test_non_zeromq_connection_is_closed(text: bytes) -> None:
         place = (node.endpoint.host, node.endpoint.port)
         with socket.create_connection(place, timeout=20) as stranger:
             stranger.sendall(text)
-            assert is_hung_up(stranger)
+            assert is_closed_by_peer(stranger)
 
 
 @pytest.mark.parametrize(
@@ -431,25 +436,27 @@ def test_old_zmtp_versions_are_disconnected_without_affecting_brokers(text: byte
         for _ in range(2):
             with socket.create_connection(place, timeout=20) as stranger:
                 stranger.sendall(text)
-                assert is_hung_up(stranger)
+                assert is_closed_by_peer(stranger)
 
 
 def test_oversized_frame_closes_only_its_connection() -> None:
-    with pair() as node, shaken_hands(str(node.endpoint)) as stranger:
+    with pair() as node, zmtp_connection(str(node.endpoint)) as stranger:
         stranger.sendall(struct.pack(">BQ", 2, MAX_FRAME_BYTES + 1))  # only the frame header
-        assert is_hung_up(stranger)
-        assert node.do(lambda: node.peers.connections.strangers) == 0, "not for its silence"
-        assert node.mesh.refused == {}
+        assert is_closed_by_peer(stranger)
+        assert node.call(lambda: node.peers.connections.silent_or_unidentified) == 0, (
+            "not for its silence"
+        )
+        assert node.gossip.refused == {}
 
 
 def test_connections_over_limit_are_closed_and_brokers_stay_connected() -> None:
     with pair() as node:
-        node.peers.connections.most = 3
+        node.peers.connections.max_connections = 3
         place = (node.endpoint.host, node.endpoint.port)
         with contextlib.ExitStack() as stack:
             flood = [
                 stack.enter_context(socket.create_connection(place, timeout=20)) for _ in range(20)
             ]
-            assert all(is_hung_up(stranger) for stranger in flood[2:])
+            assert all(is_closed_by_peer(stranger) for stranger in flood[2:])
         # Some may have been closed as unidentified before they were counted against the limit.
         assert node.peers.connections.refused >= 10

@@ -11,12 +11,12 @@ from tests.cluster import sandbox
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import environment
 
-MOST_S = 900.0
+TIMEOUT_S = 900.0
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.timeout(MOST_S + 60),
-    pytest.mark.skipif(bool(sandbox.why_not()), reason=sandbox.why_not()),
+    pytest.mark.timeout(TIMEOUT_S + 60),
+    pytest.mark.skipif(bool(sandbox.unavailable_reason()), reason=sandbox.unavailable_reason()),
 ]
 
 
@@ -29,7 +29,7 @@ def cut(mode: str, folder: Path, images: int) -> dict[str, int]:
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=MOST_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr

@@ -23,7 +23,7 @@ from ringlog.storage.types import Buffer
 from ringlog.tools.launch.ports import free_port
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic, read
-from tests.fixtures.ipv6 import held_up, needs_ipv6
+from tests.fixtures.ipv6 import io_threads_blocked, needs_ipv6
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.wire_client import WireClient, records_in
 
@@ -203,7 +203,7 @@ def test_producer_and_member_survive_graceful_restart_over_ipv6(tmp_path: Path) 
     ):
         first = producer.send("orders", b"first").result(30)
         (record,) = read(member, 1)
-        with held_up(producer._client, member._client):
+        with io_threads_blocked(producer._client, member._client):
             broker.stop()
             second = producer.send("orders", b"second")
             member.ack(record)

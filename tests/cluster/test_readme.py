@@ -80,11 +80,11 @@ def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterato
 
 def test_readme_commands(tmp_path: Path) -> None:
     shell = environment(free_address())
-    typed = [command for command in commands() if command not in NOT_RUN]
-    assert typed[0] == "ringlog broker &"
+    args = [command for command in commands() if command not in NOT_RUN]
+    assert args[0] == "ringlog broker &"
     outputs = []
     with broker_from("ringlog broker", tmp_path, shell):
-        for command in typed[1:]:
+        for command in args[1:]:
             done = subprocess.run(
                 ["bash", "-c", command], cwd=tmp_path, env=shell, capture_output=True, check=False
             )
@@ -124,9 +124,9 @@ def test_worker_examples_dead_letter_invalid_json_and_leave_on_sigterm(
     address = free_address()
     code = list(filter(is_worker, blocks("python")))[number].replace("127.0.0.1:5555", address)
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
-        (typed,) = [block for block in blocks("sh") if "parcels" in block]
+        (args,) = [block for block in blocks("sh") if "parcels" in block]
         subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", typed], env=environment(address), check=True
+            ["bash", "-eo", "pipefail", "-c", args], env=environment(address), check=True
         )
         words = [sys.executable, "-W", "error", "-c", code]
         with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as worker:
@@ -147,7 +147,7 @@ def test_worker_examples_dead_letter_invalid_json_and_leave_on_sigterm(
     assert [letter.offset for letter in letters] == [bad.result().offset]
 
 
-STOPPED_AMID = """
+SIGTERM_DURING_RECORD = """
 import builtins
 
 def print(value):  # what the example does with a record
@@ -159,7 +159,7 @@ def print(value):  # what the example does with a record
 def test_manual_loop_example_acks_processed_records_on_sigterm(tmp_path: Path) -> None:
     address = free_address()
     code = list(filter(is_worker, blocks("python")))[2]
-    code = STOPPED_AMID + code.replace("127.0.0.1:5555", address)
+    code = SIGTERM_DURING_RECORD + code.replace("127.0.0.1:5555", address)
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
         admin.create_topic("parcels")
         with BatchProducer(address) as producer:
@@ -206,8 +206,8 @@ def test_cluster_example_brokers_find_each_other(
     (block,) = [block for block in blocks("sh") if "--zookeeper" in block]
     addresses = [free_address(), free_address()]
     with ExitStack() as running:
-        for number, typed in enumerate(block.splitlines()):
-            command = re.sub(r"--listen \S+", f"--listen {addresses[number]}", typed, count=1)
+        for number, args in enumerate(block.splitlines()):
+            command = re.sub(r"--listen \S+", f"--listen {addresses[number]}", args, count=1)
             command = re.sub(r"--peer-listen \S+", f"--peer-listen {free_address()}", command)
             command = re.sub(r"--zookeeper \S+", f"--zookeeper {zookeeper.hosts}", command)
             assert command.endswith(" --insecure")

@@ -11,7 +11,7 @@ from tests.cluster.log_files import FOLDER, real_files
 from tests.fixtures.processes import CliBroker, ringlog
 
 
-def as_it_comes_back(content: bytes) -> bytes:
+def expected_output(content: bytes) -> bytes:
     """Return the expected output of `consume`: the content, with a final newline if it had none."""
     return content if content.endswith(b"\n") or not content else content + b"\n"
 
@@ -29,11 +29,11 @@ def test_files_round_trip_before_and_after_kill_9(
     for topic, path in files.items():
         broker_process.output_of("topic", "create", topic)
         broker_process.output_of("produce", topic, "--file", path, "--compression", compression)
-        assert broker_process.everything_in(topic) == as_it_comes_back(path.read_bytes())
+        assert broker_process.everything_in(topic) == expected_output(path.read_bytes())
     broker_process.kill()
     broker_process.start()
     for topic, path in files.items():
-        assert broker_process.everything_in(topic) == as_it_comes_back(path.read_bytes())
+        assert broker_process.everything_in(topic) == expected_output(path.read_bytes())
     broker_process.stop()
     dumped = ringlog("log", "dump", broker_process.data, "--json")
     codecs = {json.loads(line)["codec"] for line in dumped.stdout.splitlines()}

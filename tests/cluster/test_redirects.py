@@ -38,9 +38,9 @@ def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster
 def test_non_leader_redirects_every_request_to_the_leader(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
         admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1)
-    rows = ask.led(cluster.addresses[0], "orders")
+    rows = ask.wait_for_leaders(cluster.addresses[0], "orders")
     for broker in cluster.brokers:
-        assert ask.led(broker.address, "orders") == rows
+        assert ask.wait_for_leaders(broker.address, "orders") == rows
         with WireClient(broker.address) as client:
             for row, request in product(rows, REQUESTS):
                 if row.leader == broker.place.broker_id:
@@ -66,7 +66,7 @@ def test_non_controller_redirects_to_the_controller(cluster: LocalCluster) -> No
         assert (refused.value.broker_id, refused.value.endpoint) == (controller, right.address)
     with WireClient(cluster.broker(controller).address) as client:
         client.create_topic("here")
-    assert len(ask.led(cluster.addresses[0], "here")) == 1
+    assert len(ask.wait_for_leaders(cluster.addresses[0], "here")) == 1
 
 
 def test_clients_with_one_bootstrap_broker_reach_all_partitions(cluster: LocalCluster) -> None:

@@ -37,7 +37,7 @@ def place_in(folder: Path, zookeeper: str, broker_id: int) -> BrokerPlace:
     )
 
 
-def refusal(place: BrokerPlace, **settings: str) -> str:
+def startup_error(place: BrokerPlace, **settings: str) -> str:
     """Start a broker, assert that it exits with code 1, and return its last line of output."""
     broker = LocalBroker(place, settings, [])
     broker.spawn()
@@ -60,21 +60,21 @@ def brokers_of(cluster: LocalCluster) -> list[tuple[int, str]]:
 
 def test_id_of_live_broker_is_rejected(cluster: LocalCluster, tmp_path: Path) -> None:
     live = cluster.broker(1).place
-    line = refusal(place_in(tmp_path / "other", live.zookeeper, 1))
+    line = startup_error(place_in(tmp_path / "other", live.zookeeper, 1))
     assert f"broker id 1 is taken by the live broker at {live.address}" in line
     assert "give each broker its own broker_id (--id)" in line
     assert brokers_of(cluster) == [(1, live.address)]
-    assert [row.leader for row in ask.led(live.address, "orders")] == [1]
+    assert [row.leader for row in ask.wait_for_leaders(live.address, "orders")] == [1]
 
 
-def start_beside_a_dead_session(cluster: LocalCluster, told: str) -> None:
+def restart_with_stale_session(cluster: LocalCluster, message: str) -> None:
     """Restart the killed broker 1, and check that it waits for its previous session to end.
 
     The broker must log the expected message, and start serving only after its old znode is deleted.
     """
     broker = cluster.broker(1)
     broker.spawn()
-    until(lambda: told in broker.log(), f"the broker logs: {told}")
+    until(lambda: message in broker.log(), f"the broker logs: {message}")
     assert "listening on" not in broker.log()
     end_session_of(broker)
     broker.wait_until_ready()
@@ -83,13 +83,13 @@ def start_beside_a_dead_session(cluster: LocalCluster, told: str) -> None:
 
 def test_restarted_broker_waits_for_its_previous_session(cluster: LocalCluster) -> None:
     cluster.kill_broker(1)
-    start_beside_a_dead_session(cluster, "an earlier run of broker 1 is still registered")
+    restart_with_stale_session(cluster, "an earlier run of broker 1 is still registered")
 
 
 def test_wiped_broker_also_waits_for_its_previous_session(cluster: LocalCluster) -> None:
     cluster.kill_broker(1)
     shutil.rmtree(cluster.broker(1).data)
-    start_beside_a_dead_session(cluster, "is still registered from another data directory")
+    restart_with_stale_session(cluster, "is still registered from another data directory")
 
 
 def test_directory_of_another_broker_is_rejected(cluster: LocalCluster) -> None:
@@ -97,7 +97,7 @@ def test_directory_of_another_broker_is_rejected(cluster: LocalCluster) -> None:
     theirs = cluster.broker(1).place
     place = place_in(theirs.folder, theirs.zookeeper, 2)
     theirs.data.rename(place.data)
-    line = refusal(place)
+    line = startup_error(place)
     assert f"{place.data} belongs to broker 1, not to broker 2" in line
     place.data.rename(theirs.data)
     cluster.start_broker(1)
@@ -112,17 +112,17 @@ def test_directory_of_another_cluster_is_rejected(
     place = dataclasses.replace(cluster.broker(1).place, zookeeper=elsewhere)
     with LocalCluster(tmp_path / "elsewhere", elsewhere, brokers=1) as other:
         own = brokers_of(other)
-        line = refusal(place)
+        line = startup_error(place)
         assert "cluster" in line
         assert brokers_of(other) == own
     cluster.start_broker(1)
-    assert [row.leader for row in ask.led(place.address, "orders")] == [1]
+    assert [row.leader for row in ask.wait_for_leaders(place.address, "orders")] == [1]
 
 
 def test_new_broker_without_zookeeper_exits_without_creating_data(tmp_path: Path) -> None:
     address = f"{HOST}:{free_port()}"
     place = place_in(tmp_path, address, 1)
-    line = refusal(place, RINGLOG_ZOOKEEPER_START_TIMEOUT_MS="700")
+    line = startup_error(place, RINGLOG_ZOOKEEPER_START_TIMEOUT_MS="700")
     assert f"no ZooKeeper answered in 700 ms: {address}" in line
     assert not place.data.exists()
 
@@ -130,7 +130,7 @@ def test_new_broker_without_zookeeper_exits_without_creating_data(tmp_path: Path
 def test_peer_port_in_use_is_reported(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     place = place_in(tmp_path, zookeeper.hosts, 1)
     with socket.create_server((HOST, int(place.peer_address.rpartition(":")[2]))):
-        line = refusal(place)
+        line = startup_error(place)
     assert place.peer_address in line
     assert "in use" in line
     with LocalCluster(tmp_path / "cluster", zookeeper.hosts, brokers=1) as cluster:
@@ -142,7 +142,7 @@ def test_replication_factor_above_broker_count_is_rejected(cluster: LocalCluster
         with pytest.raises(InvalidReplicationFactor, match="replication factor 2 was asked for"):
             admin.create_topic("twice", replication_factor=2)
         assert admin.list_topics() == ["orders"]
-    typed = ("topic", "create", "twice", "--replication-factor", "2")
-    result = ringlog(*typed, "-b", cluster.bootstrap_servers)
+    args = ("topic", "create", "twice", "--replication-factor", "2")
+    result = ringlog(*args, "-b", cluster.bootstrap_servers)
     assert result.returncode == 3
     assert b"replication factor 2 was asked for" in result.stderr

@@ -20,14 +20,14 @@ from tests.fixtures.processes import ringlog
 from tests.fixtures.replicated_cluster import (
     BROKERS,
     await_equal_replicas,
-    await_in_step,
     flip_a_byte,
-    hand_over,
     leaders,
     make_topic,
+    transfer_leadership,
     values_in,
+    wait_until_in_sync,
 )
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 RECORDS = 500
 
@@ -36,7 +36,7 @@ def send(cluster: LocalCluster, topic: str, values: Sequence[bytes]) -> None:
     with BatchProducer(cluster.addresses, batch_size=20) as producer:
         deliveries = [producer.send(topic, value, partition=0) for value in values]
         for delivery in deliveries:
-            delivery.result(PATIENCE_S)
+            delivery.result(WAIT_TIMEOUT_S)
 
 
 def stored(cluster: LocalCluster, topic: str) -> list[bytes | None]:
@@ -84,7 +84,7 @@ def test_wiped_broker_is_re_replicated_and_votes_again(
     cluster.start_broker(wiped)
     assert await_equal_replicas(cluster, "wiped") == before
     # Only a voter can become the leader, so this transfer shows that the replica votes.
-    hand_over(cluster, "wiped", 0, wiped)
+    transfer_leadership(cluster, "wiped", 0, wiped)
     send(cluster, "wiped", more := numbered(10, first=RECORDS))
     assert values_in(await_equal_replicas(cluster, "wiped")) == values + more
     assert stored(cluster, "wiped") == values + more
@@ -105,9 +105,9 @@ def test_corrupt_follower_is_re_replicated_and_never_serves_bad_data(
     assert checked.returncode == 6, "the flip is no damage"
     cluster.start_broker(damaged)
     assert await_equal_replicas(cluster, "flipped") == before
-    await_in_step(cluster, "flipped")
+    wait_until_in_sync(cluster, "flipped")
     # The replica regains its vote within the term in which it discarded its log.
-    hand_over(cluster, "flipped", 0, damaged)
+    transfer_leadership(cluster, "flipped", 0, damaged)
     until(lambda: leaders(cluster, "flipped") == [damaged])
     assert stored(cluster, "flipped") == values
 

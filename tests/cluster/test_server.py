@@ -80,7 +80,7 @@ def test_large_frames_are_zero_copy_and_small_frames_are_copied(tmp_path: Path) 
 def test_queued_responses_are_sent_without_waiting_for_a_timer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reactor, "LOOK_MS", FOR_EVER_MS)
+    monkeypatch.setattr(reactor, "BACKLOG_CHECK_MS", FOR_EVER_MS)
     # zmq_poll misses a wake-up about once in thousands of runs, so the periodic sweep must stay on.
     # It is slow enough that a reactor that relied on it would time out, as it would need dozens.
     monkeypatch.setattr(reactor, "SWEEP_INTERVAL_MS", 15_000)
@@ -249,7 +249,7 @@ def test_stop_blocked_by_disk_triggers_forced_exit(tmp_path: Path) -> None:
     gave_up, disk_answers = threading.Event(), threading.Event()
     broker.server._give_up = lambda wait_s: threading.Timer(wait_s, gave_up.set).start()
     broker.server.start()
-    broker.core.context.shell.run(lambda: disk_answers.wait(20), lambda _result, _error: None)
+    broker.core.context.runtime.run(lambda: disk_answers.wait(20), lambda _result, _error: None)
     broker.server.request_stop()
     # At this point a real broker process would be forced to exit.
     assert gave_up.wait(20)
@@ -259,8 +259,8 @@ def test_stop_blocked_by_disk_triggers_forced_exit(tmp_path: Path) -> None:
 
 def test_forced_exit_works_while_c_code_holds_the_gil() -> None:
     program = (
-        "import ctypes; from ringlog.broker.runtime.process_limits import end_process_in;"
-        "pause = ctypes.PyDLL(None).pause; end_process_in(0.2); pause()"
+        "import ctypes; from ringlog.broker.runtime.process_limits import force_exit_after;"
+        "pause = ctypes.PyDLL(None).pause; force_exit_after(0.2); pause()"
     )
     ended = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, timeout=20, check=False
@@ -271,8 +271,8 @@ def test_forced_exit_works_while_c_code_holds_the_gil() -> None:
 def test_forced_exit_works_with_gil_held_and_stderr_blocked() -> None:
     program = (
         "import ctypes; from ringlog.broker.runtime import stdio, process_limits;"
-        "stdio.LAST_WORDS_S = 0; pause = ctypes.PyDLL(None).pause;"
-        "process_limits.end_process_in(0, pause); pause()"
+        "stdio.DRAIN_TIMEOUT_S = 0; pause = ctypes.PyDLL(None).pause;"
+        "process_limits.force_exit_after(0, pause); pause()"
     )
     with full_pipe() as (_, unread):
         ended = subprocess.run(
@@ -317,7 +317,7 @@ def test_exception_in_callback_stops_the_broker(
 ) -> None:
     broker = StubBroker(tmp_path)
     broker.server.start()
-    shell = broker.core.context.shell
+    shell = broker.core.context.runtime
     with broker.client() as client:
         waiting_fetch(client, broker)
         shell.run(lambda: None, lambda _result, _error: broker.core.frames[99])

@@ -10,7 +10,7 @@ from ringlog.client import Admin
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.report import judge_file
+from ringlog.tools.history.report import check_file
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.soak import Soak
 from tests.fixtures.processes import CliBroker, command
@@ -43,7 +43,7 @@ def test_clean_run_passes_and_foreign_record_is_reported(tmp_path: Path) -> None
         assert b"phantom" in result.stdout
         assert b"not-mine" in result.stdout
         assert topics(broker) == ["verified"], "evidence is kept"
-    assert judge_file(path).anomalies == {"phantom": 1}
+    assert check_file(path).anomalies == {"phantom": 1}
 
 
 def test_deleted_records_count_as_lost_unless_deletions_are_allowed(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_deleted_records_count_as_lost_unless_deletions_are_allowed(tmp_path: Pa
 
 def leave_the_group(soak: Soak) -> None:
     """Run a soak phase whose only group member stops before the records arrive."""
-    with soak.part() as part:
+    with soak.phase() as part:
         part.members[0].stop()
         until(lambda: part.acknowledged > 100)
 
@@ -83,6 +83,6 @@ def test_records_never_delivered_to_group_are_reported(tmp_path: Path) -> None:
             pytest.raises(DeadlineExceeded, match="the group did not get"),
         ):
             leave_the_group(Soak(journal, load))
-        found = judge_file(path)
+        found = check_file(path)
     assert set(found.anomalies) == {"missed"}
     assert found.judged == found.sent > 100

@@ -20,7 +20,7 @@ from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
-PATIENCE_S = 90
+WAIT_TIMEOUT_S = 90
 
 
 def free_base_port(brokers: int) -> int:
@@ -66,7 +66,7 @@ class Run:
 
     def end(self) -> tuple[int, str]:
         """Wait for the script to exit, and return its exit code and standard error."""
-        _, stderr = self.process.communicate(timeout=PATIENCE_S)
+        _, stderr = self.process.communicate(timeout=WAIT_TIMEOUT_S)
         return self.process.returncode, stderr
 
 
@@ -84,7 +84,7 @@ def script(folder: Path, *arguments: str) -> Iterator[Run]:
     finally:
         if process.poll() is None:
             process.terminate()
-            process.communicate(timeout=PATIENCE_S)
+            process.communicate(timeout=WAIT_TIMEOUT_S)
 
 
 def runs(pid: int) -> bool:
@@ -175,7 +175,7 @@ def test_broker_that_died_before_monitoring_began_is_reported(
     monkeypatch.setattr(ClusterRun, "_show", die_at_once)
     run = ClusterRun(tmp_path, brokers=1, base_port=free_base_port(1))
     run.run(zookeeper.hosts)
-    assert run.has_losses
+    assert run.has_crashes
     assert capsys.readouterr().err.count("died: signal 9") == 1
 
 

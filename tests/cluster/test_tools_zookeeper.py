@@ -12,7 +12,7 @@ import pytest
 from ringlog.tools.launch.ports import free_port
 from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 from tests.fixtures.paths import ROOT
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
 
@@ -29,7 +29,7 @@ def script(*arguments: str | Path) -> Iterator["subprocess.Popen[str]"]:
     finally:
         if process.poll() is None:
             process.terminate()
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=WAIT_TIMEOUT_S)
 
 
 def text_of(process: "subprocess.Popen[str]") -> str:
@@ -66,7 +66,7 @@ def test_signal_stops_the_server_and_exits_0(tmp_path: Path, number: signal.Sign
         text = text_of(process)
         until(ZooKeeperServer(tmp_path, port=port).serves)
         process.send_signal(number)
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert (process.returncode, stderr) == (0, "")
     assert f"--zookeeper 127.0.0.1:{port}" in text
     assert str(tmp_path / "zookeeper/zookeeper.log") in text
@@ -78,7 +78,7 @@ def test_repeated_signals_during_shutdown_leave_no_server_running(tmp_path: Path
         pid = server_in(text_of(process))
         for _ in range(20):
             process.send_signal(signal.SIGINT)
-        process.communicate(timeout=PATIENCE_S)
+        process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode in {0, 130}, "the later ones are from somebody who does not wait"
     assert not runs(pid)
 
@@ -86,7 +86,7 @@ def test_repeated_signals_during_shutdown_leave_no_server_running(tmp_path: Path
 def test_server_crash_exits_1_and_shows_its_log(tmp_path: Path) -> None:
     with script("--port", str(free_port()), "--data-dir", tmp_path) as process:
         os.kill(server_in(text_of(process)), signal.SIGKILL)
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 1
     assert "error: ZooKeeper ended by itself" in stderr
     assert (tmp_path / "zookeeper.log").read_text().splitlines()[-1] in stderr
@@ -97,7 +97,7 @@ def test_port_in_use_prints_error_and_hint(
     tmp_path: Path, shared_zookeeper: ZooKeeperProcess
 ) -> None:
     with script("--port", str(shared_zookeeper.port), "--data-dir", tmp_path) as process:
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 1
     assert stderr == f"error: {shared_zookeeper.address} is taken\nhint: choose another port\n"
 
@@ -105,6 +105,6 @@ def test_port_in_use_prints_error_and_hint(
 @pytest.mark.parametrize("port", ["0", "65536", "x"])
 def test_invalid_port_is_rejected(tmp_path: Path, port: str) -> None:
     with script("--port", port, "--data-dir", tmp_path) as process:
-        _, stderr = process.communicate(timeout=PATIENCE_S)
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 2
     assert "argument --port" in stderr

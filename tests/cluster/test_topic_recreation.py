@@ -30,7 +30,7 @@ from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.tools.launch.local_cluster import LocalBroker, LocalCluster
 from tests.fixtures import cluster_queries as ask
 from tests.fixtures.clusters import cluster_of, end_session_of, topic_node
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperChroot, zookeeper_client
 
@@ -38,7 +38,7 @@ PARTITIONS = 6
 KEPT = 10 * PARTITIONS
 BATCH = encode_batch([b"raw"], timestamps=1_700_000_000_000)
 
-Life = dict[int, list[bytes]]
+Incarnation = dict[int, list[bytes]]
 """The values that a consumer received between two topic errors, by partition."""
 
 
@@ -53,7 +53,7 @@ class Traffic:
 
     def __init__(self, bootstrap: str) -> None:
         self.sent: list[tuple[bytes, Delivery]] = []
-        self.lives: list[Life] = [{}]
+        self.incarnations: list[Incarnation] = [{}]
         self.failures: list[BaseException] = []
         self._bootstrap = bootstrap
         self._stopping = threading.Event()
@@ -84,7 +84,7 @@ class Traffic:
     def until_read(self, value: bytes) -> None:
         """Wait until the consumer has received `value`."""
         until(
-            lambda: any(value in rows for rows in list(self.lives[-1].values())),
+            lambda: any(value in rows for rows in list(self.incarnations[-1].values())),
             f"the consumer reads {value!r}",
         )
 
@@ -114,10 +114,10 @@ class Traffic:
                         consumer.subscribe("orders")
                     for record in consumer.poll(0.05):
                         assert isinstance(record.value, bytes)
-                        self.lives[-1].setdefault(record.partition, []).append(record.value)
+                        self.incarnations[-1].setdefault(record.partition, []).append(record.value)
                 except (StaleTopic, UnknownTopic, UnknownPartition):
                     consumer.assign([])
-                    self.lives.append({})
+                    self.incarnations.append({})
 
 
 def acknowledged(sent: list[tuple[bytes, Delivery]]) -> set[bytes]:
@@ -134,7 +134,7 @@ def uuids_on_disk(broker: LocalBroker) -> Counter[bytes]:
     return found
 
 
-def held_back(cluster: LocalCluster) -> bool:
+def has_pending_deletions(cluster: LocalCluster) -> bool:
     with cluster.admin() as admin:
         return admin.cluster_status().pending_deletions > 0
 
@@ -176,11 +176,11 @@ def test_records_of_old_and_new_topic_are_never_mixed(cluster: LocalCluster) -> 
                 cluster.start_broker(dead)
             for address in cluster.addresses:
                 check_holds(address, [*kept, *of_now], of_before)
-    until(lambda: not held_back(cluster), "no deletion is pending")
+    until(lambda: not has_pending_deletions(cluster), "no deletion is pending")
     assert len(set(uuids)) == len(uuids)
     on_disk = sum((uuids_on_disk(broker) for broker in cluster.brokers), Counter())
     assert on_disk == {uuids[-1]: PARTITIONS}
-    check_lives(traffic.lives, turns=len(uuids))
+    check_incarnations(traffic.incarnations, turns=len(uuids))
 
 
 def check_holds(address: str, own: list[bytes], foreign: set[bytes]) -> None:
@@ -196,7 +196,7 @@ def check_holds(address: str, own: list[bytes], foreign: set[bytes]) -> None:
     assert len(turns) == 1
 
 
-def check_lives(lives: list[Life], *, turns: int) -> None:
+def check_incarnations(lives: list[Incarnation], *, turns: int) -> None:
     """Assert that the consumer saw each deletion, and never mixed old and new records."""
     assert len(lives) >= turns
     seen = set()
@@ -214,7 +214,7 @@ def test_restarted_broker_removes_topic_deleted_while_it_was_down(
 ) -> None:
     with cluster.admin() as admin:
         old = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1).topic_uuid
-        rows = ask.led(cluster.addresses[0], "orders")
+        rows = ask.wait_for_leaders(cluster.addresses[0], "orders")
         dead = rows[0].leader
         held = uuids_on_disk(cluster.broker(dead))
         assert held == {old: [row.leader for row in rows].count(dead)}
@@ -222,14 +222,14 @@ def test_restarted_broker_removes_topic_deleted_while_it_was_down(
         admin.delete_topic("orders")
         assert admin.list_topics() == []
         assert uuids_on_disk(cluster.broker(dead)) == held
-        assert held_back(cluster)
+        assert has_pending_deletions(cluster)
         # The name can be reused at once, and the new topic is placed on the live brokers.
         new = admin.create_topic("orders", partitions=PARTITIONS, replication_factor=1).topic_uuid
         survivor = next(one for one in cluster.brokers if one.place.broker_id != dead)
-        replicas = {row.leader for row in ask.led(survivor.place.address, "orders")}
+        replicas = {row.leader for row in ask.wait_for_leaders(survivor.place.address, "orders")}
         assert replicas == {1, 2, 3} - {dead}
         cluster.start_broker(dead)
-        until(lambda: not held_back(cluster), "the restarted broker drops its replicas")
+        until(lambda: not has_pending_deletions(cluster), "the restarted broker drops its replicas")
         assert uuids_on_disk(cluster.broker(dead)) == {}
         until(
             lambda: not list(cluster.broker(dead).data.glob("*.deleted")),
@@ -246,18 +246,18 @@ def test_topic_creation_succeeds_right_after_a_broker_dies(
     with (
         cluster.admin() as admin,
         zookeeper_client(zookeeper.hosts) as client,
-        ThreadPoolExecutor(1) as aside,
+        ThreadPoolExecutor(1) as pool,
     ):
         # The dead broker is still registered, so the first attempt uses it and is rolled back.
         cluster.kill_broker(dead)
-        made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
+        made = pool.submit(admin.create_topic, "orders", PARTITIONS, 1)
         until(lambda: topic_node(client, "orders"), "the first attempt is registered")
         end_session_of(cluster.broker(dead))
-        made.result(PATIENCE_S)
+        made.result(WAIT_TIMEOUT_S)
     address = cluster.broker(controller).address
-    assert {row.leader for row in ask.led(address, "orders")} == {1, 2, 3} - {dead}
+    assert {row.leader for row in ask.wait_for_leaders(address, "orders")} == {1, 2, 3} - {dead}
     cluster.start_broker(dead)
-    until(lambda: not held_back(cluster), "nothing of the first attempt is left")
+    until(lambda: not has_pending_deletions(cluster), "nothing of the first attempt is left")
     assert not list(cluster.broker(dead).data.glob("orders-*"))
 
 
@@ -280,7 +280,7 @@ def test_consumer_that_missed_recreation_gets_an_error_instead_of_new_records(
         consumer.resume(*consumer.assignment)
         with pytest.raises((StaleTopic, UnknownTopic)):
             until(lambda: consumer.poll(0.1), "the stale consumer raises an error")
-        for row in ask.led(cluster.addresses[0], "orders"):
+        for row in ask.wait_for_leaders(cluster.addresses[0], "orders"):
             with WireClient(cluster.broker(row.leader).place.address) as client:
                 with pytest.raises(StaleTopic):
                     client.fetch("orders", 0, partition=row.partition, topic_uuid=old)

@@ -19,17 +19,17 @@ PARTITIONS = 16
 RECORDS = 3 * MAX_UNSETTLED
 """The number of records per partition. It is enough for a member to reach `max_unsettled`."""
 DAY_MS = 86_400_000
-PATIENCE_S = 120
+WAIT_TIMEOUT_S = 120
 
-Verdict = Callable[[Consumer, Record], object]
+AckPolicy = Callable[[Consumer, Record], object]
 
 
-def settle(consumer: Consumer, record: Record) -> object:
+def ack_all(consumer: Consumer, record: Record) -> object:
     """Ack every record."""
     return consumer.ack(record)
 
 
-def settle_every_other(consumer: Consumer, record: Record) -> object:
+def ack_every_other(consumer: Consumer, record: Record) -> object:
     """Ack every second record, so that the coordinator tracks one range per skipped record."""
     return record.offset % 2 == 0 or consumer.ack(record)
 
@@ -41,7 +41,7 @@ def fail_every_other(consumer: Consumer, record: Record) -> object:
     return consumer.nack(record, delay_ms=DAY_MS, reason="no good")
 
 
-def read(broker: CliBroker, group_id: str, verdict: Verdict, mode: str) -> tuple[float, int]:
+def read(broker: CliBroker, group_id: str, verdict: AckPolicy, mode: str) -> tuple[float, int]:
     """Consume until delivery stops. Return the broker's memory in MiB and its count of ranges."""
     with (
         Admin(broker.address) as admin,
@@ -57,7 +57,7 @@ def read(broker: CliBroker, group_id: str, verdict: Verdict, mode: str) -> tuple
                 row.committed == RECORDS or row.unsettled >= MAX_UNSETTLED for row in rows
             )
 
-        until(is_over, patience_s=PATIENCE_S)
+        until(is_over, timeout_s=WAIT_TIMEOUT_S)
         kept = sum(row.unsettled for row in admin.describe_group(group_id).partitions)
         return resident({"broker": broker.pid})["broker"], kept
 
@@ -66,10 +66,10 @@ def read(broker: CliBroker, group_id: str, verdict: Verdict, mode: str) -> tuple
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("verdict", "mode", "most_bytes"),
-    [(settle_every_other, "ordered", 100), (fail_every_other, "shared", 400)],
+    [(ack_every_other, "ordered", 100), (fail_every_other, "shared", 400)],
 )
 def test_unacked_records_use_little_coordinator_memory(
-    tmp_path: Path, verdict: Verdict, mode: str, most_bytes: int
+    tmp_path: Path, verdict: AckPolicy, mode: str, most_bytes: int
 ) -> None:
     """`most_bytes` is the limit per range: 16 bytes of bounds, plus a retry's reason and time."""
     with CliBroker(tmp_path) as broker:
@@ -78,8 +78,8 @@ def test_unacked_records_use_little_coordinator_memory(
         with BatchProducer(broker.address) as producer:
             for number in range(RECORDS * PARTITIONS):
                 producer.send(TOPIC, b"", partition=number % PARTITIONS)
-            producer.flush(PATIENCE_S)
-        before, _ = read(broker, "nothing-open", settle, mode)
+            producer.flush(WAIT_TIMEOUT_S)
+        before, _ = read(broker, "nothing-open", ack_all, mode)
         after, kept = read(broker, "every-other", verdict, mode)
     print(f"{before:.1f} MiB, then {after:.1f} MiB with {kept} ranges")  # noqa: T201  for -rP
     assert kept >= PARTITIONS * MAX_UNSETTLED

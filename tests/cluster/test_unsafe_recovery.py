@@ -12,10 +12,10 @@ from tests.fixtures.processes import Result, ringlog
 from tests.fixtures.replicated_cluster import (
     BROKERS,
     await_equal_replicas,
-    await_in_step,
     leaders,
     make_topic,
     replicated_world,
+    wait_until_in_sync,
 )
 from tests.fixtures.waiting import until
 
@@ -23,7 +23,7 @@ from tests.fixtures.waiting import until
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """A separate cluster, because the test deletes two of its data directories."""
-    with replicated_world(tmp_path) as world, world.whole() as running:
+    with replicated_world(tmp_path) as world, world.all_running() as running:
         yield running
 
 
@@ -37,7 +37,7 @@ def test_unsafe_recovery_continues_from_the_remaining_replica(cluster: LocalClus
     lines = b"".join(b"%d\n" % number for number in range(1_000))
     assert produce(cluster, lines).returncode == 0
     await_equal_replicas(cluster, "lost")
-    await_in_step(cluster, "lost")
+    wait_until_in_sync(cluster, "lost")
     left = next(broker_id for broker_id in BROKERS if broker_id != leaders(cluster, "lost")[0])
     lost = [broker_id for broker_id in BROKERS if broker_id != left]
     for broker_id in lost:
@@ -49,9 +49,11 @@ def test_unsafe_recovery_continues_from_the_remaining_replica(cluster: LocalClus
         return ringlog("cluster", "recover", "lost", "-b", address, *options)
 
     until(lambda: b"has no leader" in recover().stdout)
-    told = recover()
-    assert told.returncode == 1
-    assert f"go on from broker {left} LOSES every record from offset 1000".encode() in told.stdout
+    message = recover()
+    assert message.returncode == 1
+    assert (
+        f"go on from broker {left} LOSES every record from offset 1000".encode() in message.stdout
+    )
     done = recover("--unsafe", "--yes")
     assert done.returncode == 0, done.stderr
     assert list(cluster.broker(left).data.glob("recovered-*"))
@@ -63,4 +65,4 @@ def test_unsafe_recovery_continues_from_the_remaining_replica(cluster: LocalClus
         cluster.start_broker(broker_id)
     assert produce(cluster, b"more\n").returncode == 0
     await_equal_replicas(cluster, "lost")
-    await_in_step(cluster, "lost")
+    wait_until_in_sync(cluster, "lost")

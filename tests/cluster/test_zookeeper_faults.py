@@ -14,27 +14,27 @@ from ringlog.client.errors import RegistryUnavailable, TopicExists
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.traffic import Traffic
 from tests.fixtures.clusters import (
-    FAST_S,
+    FAIL_FAST_S,
     LONG_SESSION,
     PARTITIONS,
     SHORT_SESSION,
-    await_whole,
+    allow_start_without_zookeeper,
     create_topic,
     end_session_of,
-    go_on_without_zookeeper,
+    failed_create_topic,
     make_topic,
     read,
-    refusal,
     registered_ids,
     registrations,
     send,
     status_of,
     topic_node,
+    wait_for_brokers,
 )
 from tests.fixtures.cutting_proxy import CuttingProxy, zookeeper_reply_to
 from tests.fixtures.processes import ringlog
-from tests.fixtures.registries import RENEWED_SOON_MS
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.registries import QUICK_RENEWAL_SESSION_MS
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import (
     SHORT_SESSION_MS,
     ZooKeeperChroot,
@@ -68,18 +68,18 @@ def three_brokers(
         made.start_broker(1)
         until(lambda: status_of(made.addresses[0]).controller == 1)
         with made:
-            until(lambda: broker_1_has_the_office(made))
+            until(lambda: make_broker_1_controller(made))
             yield made
     finally:
         made.kill()
 
 
-def broker_1_has_the_office(cluster: LocalCluster) -> bool:
+def make_broker_1_controller(cluster: LocalCluster) -> bool:
     """Return True if broker 1 is the controller. Otherwise restart the current controller.
 
     A machine stall can expire broker 1's session, and the restart forces another election.
     """
-    controller = await_whole(cluster)
+    controller = wait_for_brokers(cluster)
     if controller != 1:
         cluster.restart_broker(controller)
     return controller == 1
@@ -90,17 +90,17 @@ def test_zookeeper_outage_affects_only_administration(
 ) -> None:
     with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
         make_topic(cluster)
-        go_on_without_zookeeper(cluster)
+        allow_start_without_zookeeper(cluster)
         with Traffic(cluster.addresses) as traffic:
             own_zookeeper.kill()
             # Every broker fails promptly, including the controller, even before it detects the
             # outage.
             for address in cluster.addresses:
-                error, after_s = refusal(address)
+                error, after_s = failed_create_topic(address)
                 assert isinstance(error, RegistryUnavailable)
                 assert "ZooKeeper does not answer" in error.cause
                 assert "check that ZooKeeper runs" in error.hint
-                assert after_s < FAST_S
+                assert after_s < FAIL_FAST_S
             for address in cluster.addresses:
                 shown = ringlog("cluster", "status", "-b", address)
                 assert shown.returncode == 1
@@ -126,7 +126,7 @@ def expiring(
     tmp_path: Path, zookeeper: ZooKeeperChroot, proxy: CuttingProxy
 ) -> Iterator[LocalCluster]:
     """A `three_brokers` cluster in which broker 1 has a 3 s session timeout."""
-    settings = {"RINGLOG_ZOOKEEPER_SESSION_TIMEOUT_MS": str(RENEWED_SOON_MS)}
+    settings = {"RINGLOG_ZOOKEEPER_SESSION_TIMEOUT_MS": str(QUICK_RENEWAL_SESSION_MS)}
     with three_brokers(tmp_path, zookeeper, proxy, settings) as made:
         yield made
 
@@ -144,14 +144,14 @@ def test_session_expiry_does_not_affect_produce_and_fetch(
         until(lambda: registered_ids(client) == [2, 3])
         traffic.advance()
         send(others, b"through the others")
-        await_whole(cluster, [2, 3])
+        wait_for_brokers(cluster, [2, 3])
         send(others, b"when they know")
         assert all(b"when they know" in rows for rows in read(others))
         create_topic(cluster, "meanwhile", broker_ids=[2, 3])  # broker 2 or 3 is now the controller
         with Admin(others) as admin:
             assert {row.leader for row in admin.describe_topic("orders").partitions} == {1, 2, 3}
         proxy.restore()
-        await_whole(cluster)
+        wait_for_brokers(cluster)
         traffic.advance()
         assert registrations(client) == came_and_went + 2  # one deletion and one creation
 
@@ -164,7 +164,7 @@ def test_black_hole_lasting_four_session_timeouts(
         zookeeper_client(zookeeper.hosts) as client,
     ):
         make_topic(cluster)
-        until(lambda: broker_1_has_the_office(cluster))
+        until(lambda: make_broker_1_controller(cluster))
         with Traffic(cluster.addresses) as traffic:
             proxy.pause()
             until(lambda: not status_of(cluster.addresses[0]).registry_connected)
@@ -173,14 +173,14 @@ def test_black_hole_lasting_four_session_timeouts(
             until(lambda: registered_ids(client) == [2, 3])
             without_1 = registrations(client)
             traffic.run_for(4 * SHORT_SESSION_MS)
-            assert await_whole(cluster, [2, 3]) != 1
-            error, after_s = refusal(cluster.addresses[0])
+            assert wait_for_brokers(cluster, [2, 3]) != 1
+            error, after_s = failed_create_topic(cluster.addresses[0])
             assert isinstance(error, RegistryUnavailable)
-            assert after_s < FAST_S
+            assert after_s < FAIL_FAST_S
             create_topic(cluster, "meanwhile", partitions=3, broker_ids=[2, 3])
             assert registrations(client) == without_1
             proxy.restore()
-            assert await_whole(cluster) != 1
+            assert wait_for_brokers(cluster) != 1
             assert registrations(client) > without_1
             traffic.advance()
         assert "meanwhile" in topics_of(cluster.addresses[0])
@@ -195,14 +195,14 @@ def test_connection_resets_keep_sessions_and_controller(
         zookeeper_client(zookeeper.hosts) as client,
     ):
         make_topic(cluster)
-        controller = await_whole(cluster)
+        controller = wait_for_brokers(cluster)
         with Traffic(cluster.addresses) as traffic, cluster.admin() as admin:
             came_and_went = registrations(client)
             for number in range(5):
                 proxy.cut()  # this drops all watches
                 admin.create_topic(f"t{number}", partitions=3, replication_factor=1)
             traffic.advance()
-            assert await_whole(cluster) == controller
+            assert wait_for_brokers(cluster) == controller
             assert registrations(client) == came_and_went
         wanted = ["orders", "t0", "t1", "t2", "t3", "t4"]
         until(lambda: all(topics_of(address) == wanted for address in cluster.addresses))
@@ -224,7 +224,7 @@ def test_restart_waits_for_previous_session_and_duplicate_id_is_rejected(
         cluster.broker(3).wait_until_ready()
         assert owner_of(client, 3) != owner
         assert registrations(client) == came_and_went + 2
-        await_whole(cluster)
+        wait_for_brokers(cluster)
         send(cluster.addresses, b"after")
         assert read(cluster.addresses) == [[b"before", b"after"]] * PARTITIONS
 
@@ -276,18 +276,18 @@ def test_lost_response_followed_by_controller_change(
     lost = proxy.lose_reply(request, and_nobody_gets_in)
     with (
         zookeeper_client(zookeeper.hosts) as client,
-        ThreadPoolExecutor(1) as aside,
+        ThreadPoolExecutor(1) as pool,
         cluster.admin() as admin,
     ):
-        made = aside.submit(admin.create_topic, "orders", PARTITIONS, 1)
-        assert lost.wait(PATIENCE_S)
-        assert await_whole(cluster, [2, 3]) != 1
+        made = pool.submit(admin.create_topic, "orders", PARTITIONS, 1)
+        assert lost.wait(WAIT_TIMEOUT_S)
+        assert wait_for_brokers(cluster, [2, 3]) != 1
         # The topic is in the registry, and waits for broker 1, which cannot see it.
         assert topic_node(client, "orders")["state"] == "creating"
         assert not made.done()
         proxy.restore()  # the new controller continues from the state in the registry
-        topic_uuid = made.result(PATIENCE_S).topic_uuid
-        await_whole(cluster)
+        topic_uuid = made.result(WAIT_TIMEOUT_S).topic_uuid
+        wait_for_brokers(cluster)
         assert client.get_children("/ringlog/topics") == ["orders"]
         assert admin.describe_topic("orders").topic_uuid == topic_uuid
     send(cluster.addresses, b"once")

@@ -17,10 +17,16 @@ from typing import NamedTuple
 import pytest
 
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.fixtures.clusters import PARTITIONS, SHORT_SESSION, await_whole, make_topic, status_of
+from tests.fixtures.clusters import (
+    PARTITIONS,
+    SHORT_SESSION,
+    make_topic,
+    status_of,
+    wait_for_brokers,
+)
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import environment
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
 SCRIPT = Path(__file__).with_name("herd_of_clients.py")
@@ -28,16 +34,16 @@ SCRIPT = Path(__file__).with_name("herd_of_clients.py")
 CLIENTS_PER_PROCESS = 50
 IDLE_S = 2
 READS_PER_BROKER = 20
-AT_FIRST_PER_CLIENT_AND_S = 16.0
+PEAK_RATE_PER_CLIENT = 16.0
 """The limit on metadata requests per client and second just after the failure.
 
 A client that is waiting for a leader polls every 50 to 100 ms for about the length of an election
 (see `client/network/metadata_refresh.py`). Its backoff then doubles up to 1 s. The backoff resets
 when the metadata changes, for example when the broker is deregistered or the controller changes.
 """
-CALM_PER_CLIENT_AND_S = 2.0
+STEADY_RATE_PER_CLIENT = 2.0
 """The limit once the backoff has reached its maximum of 0.5 to 1 s (`retry_backoff_max_ms`)."""
-CALM_S = 2
+STEADY_S = 2
 """The number of consecutive seconds for which the rate must stay within the lower limit.
 
 This happens about 6 s after the kill: 2 s for ZooKeeper to notice it, and 4 s for the backoff to
@@ -71,7 +77,7 @@ class Herd:
         lines = [self._line(process).split() for process in self._processes]
         return sum(int(line[0]) for line in lines), sum(int(line[1]) for line in lines)
 
-    def rates_until_calm(self, calm_per_s: float) -> list[float]:
+    def rates_until_steady(self, steady_per_s: float) -> list[float]:
         """Sample the metadata response rate each second, until it stays at or below the limit.
 
         Each interval includes the time to query the processes at both ends, so a stall can only
@@ -81,8 +87,8 @@ class Herd:
         rates: list[float] = []
         start_s = time.monotonic()
         before = self.count()[0]
-        while len(rates) < CALM_S or max(rates[-CALM_S:]) > calm_per_s:
-            assert len(rates) < PATIENCE_S, rates
+        while len(rates) < STEADY_S or max(rates[-STEADY_S:]) > steady_per_s:
+            assert len(rates) < WAIT_TIMEOUT_S, rates
             next_start_s = time.monotonic() + 1
             pause.wait(1)
             after = self.count()[0]
@@ -145,16 +151,16 @@ def cluster(tmp_path: Path, own_zookeeper: ZooKeeperProcess) -> Iterator[LocalCl
         made.kill()
 
 
-def death(cluster: LocalCluster, server: ZooKeeperProcess, clients: int) -> Counts:
+def measure_broker_death(cluster: LocalCluster, server: ZooKeeperProcess, clients: int) -> Counts:
     """Kill broker 1 while `clients` clients run, and measure the resulting load."""
     left = len(cluster.brokers) - 1
     pause = threading.Event()
-    with herd(cluster, clients) as crowd, ThreadPoolExecutor(1) as aside:
-        await_whole(cluster)
+    with herd(cluster, clients) as crowd, ThreadPoolExecutor(1) as pool:
+        wait_for_brokers(cluster)
         before = packets(server)
         pause.wait(IDLE_S)
         idle_per_s = (packets(server) - before) / IDLE_S / len(cluster.brokers)
-        rates = aside.submit(crowd.rates_until_calm, clients * CALM_PER_CLIENT_AND_S)
+        rates = pool.submit(crowd.rates_until_steady, clients * STEADY_RATE_PER_CLIENT)
         present = int(server.mntr()["zk_ephemerals_count"])
         cluster.kill_broker(1)
         # Each `mntr` sample has both the number of ephemeral znodes and the packet count.
@@ -169,7 +175,7 @@ def death(cluster: LocalCluster, server: ZooKeeperProcess, clients: int) -> Coun
         per_s = rates.result()
         received = packets(server) - int(seen[-2]["zk_packets_received"])
         idle = idle_per_s * left * (time.monotonic() - gone_s)
-        await_whole(cluster, [2, 3])
+        wait_for_brokers(cluster, [2, 3])
         return Counts(received - idle, idle_per_s, per_s)
 
 
@@ -183,7 +189,7 @@ def test_broker_death_with_many_clients_causes_bounded_load(
     own_zookeeper: ZooKeeperProcess,
     clients: int,
 ) -> None:
-    counts = death(cluster, own_zookeeper, clients)
+    counts = measure_broker_death(cluster, own_zookeeper, clients)
     sys.stdout.write(f"{clients} clients: {counts}\n")  # shown by pytest -rP
     assert counts.reads <= READS_PER_BROKER * len(cluster.brokers), counts
-    assert max(counts.metadata_per_s) <= clients * AT_FIRST_PER_CLIENT_AND_S, counts
+    assert max(counts.metadata_per_s) <= clients * PEAK_RATE_PER_CLIENT, counts

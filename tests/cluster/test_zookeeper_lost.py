@@ -10,20 +10,20 @@ from ringlog.client.errors import RegistryLost
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.traffic import Traffic
 from tests.fixtures.clusters import (
-    FAST_S,
+    FAIL_FAST_S,
     PARTITIONS,
     SHORT_SESSION,
     administer,
-    await_whole,
     create_topic,
     delete_topic,
     directories,
+    failed_create_topic,
     make_topic,
     read,
-    refusal,
     registered_ids,
     send,
     status_of,
+    wait_for_brokers,
 )
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
@@ -44,11 +44,11 @@ def test_wiped_zookeeper_deletes_no_data(
         own_zookeeper.wipe()
         own_zookeeper.start()
         cluster.start()
-        serves_on_and_refuses_changes(cluster, "the registry was wiped", held)
+        check_serves_but_rejects_changes(cluster, "the registry was wiped", held)
         with zookeeper_client(own_zookeeper.address) as client:
             assert client.get_children("/") == ["zookeeper"]  # no broker has recreated any znode
         assert read(cluster.addresses)[0][:1] == [b"before"]
-        is_put_right(cluster, held)
+        republish_and_check(cluster, held)
         with cluster.admin() as admin:
             found = admin.describe_topic("orders")
             assert found.topic_uuid == topic_uuid
@@ -75,12 +75,12 @@ def test_restored_zookeeper_rolls_back_no_topics(
         own_zookeeper.restore()
         own_zookeeper.start()
         cluster.start()
-        serves_on_and_refuses_changes(cluster, "the registry was put back", held)
+        check_serves_but_rejects_changes(cluster, "the registry was put back", held)
         send(cluster.addresses, b"while it was lost", "later")
         with zookeeper_client(own_zookeeper.address) as client:
             until(lambda: registered_ids(client) == [])
             assert sorted(client.get_children("/ringlog/topics")) == ["deleted-since", "orders"]
-        is_put_right(cluster, held)
+        republish_and_check(cluster, held)
         assert read(cluster.addresses, "later") == [[b"before", b"while it was lost"]] * PARTITIONS
         with cluster.admin() as admin:
             assert admin.list_topics() == ["later", "made-since", "orders"]
@@ -110,23 +110,23 @@ def _are_registered(client: KazooClient, broker_ids: list[int]) -> bool:
     return registered_ids(client) == broker_ids
 
 
-def _has_trouble(address: str, trouble: str) -> bool:
+def _reports_registry_error(address: str, trouble: str) -> bool:
     return trouble in status_of(address).registry_trouble
 
 
-def serves_on_and_refuses_changes(
+def check_serves_but_rejects_changes(
     cluster: LocalCluster, trouble: str, held: dict[str, set[str]]
 ) -> None:
     """Check that brokers serve records, reject admin requests and keep their directories."""
     # Wait for all brokers first, because requests are redirected to the former controller.
     for address in cluster.addresses:
-        until(partial(_has_trouble, address, trouble))
+        until(partial(_reports_registry_error, address, trouble))
     for address in cluster.addresses:
-        error, after_s = refusal(address)
+        error, after_s = failed_create_topic(address)
         assert isinstance(error, RegistryLost)
         assert trouble in error.cause
         assert "ringlog cluster republish" in error.hint
-        assert after_s < FAST_S
+        assert after_s < FAIL_FAST_S
         shown = ringlog("cluster", "status", "-b", address)
         assert shown.returncode == 1
         assert trouble.encode() in shown.stdout.replace(b"\n", b" ")
@@ -135,10 +135,10 @@ def serves_on_and_refuses_changes(
     assert directories(cluster) == held
 
 
-def is_put_right(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
+def republish_and_check(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
     """Republish the registry, and check that the cluster is healthy and accepts admin requests."""
-    until(lambda: is_republished(cluster))
-    await_whole(cluster)
+    until(lambda: try_republish(cluster))
+    wait_for_brokers(cluster)
     assert directories(cluster) == held
     create_topic(cluster, "made-since", partitions=3)
     administer(cluster, lambda admin: admin.alter_topic("orders", {"retention.ms": 86_400_000}))
@@ -148,7 +148,7 @@ def is_put_right(cluster: LocalCluster, held: dict[str, set[str]]) -> None:
         until(partial(_is_healthy, address))
 
 
-def is_republished(cluster: LocalCluster) -> bool:
+def try_republish(cluster: LocalCluster) -> bool:
     """Run `ringlog cluster republish`. Return False if it timed out and must be retried."""
     # The source must have the newest registry version, which all brokers have in these tests.
     done = ringlog("cluster", "republish", "--broker", "2", "-b", cluster.bootstrap_servers)

@@ -19,7 +19,7 @@ from tests.fixtures.zookeeper import (
     zookeeper_client,
 )
 
-PATIENCE_S = 30
+WAIT_TIMEOUT_S = 30
 
 
 def names_at(server: ZooKeeperProcess) -> set[str]:
@@ -134,7 +134,7 @@ def test_relative_paths_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_failed_start_shows_server_log(tmp_path: Path) -> None:
     server = ZooKeeperProcess(tmp_path)
-    server.settings = replace(server.settings, more={"tickTime": "soon"})
+    server.settings = replace(server.settings, extra={"tickTime": "soon"})
     with pytest.raises(ZooKeeperFailed, match=r'exit code \d+(?s:.*)For input string: "soon"'):
         server.start()
     assert not server.is_running

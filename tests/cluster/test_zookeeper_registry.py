@@ -9,9 +9,9 @@ import pytest
 
 from ringlog.registry.errors import (
     NotController,
-    RegistryAway,
     RegistryLost,
     RegistryRefused,
+    RegistryUnreachable,
     TopicExists,
     TopicMissing,
 )
@@ -177,13 +177,13 @@ def test_start_completes_only_after_own_registration_is_visible(
     start = RegistryThread.start
 
     def watched(thread: RegistryThread) -> None:
-        settle = thread.settled.set
+        settle = thread.first_sync_done.set
 
         def settled() -> None:
             seen.append(thread.membership)
             settle()
 
-        monkeypatch.setattr(thread.settled, "set", settled)
+        monkeypatch.setattr(thread.first_sync_done, "set", settled)
         start(thread)
 
     monkeypatch.setattr(RegistryThread, "start", watched)
@@ -202,7 +202,7 @@ def test_explicit_refresh_finds_newly_registered_brokers(
     monkeypatch.setattr(one._thread.member, "on_brokers_signal", lambda _now_ms: None)
     for number in (2, 3):
         world.open(number)
-    one.look_at_brokers()
+    one.refresh_brokers()
     assert [broker.broker_id for broker in one.membership().brokers] == [1, 2, 3]
 
 
@@ -278,24 +278,24 @@ def test_new_broker_rejects_registry_without_cluster_id(world: Registries) -> No
 def test_start_without_zookeeper_lists_the_addresses_tried(tmp_path: Path) -> None:
     world = Registries("127.0.0.1:1,127.0.0.1:2/x")
     settings = world.settings(start_timeout_ms=2000)
-    with ThreadPoolExecutor() as aside:  # in parallel, since each retries until its timeout
+    with ThreadPoolExecutor() as pool:  # in parallel, since each retries until its timeout
         fetched, opened = (
-            aside.submit(world.fetch, settings),
-            aside.submit(world.open, 1, settings=settings),
+            pool.submit(world.fetch, settings),
+            pool.submit(world.open, 1, settings=settings),
         )
     with pytest.raises(
-        RegistryAway, match=r"127\.0\.0\.1:1 \(.*refused.*\), 127\.0\.0\.1:2"
+        RegistryUnreachable, match=r"127\.0\.0\.1:1 \(.*refused.*\), 127\.0\.0\.1:2"
     ) as info:
         opened.result()
     assert "start ZooKeeper" in info.value.hint
-    with pytest.raises(RegistryAway, match="refused"):
+    with pytest.raises(RegistryUnreachable, match="refused"):
         fetched.result()
 
 
 def test_start_can_be_interrupted() -> None:
     world = Registries("127.0.0.1:1")
     settings = world.settings(start_timeout_ms=60_000)
-    with pytest.raises(RegistryAway):
+    with pytest.raises(RegistryUnreachable):
         world.open(1, settings=settings, stopping=lambda: True)
 
 
@@ -367,7 +367,7 @@ def test_close_deregisters_immediately_and_leaks_no_thread(world: Registries) ->
     one.close()
     until(lambda: set(threading.enumerate()) <= before)
     assert not one.membership().connected
-    with pytest.raises(RegistryAway, match="closed"):
+    with pytest.raises(RegistryUnreachable, match="closed"):
         one.create_topic(topic())
 
 

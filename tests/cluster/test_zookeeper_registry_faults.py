@@ -6,19 +6,19 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.registry.errors import ChangeUnknown, RegistryAway, RegistryRefused
+from ringlog.registry.errors import ChangeUnknown, RegistryRefused, RegistryUnreachable
 from ringlog.registry.zookeeper.registration import Phase
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
 from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy, contains, zookeeper_reply_to
 from tests.fixtures.registries import (
-    RENEWED_SOON_MS,
+    QUICK_RENEWAL_SESSION_MS,
     Registries,
     broker_of,
     controller_of,
     create,
     topic,
 )
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import SHORT_SESSION_MS, ZooKeeperChroot, ZooKeeperProcess
 
 ATTEMPTS = 5
@@ -26,31 +26,31 @@ FAST_S = 15.0
 """The time allowed, on a busy machine, for a call that must not wait for a timeout."""
 
 
-def open_behind(
+def open_via_proxy(
     world: Registries, proxy: CuttingProxy, broker_id: int, **more: object
 ) -> ZooKeeperRegistry:
     chroot = world.hosts.partition("/")[2]
     return world.open(broker_id, settings=world.settings(f"{proxy.address}/{chroot}", **more))
 
 
-def is_away(registry: ZooKeeperRegistry) -> bool:
+def is_disconnected(registry: ZooKeeperRegistry) -> bool:
     return not registry.membership().connected
 
 
 def test_outage_fails_changes_but_keeps_cached_metadata(
     own_zookeeper: ZooKeeperProcess,
 ) -> None:
-    world = Registries(own_zookeeper.address, RENEWED_SOON_MS)
+    world = Registries(own_zookeeper.address, QUICK_RENEWAL_SESSION_MS)
     world.fetch()
     one = world.open(1)
     create(topic(), one)
     known = one.view()
     own_zookeeper.kill()
-    until(lambda: is_away(one))
+    until(lambda: is_disconnected(one))
     assert "refused" in until(lambda: one.membership().trouble)
     assert one.membership().controller_id != 1
     began_s = time.monotonic()
-    with pytest.raises(RegistryAway, match="ZooKeeper does not answer"):
+    with pytest.raises(RegistryUnreachable, match="ZooKeeper does not answer"):
         one.create_topic(topic("b", 2))
     assert time.monotonic() - began_s < FAST_S  # the change timeout is 30 s
     assert one.view() is known
@@ -70,12 +70,12 @@ def test_outage_fails_changes_but_keeps_cached_metadata(
 def test_local_session_timer_expires_before_zookeeper_session(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=QUICK_RENEWAL_SESSION_MS)
     with registries.client() as client:
         for _ in range(ATTEMPTS):
-            until(lambda: not is_away(one))
+            until(lambda: not is_disconnected(one))
             proxy.pause()
-            until(lambda: is_away(one))
+            until(lambda: is_disconnected(one))
             # The znode still exists, unless the machine stalls for the last third of the session.
             if client.exists("/ringlog/brokers/ids/1"):
                 return
@@ -86,20 +86,20 @@ def test_local_session_timer_expires_before_zookeeper_session(
 def test_black_hole_deposes_controller_which_later_re_registers(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=QUICK_RENEWAL_SESSION_MS)
     controller_of(one)
     two = registries.open(2)
     with registries.client() as client:
         proxy.pause()
-        until(lambda: is_away(one))
+        until(lambda: is_disconnected(one))
         assert one.membership().controller_id != 1
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
         until(lambda: two.membership().controller_id == 2)
         assert [broker.broker_id for broker in two.membership().brokers] == [2]
-        assert is_away(one)
+        assert is_disconnected(one)
         two.create_topic(topic())
         proxy.restore()
-        until(lambda: not is_away(one))
+        until(lambda: not is_disconnected(one))
         stat = client.exists("/ringlog/brokers/ids/1")
         assert stat is not None
         assert stat.ephemeralOwner == one._thread.link.session_id
@@ -111,12 +111,12 @@ def test_black_hole_deposes_controller_which_later_re_registers(
 def test_recovers_from_black_hole_that_drops_only_responses(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
     proxy.pause(TO_CLIENT)
-    until(lambda: is_away(one))
+    until(lambda: is_disconnected(one))
     proxy.restore()
     with registries.client() as client:
-        until(lambda: not is_away(one) and client.exists("/ringlog/brokers/ids/1"))
+        until(lambda: not is_disconnected(one) and client.exists("/ringlog/brokers/ids/1"))
 
 
 def test_short_disconnect_keeps_session_and_misses_no_change(
@@ -124,11 +124,11 @@ def test_short_disconnect_keeps_session_and_misses_no_change(
 ) -> None:
     two = registries.open(2)
     controller_of(two)
-    one = open_behind(registries, proxy, 1, session_timeout_ms=600_000)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=600_000)
     until(lambda: one.membership().controller_id == 2)
     session = one._thread.link.session_id
     away: list[bool] = []
-    one.subscribe(lambda: away.append(is_away(one)))
+    one.subscribe(lambda: away.append(is_disconnected(one)))
     for number in range(1, 6):
         proxy.refuse()
         proxy.cut()
@@ -143,7 +143,7 @@ def test_short_disconnect_keeps_session_and_misses_no_change(
 def test_broker_whose_id_was_taken_reports_it_and_re_registers_later(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS)
     proxy.pause()
     with registries.client() as client:
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
@@ -151,26 +151,26 @@ def test_broker_whose_id_was_taken_reports_it_and_re_registers_later(
     thief = registries.open(1, directory_id="another")
     proxy.restore()
     until(lambda: "is taken by the live broker" in one.membership().trouble)
-    assert is_away(one)
+    assert is_disconnected(one)
     assert one._thread.member.registration.phase is Phase.REFUSED
     with pytest.raises(Exception, match="is taken"):
         one.create_topic(topic())
     thief.close()
-    until(lambda: not is_away(one))
+    until(lambda: not is_disconnected(one))
 
 
 def test_running_broker_fails_when_a_copy_of_its_directory_registers(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=3000)
-    told = threading.Event()
-    one.subscribe(told.set)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=3000)
+    message = threading.Event()
+    one.subscribe(message.set)
     proxy.pause()
     with registries.client() as client:
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
     registries.directories.pop(1)
     twin = registries.open(1)  # a copy with the same directory id
-    told.clear()
+    message.clear()
     proxy.restore()
     # "by a later run" shows that it failed at once. The 8 s wait (two session timeouts plus 2 s)
     # applies only when the other registration may be from an earlier run.
@@ -178,9 +178,9 @@ def test_running_broker_fails_when_a_copy_of_its_directory_registers(
     assert isinstance(failure, RegistryRefused)
     assert "this data directory at 127.0.0.1:5001, by a later run" in str(failure)
     assert "stop one of the two" in failure.hint
-    assert told.wait(PATIENCE_S)
+    assert message.wait(WAIT_TIMEOUT_S)
     assert "registry ended" in one.membership().trouble
-    assert not is_away(twin)
+    assert not is_disconnected(twin)
 
 
 def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
@@ -188,7 +188,7 @@ def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
 ) -> None:
     registries.open(1).close()
     proxy.pause()
-    one = open_behind(
+    one = open_via_proxy(
         registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS, start_timeout_ms=300
     )
     registries.directories.pop(1)
@@ -197,13 +197,13 @@ def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
     assert "at 127.0.0.1:5001, and stays so beyond 5000 ms" in str(failure)
-    assert not is_away(twin)
+    assert not is_disconnected(twin)
 
 
 def test_outcome_of_change_is_looked_up_after_lost_response(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1)
+    one = open_via_proxy(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_reply(*zookeeper_reply_to(b"/topics/orders"))
     made = one.create_topic(topic())
@@ -217,7 +217,7 @@ def test_outcome_of_change_is_looked_up_after_lost_response(
 
 
 def test_lost_request_is_retried(registries: Registries, proxy: CuttingProxy) -> None:
-    one = open_behind(registries, proxy, 1)
+    one = open_via_proxy(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_request(contains(b"/topics/orders"))
     one.create_topic(topic())
@@ -227,7 +227,7 @@ def test_lost_request_is_retried(registries: Registries, proxy: CuttingProxy) ->
 
 def test_registration_survives_lost_response(registries: Registries, proxy: CuttingProxy) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b'"endpoint":"127.0.0.1:5001"'))
-    one = open_behind(registries, proxy, 1)
+    one = open_via_proxy(registries, proxy, 1)
     assert lost.is_set()
     assert one.membership().connected
     controller_of(one)
@@ -237,7 +237,7 @@ def test_controller_election_survives_lost_response(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
     lost = proxy.lose_reply(*zookeeper_reply_to(b'"boot_id":"boot-1"}'))
-    one = open_behind(registries, proxy, 1)
+    one = open_via_proxy(registries, proxy, 1)
     controller_of(one)
     assert lost.is_set()
     assert one.membership().controller_epoch == 1
@@ -247,7 +247,7 @@ def test_controller_election_survives_lost_response(
 def test_outcome_is_unknown_if_lookup_times_out(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1, change_timeout_ms=4000)
+    one = open_via_proxy(registries, proxy, 1, change_timeout_ms=4000)
     controller_of(one)
     request, reply = zookeeper_reply_to(b"/topics/orders")
     refused = threading.Event()
@@ -273,7 +273,7 @@ def test_plan_is_stored_once_after_lost_response(
 ) -> None:
     from tests.cluster.test_zookeeper_registry import _plan
 
-    one = open_behind(registries, proxy, 1)
+    one = open_via_proxy(registries, proxy, 1)
     controller_of(one)
     lost = proxy.lose_reply(*zookeeper_reply_to(b"registry_version"))
     one.store_plan(_plan(1))
@@ -281,7 +281,7 @@ def test_plan_is_stored_once_after_lost_response(
     assert one.plans() == [_plan(1)]
 
 
-def at_most(
+def assert_packets_at_most(
     limit: int, packets: Callable[[], int], change: Callable[[], None], undo: Callable[[], None]
 ) -> None:
     """Assert that `change` sends ZooKeeper at most `limit` packets. Retry, as a stall adds some."""
@@ -323,8 +323,8 @@ def test_departing_broker_costs_each_other_broker_two_reads(zookeeper: ZooKeeper
         until_listed(6)
 
     until_listed(6)
-    at_most(5 * 2 + 4, packets, leave, come)
-    at_most(5 * 2 + 16, packets, come, leave)
+    assert_packets_at_most(5 * 2 + 4, packets, leave, come)
+    assert_packets_at_most(5 * 2 + 16, packets, come, leave)
     before = packets()
     number = broker_of(controller)
     controller.close()
@@ -338,7 +338,7 @@ def test_departing_broker_costs_each_other_broker_two_reads(zookeeper: ZooKeeper
 def test_only_the_registry_thread_calls_zookeeper(
     registries: Registries, proxy: CuttingProxy
 ) -> None:
-    one = open_behind(registries, proxy, 1)
+    one = open_via_proxy(registries, proxy, 1)
     client = one._thread.link._client
     callers: set[str] = set()
     call = client._call  # type: ignore[attr-defined]  # private, so not in the stub
@@ -364,7 +364,7 @@ def test_local_timer_uses_the_granted_session_timeout(registries: Registries) ->
 
 
 def test_close_is_prompt_during_black_hole(registries: Registries, proxy: CuttingProxy) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=60_000)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=60_000)
     proxy.pause()
     began_s = time.monotonic()
     one.close()
@@ -374,11 +374,11 @@ def test_close_is_prompt_during_black_hole(registries: Registries, proxy: Cuttin
 
 
 def test_stopped_kazoo_client_is_replaced(registries: Registries, proxy: CuttingProxy) -> None:
-    one = open_behind(registries, proxy, 1, session_timeout_ms=RENEWED_SOON_MS)
+    one = open_via_proxy(registries, proxy, 1, session_timeout_ms=QUICK_RENEWAL_SESSION_MS)
     controller_of(one)
     client = one._thread.link._client
     client.stop()  # simulate an error that is fatal to kazoo
-    until(lambda: is_away(one))
-    until(lambda: not is_away(one))
+    until(lambda: is_disconnected(one))
+    until(lambda: not is_disconnected(one))
     assert one._thread.link._client is not client
     create(topic(), one)

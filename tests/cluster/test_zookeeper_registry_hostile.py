@@ -13,11 +13,11 @@ from kazoo.security import make_digest_acl
 
 from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.zookeeper import znodes
-from ringlog.registry.zookeeper.local_cache import Keeper
+from ringlog.registry.zookeeper.local_cache import RegistryCache
 from ringlog.registry.zookeeper.znodes import MAX_NODE_BYTES
 from tests.fixtures.registries import (
     CLUSTER,
-    RENEWED_SOON_MS,
+    QUICK_RENEWAL_SESSION_MS,
     Registries,
     controller_of,
     create,
@@ -84,7 +84,7 @@ def test_malformed_broker_znode_affects_only_that_broker(world: Registries, kind
 def test_malformed_journal_blocks_changes_until_restored(world: Registries) -> None:
     world.fetch()
     # Use a short session, because the registry rechecks on each heartbeat (a sixth of the timeout).
-    one = world.open(1, settings=world.settings(session_timeout_ms=RENEWED_SOON_MS))
+    one = world.open(1, settings=world.settings(session_timeout_ms=QUICK_RENEWAL_SESSION_MS))
     create(topic(), one)
     known = one.view()
     with world.client() as client:
@@ -139,11 +139,11 @@ def test_newer_feature_level_is_rejected(world: Registries) -> None:
 def test_newer_feature_level_in_cached_copy_is_rejected(world: Registries) -> None:
     world.fetch()
     world.open(1).close()
-    keeper = Keeper(world.directories[1])
+    keeper = RegistryCache(world.directories[1])
     kept = keeper.load(CLUSTER)
     assert kept is not None
     assert kept.feature_level == 1
-    keeper.keep(msgspec.structs.replace(kept, feature_level=2))
+    keeper.save(msgspec.structs.replace(kept, feature_level=2))
     with pytest.raises(RegistryRefused, match="feature level 2"):
         world.open(1, settings=world.settings("127.0.0.1:1"))
 

@@ -8,7 +8,7 @@ from ringlog.registry.errors import RegistryLost, RegistryRefused
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
 from ringlog.registry.zookeeper.znodes import MAX_RECENT
 from tests.fixtures.registries import (
-    RENEWED_SOON_MS,
+    QUICK_RENEWAL_SESSION_MS,
     Registries,
     broker_of,
     controller_of,
@@ -21,7 +21,7 @@ from tests.fixtures.zookeeper import ZooKeeperProcess
 
 @pytest.fixture
 def world(own_zookeeper: ZooKeeperProcess) -> Iterator[Registries]:
-    with Registries(own_zookeeper.address, RENEWED_SOON_MS) as made:
+    with Registries(own_zookeeper.address, QUICK_RENEWAL_SESSION_MS) as made:
         made.fetch()
         yield made
 
@@ -30,7 +30,7 @@ def await_lost(*registries: ZooKeeperRegistry) -> None:
     until(lambda: all(registry.membership().is_lost for registry in registries))
 
 
-def await_well(*registries: ZooKeeperRegistry) -> None:
+def await_healthy(*registries: ZooKeeperRegistry) -> None:
     def all_well() -> bool:
         seen = [registry.membership() for registry in registries]
         return all(membership.connected and not membership.trouble for membership in seen)
@@ -65,7 +65,7 @@ def test_wiped_registry_is_ignored_until_republished(
     assert two.view() == known
     assert two.membership().is_lost
     one.republish()
-    await_well(one, two)
+    await_healthy(one, two)
     assert one.view().topics == known.topics
     assert one.view().deleted == known.deleted
     assert one.view().version == known.version + 1
@@ -98,7 +98,7 @@ def test_restored_registry_is_ignored_until_republished(
         until(lambda: not client.get_children("/ringlog/brokers/ids"))
         assert not client.exists("/ringlog/topics/b")
     two.republish()
-    await_well(one, two)
+    await_healthy(one, two)
     assert two.view().topics == known.topics
     until(lambda: one.view() == two.view())
 
@@ -173,7 +173,7 @@ def test_brokers_deregister_when_journal_is_rolled_back_while_connected(world: R
         assert not client.exists("/ringlog/controller")
     assert not any(each.membership().controller_id == broker_of(each) for each in (one, two))
     one.republish()
-    await_well(one, two)
+    await_healthy(one, two)
     assert one.view().topics == known.topics
 
 
@@ -209,7 +209,7 @@ def test_interrupted_republish_can_be_repeated(
         client.create("/ringlog/topics/left", b"of an attempt", makepath=True)
         client.create("/ringlog/topics/a", b"half")
     one.republish()
-    await_well(one)
+    await_healthy(one)
     with world.client() as client:
         assert client.get_children("/ringlog/topics") == ["a"]
     assert broker_of(controller_of(one)) == 1

@@ -10,14 +10,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ringlog.registry.errors import RegistryAway
+from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 from ringlog.tools.launch.zookeeper_server import Tls
 from tests.cluster.test_zookeeper_process import make_pair
 from tests.fixtures.registries import Registries, controller_of, topic
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
-PATIENCE_MS = 4000
+START_TIMEOUT_MS = 4000
 
 
 @dataclass(frozen=True)
@@ -67,19 +67,19 @@ def test_registry_works_over_tls_and_rejects_untrusted_certificates(
         one, two = world.open(1, settings=settings), world.open(2, settings=settings)
         controller_of(one, two).create_topic(topic())
         world.close()
-        mine = certificates.settings(world, "client", start_timeout_ms=PATIENCE_MS)
+        mine = certificates.settings(world, "client", start_timeout_ms=START_TIMEOUT_MS)
         stranger = str(certificates.folder / "stranger.crt")
-        with ThreadPoolExecutor() as aside:  # in parallel, since each retries until its timeout
+        with ThreadPoolExecutor() as pool:  # in parallel, since each retries until its timeout
             refused = [
-                aside.submit(world.fetch, each)
+                pool.submit(world.fetch, each)
                 for each in (
-                    world.settings(start_timeout_ms=PATIENCE_MS),  # plain TCP
-                    certificates.settings(world, "stranger", start_timeout_ms=PATIENCE_MS),
+                    world.settings(start_timeout_ms=START_TIMEOUT_MS),  # plain TCP
+                    certificates.settings(world, "stranger", start_timeout_ms=START_TIMEOUT_MS),
                     msgspec.structs.replace(mine, tls_ca=stranger),  # the server is not trusted
                 )
             ]
         for each in refused:
-            assert isinstance(each.exception(), RegistryAway)
+            assert isinstance(each.exception(), RegistryUnreachable)
         assert "certificate verify failed" in str(refused[-1].exception())
 
 
@@ -88,8 +88,10 @@ def test_server_certificate_for_another_host_is_rejected(
 ) -> None:
     with server_with(certificates, tmp_path, "elsewhere") as server:
         world = Registries(server.address)
-        settings = certificates.settings(world, "client", start_timeout_ms=PATIENCE_MS)
-        with pytest.raises(RegistryAway, match="certificate verify failed: IP address mismatch"):
+        settings = certificates.settings(world, "client", start_timeout_ms=START_TIMEOUT_MS)
+        with pytest.raises(
+            RegistryUnreachable, match="certificate verify failed: IP address mismatch"
+        ):
             world.fetch(settings)
 
 
@@ -99,7 +101,7 @@ def test_missing_certificate_file_is_reported(certificates: Certificates) -> Non
         settings = msgspec.structs.replace(
             certificates.settings(world, "client", start_timeout_ms=2000), tls_ca="absent.crt"
         )
-        with pytest.raises(RegistryAway, match="No such file"):
+        with pytest.raises(RegistryUnreachable, match="No such file"):
             world.fetch(settings)
         gc.collect()  # a leaked socket would raise ResourceWarning here
 

@@ -9,7 +9,7 @@ from typing import Self
 
 from ringlog.client import BatchProducer, Consumer, TopicPartition
 from tests.fixtures.clusters import PARTITIONS
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 class Traffic:
@@ -96,7 +96,7 @@ class Traffic:
                     for partition in range(PARTITIONS)
                 ]
                 for delivery in deliveries:
-                    delivery.result(PATIENCE_S)
+                    delivery.result(WAIT_TIMEOUT_S)
                 self._acked += 1
                 self.longest_ms = max(self.longest_ms, (time.monotonic() - began_s) * 1000)
 

@@ -20,7 +20,7 @@ from ringlog.client import Consumer
 END_S = 60.0
 
 
-class Row(NamedTuple):
+class ProcessedRecord(NamedTuple):
     """A record that was processed."""
 
     partition: int
@@ -75,11 +75,13 @@ class Worker:
         """Resume the paused process."""
         self._process.send_signal(signal.SIGCONT)
 
-    def rows(self) -> list[Row]:
+    def processed(self) -> list[ProcessedRecord]:
         """Return the records processed so far."""
         if not self._path.exists():
             return []
-        return [Row(*map(int, line.split())) for line in self._path.read_text().splitlines()]
+        return [
+            ProcessedRecord(*map(int, line.split())) for line in self._path.read_text().splitlines()
+        ]
 
 
 def _leave(_number: int, _frame: object) -> NoReturn:

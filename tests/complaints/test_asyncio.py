@@ -9,7 +9,7 @@ import threading
 from ringlog.client import Admin, AsyncBatchProducer, AsyncConsumer, Record
 from tests.fixtures.clients import make_topic
 from tests.fixtures.processes import run_program
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.looped import looped
 
 LEFT_OPEN = """
@@ -48,7 +48,7 @@ async def test_cancelled_calls_lose_and_duplicate_nothing(address: str) -> None:
             sending = asyncio.create_task(producer.send(topic, b"%d" % number))
             others = [
                 asyncio.create_task(one)
-                for one in (consumer.poll(PATIENCE_S), producer.flush(), consumer.lag())
+                for one in (consumer.poll(WAIT_TIMEOUT_S), producer.flush(), consumer.lag())
             ]
             await asyncio.sleep(pause_s)
             for task in (sending, *others):
@@ -58,9 +58,9 @@ async def test_cancelled_calls_lose_and_duplicate_nothing(address: str) -> None:
                 taken.append(b"%d" % number)
             if isinstance(results[1], list):
                 seen += results[1]
-        await producer.flush(PATIENCE_S)
+        await producer.flush(WAIT_TIMEOUT_S)
         while len(seen) < len(taken):
-            seen += await consumer.poll(PATIENCE_S)
+            seen += await consumer.poll(WAIT_TIMEOUT_S)
         assert [record.value for record in seen] == taken
         for record in seen:
             consumer.ack(record)
@@ -78,7 +78,7 @@ async def test_concurrent_calls_start_no_threads(address: str) -> None:
         await (await producer.send(topic, b"met"))
         threads = set(threading.enumerate())
         sent = await asyncio.gather(*(producer.send(topic, b"x") for _ in range(1_000)))
-        polls = [asyncio.create_task(consumer.poll(PATIENCE_S, 1)) for _ in range(1_001)]
+        polls = [asyncio.create_task(consumer.poll(WAIT_TIMEOUT_S, 1)) for _ in range(1_001)]
         offsets = {(await delivery).offset for delivery in sent}
         assert set(threading.enumerate()) <= threads
         assert offsets == set(range(1, 1_001))

@@ -13,7 +13,7 @@ GOOD = [b'{"n": 0}', b'{"n": 2}']
 BAD = b"{no json"
 
 
-def with_a_bad_one(broker: str, name: str) -> str:
+def topic_with_bad_record(broker: str, name: str) -> str:
     topic = make_topic(broker, name)
     with BatchProducer(broker) as producer:
         for value in (GOOD[0], BAD, GOOD[1]):
@@ -24,7 +24,7 @@ def with_a_bad_one(broker: str, name: str) -> str:
 def test_default_policy_reports_the_offset_and_blocks_until_a_seek(
     address: str, clients: Clients
 ) -> None:
-    topic = with_a_bad_one(address, f"payload-fail-{clients.kind}")
+    topic = topic_with_bad_record(address, f"payload-fail-{clients.kind}")
     settings = {"auto_offset_reset": "earliest", "value_deserializer": json.loads}
     with clients.consumer(address, topic, **settings) as consumer:
         assert [one.value for one in read(consumer, 1)] == [{"n": 0}]
@@ -41,7 +41,7 @@ def test_in_a_group_the_error_carries_the_record_so_it_can_be_rejected(
     address: str, clients: Clients
 ) -> None:
     """The rejected record is committed, so no member receives it again."""
-    topic = with_a_bad_one(address, f"payload-verdict-{clients.kind}")
+    topic = topic_with_bad_record(address, f"payload-verdict-{clients.kind}")
     settings = {"group_id": topic, "value_deserializer": json.loads}
     with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
         consumer.ack(read(consumer, 1)[0])
@@ -60,7 +60,7 @@ def test_in_a_group_the_error_carries_the_record_so_it_can_be_rejected(
 def test_group_can_skip_or_dead_letter_a_bad_record(
     address: str, clients: Clients, policy: str
 ) -> None:
-    topic = with_a_bad_one(address, f"payload-{policy}-{clients.kind}")
+    topic = topic_with_bad_record(address, f"payload-{policy}-{clients.kind}")
     settings = {
         "group_id": topic,
         "value_deserializer": json.loads,

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable
-from ringlog.client.network.connection import NO_ANSWER
+from ringlog.client.network.connection import NO_RESPONSE
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.fixtures.clients import Clients, get_through, make_topic, read
+from tests.fixtures.clients import Clients, make_topic, read, send_until_acked
 from tests.fixtures.cutting_proxy import CuttingProxy
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def web_server() -> Iterator[str]:
         thread.start()
         yield f"{HOST}:{listener.getsockname()[1]}"
         listener.shutdown(socket.SHUT_RDWR)
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_TIMEOUT_S)
 
 
 def test_no_broker_reachable_gives_a_reason_for_each_address(
@@ -50,7 +50,7 @@ def test_no_broker_reachable_gives_a_reason_for_each_address(
             with pytest.raises(NoBrokerReachable) as caught:
                 producer.send("t", b"x")
             # On a busy machine, the first call may not get a result for every address.
-            return None if NO_ANSWER in dict(caught.value.reasons).values() else caught.value
+            return None if NO_RESPONSE in dict(caught.value.reasons).values() else caught.value
 
         error = until(told, "each address has a reason")
         producer.close(0)
@@ -72,14 +72,14 @@ def test_unreachable_advertised_address_is_reported_with_its_broker_id(
     with CuttingProxy(address) as given:
         proxy.refuse()
         producer = clients.producer(given.address, delivery_timeout_ms=2_000)
-        get_through(producer, topic)
+        send_until_acked(producer, topic)
         given.refuse()
         given.cut()
         lost = producer.send(topic, b"by none")
         words = f"{proxy.address}: connection refused (broker 0 advertises this address)"
         until(lambda: producer.health().state == "waiting", "health shows the outage")
         with pytest.raises(DeadlineExceeded) as caught:
-            lost.result(PATIENCE_S)
+            lost.result(WAIT_TIMEOUT_S)
         assert words in caught.value.cause
         producer.close(0)
 
@@ -100,7 +100,7 @@ def test_idle_disconnects_log_no_warnings(
     ):
         read(consumer, 1)
         for _ in range(5):
-            producer.send(topic, b"x").result(PATIENCE_S)
+            producer.send(topic, b"x").result(WAIT_TIMEOUT_S)
             read(consumer, 1)
             proxy.cut()
     lines = [one for one in caplog.records if one.name.startswith("ringlog")]

@@ -4,9 +4,9 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import BufferFull, DeadlineExceeded, DeliveryUnknown, RecordTooLarge
-from tests.fixtures.clients import Clients, get_through, make_topic, read
+from tests.fixtures.clients import Clients, make_topic, read, send_until_acked
 from tests.fixtures.cutting_proxy import CuttingProxy
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 KIB = 1024
 
@@ -24,9 +24,9 @@ def test_send_waits_for_buffer_space_and_then_raises_buffer_full(
     settings = {"buffer_memory": KIB * KIB, "batch_bytes": 256 * KIB, "max_block_ms": 60_000}
     with clients.producer(proxy.address, **settings) as producer:
         send_4_mib(producer, topic)
-        producer.flush(PATIENCE_S)
+        producer.flush(WAIT_TIMEOUT_S)
     producer = clients.producer(proxy.address, **{**settings, "max_block_ms": 300})
-    get_through(producer, topic)
+    send_until_acked(producer, topic)
     proxy.pause()
     with pytest.raises(BufferFull, match="buffer_memory = 1048576") as caught:
         send_4_mib(producer, topic)
@@ -42,12 +42,12 @@ def test_buffer_is_bounded_with_acks_0(address: str, proxy: CuttingProxy, client
     with clients.producer(proxy.address, **settings) as producer:
         send_4_mib(producer, topic)
     producer = clients.producer(proxy.address, **settings, max_block_ms=300)
-    get_through(producer, topic)
+    send_until_acked(producer, topic)
     proxy.pause()
     with pytest.raises(BufferFull):
         send_4_mib(producer, topic)
     proxy.restore()
-    producer.close(PATIENCE_S)
+    producer.close(WAIT_TIMEOUT_S)
 
 
 def test_record_too_large_error_names_the_size_limit_and_setting(
@@ -55,7 +55,7 @@ def test_record_too_large_error_names_the_size_limit_and_setting(
 ) -> None:
     topic = make_topic(address, f"large-{clients.kind}")
     with clients.producer(address) as producer, Admin(address) as admin:
-        producer.send(topic, b"met the broker").result(PATIENCE_S)
+        producer.send(topic, b"met the broker").result(WAIT_TIMEOUT_S)
         with pytest.raises(RecordTooLarge, match=r"takes 20971\d\d\d bytes uncompressed") as caught:
             producer.send(topic, b"x" * 20 * KIB * KIB)
         assert "take at most 105" in caught.value.cause
@@ -63,7 +63,7 @@ def test_record_too_large_error_names_the_size_limit_and_setting(
         # With a lower topic limit, batches are split until they fit.
         admin.alter_topic(topic, {"max.message.bytes": "4096"})
         sent = [producer.send(topic, b"%04d" % number * 100) for number in range(100)]
-        assert [one.result(PATIENCE_S).offset for one in sent] == list(range(1, 101))
+        assert [one.result(WAIT_TIMEOUT_S).offset for one in sent] == list(range(1, 101))
 
 
 def test_calls_honour_their_timeouts_while_the_broker_is_silent(
@@ -72,7 +72,7 @@ def test_calls_honour_their_timeouts_while_the_broker_is_silent(
     topic = make_topic(address, f"timeouts-{clients.kind}", records=1)
     producer = clients.producer(proxy.address)
     consumer = clients.consumer(proxy.address, topic, group_id=topic)
-    producer.send(topic, b"one").result(PATIENCE_S)
+    producer.send(topic, b"one").result(WAIT_TIMEOUT_S)
     read(consumer, 2)
     proxy.pause()
     delivery = producer.send(topic, b"two")

@@ -13,7 +13,7 @@ from ringlog.client import BatchProducer, Consumer
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.paths import ROOT
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 PROGRAM = """
 import json, os, signal, sys, threading, time
@@ -73,7 +73,7 @@ def test_ctrl_c_interrupts_every_blocking_call_and_the_program_exits(
         program.stdin.flush()
         waits = json.loads(program.stdout.readline())
         proxy.restore()
-        _, errors = program.communicate("\n", timeout=PATIENCE_S)
+        _, errors = program.communicate("\n", timeout=WAIT_TIMEOUT_S)
     assert list(waits) == ["poll", "iterate", "result", "flush", "lag", "full buffer"]
     # Only the fastest has a strict limit, because a busy machine can stall any of them.
     assert min(waits.values()) < 0.1

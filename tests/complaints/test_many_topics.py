@@ -14,7 +14,7 @@ def calls_per_record(topics: int) -> float:
     rows = [PartitionMetadata(0, 1, 1, [1])]
     known = [TopicMetadata(name, name.encode(), rows) for name in names]
     world.metadata.apply(MetadataResponse("c", 1, [], known))
-    world.proven()
+    world.ack_first_batch()
     for name in names:
         world.open(topic=name)
         world.answer(world.take(), 0)

@@ -14,7 +14,7 @@ from tests.fixtures.clients import Clients, consumer_of, fill, make_topic, read
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import until
 
-SOON = {"session_timeout_ms": 1_000, "retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
+SHORT_TIMEOUTS = {"session_timeout_ms": 1_000, "retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
 
 
 def test_members_keep_consuming_while_others_join(address: str) -> None:
@@ -51,7 +51,7 @@ def test_members_keep_consuming_while_others_join(address: str) -> None:
 SHARES = {1: [4], 2: [2, 2], 3: [1, 1, 2], 4: [1, 1, 1, 1]}
 
 
-def work_off(consumer: Consumer, count: int) -> list[tuple[bytes | None, int]]:
+def read_and_ack(consumer: Consumer, count: int) -> list[tuple[bytes | None, int]]:
     """Read and ack `count` records one at a time, and return their (value, attempt) pairs."""
     done = []
     for _ in range(count):
@@ -66,13 +66,13 @@ def test_expired_member_is_fenced_and_cannot_change_group_state(
 ) -> None:
     """Its records move to another member, and its late commits and nacks have no effect."""
     topic = make_topic(address, f"expired-{clients.kind}", records=3)
-    settings = {"group_id": topic, **SOON}
+    settings = {"group_id": topic, **SHORT_TIMEOUTS}
     with clients.consumer(proxy.address, topic, **settings) as away:
         held = read(away, 3)
         proxy.pause()
         with consumer_of(address, topic, **settings) as owner:
             # It is unknown which record stopped the member, so the first one counts an attempt.
-            assert work_off(owner, 3) == [(b"0", 2), (b"1", 1), (b"2", 1)]
+            assert read_and_ack(owner, 3) == [(b"0", 2), (b"1", 1), (b"2", 1)]
             owner.commit()
             proxy.restore()
             with pytest.raises((FencedMember, UnknownMember)) as caught:
@@ -94,7 +94,7 @@ def test_expired_member_is_fenced_and_cannot_change_group_state(
 def test_dead_members_do_not_block_the_group(address: str, proxy: CuttingProxy) -> None:
     """The records that they had in flight are redelivered too."""
     topic = make_topic(address, "dead", partitions=6)
-    settings = {"group_id": topic, **SOON}
+    settings = {"group_id": topic, **SHORT_TIMEOUTS}
     dead = [consumer_of(proxy.address, topic, **settings) for _ in range(3)]
 
     def share_it() -> bool:
@@ -109,7 +109,7 @@ def test_dead_members_do_not_block_the_group(address: str, proxy: CuttingProxy) 
     proxy.refuse()
     proxy.cut()
     with consumer_of(address, topic, **settings) as left, Admin(address) as admin:
-        assert {value for value, _ in work_off(left, 6)} == {b"%d" % one for one in range(6)}
+        assert {value for value, _ in read_and_ack(left, 6)} == {b"%d" % one for one in range(6)}
         assert len(admin.describe_group(topic).members) == 1
     for one in dead:
         one.close(0)
@@ -118,7 +118,7 @@ def test_dead_members_do_not_block_the_group(address: str, proxy: CuttingProxy) 
 def test_member_whose_polling_thread_died_does_not_block_the_group(address: str) -> None:
     """The process is still alive, and its I/O thread keeps sending heartbeats."""
     topic = make_topic(address, "dead-thread", records=3)
-    settings = {"group_id": topic, "ack_timeout_ms": 500, **SOON}
+    settings = {"group_id": topic, "ack_timeout_ms": 500, **SHORT_TIMEOUTS}
     left_alone = consumer_of(address, topic, **settings)
 
     def work() -> None:
@@ -131,7 +131,7 @@ def test_member_whose_polling_thread_died_does_not_block_the_group(address: str)
     worker.start()
     worker.join()
     with consumer_of(address, topic, **settings) as other:
-        assert sorted(work_off(other, 2)) == [(b"1", 2), (b"2", 1)]
+        assert sorted(read_and_ack(other, 2)) == [(b"1", 2), (b"2", 1)]
         health = left_alone.health()
         assert (health.state, "'worker' polled last" in health.why) == ("stuck", True)
         fill(address, topic, 1)
@@ -140,7 +140,7 @@ def test_member_whose_polling_thread_died_does_not_block_the_group(address: str)
     left_alone.close()
 
 
-def forget(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
+def drop_and_collect(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
     def is_collected() -> bool:
         gc.collect()  # does nothing while another thread is collecting
         return len(warned) > 0
@@ -156,10 +156,10 @@ def test_garbage_collected_member_leaves_the_group(address: str) -> None:
     references = [consumer_of(address, topic, **settings)]
     read(references[0], 1)
     with pytest.warns(ResourceWarning, match="was not closed") as warned:
-        forget(references, warned)
+        drop_and_collect(references, warned)
     begun = time.monotonic()
     with consumer_of(address, topic, **settings) as other:
-        assert work_off(other, 1) == [(b"0", 1)]
+        assert read_and_ack(other, 1) == [(b"0", 1)]
     assert time.monotonic() - begun < 50
 
 
@@ -167,7 +167,7 @@ def test_garbage_collected_member_leaves_the_group(address: str) -> None:
 def test_new_group_has_offsets_even_if_its_first_member_closes_immediately(
     address: str, clients: Clients, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.consumer.group_operations.BEGINNINGS_MS", 30_000)
+    monkeypatch.setattr("ringlog.client.consumer.group_operations.INITIAL_OFFSETS_WAIT_MS", 30_000)
     topic = make_topic(address, f"at-once-{clients.kind}-{mode}", records=6, partitions=3)
     member = clients.consumer(address, group_id=topic, group_mode=mode)
     member.subscribe(topic)

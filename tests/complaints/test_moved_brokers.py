@@ -13,7 +13,7 @@ from ringlog.tools.launch.broker_process import BrokerProcess
 from ringlog.tools.launch.ports import free_port
 from tests.fixtures.clients import Clients, make_topic, read
 from tests.fixtures.cutting_proxy import CuttingProxy
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 NAME = "ringlog.test"
 
@@ -36,7 +36,7 @@ def brokers() -> Iterator[list[BrokerProcess]]:
         one.kill()
 
 
-def is_well(consumer: Consumer) -> bool:
+def is_healthy(consumer: Consumer) -> bool:
     return consumer.health().state == "ok"
 
 
@@ -72,7 +72,7 @@ def test_clients_reconnect_when_the_hostname_resolves_to_a_new_address(
         kind.consumer(f"{NAME}:{port}", topic, group_id=kind.kind, **settings) for kind in kinds
     ]
     for producer in producers:
-        producer.send(topic, b"before").result(PATIENCE_S)
+        producer.send(topic, b"before").result(WAIT_TIMEOUT_S)
     for consumer in consumers:
         for record in read(consumer, 2):
             consumer.ack(record)
@@ -86,17 +86,17 @@ def test_clients_reconnect_when_the_hostname_resolves_to_a_new_address(
     broker.address = f"{names[NAME]}:{port}"
     broker.start()
     for delivery in waiting:
-        delivery.result(PATIENCE_S)
+        delivery.result(WAIT_TIMEOUT_S)
     for consumer in consumers:
         records = read(consumer, 2)
         assert [(one.value, one.attempt) for one in records] == [(b"meanwhile", 1)] * 2
-        until(partial(is_well, consumer), "the coordinator has responded too")
+        until(partial(is_healthy, consumer), "the coordinator has responded too")
     for client in clients:
         client.close()
     broker.stop()
 
 
-def is_turned_away(producer: BatchProducer) -> bool:
+def reports_other_cluster(producer: BatchProducer) -> bool:
     return "a broker of another cluster answers" in producer.health().why
 
 
@@ -116,7 +116,7 @@ def test_no_record_is_sent_to_another_cluster_at_the_old_address(
     topic = make_topic(broker.address, "moved")
     producers = [kind.producer(f"{NAME}:{port}", retry_backoff_max_ms=100) for kind in kinds]
     for producer in producers:
-        producer.send(topic, b"before").result(PATIENCE_S)
+        producer.send(topic, b"before").result(WAIT_TIMEOUT_S)
     names[NAME] = "127.0.0.3"
     broker.kill()
     stranger.start()
@@ -124,10 +124,10 @@ def test_no_record_is_sent_to_another_cluster_at_the_old_address(
         admin.create_topic(topic)
     waiting = [producer.send(topic, b"meanwhile") for producer in producers]
     for producer in producers:
-        until(partial(is_turned_away, producer), "health reports the other cluster")
+        until(partial(reports_other_cluster, producer), "health reports the other cluster")
     broker.address = f"{names[NAME]}:{port}"
     broker.start()
-    assert {delivery.result(PATIENCE_S).offset for delivery in waiting} == {2, 3}
+    assert {delivery.result(WAIT_TIMEOUT_S).offset for delivery in waiting} == {2, 3}
     for producer in producers:
         producer.close()
     broker.stop()

@@ -4,7 +4,7 @@ import pytest
 
 from tests.fixtures.clients import Clients, make_topic, read
 
-SOON = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
+FAST_RETRIES = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1}
 
 
 def test_committed_offset_does_not_pass_a_record_in_flight(address: str, clients: Clients) -> None:
@@ -24,7 +24,7 @@ def test_acking_later_records_does_not_commit_a_nacked_record(
     address: str, clients: Clients, ack_policy: str
 ) -> None:
     topic = make_topic(address, f"nacked-{ack_policy}-{clients.kind}", records=3)
-    settings = {"group_id": topic, "ack_policy": ack_policy, **SOON}
+    settings = {"group_id": topic, "ack_policy": ack_policy, **FAST_RETRIES}
     with clients.consumer(address, topic, **settings) as consumer:
         (first,) = read(consumer, 1)
         consumer.nack(first, reason="not yet")

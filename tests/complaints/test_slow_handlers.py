@@ -8,16 +8,16 @@ import pytest
 
 from ringlog.client import Admin, Record
 from tests.fixtures.clients import Clients, consumer_of, make_topic, read
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
-SOON = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1, "ack_timeout_ms": 300}
+SHORT_TIMEOUTS = {"retry_backoff_ms": 1, "retry_backoff_max_ms": 1, "ack_timeout_ms": 300}
 
 
 def test_run_extends_the_ack_timeout_while_the_handler_works(address: str) -> None:
     """The handler outlasts the ack timeout, while a second member polls for records."""
     topic = make_topic(address, "slow-run", records=2)
     seen: list[tuple[int, int]] = []
-    settings = {"group_id": topic, "group_mode": "shared", **SOON}
+    settings = {"group_id": topic, "group_mode": "shared", **SHORT_TIMEOUTS}
     consumer = consumer_of(address, topic, **settings)
 
     def handle(record: Record) -> None:
@@ -32,7 +32,7 @@ def test_run_extends_the_ack_timeout_while_the_handler_works(address: str) -> No
                 seen.append((record.offset, record.attempt))
                 other.ack(record)
         consumer.close()
-        running.join(PATIENCE_S)
+        running.join(WAIT_TIMEOUT_S)
     assert sorted(seen) == [(0, 1), (1, 1)]
 
 
@@ -41,7 +41,7 @@ def test_hanging_handler_loses_its_record_and_blocks_no_other(
 ) -> None:
     """The record is dead-lettered after 4 x `max_processing_ms`, so no second handler hangs."""
     topic = make_topic(address, "slow-hangs", records=5)
-    settings = {"group_id": topic, "max_processing_ms": 200, **SOON}
+    settings = {"group_id": topic, "max_processing_ms": 200, **SHORT_TIMEOUTS}
     seen: list[tuple[int, int]] = []
     goes_on = threading.Event()
     with consumer_of(address, topic, **settings) as consumer:
@@ -49,7 +49,7 @@ def test_hanging_handler_loses_its_record_and_blocks_no_other(
         def handle(record: Record) -> None:
             seen.append((record.offset, record.attempt))
             if record.offset == 0:
-                assert goes_on.wait(PATIENCE_S)
+                assert goes_on.wait(WAIT_TIMEOUT_S)
                 assert not consumer.ack(record), "it comes too late"
 
         running = threading.Thread(target=consumer.run, args=(handle, 2))
@@ -57,7 +57,7 @@ def test_hanging_handler_loses_its_record_and_blocks_no_other(
         until(lambda: consumer.committed(topic, 0) == 5, "all records are committed")
         goes_on.set()
         consumer.close()
-        running.join(PATIENCE_S)
+        running.join(WAIT_TIMEOUT_S)
     assert seen == [(offset, 1) for offset in range(5)]
     with Admin(address) as admin:
         (letter,) = admin.list_dead_letters(topic, topic)
@@ -76,7 +76,7 @@ def test_member_with_a_hanging_handler_is_reported_and_others_take_over(
 
     def handle(record: Record) -> None:
         if record.value == b"5":
-            assert goes_on.wait(PATIENCE_S)
+            assert goes_on.wait(WAIT_TIMEOUT_S)
 
     async def handle_in_loop(record: Record) -> None:
         while record.value == b"5" and not goes_on.is_set():
@@ -100,13 +100,13 @@ def test_member_with_a_hanging_handler_is_reported_and_others_take_over(
     for member in members:
         member.close()
     for thread in running:
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_TIMEOUT_S)
 
 
 def test_extend_prolongs_the_ack_timeout_of_a_record(address: str) -> None:
     """A later record from the same poll does not time out while it waits."""
     topic = make_topic(address, "slow-extend", records=2)
-    with consumer_of(address, topic, group_id=topic, **SOON) as consumer:
+    with consumer_of(address, topic, group_id=topic, **SHORT_TIMEOUTS) as consumer:
         first, second = read(consumer, 2)
         assert consumer.extend(first, 60_000)
         time.sleep(0.9)

@@ -9,7 +9,7 @@ import pytest
 from ringlog.client import Consumer
 from tests.fixtures.clients import Clients, consumer_of, make_topic, producer_of, read
 from tests.fixtures.cutting_proxy import CuttingProxy
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 
 def test_threads_can_poll_ack_inspect_and_close_one_consumer(address: str) -> None:
@@ -35,10 +35,10 @@ def test_threads_can_poll_ack_inspect_and_close_one_consumer(address: str) -> No
     threads = [threading.Thread(target=one) for one in (work, work, work, look)]
     for thread in threads:
         thread.start()
-    threads[-1].join(PATIENCE_S)
+    threads[-1].join(WAIT_TIMEOUT_S)
     consumer.close()
     for thread in threads:
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_TIMEOUT_S)
     assert sorted(ended) == ["look", "work", "work", "work"]
     assert sorted(seen) == [(part, offset) for part in range(3) for offset in range(1_000)]
 
@@ -50,23 +50,23 @@ def test_close_honours_its_timeout_while_the_broker_is_silent(
     topic = make_topic(address, f"close-{clients.kind}", records=1)
     consumer = clients.consumer(proxy.address, topic, group_id=topic)
     consumer.ack(read(consumer, 1)[0])
-    polling = threading.Thread(target=poll_to_the_end, args=(consumer,))
+    polling = threading.Thread(target=poll_until_closed, args=(consumer,))
     polling.start()
     proxy.pause()
     begun = time.monotonic()
     consumer.close(0.5)
     # Generous for busy machines, but below the 30 s request timeout of an unbounded close.
     assert time.monotonic() - begun < 15
-    polling.join(PATIENCE_S)
+    polling.join(WAIT_TIMEOUT_S)
     assert not polling.is_alive()
 
 
-def poll_to_the_end(consumer: Consumer) -> None:
+def poll_until_closed(consumer: Consumer) -> None:
     with pytest.raises(Exception, match="closed"):
-        consumer.poll(PATIENCE_S)
+        consumer.poll(WAIT_TIMEOUT_S)
 
 
-class Shipping(logging.Handler):
+class ProducerLogHandler(logging.Handler):
     """A logging handler that produces each log line as a record."""
 
     def __init__(self, address: str, topic: str) -> None:
@@ -85,7 +85,7 @@ def test_logging_through_the_producer_does_not_deadlock(address: str, proxy: Cut
     """
     topic = make_topic(address, "logging")
     log = logging.getLogger("ringlog.client")
-    handler, level = Shipping(proxy.address, topic), log.level
+    handler, level = ProducerLogHandler(proxy.address, topic), log.level
     log.addHandler(handler)
     log.setLevel(logging.DEBUG)
     proxy.refuse()
@@ -93,11 +93,11 @@ def test_logging_through_the_producer_does_not_deadlock(address: str, proxy: Cut
         mending = threading.Timer(0.3, proxy.restore)
         mending.start()
         log.info("of the application")
-        handler.producer.flush(PATIENCE_S)
+        handler.producer.flush(WAIT_TIMEOUT_S)
     finally:
         log.removeHandler(handler)
         log.setLevel(level)
         mending.join()
     with consumer_of(address, topic, auto_offset_reset="earliest") as consumer:
         assert read(consumer, 1)[0].value == b"of the application"
-    handler.producer.close(PATIENCE_S)
+    handler.producer.close(WAIT_TIMEOUT_S)

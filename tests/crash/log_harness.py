@@ -21,7 +21,7 @@ from ringlog.storage.records.codec import decode_records, encode_batch
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.partition_identity import PARTITION_IDENTITY_NAME, PartitionIdentity
 from ringlog.storage.state.producer_state import ProducerTable, TableSnapshot
-from ringlog.storage.state.raft_log import EntryKind, OwnEntry
+from ringlog.storage.state.raft_log import ControlEntry, EntryKind
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.state.voters import decode_voters, encode_voters
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position, ProducerId
@@ -42,7 +42,7 @@ class Entry:
 
     end: Position
     begin: Position
-    own: OwnEntry | None = None
+    own: ControlEntry | None = None
     data: bytes = b""
     header: BatchHeader | None = None
 
@@ -172,7 +172,7 @@ class Harness:
             self.term = LeaderEpoch(self.term + 1)
         begin = self.model.end
         end = self.log.append_own(kind, self.term, body)
-        own = OwnEntry(begin.own, begin.offset, self.term, kind, body)
+        own = ControlEntry(begin.own, begin.offset, self.term, kind, body)
         self.model.entries.append(Entry(end, begin, own=own))
         assert end == Position(begin.offset, begin.own + 1)
 
@@ -378,8 +378,8 @@ def check_version(
     assert start.producers == replay(origin, lower)
     assert start.term_before == (owns[-1].term if owns else origin.term_before)
     members = [decode_voters(own.body) for own in owns if own.kind is EntryKind.CONFIGURATION]
-    told = (start.configuration, start.learners, start.generation)
-    assert told == (
+    actual = (start.configuration, start.learners, start.generation)
+    assert actual == (
         members[-1] if members else (origin.configuration, origin.learners, origin.generation)
     )
 

@@ -102,7 +102,7 @@ def check(disk: SimulatedDisk, expected: Expected) -> DurableMarks:
     return marks
 
 
-def lives(seed: int, cut: Cut) -> Iterator[int]:
+def crash_at_each_call(seed: int, cut: Cut) -> Iterator[int]:
     """Crash the same series of operations at each file call, yielding each call that passes."""
     call = 0
     while True:
@@ -133,7 +133,7 @@ def lives(seed: int, cut: Cut) -> Iterator[int]:
 
 @pytest.mark.parametrize("cut", CUTS)
 def test_crash_at_any_call_leaves_a_mark_that_was_written(cut: str) -> None:
-    calls = sum(1 for seed in range(4) for _call in lives(seed, CUTS[cut]))
+    calls = sum(1 for seed in range(4) for _call in crash_at_each_call(seed, CUTS[cut]))
     assert calls > 4 * 2 * 24
 
 

@@ -59,7 +59,7 @@ def crash_in_recovery(
     check(opened.log, harness.model.versions())
 
 
-class Cutter:
+class CrashInjector:
     """Simulates a crash between every two disk calls."""
 
     def __init__(self, disk: WatchedDisk, seed: int) -> None:
@@ -90,7 +90,7 @@ class Cutter:
 
 def run_script(seed: int, steps: int) -> tuple[int, set[str]]:
     """Run `steps` operations, crashing at every call. Return the crash count and the step kinds."""
-    rng, cutter = random.Random(seed), Cutter(WatchedDisk(), seed + 1)
+    rng, cutter = random.Random(seed), CrashInjector(WatchedDisk(), seed + 1)
     harness = cutter.harness
     cutter.begin()
     harness.start()
@@ -119,7 +119,7 @@ def test_crash_at_every_call_of_two_200_step_workloads() -> None:
 @pytest.mark.parametrize("ahead", [-9, -8, -1, 0, 3])
 def test_crash_at_every_call_of_a_reset(ahead: int) -> None:
     """Includes an old log that extends beyond the new log's base."""
-    cutter = Cutter(WatchedDisk(), seed=ahead + 20)
+    cutter = CrashInjector(WatchedDisk(), seed=ahead + 20)
     harness = cutter.harness
     harness.start()
     for _i in range(5):

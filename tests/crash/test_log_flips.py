@@ -106,8 +106,8 @@ def worst(disk: SimulatedDisk, name: str) -> Severity | None:
     disk.fail(Call.CREATE)
     found = [
         finding.severity
-        for verdict in verify_data_directory(disk.directory())
-        for finding in verdict.findings
+        for report in verify_data_directory(disk.directory())
+        for finding in report.findings
         if finding.path in {name, name.replace(".timeindex", ".index")}
     ]
     disk._faults.clear()
@@ -130,7 +130,7 @@ def is_cache(name: str) -> bool:
     return is_of_segment or name in PRODUCER_CACHES
 
 
-def assert_judged(
+def assert_handled(
     name: str, what: str, error: StorageError | None, severity: Severity | None
 ) -> None:
     """Assert that log damage is rejected, caches are rebuilt, and state files recover or fail."""
@@ -153,7 +153,7 @@ def flip_all(harness: Harness, name: str, size: int, stride: int = 1) -> None:
         image.damage(f"{NAME}/{name}", position, flipped)
         severity = worst(image, name)
         error = refused_by(image, harness)
-        assert_judged(name, f"flipped at {position}", error, severity)
+        assert_handled(name, f"flipped at {position}", error, severity)
         assert is_log(name) or error is None
         if error is not None:
             assert_names_the_place(error, name, position)
@@ -185,7 +185,7 @@ def cut_all(harness: Harness, name: str, size: int) -> None:
         image.directory().subdirectory(NAME).open(name).truncate(length)
         severity = worst(image, name)
         error = refused_by(image, harness)
-        assert_judged(name, f"cut to {length}", error, severity)
+        assert_handled(name, f"cut to {length}", error, severity)
 
 
 def test_truncated_file_after_clean_shutdown_is_rejected_or_harmless() -> None:
@@ -212,7 +212,7 @@ def test_missing_file_is_rejected_or_rebuilt(fill_byte: int) -> None:
             if missing and is_cache(name):
                 assert error is None
             else:
-                assert_judged(name, f"missing={missing}", error, severity)
+                assert_handled(name, f"missing={missing}", error, severity)
 
 
 def cuts_after_kill(harness: Harness, name: str, position: int, image: SimulatedDisk) -> None:

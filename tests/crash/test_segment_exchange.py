@@ -121,8 +121,8 @@ def names_of(disk: SimulatedDisk, base: Offset, *, caches: bool) -> list[str]:
 def damage_of(disk: SimulatedDisk) -> list[str]:
     return [
         finding.path
-        for verdict in verify_data_directory(disk.directory())
-        for finding in verdict.findings
+        for report in verify_data_directory(disk.directory())
+        for finding in report.findings
         if finding.severity is Severity.DAMAGE
     ]
 
@@ -189,7 +189,7 @@ def test_swapping_only_cache_files_loses_no_data(kept: str) -> None:
             log = open_log(disk, i).log
             assert read_all(log, Offset(0)) == stopped().data[i]
             finish(log, closing=True)
-    assert not any(verdict.is_damaged for verdict in verify_data_directory(disk.directory()))
+    assert not any(report.is_damaged for report in verify_data_directory(disk.directory()))
 
 
 @pytest.mark.parametrize("is_exchanged", [True, False])
@@ -205,9 +205,9 @@ def test_segment_without_seal_or_index_is_rejected_until_a_repair_accepts_it(
         for name in caches_of(disk, SEALED):
             directory.unlink(name)
     marks = DurableMarks.open(root)
-    verdict = verify_partition(directory, marks)
-    assert verdict.is_damaged
-    found = [one.path for one in verdict.findings if one.severity is Severity.UNPROVEN]
+    report = verify_partition(directory, marks)
+    assert report.is_damaged
+    found = [one.path for one in report.findings if one.severity is Severity.UNPROVEN]
     assert found == [segment_name(SEALED)]
     for _ in range(2):
         refuse(disk, 0, SEALED)

@@ -51,7 +51,7 @@ def _run(bench: Bench, operation: str) -> None:
         bench.delete("doomed")
     elif operation == "grow":
         body = m.AddPartitionsRequest("other", 3, 1000)
-        bench.ask(m.ApiKey.ADD_PARTITIONS, body, m.Done)
+        bench.request(m.ApiKey.ADD_PARTITIONS, body, m.Done)
     else:
         bench.alter("other", retention_ms="5000")
 

@@ -59,7 +59,7 @@ class Brokers(Replicated):
         self.settle()
         for value in VALUES:
             self.produce(value)
-        self.until(lambda: all(map(self.is_whole, range(1, count + 1))))
+        self.until(lambda: all(map(self.is_caught_up, range(1, count + 1))))
 
     def send(self, sent: bytes) -> list[int]:
         """Produce an encoded batch, wait for the ack, and return its base offset in a list."""
@@ -74,7 +74,7 @@ class Brokers(Replicated):
         self.until(lambda: reply.done)
         reply.result(m.DeleteRecordsResponse)
 
-    def is_whole(self, number: int) -> bool:
+    def is_caught_up(self, number: int) -> bool:
         """Return True if the broker's replica is open and has committed all of `VALUES`."""
         slot = self.brokers[number].core.partitions.topics["t"].slots[0]
         return slot.partition is not None and slot.partition.high_watermark >= len(VALUES)
@@ -89,7 +89,7 @@ class Brokers(Replicated):
         assert data is not None, path
         return data
 
-    def file_now(self, number: int, path: str) -> bytes:
+    def flushed_file(self, number: int, path: str) -> bytes:
         """Return the flushed contents of a file of a running broker."""
         data = self.brokers[number].disk.durable_bytes(path)
         assert data is not None, path
@@ -103,7 +103,7 @@ class Brokers(Replicated):
         """Flip one bit in a file of a stopped broker."""
         self.write(number, path, at, bytes([self.file(number, path)[at] ^ (1 << bit)]))
 
-    def differ(self, number: int, text: bytes) -> None:
+    def diverge(self, number: int, text: bytes) -> None:
         """Make a replica diverge in a way that its broker cannot detect.
 
         Kill the broker, replace a batch in its last segment with a valid batch that has another
@@ -118,11 +118,11 @@ class Brokers(Replicated):
             leader_epoch=header.leader_epoch,
         )
         assert len(twin) == header.size_bytes
-        self.write_unseen(number, twin)
+        self.write_undetectably(number, twin)
         self.start(number)
-        self.until(lambda: self.is_whole(number))
+        self.until(lambda: self.is_caught_up(number))
 
-    def write_unseen(self, number: int, data: bytes) -> None:
+    def write_undetectably(self, number: int, data: bytes) -> None:
         """Overwrite the start of the last segment, and clear the durable marks' checksums."""
         self.write(number, LAST, 0, data)
         marks = DurableMarks.open(self.disk(number).directory())
@@ -131,14 +131,16 @@ class Brokers(Replicated):
             assert mark is not None
             marks.lower(key, msgspec.structs.replace(mark, segment_crc=None))
 
-    def come_back(self, number: int) -> None:
+    def restart_as_leader(self, number: int) -> None:
         """Start a broker, make it the leader, and wait until it serves all of `VALUES`.
 
         As the leader it serves its own copy, and may only then discover damage. Every record that
         it serves during the wait must be correct.
         """
         self.start(number)
-        self.until(lambda: self.is_whole(number) and self.leads(number) and self.serves(number))
+        self.until(
+            lambda: self.is_caught_up(number) and self.try_to_lead(number) and self.serves(number)
+        )
 
     def serves(self, number: int) -> bool:
         """Return True if the broker serves exactly `VALUES`. A wrong value fails the test."""
@@ -159,18 +161,18 @@ class Brokers(Replicated):
             return -1
         return place
 
-    def leads(self, number: int) -> bool:
+    def try_to_lead(self, number: int) -> bool:
         """Return True if the broker is the ready leader. Otherwise request a transfer to it."""
-        if self.leaders() == [number] and self.part_of(number).is_ready:
+        if self.leaders() == [number] and self.partition_on(number).is_ready:
             return True
         body = m.TransferLeaderRequest("t", b"", 0, number, 1_000)
         self.brokers[self.leader].send(m.ApiKey.TRANSFER_LEADER, body)
         return False
 
-    def mended(self, number: int) -> int:
+    def repaired_segments(self, number: int) -> int:
         """Return the number of segments that the broker has repaired."""
         return self.brokers[number].core.metrics.mended_segments
 
-    def renewed(self, number: int) -> int:
+    def discarded_replicas(self, number: int) -> int:
         """Return how often the broker has discarded its replica since it started."""
         return self.brokers[number].core.metrics.renewed_replicas

@@ -20,13 +20,13 @@ FOREVER_MS = 1 << 40
 
 PLAN = Plan(
     profile="staged", names=list(NAMES), groups=[list(NAMES)], weights={}, fault_ms=1, load_ms=40,
-    look_ms=100, producers=3, crash_inside=0.0, flips=False, log_starts=False, fewest_voters=3,
-    trouble=0.0, rates=[1.0] * len(NAMES), segment_bytes=700, retention_bytes=-1,
+    query_ms=100, producers=3, crash_inside=0.0, flips=False, deletes_records=False, min_voters=3,
+    targeted_fault_chance=0.0, rates=[1.0] * len(NAMES), segment_bytes=700, retention_bytes=-1,
     network=NetworkFaults(slow=0.02), slow_disk=0.02,
 )  # fmt: skip
 
 
-class Stage:
+class ScriptedRun:
     """One simulator run, with methods to inject faults and let time pass."""
 
     def __init__(self, seed: int) -> None:
@@ -50,7 +50,7 @@ class Stage:
 
     def wait(self, ms: int) -> None:
         """Run the simulation for `ms` milliseconds while the producers keep sending."""
-        self.world.schedule.run_until(self.world.schedule.now_ms + ms)
+        self.world.scheduler.run_until_ms(self.world.scheduler.now_ms + ms)
 
     def nodes(self, names: str) -> list[Node]:
         """Return the nodes with these names. Each letter of `names` is one name."""
@@ -87,7 +87,7 @@ class Stage:
                 continue
             node.crash(CrashMode.KILL)
             if flip(node.disk, node.replicas[0].directory_name, self.rng):
-                self.world.groups[0].judge.damaged.add(node.name)
+                self.world.groups[0].checker.damaged.add(node.name)
                 hit += 1
         return hit
 
@@ -95,7 +95,7 @@ class Stage:
         """Partition the nodes from the rest of the cluster."""
         self.world.network.split(set(names), self.world.nodes)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Remove all network partitions."""
         self.world.network.cuts = set()
 
@@ -104,7 +104,7 @@ class Stage:
         leader = self.world.leader_of(0)
         if leader is None or leader.raft.role is not RoleName.LEADER:
             return False
-        self.world.faults.ask(leader, lambda r: r.group.change(lambda c: c.without(name)))
+        self.world.faults.request(leader, lambda r: r.group.change(lambda c: c.without(name)))
         return True
 
     def end(self) -> None:
@@ -112,4 +112,4 @@ class Stage:
         for node in self.world.node_list:
             if node.is_paused:
                 node.resume()
-        self.world.settle()
+        self.world.recover()

@@ -9,7 +9,7 @@ from ringlog.storage.types import ProducerId
 from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker import core_bench
 from tests.unit.broker.core_bench import NOW_MS, Bench, batch
-from tests.unit.broker.groups.office_bench import User, described, office
+from tests.unit.broker.groups.group_broker import ScriptedMember, described, group_broker
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -73,11 +73,11 @@ def test_lasting_clock_change_is_accepted_after_a_day(
 
 
 def test_clock_jump_does_not_expire_group_offsets() -> None:
-    bench, _, _ = office(group_offsets_retention_ms=7 * DAY_MS)
-    user = User(bench)
+    bench, _, _ = group_broker(group_offsets_retention_ms=7 * DAY_MS)
+    user = ScriptedMember(bench)
     user.join()
     bench.advance(8_000)
-    user.beat(epoch=g.LEAVING)
+    user.heartbeat(epoch=g.LEAVING)
     bench.wall_ms += 10 * YEAR_MS
     bench.advance(6 * HOUR_MS)
     assert described(bench).state == "empty"
@@ -86,16 +86,16 @@ def test_clock_jump_does_not_expire_group_offsets() -> None:
 @pytest.mark.parametrize("jump_ms", JUMPS)
 def test_clock_jump_causes_no_election_and_no_duplicate(jump_ms: int) -> None:
     brokers = Brokers()
-    epoch = brokers.part_of(1).leader_epoch
+    epoch = brokers.partition_on(1).leader_epoch
     sent = batch(b"once", producer_id=ProducerId(5), producer_epoch=0, base_sequence=0)
     (offset,) = brokers.send(sent)
     for number in (1, 2, 3):
         brokers.bench(number).wall_ms += jump_ms * (number - 2)
         brokers.advance(5_000)
     assert brokers.leader == 1
-    assert brokers.part_of(1).leader_epoch == epoch
+    assert brokers.partition_on(1).leader_epoch == epoch
     assert brokers.send(sent) == [offset]
-    assert brokers.part_of(1).log.end.offset == len(VALUES) + 1
+    assert brokers.partition_on(1).log.end.offset == len(VALUES) + 1
 
 
 def test_record_far_ahead_of_the_broker_clock_is_rejected() -> None:

@@ -10,18 +10,18 @@ from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import NoBrokerReachable
 from tests.faults.conftest import assert_serving
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.raw_sockets import is_hung_up
+from tests.fixtures.raw_sockets import is_closed_by_peer
 from tests.fixtures.waiting import until
 
 pytestmark = pytest.mark.cluster
 
-MOST = 50
+MAX_CONNECTIONS = 50
 ROUNDS, AT_ONCE = 5, 300
 
 
 def test_flood_is_dropped_and_existing_clients_keep_working(tmp_path: Path) -> None:
     limits = {
-        "RINGLOG_MAX_CONNECTIONS": str(MOST),
+        "RINGLOG_MAX_CONNECTIONS": str(MAX_CONNECTIONS),
         "RINGLOG_HANDSHAKE_TIMEOUT_MS": "500",
         "RINGLOG_HEARTBEAT_INTERVAL_MS": "1000",
     }
@@ -37,8 +37,11 @@ def test_flood_is_dropped_and_existing_clients_keep_working(tmp_path: Path) -> N
                         for _ in range(AT_ONCE)
                     ]
                     producer.send("honest", b"during").result(60)
-                    assert len(list(Path(f"/proc/{broker.pid}/fd").iterdir())) < MOST + AT_ONCE
-                    assert all(map(is_hung_up, flood))
+                    assert (
+                        len(list(Path(f"/proc/{broker.pid}/fd").iterdir()))
+                        < MAX_CONNECTIONS + AT_ONCE
+                    )
+                    assert all(map(is_closed_by_peer, flood))
         assert_serving(broker)
         until(lambda: "max_connections" in broker.log())
 

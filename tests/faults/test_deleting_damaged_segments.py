@@ -9,7 +9,7 @@ from ringlog.storage.integrity.verify import verify_partition
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Offset
-from ringlog.tools.cli.log_check import other_way
+from ringlog.tools.cli.log_check import drop_oldest_advice
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.unit.broker.core_bench import Bench, batch
@@ -37,7 +37,7 @@ def advice(disk: SimulatedDisk) -> list[str] | None:
     root = disk.directory()
     directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
     plan = plan_repair(directory, marks)
-    return None if plan is None else other_way(verify_partition(directory, marks), plan)
+    return None if plan is None else drop_oldest_advice(verify_partition(directory, marks), plan)
 
 
 @pytest.mark.parametrize("is_stopped", [True, False])
@@ -50,7 +50,7 @@ def test_suggested_deletion_leaves_an_intact_log(
     (line,) = advice(disk) or []
     assert f"lose the {edge - 1} records" in line
     assert line.endswith(f"delete-records t --partition 0 --before-offset {edge}")
-    bench = bench.next_life(disk)
+    bench = bench.restart_on(disk)
     assert bench.delete_records(edge) == edge
     assert bench.produce(batch(b"new")) == [8]
     assert [bench.fetch(offset)[0] for offset in range(edge, 9)] == list(range(edge, 9))

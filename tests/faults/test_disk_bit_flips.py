@@ -22,10 +22,13 @@ def test_flipped_bit_is_repaired_and_never_served(path: str, place: str) -> None
     brokers = Brokers()
     brokers.kill(3)
     brokers.flip(3, path, PLACES[place])
-    brokers.come_back(3)
+    brokers.restart_as_leader(3)
     is_closed = path == FIRST
-    assert (brokers.mended(3), brokers.renewed(3)) == (is_closed, not is_closed)
-    assert brokers.file_now(3, path) == brokers.file_now(1, path)
+    assert (brokers.repaired_segments(3), brokers.discarded_replicas(3)) == (
+        is_closed,
+        not is_closed,
+    )
+    assert brokers.flushed_file(3, path) == brokers.flushed_file(1, path)
 
 
 def test_corrupt_length_field_causes_no_large_allocation() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.faults.conftest import assert_serving
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.raw_sockets import is_hung_up
+from tests.fixtures.raw_sockets import is_closed_by_peer
 
 pytestmark = pytest.mark.cluster
 
@@ -33,5 +33,5 @@ def test_foreign_connections_are_closed_and_clients_are_still_served(tmp_path: P
         for stranger, opening in zip(strangers, OPENINGS, strict=True):
             stranger.sendall(opening)
         assert_serving(broker)
-        assert all(is_hung_up(stranger) for stranger in strangers)
+        assert all(is_closed_by_peer(stranger) for stranger in strangers)
         assert_serving(broker)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 FORKS = """
 import os, sys
@@ -50,7 +50,7 @@ def run(program: str, broker: CliBroker) -> None:
     """Run a Python program and assert that it exits with status 0."""
     command = [sys.executable, "-c", program, broker.address]
     done = subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False
     )
     assert done.returncode == 0, done.stderr
 

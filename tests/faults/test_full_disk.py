@@ -43,7 +43,7 @@ def fill(bench: Bench) -> int:
     pytest.fail("nobody was refused")
 
 
-def leave_no_byte(disk: SimulatedDisk) -> None:
+def use_up_free_space(disk: SimulatedDisk) -> None:
     """Use up all free space, including the reserve, as another program could."""
     disk.capacity_bytes -= disk.free_bytes()
 
@@ -51,7 +51,7 @@ def leave_no_byte(disk: SimulatedDisk) -> None:
 def test_replica_with_a_full_disk_withholds_its_vote_until_space_is_free() -> None:
     brokers = Brokers()
     full = brokers.bench(3)
-    leave_no_byte(full.disk)
+    use_up_free_space(full.disk)
     brokers.kill(1)
     brokers.advance(20_000)
     assert (full.failure, brokers.leaders()) == (None, [])
@@ -66,7 +66,7 @@ def test_full_disk_during_a_flush_of_a_removed_replica_is_not_fatal(end: str) ->
     full = brokers.bench(3)
     full.hold_flushes = True
     brokers.produce(VALUES[0])
-    leave_no_byte(full.disk)
+    use_up_free_space(full.disk)
     if end == "moved":
         apply(brokers, plan(brokers, "replace", 3, 4))
     else:
@@ -80,8 +80,8 @@ def test_full_disk_during_a_flush_of_a_removed_replica_is_not_fatal(end: str) ->
 def test_stop_does_not_wait_for_space_to_save_a_term() -> None:
     brokers = Brokers()
     full, stopped = brokers.bench(3), list[bool]()
-    leave_no_byte(full.disk)
-    brokers.until(lambda: brokers.leads(2))
+    use_up_free_space(full.disk)
+    brokers.until(lambda: brokers.try_to_lead(2))
     brokers.advance(5_000)
     assert full.core.metrics.disk_full_retries <= 12, "one retry is for job and state"
     full.core.stop(lambda: stopped.append(True))

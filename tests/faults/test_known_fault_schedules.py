@@ -7,13 +7,13 @@ nats-io/nats-server), which gives the order of events. Here they run in the Raft
 import pytest
 
 from ringlog.tools.simulator.disk.crash_images import SimulatedFileNode
-from ringlog.tools.simulator.raft.violation import Broken
-from tests.faults.schedules import Stage
+from ringlog.tools.simulator.violation import Violation
+from tests.faults.schedules import ScriptedRun
 
 SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 200))]
 
 
-def power_cut_between_two_majorities(stage: Stage) -> None:
+def power_cut_between_two_majorities(stage: ScriptedRun) -> None:
     """Cut the power of the only node that two successive majorities have in common."""
     names = stage.order()
     asleep, crasher, awake = names[:2], names[2], names[3:]
@@ -34,14 +34,14 @@ def power_cut_between_two_majorities(stage: Stage) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_power_cut_between_two_majorities_loses_nothing(seed: int) -> None:
     """NATS issues 7564 and 7567: lost writes and permanently diverged replicas."""
-    stage = Stage(seed)
+    stage = ScriptedRun(seed)
     power_cut_between_two_majorities(stage)
     stage.end()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_power_cut_between_two_network_partitions_loses_nothing(seed: int) -> None:
-    stage = Stage(seed)
+    stage = ScriptedRun(seed)
     names = stage.order()
     stage.split(names[:2])
     before = stage.acked
@@ -52,7 +52,7 @@ def test_power_cut_between_two_network_partitions_loses_nothing(seed: int) -> No
     before = stage.acked
     stage.wait(4_000)
     assert stage.acked > before
-    stage.mend()
+    stage.heal()
     stage.end()
 
 
@@ -61,10 +61,10 @@ def test_power_cut_schedule_loses_data_when_flushes_are_disabled(
 ) -> None:
     """This shows that the power cut tests can fail."""
     for seed in range(2):
-        stage = Stage(seed)
+        stage = ScriptedRun(seed)
         with monkeypatch.context() as patch:
             patch.setattr(SimulatedFileNode, "flush", lambda _node: None)
-            with pytest.raises(Broken) as caught:
+            with pytest.raises(Violation) as caught:
                 power_cut_between_two_majorities(stage)
         assert caught.value.rule in {"JU2", "JU3", "JU4"}, str(caught.value)
 
@@ -72,7 +72,7 @@ def test_power_cut_schedule_loses_data_when_flushes_are_disabled(
 @pytest.mark.parametrize("seed", SEEDS)
 def test_bit_flips_on_a_minority_lose_no_record(seed: int) -> None:
     """NATS issues 7549 and 7556: two of five nodes are repeatedly killed and corrupted."""
-    stage = Stage(seed)
+    stage = ScriptedRun(seed)
     names = stage.order()
     hit = 0
     for _turn in range(3):
@@ -88,7 +88,7 @@ def test_bit_flips_on_a_minority_lose_no_record(seed: int) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_replica_removal_during_partitions_and_crashes_loses_no_record(seed: int) -> None:
     """NATS issue 7545: a node is removed while one is partitioned and three crash."""
-    stage = Stage(seed)
+    stage = ScriptedRun(seed)
     names = stage.order()
     stage.split(names[0])
     stage.wait(100)
@@ -96,6 +96,6 @@ def test_replica_removal_during_partitions_and_crashes_loses_no_record(seed: int
     stage.wait(stage.rng.randint(0, 60))
     stage.cut_power(names[:3])
     stage.wait(4_000)
-    stage.mend()
+    stage.heal()
     stage.wait(2_000)
     stage.end()

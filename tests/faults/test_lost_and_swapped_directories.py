@@ -22,7 +22,9 @@ def test_wiped_broker_does_not_vote_until_it_has_caught_up() -> None:
     # Broker 3 has forgotten what it acked, so it must not help broker 2 to elect a leader.
     assert brokers.leaders() == []
     brokers.start(1)
-    brokers.until(lambda: brokers.is_whole(3), patience_ms=700_000)  # until the leader's next check
+    brokers.until(
+        lambda: brokers.is_caught_up(3), patience_ms=700_000
+    )  # until the leader's next check
     assert brokers.serves(brokers.leader)
     assert brokers.produce(b"next") == [len(VALUES)]
 

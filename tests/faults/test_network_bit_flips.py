@@ -7,7 +7,7 @@ import pytest
 from tests.fixtures.clients import Clients, make_topic, read
 from tests.fixtures.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
 
@@ -36,13 +36,13 @@ def test_consumer_receives_every_record_once(
         clients.producer(broker_process.address) as producer,
         clients.consumer(proxy.address, topic, **settings) as consumer,
     ):
-        producer.send(topic, b"one").result(PATIENCE_S)
+        producer.send(topic, b"one").result(WAIT_TIMEOUT_S)
         values = [record.value for record in read(consumer, 1)]
         flipped = proxy.flip(needle, way)
         for value in (b"two", b"three"):
-            producer.send(topic, value).result(PATIENCE_S)
+            producer.send(topic, value).result(WAIT_TIMEOUT_S)
             values += [record.value for record in read(consumer, 1)]
-        assert flipped.wait(PATIENCE_S)
+        assert flipped.wait(WAIT_TIMEOUT_S)
         assert values == [b"one", b"two", b"three"]
         assert consumer.health().state == "ok"
 
@@ -53,9 +53,9 @@ def test_producer_stores_every_record_once(
 ) -> None:
     topic = make_topic(broker_process.address, f"flip-{damaged}-{clients.kind}")
     with clients.producer(proxy.address) as producer:
-        producer.send(topic, b"one").result(PATIENCE_S)
+        producer.send(topic, b"one").result(WAIT_TIMEOUT_S)
         flipped = proxy.flip(b"two" if damaged == "record" else topic.encode(), TO_SERVER)
-        assert producer.send(topic, b"two").result(PATIENCE_S).offset == 1
+        assert producer.send(topic, b"two").result(WAIT_TIMEOUT_S).offset == 1
         assert flipped.is_set()
     with clients.consumer(broker_process.address, topic, auto_offset_reset="earliest") as consumer:
         assert [record.value for record in read(consumer, 2)] == [b"one", b"two"]

@@ -13,7 +13,7 @@ from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 from tests.faults.brokers import VALUES, Brokers, served
 from tests.unit.broker.core_bench import Bench, batch
 
-NOWHERE = random.Random(0)  # never used, because a kill loses no data
+UNUSED_RNG = random.Random(0)  # never used, because a kill loses no data
 SEGMENT = f"t-0/{segment_name(Offset(0))}"
 
 
@@ -34,11 +34,11 @@ def test_torn_or_garbage_tail_loses_no_acked_record() -> None:
     bench.disk.fail(Call.SYNC, name=SEGMENT)
     bench.send_produce(batch(b"open"))
     bench.settle()
-    tail = file_of(bench.disk.crash(NOWHERE, CrashMode.KILL)).pread(1 << 20, begin)
+    tail = file_of(bench.disk.crash(UNUSED_RNG, CrashMode.KILL)).pread(1 << 20, begin)
     assert b"open" in tail
     for length in range(len(tail) + 1):
         for filler in (b"", b"\0", b"\xff") if length % 8 == 0 else (b"",):
-            disk = bench.disk.crash(NOWHERE, CrashMode.KILL)
+            disk = bench.disk.crash(UNUSED_RNG, CrashMode.KILL)
             file = file_of(disk)
             file.truncate(begin)
             file.pwrite([tail[:length] + filler * 70], begin)

@@ -16,7 +16,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, DeadlineExceeded
 from tests.fixtures.processes import CliBroker, running
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.cluster
 
@@ -55,8 +55,8 @@ def test_producer_waits_on_a_full_disk_and_resumes_with_free_space(mount: Path) 
             found = os.statvfs(mount)
             assert found.f_bavail * found.f_frsize >= 6 * MIB, "the reserve is there"
             subprocess.run(["mount", "-o", "remount,size=64m", mount], check=True, timeout=60)
-            feeder.join(PATIENCE_S)
-            assert producing.communicate(timeout=PATIENCE_S)[1].count(b"waiting") <= 1
+            feeder.join(WAIT_TIMEOUT_S)
+            assert producing.communicate(timeout=WAIT_TIMEOUT_S)[1].count(b"waiting") <= 1
             assert producing.returncode == 0, "the producer has waited and gone on"
         assert broker.everything_in("t") == lines
 
@@ -71,7 +71,7 @@ def test_disk_out_of_inodes_rejects_records_and_still_allows_deletion(mount: Pat
         producer = BatchProducer(broker.address, batch_size=1)
         try:
             sent = [producer.send("t", bytes(9000)) for _ in range(150)]
-            sent[5].result(PATIENCE_S)
+            sent[5].result(WAIT_TIMEOUT_S)
             until(lambda: "inodes are free" in broker.log())
         finally:
             with contextlib.suppress(DeadlineExceeded):  # abandon the rejected records

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.config.endpoint import parse_endpoint
-from tests.faults.test_slow_and_vanished_clients import ask, fill
+from tests.faults.test_slow_and_vanished_clients import fill, send_fetches
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.raw_sockets import dealer
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 PRODUCER = """
 import sys
@@ -45,14 +45,14 @@ def test_neither_client_nor_broker_hangs_at_shutdown(tmp_path: Path) -> None:
             assert client.stdout.readline() == "stop\n"
             os.kill(broker.pid, signal.SIGSTOP)
             try:
-                said, _ = client.communicate("go\n", timeout=PATIENCE_S)
+                said, _ = client.communicate("go\n", timeout=WAIT_TIMEOUT_S)
             finally:
                 client.kill()
                 os.kill(broker.pid, signal.SIGCONT)
         assert client.returncode == 0
         assert said.splitlines()[-1] == "True", f"each delivery has an outcome: {said}"
         with dealer(parse_endpoint(broker.address, listener=False), RCVHWM=1, RCVBUF=4096) as slow:
-            ask(slow, "unsent")
+            send_fetches(slow, "unsent")
             assert slow.poll(60_000)
             broker.stop()  # must exit with status 0 within `stop_timeout_ms`
     assert "stop_timeout_ms" not in broker.log()

@@ -28,7 +28,7 @@ def fill(broker: CliBroker, topic: str) -> None:
         client.produce(topic, encode_batch([bytes(REPLY_BYTES)], timestamps=0))
 
 
-def ask(client: "zmq.Socket[bytes]", topic: str) -> None:
+def send_fetches(client: "zmq.Socket[bytes]", topic: str) -> None:
     """Send `REQUESTS` fetches for the topic's batch without reading any response."""
     row = m.FetchPartition(topic, b"", 0, 0, 2 * REPLY_BYTES)
     body = m.FetchRequest(0, 1, 2 * REPLY_BYTES, [row])
@@ -44,7 +44,7 @@ def test_responses_to_a_slow_client_are_bounded_and_in_order(
     with dealer(
         parse_endpoint(broker_process.address, listener=False), RCVHWM=1, RCVBUF=4096
     ) as slow:
-        ask(slow, "slow")
+        send_fetches(slow, "slow")
         with WireClient(broker_process.address) as other:
             # Clients are served in rotation, so after these all the slow client's requests are
             # read.
@@ -76,6 +76,6 @@ def test_responses_to_disconnected_clients_are_freed(broker_process: CliBroker) 
         with dealer(
             parse_endpoint(broker_process.address, listener=False), RCVHWM=1, RCVBUF=4096
         ) as gone:
-            ask(gone, "vanished")
+            send_fetches(gone, "vanished")
             assert gone.poll(60_000)
     until(lambda: usage_of(broker_process.pid).rss_bytes - before_bytes < 2 * OUTBOUND_BYTES)

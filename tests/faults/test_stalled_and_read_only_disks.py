@@ -32,11 +32,11 @@ def test_followers_commit_while_the_leaders_flush_hangs() -> None:
     bench.hold_flushes = True
     assert brokers.leader == 1
     assert brokers.produce(b"next") == [len(VALUES)]
-    assert brokers.part_of(1).log.durable.offset == len(VALUES), "not by its own flush"
+    assert brokers.partition_on(1).log.durable.offset == len(VALUES), "not by its own flush"
     brokers.advance(10_000)
     assert brokers.leader == 1
     bench.hold_flushes = False
-    brokers.until(lambda: brokers.part_of(1).log.durable.offset == len(VALUES) + 1)
+    brokers.until(lambda: brokers.partition_on(1).log.durable.offset == len(VALUES) + 1)
 
 
 def test_nothing_is_acked_while_flushes_hang_on_a_majority() -> None:
@@ -49,4 +49,4 @@ def test_nothing_is_acked_while_flushes_hang_on_a_majority() -> None:
     brokers.until(lambda: reply.done, patience_ms=2_000)  # the request times out
     for number in (2, 3):
         brokers.bench(number).hold_flushes = False
-    brokers.until(lambda: brokers.part_of(1).high_watermark == len(VALUES) + 1)
+    brokers.until(lambda: brokers.partition_on(1).high_watermark == len(VALUES) + 1)

@@ -35,7 +35,7 @@ def test_standalone_broker_serves_records_appended_after_the_repair(damaged: int
     bench.stop()
     plan = damage_and_repair(bench.disk, damaged * len(old) + 100, replicated=False)
     assert (plan.end.offset, plan.lost_first, plan.lost_end) == (damaged, 5, 8)
-    bench = bench.next_life(bench.disk)
+    bench = bench.restart_on(bench.disk)
     assert bench.produce(batch(b"new")) == [damaged]
     assert bench.fetch(damaged) == [damaged]
     bench = bench.crashed()
@@ -52,13 +52,13 @@ def test_replicas_serve_records_appended_after_forced_recovery() -> None:
     brokers.start(3)
     brokers.advance(10_000)
     force(brokers)
-    brokers.until(lambda: brokers.leaders() == [3] and brokers.part_of(3).is_ready)
+    brokers.until(lambda: brokers.leaders() == [3] and brokers.partition_on(3).is_ready)
     assert brokers.produce(b"new") == [0]
     assert served(brokers.bench(3)) == [b"new"]
     brokers.start(1)
     brokers.start(2)
-    brokers.until(lambda: len(brokers.part_of(3).group.configuration.voters) == 3)
+    brokers.until(lambda: len(brokers.partition_on(3).group.configuration.voters) == 3)
     brokers.advance(1_000)
     brokers.kill(3)
-    brokers.until(lambda: brokers.leaders() and brokers.part_of(brokers.leader).is_ready)
+    brokers.until(lambda: brokers.leaders() and brokers.partition_on(brokers.leader).is_ready)
     assert served(brokers.bench(brokers.leader)) == [b"new"]

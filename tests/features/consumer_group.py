@@ -11,7 +11,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 
 TOPIC, GROUP = "orders", "billing"
-PATIENCE_S = 90
+TIMEOUT_S = 90
 
 
 @contextlib.contextmanager
@@ -39,19 +39,19 @@ def member(address: str, **settings: object) -> Consumer:
 def read(consumer: Consumer, done: Callable[[list[Record]], bool]) -> list[Record]:
     """Poll until `done` accepts the records received so far, and return them."""
     found: list[Record] = []
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while not done(found):
         assert time.monotonic() < until, found
         found += consumer.poll(0.2)
     return found
 
 
-def group_when(address: str, done: Callable[[GroupInfo], bool], *idle: Consumer) -> GroupInfo:
+def wait_for_group(address: str, done: Callable[[GroupInfo], bool], *idle: Consumer) -> GroupInfo:
     """Wait until `done` accepts the group's description, and return that description.
 
     The `idle` members are polled during the wait and must receive no records.
     """
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     with Admin(address) as admin:
         while not done(found := admin.describe_group(GROUP)):
             assert time.monotonic() < until, found

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, group_when, member, read
+from tests.features.consumer_group import broker_with_topic, member, read, wait_for_group
 
 
 def test_ack_succeeds_once_and_unacked_record_is_redelivered(tmp_path: Path) -> None:
@@ -18,4 +18,4 @@ def test_ack_succeeds_once_and_unacked_record_is_redelivered(tmp_path: Path) -> 
         (again,) = read(consumer, lambda found: len(found) >= 1)[:1]
         assert (again.offset, again.attempt) == (1, 2)
         consumer.ack(again)
-        group_when(address, lambda found: found.partitions[0].committed == 3)
+        wait_for_group(address, lambda found: found.partitions[0].committed == 3)

@@ -11,7 +11,7 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, TopicPartition
 from ringlog.client.consumer import poller, replay
 from ringlog.client.errors import DeserializationFailed
-from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic
+from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic
 from tests.looped import looped
 
 BAD = 50
@@ -34,7 +34,7 @@ def spoiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
     The time slice for deserializing is set to zero, so that each record uses it up.
     """
-    monkeypatch.setattr(poller, "TAKE_MS", 0)
+    monkeypatch.setattr(poller, "DESERIALIZE_SLICE_MS", 0)
     with broker_with_topic(tmp_path, records=0) as address:
         send(address, 0, *[b"word"] * BAD, b"1")
         yield address
@@ -57,7 +57,7 @@ def test_poll_honours_its_timeout_while_skipping_bad_records(
             before = len(seen)
             assert not consumer.poll(0)
             assert len(seen) <= before + 1
-        assert [one.value for one in consumer.poll(PATIENCE_S)] == [1]
+        assert [one.value for one in consumer.poll(TIMEOUT_S)] == [1]
 
 
 @looped
@@ -72,7 +72,7 @@ async def test_event_loop_keeps_running_while_skipping_bad_records(spoiled: str)
     async with AsyncConsumer(
         TOPIC, bootstrap_servers=spoiled, value_deserializer=noted, **SKIPPING
     ) as consumer:
-        assert [one.value for one in await consumer.poll(PATIENCE_S)] == [1]
+        assert [one.value for one in await consumer.poll(TIMEOUT_S)] == [1]
     assert steps[: 2 * BAD] == ["record", "loop"] * BAD
 
 
@@ -113,7 +113,7 @@ def test_replay_ignores_partitions_added_after_it_started(tmp_path: Path) -> Non
         Consumer(bootstrap_servers=address) as reader,
         Admin(address) as admin,
     ):
-        reader._run(replay.Replay(TOPIC, None, None, patience_ms=1).begin(reader))
+        reader._run(replay.Replay(TOPIC, None, None, timeout_ms=1).begin(reader))
         admin.add_partitions(TOPIC, 2)
         later = TopicPartition(TOPIC, 1)
         assert reader.end_offsets([later]) == {later: 0}  # the client now knows the partition

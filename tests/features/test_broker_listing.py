@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.fixtures.registries import RENEWED_SOON_MS, Registries
+from tests.fixtures.registries import QUICK_RENEWAL_SESSION_MS, Registries
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def world(own_zookeeper: ZooKeeperProcess) -> Iterator[Registries]:
-    with Registries(own_zookeeper.address, RENEWED_SOON_MS) as made:
+    with Registries(own_zookeeper.address, QUICK_RENEWAL_SESSION_MS) as made:
         made.fetch()
         yield made
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, Consumer
-from ringlog.client.consumer.poller import MAX_CUTS
+from ringlog.client.consumer.poller import MAX_INTERRUPTIONS
 from ringlog.client.errors import ClientClosed, InvalidArgument
-from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member, read
+from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member, read
 from tests.looped import looped
 
 
-class Callback:
+class CancellingCallback:
     """An async callback that cancels its own task during its first `cuts` calls."""
 
     def __init__(self, cuts: int, then: Callable[[], object] = int) -> None:
@@ -28,7 +28,7 @@ class Callback:
         self.calls += 1
         if self.calls <= self._cuts and (task := asyncio.current_task()):
             task.cancel()
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(TIMEOUT_S)
         self._then()
 
 
@@ -47,11 +47,11 @@ async def test_no_record_is_delivered_until_cancelled_on_assign_completes(
         async with AsyncConsumer(
             bootstrap_servers=address, group_id=group_id, auto_offset_reset="earliest"
         ) as consumer:
-            on_assign = Callback(2, partial(consumer.seek, TOPIC, 0, 8))
+            on_assign = CancellingCallback(2, partial(consumer.seek, TOPIC, 0, 8))
             await is_cancelled(consumer.subscribe(TOPIC, on_assign))
             while on_assign.calls < 2:
-                assert await is_cancelled(consumer.poll(PATIENCE_S))
-            assert (await consumer.poll(PATIENCE_S))[0].offset == 8
+                assert await is_cancelled(consumer.poll(TIMEOUT_S))
+            assert (await consumer.poll(TIMEOUT_S))[0].offset == 8
             assert on_assign.calls == 3
 
 
@@ -60,7 +60,7 @@ async def test_no_record_is_delivered_until_cancelled_on_assign_completes(
 async def test_repeatedly_cancelled_callback_is_dropped_with_an_error(
     tmp_path: Path, name: str
 ) -> None:
-    callback = Callback(MAX_CUTS)
+    callback = CancellingCallback(MAX_INTERRUPTIONS)
     with broker_with_topic(tmp_path, records=10) as address, Admin(address) as admin:
         admin.delete_records(TOPIC, 0, 5)
         admin.create_topic("empty")
@@ -76,12 +76,12 @@ async def test_repeatedly_cancelled_callback_is_dropped_with_an_error(
             await consumer.subscribe(TOPIC, on_revoke=callback)
             if name == "on_lost":
                 consumer.seek(TOPIC, 0, 0)
-            for _ in range(MAX_CUTS):
-                assert await is_cancelled(consumer.poll(PATIENCE_S))
+            for _ in range(MAX_INTERRUPTIONS):
+                assert await is_cancelled(consumer.poll(TIMEOUT_S))
             with pytest.raises(InvalidArgument, match="cancelled 3 times"):
                 await consumer.poll()
-            assert (await consumer.poll(PATIENCE_S))[0].offset == 5
-            assert callback.calls == MAX_CUTS
+            assert (await consumer.poll(TIMEOUT_S))[0].offset == 5
+            assert callback.calls == MAX_INTERRUPTIONS
 
 
 def test_replay_raises_after_its_consumer_is_closed(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_commit_interrupted_by_close_reports_unconfirmed_acks(
     monkeypatch.setattr(consumer._in_group("").core, "is_flushed", lambda _: waits.set())
     with ThreadPoolExecutor() as pool, consumer:
         commit = pool.submit(consumer.commit)
-        assert waits.wait(PATIENCE_S)
+        assert waits.wait(TIMEOUT_S)
         consumer.close(0)
         with pytest.raises(ClientClosed, match="not all verdicts are confirmed"):
             commit.result()

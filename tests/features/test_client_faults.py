@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.groups.heartbeats import Attendance
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client import Admin, AsyncAdmin, AsyncBatchProducer
 from ringlog.client.aio import io_loop as aio_dialling
 from ringlog.client.errors import InternalError, NoBrokerReachable
-from ringlog.client.network import dial as dialling
+from ringlog.client.network import probe as dialling
 from ringlog.client.protocol.groups import GroupHeartbeatRequest
-from tests.features.consumer_group import TOPIC, broker_with_topic, group_when, member, read
+from tests.features.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 PRELOADED = """
@@ -62,7 +62,7 @@ for free in (3, 5, 8):
 def test_forked_children_of_one_consumer_join_as_separate_members(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address:
         subprocess.run([sys.executable, "-c", PRELOADED, address, TOPIC], check=True)
-        assert len(group_when(address, bool).members) == 2
+        assert len(wait_for_group(address, bool).members) == 2
 
 
 def test_client_recovers_when_file_descriptors_are_available_again(tmp_path: Path) -> None:
@@ -71,20 +71,20 @@ def test_client_recovers_when_file_descriptors_are_available_again(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    "dial", [dialling.dial, lambda *given: asyncio.run(aio_dialling.dial(*given))]
+    "dial", [dialling.probe_address, lambda *given: asyncio.run(aio_dialling.dial(*given))]
 )
 @pytest.mark.parametrize("count", [1, 4])
 def test_addresses_of_one_hostname_share_the_connect_timeout(
-    monkeypatch: pytest.MonkeyPatch, dial: Callable[[str, float], dialling.Dialled], count: int
+    monkeypatch: pytest.MonkeyPatch, dial: Callable[[str, float], dialling.ProbeResult], count: int
 ) -> None:
-    with silent_at("127.0.0.1", 0) as port:
+    with silent_listener("127.0.0.1", 0) as port:
         found = socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found * count)
         assert dial("many:1", 0.06).reason == "no connection within 0.06 s"
 
 
 @contextmanager
-def silent_at(host: str, port: int) -> Iterator[int]:
+def silent_listener(host: str, port: int) -> Iterator[int]:
     """Yield the port of a listener whose backlog is full, so that connection attempts hang."""
     with (
         socket.create_server((host, port), backlog=0) as silent,
@@ -93,18 +93,18 @@ def silent_at(host: str, port: int) -> Iterator[int]:
         yield silent.getsockname()[1]
 
 
-def topics_at(address: str) -> int:
+def count_topics(address: str) -> int:
     with Admin(address, connect_timeout_ms=200) as admin:
         return len(admin.list_topics())
 
 
-async def topics_in_a_loop_at(address: str) -> int:
+async def count_topics_async(address: str) -> int:
     async with AsyncAdmin(address, connect_timeout_ms=200) as admin:
         return len(await admin.list_topics())
 
 
 @pytest.mark.parametrize(
-    "count", [topics_at, lambda address: asyncio.run(topics_in_a_loop_at(address))]
+    "count", [count_topics, lambda address: asyncio.run(count_topics_async(address))]
 )
 def test_next_address_of_a_hostname_is_tried_when_no_broker_responds(
     monkeypatch: pytest.MonkeyPatch, count: Callable[[str], int]
@@ -123,12 +123,12 @@ def test_next_address_of_a_hostname_is_tried_when_no_broker_responds(
 
 
 @pytest.mark.parametrize(
-    "count", [topics_at, lambda address: asyncio.run(topics_in_a_loop_at(address))]
+    "count", [count_topics, lambda address: asyncio.run(count_topics_async(address))]
 )
 def test_last_address_of_a_hostname_is_reached_after_many_silent_ones(
     monkeypatch: pytest.MonkeyPatch, count: Callable[[str], int]
 ) -> None:
-    with ScriptedBroker({"t": 1}) as broker, silent_at("127.0.0.2", broker.port):
+    with ScriptedBroker({"t": 1}) as broker, silent_listener("127.0.0.2", broker.port):
         silent, serving = (
             socket.getaddrinfo(f"127.0.0.{last}", broker.port, type=socket.SOCK_STREAM)
             for last in (2, 1)
@@ -159,12 +159,12 @@ def test_busy_executor_and_cancelled_callback_do_not_block_the_producer(
         asyncio.run(asyncio.wait_for(main(address), 30))
 
 
-def ask(address: str, connect_timeout_ms: int) -> None:
+def list_topics(address: str, connect_timeout_ms: int) -> None:
     with Admin(address, connect_timeout_ms=connect_timeout_ms, bootstrap_timeout_ms=300) as admin:
         admin.list_topics()
 
 
-def ask_in_a_loop(address: str, connect_timeout_ms: int) -> None:
+def list_topics_async(address: str, connect_timeout_ms: int) -> None:
     async def main() -> None:
         async with AsyncAdmin(
             address, connect_timeout_ms=connect_timeout_ms, bootstrap_timeout_ms=300
@@ -174,7 +174,7 @@ def ask_in_a_loop(address: str, connect_timeout_ms: int) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("call", [ask, ask_in_a_loop])
+@pytest.mark.parametrize("call", [list_topics, list_topics_async])
 @pytest.mark.parametrize("connect_timeout_ms", [100, 60_000])
 def test_error_reports_a_hanging_dns_lookup(
     monkeypatch: pytest.MonkeyPatch, call: Callable[[str, int], None], connect_timeout_ms: int
@@ -188,9 +188,9 @@ def test_error_reports_a_hanging_dns_lookup(
     assert "DNS" in raised.value.hint
 
 
-@pytest.mark.parametrize("call", [ask, ask_in_a_loop])
+@pytest.mark.parametrize("call", [list_topics, list_topics_async])
 def test_error_does_not_blame_a_completed_dns_lookup(call: Callable[[str, int], None]) -> None:
-    with silent_at("127.0.0.1", 0) as port, pytest.raises(NoBrokerReachable) as raised:
+    with silent_listener("127.0.0.1", 0) as port, pytest.raises(NoBrokerReachable) as raised:
         call(f"localhost:{port}", 60_000)
     assert "look-up" not in raised.value.cause
 
@@ -198,7 +198,7 @@ def test_error_does_not_blame_a_completed_dns_lookup(call: Callable[[str, int], 
 def test_member_leaves_the_group_after_a_fatal_heartbeat_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_self: Attendance, _request: GroupHeartbeatRequest, _reply: Reply) -> None:
+    def refuse(_self: HeartbeatHandler, _request: GroupHeartbeatRequest, _reply: Reply) -> None:
         raise InternalError("broken")
 
     monkeypatch.setattr("ringlog.broker.groups.heartbeats.MAX_HEARTBEAT_MS", 50)
@@ -206,9 +206,9 @@ def test_member_leaves_the_group_after_a_fatal_heartbeat_error(
         with member(address, session_timeout_ms=60_000) as first:
             read(first, bool)
             with monkeypatch.context() as patch:
-                patch.setattr(Attendance, "heartbeat", refuse)
+                patch.setattr(HeartbeatHandler, "heartbeat", refuse)
                 with pytest.raises(InternalError):
                     read(first, lambda _: False)
-        assert not group_when(address, bool).members
+        assert not wait_for_group(address, bool).members
         with member(address) as second:
             assert [record.attempt for record in read(second, bool)] == [1]

@@ -78,22 +78,22 @@ def broker() -> Iterator[ScriptedBroker]:
         yield running
 
 
-def refusals(program: str, broker: ScriptedBroker, free: int) -> list[str]:
+def first_errors(program: str, broker: ScriptedBroker, free: int) -> list[str]:
     """Run `program` and return the first error of each kind of client.
 
     The program also checks that each client works once the limit is lifted.
     """
-    typed = [sys.executable, "-c", CALLS + program, broker.address, str(free)]
-    said = subprocess.check_output(typed, text=True, timeout=60).splitlines()
-    assert len(said) == 4
-    return said
+    command = [sys.executable, "-c", CALLS + program, broker.address, str(free)]
+    output = subprocess.check_output(command, text=True, timeout=60).splitlines()
+    assert len(output) == 4
+    return output
 
 
 @pytest.mark.parametrize("free", [1, 2])
 def test_first_call_reports_missing_descriptors_and_a_later_call_works(
     broker: ScriptedBroker, free: int
 ) -> None:
-    for line in refusals(NO_FILES, broker, free):
+    for line in first_errors(NO_FILES, broker, free):
         assert "too many open files" in line
         assert "ulimit" in line
 
@@ -103,7 +103,7 @@ def test_first_call_reports_missing_descriptors_and_a_later_call_works(
 def test_first_call_reports_missing_threads_and_a_later_call_works(
     broker: ScriptedBroker, free: int
 ) -> None:
-    for line in refusals(NO_THREADS, broker, free):
+    for line in first_errors(NO_THREADS, broker, free):
         assert "no thread can be started" in line
         assert "ulimit" in line
 

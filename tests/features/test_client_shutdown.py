@@ -15,7 +15,7 @@ from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
 from tests.unit.client.scripted_broker import ScriptedBroker
 
-NO_ANSWER_OF_DNS = """
+HANGING_DNS = """
 import asyncio, socket, threading
 from ringlog.client import Admin, AsyncAdmin
 from ringlog.client.errors import NoBrokerReachable
@@ -48,7 +48,7 @@ for _ in range(3):
     gc.collect()
 """
 
-ONE_IS_AWAY = """
+ONE_BROKER_UNRESPONSIVE = """
 import asyncio, atexit, sys, threading
 
 sent = []
@@ -82,8 +82,8 @@ def broker() -> Iterator[ScriptedBroker]:
 
 
 def test_program_exits_during_a_hanging_dns_lookup() -> None:
-    said = subprocess.check_output([sys.executable, "-c", NO_ANSWER_OF_DNS], text=True, timeout=20)
-    assert said == "given up\n" * 2
+    output = subprocess.check_output([sys.executable, "-c", HANGING_DNS], text=True, timeout=20)
+    assert output == "given up\n" * 2
 
 
 @pytest.mark.parametrize("end", ["with", "during a wait", "left open"])
@@ -91,14 +91,14 @@ def test_program_exits_during_a_hanging_dns_lookup() -> None:
 def test_exit_in_callbacks_ends_the_program_once_after_all_deliveries(
     broker: ScriptedBroker, end: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told: list[int] = []
+    events: list[int] = []
     kept: list[AsyncBatchProducer] = []
     has_gone_on = threading.Event()
 
     def leave(delivery: AsyncDelivery) -> None:
-        told.append(delivery.batch.partition)
+        events.append(delivery.batch.partition)
         asyncio.get_running_loop().call_later(0.01, has_gone_on.set)
-        sys.exit(2 + len(told))
+        sys.exit(2 + len(events))
 
     def late(request: RequestHeader, _count: int) -> None:
         if request.api_key == ApiKey.PRODUCE:
@@ -122,7 +122,7 @@ def test_exit_in_callbacks_ends_the_program_once_after_all_deliveries(
         slow.script = late
         with pytest.raises(SystemExit) as exited:
             asyncio.run(main())
-    assert (exited.value.code, sorted(told)) == (3, [0, 0, 1, 2, 3, 4])
+    assert (exited.value.code, sorted(events)) == (3, [0, 0, 1, 2, 3, 4])
     assert [len(broker.values("t", number)) for number in range(4)] == [2, 1, 1, 1]
     assert not any(one._accumulator.live for one in kept)
     del exited
@@ -142,9 +142,9 @@ def test_producer_with_unresponsive_broker_leaves_others_time_to_flush(
     broker.script = slow
     with ScriptedBroker({"t": 1}) as away:
         away.script = lambda request, _: "drop" if request.api_key == ApiKey.PRODUCE else None
-        typed = [sys.executable, "-c", ONE_IS_AWAY, away.address, broker.address]
-        said = subprocess.check_output(typed, text=True, timeout=20)
-    assert said.count("stored at offset 1") == 2
+        command = [sys.executable, "-c", ONE_BROKER_UNRESPONSIVE, away.address, broker.address]
+        output = subprocess.check_output(command, text=True, timeout=20)
+    assert output.count("stored at offset 1") == 2
 
 
 def test_client_left_in_a_closed_loop_does_not_block_garbage_collection(
@@ -153,7 +153,7 @@ def test_client_left_in_a_closed_loop_does_not_block_garbage_collection(
     subprocess.run([sys.executable, "-c", LEFT_IN_A_LOOP, broker.address], check=True, timeout=10)
 
 
-TOO_LATE = """
+CALLS_IN_FINALIZER = """
 import asyncio, sys
 from ringlog.client import Admin, AsyncAdmin, BatchProducer, Consumer, RinglogError
 
@@ -188,6 +188,6 @@ reporter = Reporter()
 def test_finalizer_at_interpreter_shutdown_does_not_wait_for_threads(
     broker: ScriptedBroker,
 ) -> None:
-    typed = [sys.executable, "-c", TOO_LATE, broker.address]
-    said = subprocess.check_output(typed, text=True, timeout=20).split()
-    assert said == ["UnsupportedRuntime"] * 4 + ["ClientClosed"] + ["None"] * 3
+    command = [sys.executable, "-c", CALLS_IN_FINALIZER, broker.address]
+    output = subprocess.check_output(command, text=True, timeout=20).split()
+    assert output == ["UnsupportedRuntime"] * 4 + ["ClientClosed"] + ["None"] * 3

@@ -16,7 +16,7 @@ from tests.fixtures.clusters import cluster_of
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
 NODES = [BrokerInfo(number, f"node{number}:5555") for number in range(4)]
-BUCKETS = [f"queue-{bucket}" for bucket in range(2000)]
+PARTITION_KEYS = [f"queue-{bucket}" for bucket in range(2000)]
 
 
 def test_placement_does_not_depend_on_broker_order() -> None:
@@ -33,9 +33,9 @@ def test_partitions_are_spread_over_the_brokers() -> None:
 def test_adding_a_broker_moves_partitions_only_to_that_broker() -> None:
     four = broker_ring(tuple((number, 1) for number in range(4)))
     five = broker_ring(tuple((number, 1) for number in range(5)))
-    moved = [bucket for bucket in BUCKETS if four.owner(bucket) != five.owner(bucket)]
+    moved = [bucket for bucket in PARTITION_KEYS if four.owner(bucket) != five.owner(bucket)]
     assert {five.owner(bucket) for bucket in moved} == {4}
-    assert 0.5 < len(moved) / (len(BUCKETS) / 5) < 1.5
+    assert 0.5 < len(moved) / (len(PARTITION_KEYS) / 5) < 1.5
 
 
 @pytest.mark.cluster
@@ -51,4 +51,4 @@ def test_every_broker_reports_the_leader_chosen_by_the_ring(
         owners = [bucket.replicas[0] for bucket in place("queue", 8, 1, nodes)]
         assert set(owners) == {1, 2}
         for address in cluster.addresses:
-            assert [row.leader for row in ask.led(address, "queue")] == owners
+            assert [row.leader for row in ask.wait_for_leaders(address, "queue")] == owners

@@ -4,7 +4,14 @@ import time
 from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer
-from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, group_when, member, read
+from tests.features.consumer_group import (
+    GROUP,
+    TOPIC,
+    broker_with_topic,
+    member,
+    read,
+    wait_for_group,
+)
 
 
 def test_dead_letter_has_original_record_reason_time_and_attempts(tmp_path: Path) -> None:
@@ -15,7 +22,7 @@ def test_dead_letter_has_original_record_reason_time_and_attempts(tmp_path: Path
         with member(address) as consumer:
             (record,) = read(consumer, lambda found: len(found) >= 1)
             consumer.reject(record, reason="of no use")
-            group_when(address, lambda found: found.partitions[0].parked == 1)
+            wait_for_group(address, lambda found: found.partitions[0].parked == 1)
         with Admin(address) as admin:
             (letter,) = admin.list_dead_letters(TOPIC, GROUP)
         assert (letter.record.key, letter.record.value) == (b"k", b"\x00\xff")

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from ringlog.client import Admin
-from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, group_when, member
+from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
 
 
 def test_failing_record_is_dead_lettered_after_four_deliveries(tmp_path: Path) -> None:
@@ -16,7 +16,7 @@ def test_failing_record_is_dead_lettered_after_four_deliveries(tmp_path: Path) -
                     consumer.nack(record, reason="never")
                 else:
                     consumer.ack(record)
-        group_when(
+        wait_for_group(
             address,
             lambda found: (found.partitions[0].committed, found.partitions[0].parked) == (3, 1),
         )

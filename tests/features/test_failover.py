@@ -15,14 +15,14 @@ import pytest
 from ringlog.client import BatchProducer
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.fixtures import cluster_queries as ask
-from tests.fixtures.clusters import SHORT_SESSION, await_whole, go_on_without_zookeeper
-from tests.fixtures.ipv6 import held_up, needs_ipv6
+from tests.fixtures.clusters import SHORT_SESSION, allow_start_without_zookeeper, wait_for_brokers
+from tests.fixtures.ipv6 import io_threads_blocked, needs_ipv6
 from tests.fixtures.replicated_cluster import (
     BROKERS,
     await_equal_replicas,
-    await_in_step,
     leaders,
     make_topic,
+    wait_until_in_sync,
 )
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
@@ -39,8 +39,8 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         ZooKeeperProcess(tmp_path / "zookeeper", host="::1") as zookeeper,
         LocalCluster(tmp_path, zookeeper.address, hosts=hosts, settings=SHORT_SESSION) as made,
     ):
-        await_whole(made)
-        go_on_without_zookeeper(made)
+        wait_for_brokers(made)
+        allow_start_without_zookeeper(made)
         make_topic(made, "orders")
         yield made
 
@@ -58,7 +58,7 @@ def test_leader_failover_takes_seconds_and_loses_no_record(cluster: LocalCluster
         produce(200)
         dead = leaders(cluster, "orders")[0]
         began_s = time.monotonic()
-        with held_up(producer._client):
+        with io_threads_blocked(producer._client):
             cluster.kill_broker(dead)
             sent.append(b"behind the end")
             late = producer.send("orders", sent[-1], partition=0)
@@ -70,5 +70,5 @@ def test_leader_failover_takes_seconds_and_loses_no_record(cluster: LocalCluster
     found = ask.everything_in(",".join(survivors), "orders")[0]
     assert [record.value for record in found] == sent
     cluster.start_broker(dead)
-    await_in_step(cluster, "orders")
+    wait_until_in_sync(cluster, "orders")
     await_equal_replicas(cluster, "orders")

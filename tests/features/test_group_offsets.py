@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from ringlog.client import Record
-from tests.features.consumer_group import TOPIC, broker_with_topic, group_when, member, read
+from tests.features.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import fill
 
@@ -21,7 +21,7 @@ def test_two_members_share_a_topic_and_offsets_survive_a_restart(tmp_path: Path)
     ):
         first.poll(0)
         second.poll(0)
-        group_when(
+        wait_for_group(
             address,
             lambda found: sorted(len(row.partitions) for row in found.members) == [1, 1],
             first,

@@ -12,12 +12,12 @@ from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartitio
 from ringlog.client.errors import ClientForked, GroupSettingsDiffer
 from tests.features.consumer_group import (
     GROUP,
-    PATIENCE_S,
+    TIMEOUT_S,
     TOPIC,
     broker_with_topic,
-    group_when,
     member,
     read,
+    wait_for_group,
 )
 from tests.fixtures.clients import fill
 
@@ -52,10 +52,10 @@ def test_resume_includes_partitions_now_owned_by_another_member(
     tmp_path: Path, named: tuple[TopicPartition, ...]
 ) -> None:
     with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
-        group_when(address, lambda _: len(first.assignment) == 2, first)
+        wait_for_group(address, lambda _: len(first.assignment) == 2, first)
         first.pause()
         with member(address) as second:
-            group_when(address, lambda _: len(second.assignment) == 1, first, second)
+            wait_for_group(address, lambda _: len(second.assignment) == 1, first, second)
             assert first.paused == {ZERO, ONE}
             first.resume(*named)
             assert not first.paused
@@ -66,10 +66,10 @@ def test_resume_includes_partitions_now_owned_by_another_member(
 def test_pausing_all_partitions_includes_those_assigned_later(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
         with member(address) as second:
-            group_when(address, lambda _: len(second.assignment) == 1, first, second)
+            wait_for_group(address, lambda _: len(second.assignment) == 1, first, second)
             first.pause()
         fill(address, TOPIC, 2, 2)
-        group_when(address, lambda _: len(first.assignment) == 2, first)
+        wait_for_group(address, lambda _: len(first.assignment) == 2, first)
         assert (first.paused, first.poll(0.2)) == ({ZERO, ONE}, [])
         first.resume(ONE)
         assert first.paused == {ZERO}
@@ -81,7 +81,7 @@ def test_in_shared_mode_paused_partition_goes_to_other_members(tmp_path: Path) -
         broker_with_topic(tmp_path, partitions=2) as address,
         member(address, group_mode="shared") as first,
     ):
-        group_when(address, lambda _: len(first.assignment) == 2, first)
+        wait_for_group(address, lambda _: len(first.assignment) == 2, first)
         first.pause(ZERO)
         fill(address, TOPIC, 2_000, 2)
         assert {one.partition for one in take(first, 1_000)} == {1}
@@ -254,7 +254,7 @@ def test_commit_during_a_poll_does_not_ack_the_records_being_polled(tmp_path: Pa
 def test_forked_child_does_not_receive_records_prefetched_for_its_parent(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=9) as address, member(address) as consumer:
         records = iter(consumer)
-        while not consumer._ahead:
+        while not consumer._prefetched:
             next(records)
         if (child := os.fork()) == 0:
             try:
@@ -315,7 +315,7 @@ def test_health_names_the_record_that_blocks_a_partition(tmp_path: Path) -> None
         broker_with_topic(tmp_path, records=3) as address,
         member(address, retry_order="block") as consumer,
     ):
-        consumer.nack(consumer.poll(PATIENCE_S, 1)[0], delay_ms=3_600_000)
+        consumer.nack(consumer.poll(TIMEOUT_S, 1)[0], delay_ms=3_600_000)
         consumer.commit()
         health = consumer.health()
         assert health.state == "waiting"
@@ -352,7 +352,7 @@ def test_changing_retry_order_from_block_to_key_unblocks_only_other_keys(
             assert consumer.nack(failing, 3_600_000)
         admin.alter_group(GROUP, retry_order="key")
         heard = consumer._in_group("").core.member
-        group_when(address, lambda _: heard.in_force.retry_order == "key")
+        wait_for_group(address, lambda _: heard.group_settings.retry_order == "key")
         assert fails_first or consumer.nack(failing, 3_600_000)
         for key in (b"a", b"b"):
             producer.send(TOPIC, b"", key=key)

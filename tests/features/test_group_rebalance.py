@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, group_when, member
+from tests.features.consumer_group import broker_with_topic, member, wait_for_group
 
 
 def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
@@ -11,13 +11,13 @@ def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
         assert len(first.assignment) == 4
         with member(address) as second:
             second.poll(0)
-            group_when(
+            wait_for_group(
                 address,
                 lambda found: sorted(len(row.partitions) for row in found.members) == [2, 2],
                 first,
                 second,
             )
-        found = group_when(
+        found = wait_for_group(
             address, lambda found: [len(row.partitions) for row in found.members] == [4]
         )
         assert found.state == "stable"

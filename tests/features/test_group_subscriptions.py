@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition, errors
-from ringlog.client.group.leases import PATIENCE_MS, PERIOD_MS
+from ringlog.client.group.leases import INACTIVE_AFTER_MS, PERIOD_MS
 from ringlog.client.group.membership import MemberState
 from ringlog.client.network.engine import monotonic_ms
 from tests.features.consumer_group import (
     GROUP,
-    PATIENCE_S,
+    TIMEOUT_S,
     TOPIC,
     broker_with_topic,
-    group_when,
     member,
     read,
+    wait_for_group,
 )
 from tests.features.test_group_pause_seek_commit import take
 from tests.fixtures.clients import fill
@@ -36,7 +36,7 @@ def test_acks_still_count_after_subscribing_to_another_topic(tmp_path: Path, mod
         admin.create_topic("other")
         records = take(consumer, 3)
         consumer.subscribe("other")
-        group_when(address, lambda _: consumer.assignment == {("other", 0)})
+        wait_for_group(address, lambda _: consumer.assignment == {("other", 0)})
         assert all(map(consumer.ack, records))
         consumer.commit()
         assert consumer.committed(TOPIC, 0) == 3
@@ -58,7 +58,7 @@ def test_unsubscribed_topic_stops_delivering_and_resumes_without_gaps(
         iteration = iter(consumer)
 
         def next_one() -> Record:
-            (record,) = [next(iteration)] if iterates else consumer.poll(PATIENCE_S, 1)
+            (record,) = [next(iteration)] if iterates else consumer.poll(TIMEOUT_S, 1)
             assert consumer.ack(record)
             return record
 
@@ -120,7 +120,7 @@ def test_records_waiting_for_their_key_are_limited_by_buffer_memory(
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_run_uses_full_concurrency_after_another_member_crashed(tmp_path: Path, mode: str) -> None:
-    together = threading.Barrier(4, timeout=PATIENCE_S)
+    together = threading.Barrier(4, timeout=TIMEOUT_S)
 
     def handle(record: Record) -> None:
         if record.attempt == 1:
@@ -141,7 +141,7 @@ def test_lease_is_kept_while_its_record_is_deserialized(tmp_path: Path) -> None:
 
     def slowly(value: bytes) -> bytes:
         seen.append(value)
-        time.sleep((PATIENCE_MS + 2 * PERIOD_MS) / 1000 * (len(seen) == 1))
+        time.sleep((INACTIVE_AFTER_MS + 2 * PERIOD_MS) / 1000 * (len(seen) == 1))
         return value
 
     with (
@@ -168,7 +168,7 @@ def test_seek_to_a_deleted_offset_continues_at_the_log_start(tmp_path: Path) -> 
 def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
-    monkeypatch.setattr("ringlog.client.group.member.REVOKE_PATIENCE_MS", 500)
+    monkeypatch.setattr("ringlog.client.group.member.REVOKE_TIMEOUT_MS", 500)
     hangs, ends = threading.Event(), threading.Event()
 
     def parse(value: bytes) -> int:
@@ -185,10 +185,10 @@ def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
         member(address, **settings) as first,
     ):
         try:
-            threads.submit(first.poll, PATIENCE_S)
-            assert hangs.wait(PATIENCE_S)
+            threads.submit(first.poll, TIMEOUT_S)
+            assert hangs.wait(TIMEOUT_S)
             why = "value_deserializer has been busy for more than 300 ms with orders-0 at offset 0"
-            group_when(address, lambda group: why in group.why)
+            wait_for_group(address, lambda group: why in group.why)
             assert (first.health().state, first.health().why) == ("stuck", why)
             with member(address, group_mode=mode) as second:
                 records = read(second, lambda found: len(found) >= 5)
@@ -196,7 +196,7 @@ def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
                     (offset, 1) for offset in range(1, 6)
                 ]
                 second.commit()
-                group_when(address, lambda group: not group.lag)
+                wait_for_group(address, lambda group: not group.lag)
             (letter,) = admin.list_dead_letters(TOPIC, GROUP)
             assert "value_deserializer has been busy for more than 1200 ms" in letter.reason
         finally:
@@ -212,7 +212,7 @@ def test_hanging_deserializer_is_reported_without_a_group(
     )
 
     def ask(_key: bytes | None) -> object:
-        return threads.submit(consumer.health).result(PATIENCE_S)
+        return threads.submit(consumer.health).result(TIMEOUT_S)
 
     with (
         broker_with_topic(tmp_path, records=1) as address,
@@ -221,10 +221,10 @@ def test_hanging_deserializer_is_reported_without_a_group(
             TOPIC, bootstrap_servers=address, auto_offset_reset="earliest", key_deserializer=ask
         ) as consumer,
     ):
-        said = take(consumer, 1)[0].key
+        output = take(consumer, 1)[0].key
         assert consumer.health().state != "stuck"
     why = "key_deserializer has been busy for more than 30000 ms with orders-0 at offset 0"
-    assert (said.state, said.why) == ("stuck", why)
+    assert (output.state, output.why) == ("stuck", why)
 
 
 @pytest.mark.parametrize("is_heard", [True, False])
@@ -242,7 +242,7 @@ def test_rejoin_after_alter_group_succeeds_only_if_the_member_saw_the_change(
         consumer.ack(*take(consumer, 1))
         with contextlib.nullcontext() if is_heard else consumer._changed:
             admin.alter_group(inner.group_id, max_attempts=10)
-            until(lambda: not is_heard or inner.in_force.max_attempts == 10, "change is seen")
+            until(lambda: not is_heard or inner.group_settings.max_attempts == 10, "change is seen")
             with contextlib.nullcontext() if not is_heard else consumer._changed:
                 inner.forget("its session ended")
         consumer._group.wake()
@@ -251,4 +251,4 @@ def test_rejoin_after_alter_group_succeeds_only_if_the_member_saw_the_change(
             assert inner.state is MemberState.IN
         else:
             with pytest.raises(errors.GroupSettingsDiffer, match="max_attempts"):
-                consumer.poll(PATIENCE_S)
+                consumer.poll(TIMEOUT_S)

@@ -22,8 +22,8 @@ def test_heartbeat_carries_the_commit_position(group: Bench) -> None:
     group.settle()
     assert RaftSettings().heartbeat_ms == 200
     group["a"].time_out()
-    told = {one.to: one.message for one in group.sent(Heartbeat)}
-    assert told == {name: Heartbeat(group["a"].raft.term, at(2, 1)) for name in "bc"}
+    events = {one.to: one.message for one in group.sent(Heartbeat)}
+    assert events == {name: Heartbeat(group["a"].raft.term, at(2, 1)) for name in "bc"}
 
 
 def test_regular_heartbeats_prevent_elections(group: Bench) -> None:

@@ -19,7 +19,7 @@ from tests.fixtures.zookeeper import ZooKeeperChroot
 
 pytestmark = pytest.mark.cluster
 
-BUCKETS = 4
+PARTITIONS = 4
 BATCH = encode_batch([b"record"], timestamps=1_700_000_000_000)
 
 
@@ -27,17 +27,17 @@ BATCH = encode_batch([b"record"], timestamps=1_700_000_000_000)
 def cluster(tmp_path: Path, zookeeper: ZooKeeperChroot) -> Iterator[LocalCluster]:
     with cluster_of(tmp_path, zookeeper.hosts, 2) as cluster:
         with cluster.admin() as admin:
-            admin.create_topic("queue", partitions=BUCKETS, replication_factor=1)
+            admin.create_topic("queue", partitions=PARTITIONS, replication_factor=1)
         yield cluster
 
 
 def test_leader_accepts_a_produce_and_other_brokers_redirect_to_it(cluster: LocalCluster) -> None:
-    owners = ask.led(cluster.addresses[0], "queue")
+    owners = ask.wait_for_leaders(cluster.addresses[0], "queue")
     assert {row.leader for row in owners} == {1, 2}
     for bucket in owners:
         owner = cluster.broker(bucket.leader).place
         other = cluster.broker(3 - bucket.leader).place
-        ask.led(other.address, "queue")
+        ask.wait_for_leaders(other.address, "queue")
         with WireClient(other.address) as client, pytest.raises(NotLeader) as redirect:
             client.produce("queue", BATCH, partition=bucket.partition)
         assert redirect.value.broker_id == owner.broker_id
@@ -55,7 +55,7 @@ def test_clients_follow_redirects_automatically(cluster: LocalCluster) -> None:
         ):
             sent = {
                 producer.send("queue", b"record", partition=bucket).result(30)
-                for bucket in range(BUCKETS)
+                for bucket in range(PARTITIONS)
             }
             left = {(meta.partition, meta.offset) for meta in sent}
 

@@ -14,12 +14,12 @@ import pytest
 from ringlog.client import AsyncConsumer, Record
 from tests.features.consumer_group import (
     GROUP,
-    PATIENCE_S,
+    TIMEOUT_S,
     TOPIC,
     broker_with_topic,
-    group_when,
     member,
     read,
+    wait_for_group,
 )
 
 IN_ORDER = [(0, 1), (1, 2), (2, 1), (3, 1)]
@@ -137,7 +137,7 @@ def test_commit_in_on_revoke_acks_nothing_after_an_application_error(tmp_path: P
             consumer.subscribe(TOPIC, on_revoke=lambda _partitions: consumer.commit())
             consumer.ack(read(consumer, lambda found: len(found) == 4)[0])
             raise LookupError
-        assert group_when(address, lambda group: not group.members).lag == 3
+        assert wait_for_group(address, lambda group: not group.members).lag == 3
 
 
 def test_commit_after_later_records_does_not_ack_the_abandoned_record(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_commit_after_later_records_does_not_ack_the_abandoned_record(tmp_path: 
         member(address, ack_policy="after") as consumer,
     ):
         next(iter(consumer))
-        assert consumer.poll(PATIENCE_S)[0].offset == 1
+        assert consumer.poll(TIMEOUT_S)[0].offset == 1
         consumer.commit()
         assert consumer.committed(TOPIC, 0) == 0
 
@@ -158,7 +158,7 @@ def test_record_polled_again_after_a_seek_is_not_treated_as_abandoned(tmp_path: 
     ):
         next(iter(consumer))
         consumer.seek(TOPIC, 0, 0)
-        assert consumer.poll(PATIENCE_S, 1)[0].offset == 0
+        assert consumer.poll(TIMEOUT_S, 1)[0].offset == 0
         assert next(iter(consumer)).offset == 1
 
 
@@ -169,7 +169,7 @@ def test_next_iteration_acks_records_polled_in_the_loop_body(tmp_path: Path) -> 
     ):
         records = iter(consumer)
         next(records)
-        (polled,) = consumer.poll(PATIENCE_S, 1)
+        (polled,) = consumer.poll(TIMEOUT_S, 1)
         next(records)
         assert not consumer.ack(polled)
 
@@ -181,7 +181,7 @@ def test_next_async_iteration_acks_records_polled_in_the_loop_body(tmp_path: Pat
         ) as consumer:
             records = aiter(consumer)
             await anext(records)
-            (polled,) = await consumer.poll(PATIENCE_S, 1)
+            (polled,) = await consumer.poll(TIMEOUT_S, 1)
             await anext(records)
             assert not consumer.ack(polled)
 
@@ -218,7 +218,7 @@ def test_error_counts_an_attempt_even_if_close_runs_outside_its_handler(
         with pytest.raises(LookupError):
             fail(address)
         with member(address) as consumer:
-            assert consumer.poll(PATIENCE_S)[0].attempt == 2
+            assert consumer.poll(TIMEOUT_S)[0].attempt == 2
 
 
 def test_error_counts_an_attempt_for_a_member_created_during_an_earlier_error(
@@ -230,17 +230,17 @@ def test_error_counts_an_attempt_for_a_member_created_during_an_earlier_error(
         consumer = member(address, retry_backoff_ms=1)
         for _ in range(4):
             try:
-                (record,) = consumer.poll(PATIENCE_S)
+                (record,) = consumer.poll(TIMEOUT_S)
                 attempts.append(record.attempt)
-                raise OwnError
-            except OwnError:
+                raise UniquelySizedError
+            except UniquelySizedError:
                 consumer.close()
                 consumer = member(address, retry_backoff_ms=1)
         consumer.close()
     assert attempts == [1, 2, 3, 4]
 
 
-class OwnError(Exception):
+class UniquelySizedError(Exception):
     """An exception of an unusual size, so that each instance reuses the previous one's memory."""
 
     __slots__ = tuple(f"field_{number}" for number in range(41))
@@ -249,9 +249,9 @@ class OwnError(Exception):
 def test_commit_ignores_an_exception_raised_before_the_member_was_created(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1) as address:
         try:
-            raise OwnError
-        except OwnError:
+            raise UniquelySizedError
+        except UniquelySizedError:
             with member(address, ack_policy="after") as consumer:
-                consumer.poll(PATIENCE_S)
+                consumer.poll(TIMEOUT_S)
                 consumer.commit()
                 assert consumer.committed(TOPIC, 0) == 1

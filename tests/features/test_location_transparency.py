@@ -37,7 +37,9 @@ def test_partition_is_reachable_through_a_broker_that_does_not_host_it(
                 producer.send(topic, topic.encode(), partition=0).result(30)
     with cluster.admin() as admin:
         topics = admin.list_topics()
-    owners = {row.leader for topic in topics for row in ask.led(cluster.addresses[0], topic)}
+    owners = {
+        row.leader for topic in topics for row in ask.wait_for_leaders(cluster.addresses[0], topic)
+    }
     assert owners == {1, 2}
     for address in cluster.addresses:
         for topic in topics:
@@ -51,7 +53,9 @@ def test_partition_stays_reachable_when_its_broker_changes_address(
     with Admin(cluster.addresses[0]) as admin, BatchProducer(cluster.addresses[0]) as producer:
         admin.create_topic("queue", partitions=8, replication_factor=1)
         buckets = [
-            row.partition for row in ask.led(cluster.addresses[0], "queue") if row.leader == 2
+            row.partition
+            for row in ask.wait_for_leaders(cluster.addresses[0], "queue")
+            if row.leader == 2
         ]
         for bucket in buckets:
             assert producer.send("queue", b"before", partition=bucket).result(30).offset == 0

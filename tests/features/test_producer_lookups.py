@@ -9,7 +9,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.features.consumer_group import PATIENCE_S, TOPIC
+from tests.features.consumer_group import TIMEOUT_S, TOPIC
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import Clients
 from tests.fixtures.cutting_proxy import CuttingProxy
@@ -18,7 +18,7 @@ from tests.fixtures.waiting import until
 T = TypeVar("T")
 
 
-def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
+def eventually(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
     """Retry `call` until it returns a true value without raising `passing`."""
 
     def attempt() -> T | None:
@@ -35,7 +35,7 @@ def at_last(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) 
 def test_non_blocking_producer_accepts_records_once_the_lookup_completes(
     tmp_path: Path, clients: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 600_000)
+    monkeypatch.setattr("ringlog.client.producer.topic_lookup.LEADER_CHECK_MS", 600_000)
     with InProcessBroker(tmp_path) as broker, CuttingProxy(broker.address) as proxy:
         with Admin(broker.address) as admin:
             admin.create_topic(TOPIC)
@@ -44,20 +44,20 @@ def test_non_blocking_producer_accepts_records_once_the_lookup_completes(
             with pytest.raises(DeadlineExceeded, match=r"max_block_ms = 0 \(the look-up goes on"):
                 producer.send(TOPIC, b"early")
             assert producer.health().state == "ok"
-            monkeypatch.setattr("ringlog.client.producer.topic_lookup.PATIENCE_MS", 0)
+            monkeypatch.setattr("ringlog.client.producer.topic_lookup.LEADER_CHECK_MS", 0)
             assert "no answer about topic" in producer.health().why
             proxy.restore()
-            at_last(lambda: producer.health().state == "ok")
-            assert producer.send(TOPIC, b"x").result(PATIENCE_S).offset == 0
+            eventually(lambda: producer.health().state == "ok")
+            assert producer.send(TOPIC, b"x").result(TIMEOUT_S).offset == 0
             with pytest.raises(UnknownTopic):
-                at_last(lambda: producer.send("unheard-of", b"x"))
+                eventually(lambda: producer.send("unheard-of", b"x"))
 
 
 def test_non_blocking_producer_reports_an_unreachable_broker(clients: Clients) -> None:
     with clients.producer(f"{HOST}:{free_port()}", max_block_ms=0) as producer:
         with pytest.raises(DeadlineExceeded):
             producer.send(TOPIC, b"x")
-        at_last(lambda: "refused" in producer.health().why)
+        eventually(lambda: "refused" in producer.health().why)
         with pytest.raises(DeadlineExceeded, match="refused"):
             producer.send(TOPIC, b"x")
 
@@ -74,10 +74,10 @@ def test_record_size_is_checked_against_the_current_broker_limit(
         with InProcessBroker(tmp_path, listen=listen, max_message_bytes=16 << 20):
             with Admin(listen) as admin:
                 admin.alter_topic(TOPIC, {"max.message.bytes": str(12 << 20)})
-            assert new.send(TOPIC, value).result(PATIENCE_S).offset == 0
+            assert new.send(TOPIC, value).result(TIMEOUT_S).offset == 0
             # The old producer learns the new limit after it notices the disconnection.
             assert (
-                at_last(lambda: old.send(TOPIC, value), RecordTooLarge).result(PATIENCE_S).offset
+                eventually(lambda: old.send(TOPIC, value), RecordTooLarge).result(TIMEOUT_S).offset
                 == 1
             )
 
@@ -86,12 +86,12 @@ def test_queued_batches_are_split_if_the_broker_restarts_with_a_lower_limit(
     tmp_path: Path,
 ) -> None:
     listen = f"{HOST}:{free_port()}"
-    with BatchProducer(listen, delivery_timeout_ms=int(PATIENCE_S * 1000)) as producer:
+    with BatchProducer(listen, delivery_timeout_ms=int(TIMEOUT_S * 1000)) as producer:
         with InProcessBroker(tmp_path, listen=listen), Admin(listen) as admin:
             admin.create_topic(TOPIC)
-            producer.send(TOPIC, b"first").result(PATIENCE_S)
-        at_last(lambda: not producer._agent.is_connected)
+            producer.send(TOPIC, b"first").result(TIMEOUT_S)
+        eventually(lambda: not producer._agent.is_connected)
         sent = [producer.send(TOPIC, bytes(1_000)) for _ in range(1_000)]
-        at_last(lambda: all(one.batch.sent_ms >= 0 for one in sent))
+        eventually(lambda: all(one.batch.sent_ms >= 0 for one in sent))
         with InProcessBroker(tmp_path, listen=listen, max_message_bytes=100_000):
             assert [one.result().offset for one in sent] == list(range(1, 1_001))

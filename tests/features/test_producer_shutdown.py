@@ -21,9 +21,9 @@ from tests.features.consumer_group import TOPIC, broker_with_topic
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
-LAST_WORDS = """
+SEND_AT_EXIT = """
 import atexit, sys
 
 @atexit.register
@@ -38,7 +38,7 @@ from ringlog.client import BatchProducer
 
 def test_records_sent_from_an_atexit_function_are_delivered(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path) as address, Admin(address) as admin:
-        subprocess.run([sys.executable, "-c", LAST_WORDS, address, TOPIC], check=True)
+        subprocess.run([sys.executable, "-c", SEND_AT_EXIT, address, TOPIC], check=True)
         assert admin.describe_topic(TOPIC).partitions[0].high_watermark == 500
 
 
@@ -67,11 +67,13 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedBroker]:
     monkeypatch.setattr(shutdown, "INTERRUPTED_S", 0)
     monkeypatch.setattr(shutdown, "CANCELLED_S", 0)
     with ScriptedBroker({"t": 1}) as running:
-        hold_back(running, 0.05)
+        delay_produce_responses(running, 0.05)
         yield running
 
 
-def hold_back(broker: ScriptedBroker, at_most_s: float = PATIENCE_S) -> threading.Event:
+def delay_produce_responses(
+    broker: ScriptedBroker, at_most_s: float = TIMEOUT_S
+) -> threading.Event:
     """Delay produce responses until the returned event is set, or for `at_most_s`."""
     gate = threading.Event()
 
@@ -103,8 +105,8 @@ def test_signal_during_close_abandons_no_records(
         patch.undo()
         raise kind
 
-    monkeypatch.setattr(shutdown, "INTERRUPTED_S", PATIENCE_S)
-    gate = hold_back(broker)
+    monkeypatch.setattr(shutdown, "INTERRUPTED_S", TIMEOUT_S)
+    gate = delay_produce_responses(broker)
     producer = BatchProducer(broker.address)
     delivery = producer.send("t", b"x")
     with pytest.MonkeyPatch.context() as patch:
@@ -114,7 +116,7 @@ def test_signal_during_close_abandons_no_records(
     with pytest.raises(ClientClosed):
         producer.send("t", b"y")
     gate.set()
-    assert delivery.result(PATIENCE_S).offset == 0
+    assert delivery.result(TIMEOUT_S).offset == 0
     producer.close()
 
 
@@ -160,7 +162,7 @@ class Program:
         async for _ in self._generator():
             break
 
-    async def generator_amid_its_end(self) -> None:
+    async def generator_being_finalized(self) -> None:
         await self.generator_left()
         for _ in range(2):  # let the generator's cleanup task be created and start
             await asyncio.sleep(0)
@@ -196,7 +198,7 @@ def test_ctrl_c_in_an_event_loop_does_not_wait_for_the_full_flush(
     end: Callable[[Program], Coroutine[None, None, None]],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    program, gate = Program(broker), hold_back(broker)
+    program, gate = Program(broker), delay_produce_responses(broker)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore it
     try:
         with pytest.raises(KeyboardInterrupt):
@@ -213,7 +215,7 @@ def test_ctrl_c_in_an_event_loop_does_not_wait_for_the_full_flush(
 async def test_timeout_returns_at_once_and_delivery_continues_in_the_background(
     broker: ScriptedBroker, *, is_leaving: bool
 ) -> None:
-    producer, gate = AsyncBatchProducer(broker.address), hold_back(broker)
+    producer, gate = AsyncBatchProducer(broker.address), delay_produce_responses(broker)
     delivery = await producer.send("t", b"x")
 
     async def block() -> None:
@@ -236,23 +238,23 @@ async def test_timeout_returns_at_once_and_delivery_continues_in_the_background(
 def test_cancelled_blocking_producer_continues_delivery_in_the_background(
     broker: ScriptedBroker,
 ) -> None:
-    producer, gate = BatchProducer(broker.address), hold_back(broker)
-    delivery, others = producer.send("t", b"x"), set(shutdown._leaving)
+    producer, gate = BatchProducer(broker.address), delay_produce_responses(broker)
+    delivery, others = producer.send("t", b"x"), set(shutdown._background_closes)
     with pytest.raises(asyncio.CancelledError), producer:
         raise asyncio.CancelledError
     assert not delivery.done()
     with pytest.raises(ClientClosed):
         producer.send("t", b"late")
-    (leaving,) = shutdown._leaving - others
+    (leaving,) = shutdown._background_closes - others
     gate.set()
-    assert leaving.wait(PATIENCE_S)
+    assert leaving.wait(TIMEOUT_S)
     assert delivery.result(0).offset == 0
 
 
 def test_cancelled_with_block_delivers_before_the_loop_is_closed_manually(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shutdown, "CANCELLED_S", PATIENCE_S)
+    monkeypatch.setattr(shutdown, "CANCELLED_S", TIMEOUT_S)
     program = Program(broker)
 
     async def main() -> None:

@@ -4,25 +4,25 @@ import time
 from pathlib import Path
 
 from ringlog.client import TopicPartition
-from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member
+from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
 
 
 def test_callbacks_report_assigned_and_revoked_partitions(tmp_path: Path) -> None:
-    told: list[tuple[str, int]] = []
+    events: list[tuple[str, int]] = []
     with broker_with_topic(tmp_path, partitions=2) as address, member(address) as first:
         first.subscribe(
             TOPIC,
-            on_assign=lambda which: told.append(("in", len(which))),
-            on_revoke=lambda which: told.append(("out", len(which))),
+            on_assign=lambda which: events.append(("in", len(which))),
+            on_revoke=lambda which: events.append(("out", len(which))),
         )
         first.poll(0)
         with member(address) as second:
-            until = time.monotonic() + PATIENCE_S
+            until = time.monotonic() + TIMEOUT_S
             while not (len(first.assignment) == len(second.assignment) == 1):
                 assert time.monotonic() < until, (first.assignment, second.assignment)
                 first.poll(0.05)
                 second.poll(0.05)
             both = first.assignment | second.assignment
             assert both == {TopicPartition(TOPIC, 0), TopicPartition(TOPIC, 1)}
-        assert told[0] == ("in", 2)
-        assert ("out", 1) in told
+        assert events[0] == ("in", 2)
+        assert ("out", 1) in events

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, group_when, member, read
+from tests.features.consumer_group import broker_with_topic, member, read, wait_for_group
 
 
 def test_record_acked_on_its_fourth_attempt_is_committed(tmp_path: Path) -> None:
@@ -14,5 +14,5 @@ def test_record_acked_on_its_fourth_attempt_is_committed(tmp_path: Path) -> None
         (record,) = read(consumer, lambda found: len(found) >= 1)
         assert record.attempt == 4
         consumer.ack(record)
-        found = group_when(address, lambda found: found.partitions[0].committed == 1)
+        found = wait_for_group(address, lambda found: found.partitions[0].committed == 1)
         assert found.partitions[0].parked == 0

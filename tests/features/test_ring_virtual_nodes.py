@@ -12,14 +12,14 @@ from ringlog.registry.placement.ring import VNODES, Ring, broker_ring
 LABELS = {f"partition-{p}-replica-{r}": (p, r) for p in range(3) for r in range(3)}
 
 
-def place_of(text: str) -> int:
+def ring_position(text: str) -> int:
     return int(hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()[:8], 16)
 
 
 def test_labels_are_ordered_by_hash() -> None:
     ring = Ring(LABELS.items())
-    clockwise = [LABELS[label] for label in sorted(LABELS, key=place_of)]
-    first = min(LABELS, key=place_of)
+    clockwise = [LABELS[label] for label in sorted(LABELS, key=ring_position)]
+    first = min(LABELS, key=ring_position)
     assert list(ring.walk(first)) == clockwise
 
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, group_when, member
+from tests.features.consumer_group import broker_with_topic, member, wait_for_group
 
 
 def test_partitions_are_assigned_round_robin(tmp_path: Path) -> None:
@@ -13,7 +13,7 @@ def test_partitions_are_assigned_round_robin(tmp_path: Path) -> None:
     ):
         first.poll(0)
         second.poll(0)
-        found = group_when(
+        found = wait_for_group(
             address,
             lambda found: (
                 len(found.members) == 2

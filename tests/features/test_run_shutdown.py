@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncConsumer, Consumer, DeserializationFailed, Record
-from tests.features.consumer_group import GROUP, PATIENCE_S, TOPIC, broker_with_topic, member, read
+from tests.features.consumer_group import GROUP, TIMEOUT_S, TOPIC, broker_with_topic, member, read
 from tests.fixtures.clients import fill
 from tests.fixtures.waiting import until
 from tests.looped import looped
@@ -33,7 +33,7 @@ def attempts(consumer: Consumer, count: int) -> dict[int, int]:
     return {one.offset: one.attempt for one in read(consumer, lambda found: len(found) >= count)}
 
 
-class Spoiler:
+class FailingDeserializer:
     """A deserializer that fails once, on a second record that arrives during the first handler."""
 
     def __init__(self, address: str) -> None:
@@ -46,7 +46,7 @@ class Spoiler:
             raise ValueError("bad")
         return value
 
-    def strike(self, then_ms: int = 0) -> None:
+    def trigger(self, then_ms: int = 0) -> None:
         fill(self.address, TOPIC, 1)
         until(lambda: self.calls >= 2, "the second record fails to deserialize")
         time.sleep(then_ms / 1000)  # simulate handler work that outlasts the ack timeout
@@ -54,31 +54,35 @@ class Spoiler:
 
 @pytest.mark.parametrize("acks", [True, False])
 def test_ack_timeout_of_a_bad_record_starts_when_run_raises(address: str, *, acks: bool) -> None:
-    spoiler = Spoiler(address)
-    with member(address, value_deserializer=spoiler, ack_timeout_ms=ACK_TIMEOUT_MS) as consumer:
+    deserializer = FailingDeserializer(address)
+    with member(
+        address, value_deserializer=deserializer, ack_timeout_ms=ACK_TIMEOUT_MS
+    ) as consumer:
         with pytest.raises(DeserializationFailed) as raised:
-            consumer.run(lambda _: spoiler.strike(2 * ACK_TIMEOUT_MS), 2)
+            consumer.run(lambda _: deserializer.trigger(2 * ACK_TIMEOUT_MS), 2)
         assert consumer.ack(raised.value.record) if acks else attempts(consumer, 1) == {1: 2}
 
 
 @looped
 async def test_ack_timeout_of_a_bad_record_starts_when_async_run_raises(address: str) -> None:
-    spoiler = Spoiler(address)
-    consumer = async_member(address, value_deserializer=spoiler, ack_timeout_ms=ACK_TIMEOUT_MS)
+    deserializer = FailingDeserializer(address)
+    consumer = async_member(address, value_deserializer=deserializer, ack_timeout_ms=ACK_TIMEOUT_MS)
     async with consumer:
         with pytest.raises(DeserializationFailed) as raised:
-            await consumer.run(lambda _: asyncio.to_thread(spoiler.strike, 2 * ACK_TIMEOUT_MS), 2)
+            await consumer.run(
+                lambda _: asyncio.to_thread(deserializer.trigger, 2 * ACK_TIMEOUT_MS), 2
+            )
         assert consumer.ack(raised.value.record)
 
 
 def test_bad_record_counts_no_attempt_if_run_raises_another_error(address: str) -> None:
-    spoiler = Spoiler(address)
+    deserializer = FailingDeserializer(address)
 
     def handle(_: Record) -> None:
-        spoiler.strike()
+        deserializer.trigger()
         raise SystemExit
 
-    with member(address, value_deserializer=spoiler) as consumer, pytest.raises(SystemExit):
+    with member(address, value_deserializer=deserializer) as consumer, pytest.raises(SystemExit):
         consumer.run(handle, 2)
     with member(address) as consumer:
         assert attempts(consumer, 2) == {0: 2, 1: 1}
@@ -89,14 +93,14 @@ def test_bad_record_counts_no_attempt_if_run_raises_another_error(address: str) 
 async def test_bad_record_counts_no_attempt_if_run_is_stopped_before_it_raises(
     address: str, *, closes: bool
 ) -> None:
-    spoiler, struck = Spoiler(address), asyncio.Event()
+    deserializer, struck = FailingDeserializer(address), asyncio.Event()
 
     async def handle(_: Record) -> None:
-        await asyncio.to_thread(spoiler.strike)
+        await asyncio.to_thread(deserializer.trigger)
         struck.set()
         await asyncio.Event().wait()
 
-    async with async_member(address, value_deserializer=spoiler) as consumer:
+    async with async_member(address, value_deserializer=deserializer) as consumer:
         running = asyncio.create_task(consumer.run(handle, 2))
         await struck.wait()
         if closes:
@@ -105,7 +109,7 @@ async def test_bad_record_counts_no_attempt_if_run_is_stopped_before_it_raises(
             running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         if not closes:
-            assert (await consumer.poll(PATIENCE_S))[0].offset == 0
+            assert (await consumer.poll(TIMEOUT_S))[0].offset == 0
     with member(address) as other:
         assert attempts(other, 2) == {0: 1, 1: 1}
 

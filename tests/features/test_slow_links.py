@@ -11,7 +11,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer, Delivery, DeliveryUnknown
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.features.consumer_group import PATIENCE_S, TOPIC, read
+from tests.features.consumer_group import TIMEOUT_S, TOPIC, read
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.cutting_proxy import CuttingProxy
 
@@ -50,7 +50,7 @@ def test_slow_download_outlasts_heartbeat_and_request_timeouts(
     value = os.urandom(500_000)
     with slow_link(tmp_path, 1 << 24, heartbeat_interval_ms=heartbeat_ms) as proxy:
         with BatchProducer(proxy.address) as producer:
-            producer.send(TOPIC, value).result(PATIENCE_S)
+            producer.send(TOPIC, value).result(TIMEOUT_S)
         with Consumer(
             TOPIC,
             bootstrap_servers=proxy.address,
@@ -90,7 +90,7 @@ def test_producer_faster_than_the_network_progresses_and_reports_true_outcomes(
 def test_part_of_an_oversized_burst_to_many_partitions_is_stored(tmp_path: Path) -> None:
     with slow_link(tmp_path, 1 << 24, partitions=40) as proxy:
         with BatchProducer(proxy.address, delivery_timeout_ms=3_000) as producer:
-            producer.send(TOPIC, b"").result(PATIENCE_S)
+            producer.send(TOPIC, b"").result(TIMEOUT_S)
             proxy.pause()  # so that all records queue up, for the producer id or the network
             proxy.bytes_per_s = 1_000_000
             sent = [producer.send(TOPIC, bytes(120_000), partition=at) for at in range(40)]
@@ -111,12 +111,12 @@ def test_close_with_acks_0_waits_for_a_slow_connection(tmp_path: Path) -> None:
 
 def test_close_with_acks_0_reports_records_that_have_not_arrived(tmp_path: Path) -> None:
     with slow_link(tmp_path, 1 << 24) as proxy, BatchProducer(proxy.address, acks=0) as producer:
-        producer.send(TOPIC, b"through").result(PATIENCE_S)
+        producer.send(TOPIC, b"through").result(TIMEOUT_S)
         proxy.pause()
         held = producer.send(TOPIC, b"held")
         with pytest.raises(DeadlineExceeded, match="1 deliveries are still open"):
             producer.close(0.1)
-        assert held.exception(PATIENCE_S) is not None
+        assert held.exception(TIMEOUT_S) is not None
 
 
 @pytest.mark.usefixtures("quick_heartbeats")
@@ -124,7 +124,7 @@ def test_transfer_longer_than_the_silence_timeout_succeeds_both_ways(tmp_path: P
     value = os.urandom(500_000)
     with slow_link(tmp_path, len(value), heartbeat_interval_ms=100) as proxy:
         with BatchProducer(proxy.address) as producer:
-            producer.send(TOPIC, value).result(PATIENCE_S)
+            producer.send(TOPIC, value).result(TIMEOUT_S)
         with Consumer(TOPIC, bootstrap_servers=proxy.address, auto_offset_reset="earliest") as one:
             assert read(one, bool)[0].value == value
 

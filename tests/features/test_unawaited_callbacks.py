@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncConsumer, BatchProducer, InvalidArgument
-from tests.features.consumer_group import PATIENCE_S, TOPIC, broker_with_topic, member
+from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
 
 
-def unrun(*_arguments: object) -> Any:
+def returns_coroutine(*_arguments: object) -> Any:
     return asyncio.sleep(0)
 
 
@@ -26,15 +26,17 @@ def test_consumer_raises_and_skips_no_record(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=1) as address:
         for name in ("key_deserializer", "value_deserializer"):
             with (
-                member(address, deserialization_errors="skip", **{name: unrun}) as consumer,
+                member(
+                    address, deserialization_errors="skip", **{name: returns_coroutine}
+                ) as consumer,
                 pytest.raises(InvalidArgument, match=f"{name} gave a coroutine"),
             ):
-                consumer.poll(PATIENCE_S)
+                consumer.poll(TIMEOUT_S)
         with member(address) as consumer:
-            consumer.subscribe(TOPIC, on_assign=unrun)
+            consumer.subscribe(TOPIC, on_assign=returns_coroutine)
             with pytest.raises(InvalidArgument, match="callback gave a coroutine"):
-                consumer.poll(PATIENCE_S)
-            assert [one.offset for one in consumer.poll(PATIENCE_S)] == [0]
+                consumer.poll(TIMEOUT_S)
+            assert [one.offset for one in consumer.poll(TIMEOUT_S)] == [0]
         with pytest.raises(InvalidArgument, match="callback gave a generator"):
             asyncio.run(with_a_generator(address))
 
@@ -44,17 +46,17 @@ def test_producer_raises_or_logs_the_error(
 ) -> None:
     async def call_back(address: str) -> None:
         async with AsyncBatchProducer(address) as producer:
-            (await producer.send(TOPIC, b"x")).add_done_callback(unrun)
+            (await producer.send(TOPIC, b"x")).add_done_callback(returns_coroutine)
 
     with broker_with_topic(tmp_path, partitions=2) as address:
         with BatchProducer(address) as producer:
-            producer.send(TOPIC, b"x").add_done_callback(unrun)
+            producer.send(TOPIC, b"x").add_done_callback(returns_coroutine)
         asyncio.run(call_back(address))
         assert caplog.text.count("InvalidArgument: callback gave a coroutine") == 2
         for name in ("key_serializer", "value_serializer", "partitioner"):
-            settings: dict[str, Any] = {name: unrun}
+            settings: dict[str, Any] = {name: returns_coroutine}
             with (
                 BatchProducer(address, **settings) as producer,
                 pytest.raises(InvalidArgument, match=f"{name}.* gave a coroutine"),
             ):
-                producer.send(TOPIC, b"x", key=b"k").result(PATIENCE_S)
+                producer.send(TOPIC, b"x", key=b"k").result(TIMEOUT_S)

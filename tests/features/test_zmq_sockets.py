@@ -15,15 +15,15 @@ from ringlog.storage.records.codec import decode_records, encode_batch
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.raw_sockets import dealer
 
-PATIENCE_MS = 20_000
+TIMEOUT_MS = 20_000
 
 
-def ask(
+def send_request(
     socket: "zmq.Socket[bytes]", command: int, body: list[object], *frames: bytes
 ) -> tuple[list[object], list[bytes]]:
     """Send a request with payload frames, and return the response body and its frames."""
     socket.send_multipart([msgspec.msgpack.encode([command, 0, 42, body]), *frames])
-    assert socket.poll(PATIENCE_MS), "no answer"
+    assert socket.poll(TIMEOUT_MS), "no answer"
     header, *payload = socket.recv_multipart()
     correlation_id, error, answer = msgspec.msgpack.decode(header)
     assert correlation_id == 42
@@ -41,11 +41,11 @@ def test_default_listen_address_is_loopback_port_5555() -> None:
 def test_plain_dealer_can_create_produce_and_fetch(broker: InProcessBroker) -> None:
     batch = encode_batch([b"hello", b"world"], timestamps=1_700_000_000_000)
     with dealer(broker.endpoint) as socket:
-        ask(socket, ApiKey.CREATE_TOPIC, ["orders", 1, -1, {}, b"r" * 16, 10_000])
-        answer, _ = ask(socket, ApiKey.PRODUCE, [-1, 10_000, [["orders", b"", 0]]], batch)
+        send_request(socket, ApiKey.CREATE_TOPIC, ["orders", 1, -1, {}, b"r" * 16, 10_000])
+        answer, _ = send_request(socket, ApiKey.PRODUCE, [-1, 10_000, [["orders", b"", 0]]], batch)
         assert answer == [[[0, 0, None, -1]]]
         wanted = [["orders", b"", 0, 0, 1 << 20]]
-        answer, frames = ask(socket, ApiKey.FETCH, [1000, 1, 1 << 20, wanted])
+        answer, frames = send_request(socket, ApiKey.FETCH, [1000, 1, 1 << 20, wanted])
         assert answer == [[[2, 0, 0, None]]]
         records = decode_records(frames[0])
         assert [record.value for record in records] == [b"hello", b"world"]
@@ -58,5 +58,5 @@ def test_each_of_many_dealers_gets_its_own_response(broker: InProcessBroker) -> 
             request = [int(ApiKey.VERSIONS), 0, number, ["client", "0"]]
             socket.send(msgspec.msgpack.encode(request))
         for number, socket in enumerate(sockets):
-            assert socket.poll(PATIENCE_MS)
+            assert socket.poll(TIMEOUT_MS)
             assert msgspec.msgpack.decode(socket.recv())[0] == number

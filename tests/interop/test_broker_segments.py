@@ -12,7 +12,7 @@ from ringlog.client import BatchProducer, Consumer
 from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Offset
 from tests.fixtures.broker import InProcessBroker
-from tests.fixtures.waiting import PATIENCE_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.fixtures.wire_client import WireClient
 from tests.interop.foreign import (
     CODEC_LZ4,
@@ -35,7 +35,7 @@ HEADERS: tuple[tuple[tuple[str, bytes | None], ...], ...] = (
 Sent = tuple[bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...]]
 
 
-def ours(address: str, draw: random.Random) -> list[list[Sent]]:
+def send_with_ringlog(address: str, draw: random.Random) -> list[list[Sent]]:
     """Send batches from four ringlog producers in rotation, and return each batch's records."""
     batches: list[list[Sent]] = []
     producers = [
@@ -53,14 +53,14 @@ def ours(address: str, draw: random.Random) -> list[list[Sent]]:
             records.append((draw.choice(KEYS), value, draw.choice(HEADERS)))
         for key, value, headers in records:
             producer.send("files", value, key=key, headers=headers, partition=0)
-        producer.flush(PATIENCE_S)
+        producer.flush(WAIT_TIMEOUT_S)
         batches.append(records)
     for producer in producers:
-        producer.close(PATIENCE_S)
+        producer.close(WAIT_TIMEOUT_S)
     return batches
 
 
-def theirs(address: str, draw: random.Random) -> list[list[Sent]]:
+def send_foreign_batches(address: str, draw: random.Random) -> list[list[Sent]]:
     """Send batches built by kafka-python and aiokafka, and return each batch's records."""
     batches: list[list[Sent]] = []
     with WireClient(address) as client:
@@ -86,11 +86,15 @@ def test_all_decoders_agree_on_the_segments_of_a_stopped_broker(tmp_path: Path) 
         address = broker.address
         with WireClient(address) as client:
             client.create_topic("files", config={"segment.bytes": str(8 * MIB)})
-        sent = [record for batch in ours(address, draw) + theirs(address, draw) for record in batch]
+        sent = [
+            record
+            for batch in send_with_ringlog(address, draw) + send_foreign_batches(address, draw)
+            for record in batch
+        ]
         with Consumer("files", bootstrap_servers=address, auto_offset_reset="earliest") as consumer:
             read: list[Sent] = []
             while len(read) < len(sent):
-                got = consumer.poll(PATIENCE_S)
+                got = consumer.poll(WAIT_TIMEOUT_S)
                 assert got, f"{len(read)} of {len(sent)} records came"
                 read += [(record.key, record.value, record.headers) for record in got]
     assert read == sent

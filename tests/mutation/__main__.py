@@ -18,8 +18,8 @@ from pathlib import Path
 
 import click
 
-from tests.mutation.breaks import Break, breaks_of, draw, source_files
-from tests.mutation.checks import Checks, Outcome, Verdict, rewrite
+from tests.mutation.checks import CheckResult, Checks, Outcome, rewrite
+from tests.mutation.mutations import Mutation, mutations_of, sample, source_files
 from tests.mutation.nearness import Nearness, Order
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,7 +27,7 @@ CORES = len(os.sched_getaffinity(0))
 BASELINE_S = 1800.0
 
 
-def _verdicts(checks: Checks, order: Order, deadline_s: float) -> Iterator[Verdict]:
+def _results(checks: Checks, order: Order, deadline_s: float) -> Iterator[CheckResult]:
     yield checks.types(deadline_s)
     yield checks.tests(order.own, 1, deadline_s)
     yield checks.confirmed(checks.tests(order.near, CORES, deadline_s), deadline_s)
@@ -35,26 +35,26 @@ def _verdicts(checks: Checks, order: Order, deadline_s: float) -> Iterator[Verdi
     yield checks.confirmed(checks.tests(order.rest, CORES, deadline_s), deadline_s)
 
 
-def _judge(checks: Checks, order: Order, limit_s: float) -> Verdict:
+def _run_checks(checks: Checks, order: Order, limit_s: float) -> CheckResult:
     """Run the checks and return the first failure. The result is PASSED only if all pass."""
-    result = Verdict(Outcome.PASSED)
-    for verdict in _verdicts(checks, order, time.monotonic() + limit_s):
-        if verdict.outcome is Outcome.RED:
-            return verdict
+    result = CheckResult(Outcome.PASSED)
+    for check_result in _results(checks, order, time.monotonic() + limit_s):
+        if check_result.outcome is Outcome.FAILED:
+            return check_result
         if result.outcome is Outcome.PASSED:
-            result = verdict
-        if verdict.outcome is Outcome.TIME_OVER:
+            result = check_result
+        if check_result.outcome is Outcome.TIMED_OUT:
             break
     return result
 
 
-def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator[Outcome]:
+def _try_each(drawn: Sequence[Mutation], scratch: Path, limit_s: float) -> Iterator[Outcome]:
     copy = scratch / "copy"
     hidden = shutil.ignore_patterns(".venv", "__pycache__", ".*_cache", "build", "*.egg-info")
     shutil.copytree(ROOT, copy, symlinks=True, ignore=hidden)
     checks, nearness = Checks(copy, scratch), Nearness(copy)
     began_s = time.monotonic()
-    outcome, detail = _judge(checks, Order([], [], nearness.files), BASELINE_S)
+    outcome, detail = _run_checks(checks, Order([], [], nearness.files), BASELINE_S)
     if outcome is not Outcome.PASSED:
         raise click.ClickException(f"unmodified source: {outcome.value}: {detail}")
     click.echo(f"unmodified source: all passed after {time.monotonic() - began_s:.0f} s")
@@ -64,9 +64,9 @@ def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator
         source = path.read_bytes()
         rewrite(path, broken.apply(source))
         began_s = time.monotonic()
-        outcome, detail = _judge(checks, nearness.order(broken.path, seconds), limit_s)
+        outcome, detail = _run_checks(checks, nearness.order(broken.path, seconds), limit_s)
         rewrite(path, source)
-        word = "detected" if outcome is Outcome.RED else f"SURVIVED ({outcome.value})"
+        word = "detected" if outcome is Outcome.FAILED else f"SURVIVED ({outcome.value})"
         click.echo(f"{word} after {time.monotonic() - began_s:.0f} s: {broken.describe(source)}")
         if detail:
             click.echo(f"    {detail}")
@@ -88,16 +88,18 @@ def _try_each(drawn: Sequence[Break], scratch: Path, limit_s: float) -> Iterator
 def main(*, seed: int, lines: int, limit_s: float, is_listed: bool) -> None:
     """Mutate source lines one at a time, and list the mutations that no test detects."""
     found = [
-        each for path in source_files(ROOT) for each in breaks_of(path, (ROOT / path).read_bytes())
+        each
+        for path in source_files(ROOT)
+        for each in mutations_of(path, (ROOT / path).read_bytes())
     ]
-    drawn = draw(found, lines, seed)
+    drawn = sample(found, lines, seed)
     if is_listed:
         for each in drawn:
             click.echo(each.describe((ROOT / each.path).read_bytes()))
         return
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
         counts = Counter(_try_each(drawn, Path(scratch).resolve(), limit_s))
-    red = counts.pop(Outcome.RED, 0)
+    red = counts.pop(Outcome.FAILED, 0)
     others = "".join(f"; {outcome.value}: {count}" for outcome, count in counts.items())
     click.echo(f"seed {seed}: {red} of {lines} detected{others}")
 

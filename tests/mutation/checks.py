@@ -29,13 +29,13 @@ SIMULATIONS = (*PROGRAM[1:], "simulate", "--count", "100", "--steps", "400", "--
 
 
 class Outcome(enum.Enum):
-    RED = "failed"
+    FAILED = "failed"
     PASSED = "all passed"
-    TIME_OVER = "timed out"
-    UNCLEAR = "inconclusive"
+    TIMED_OUT = "timed out"
+    INCONCLUSIVE = "inconclusive"
 
 
-class Verdict(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of a check. `detail` names what failed or did not finish."""
 
     outcome: Outcome
@@ -49,7 +49,7 @@ def rewrite(path: Path, source: bytes) -> None:
     os.utime(path, (later_s, later_s))
 
 
-def _kill_family(leader: int) -> None:
+def _kill_process_tree(leader: int) -> None:
     """Kill a process group and all its descendants, including brokers in their own sessions."""
     children = defaultdict(list)
     for pid in (int(one.name) for one in Path("/proc").iterdir() if one.name.isdecimal()):
@@ -74,25 +74,29 @@ class Checks:
         self.seconds: dict[str, float] = defaultdict(float)
         """Accumulated running time of each test file, in seconds."""
 
-    def types(self, deadline_s: float) -> Verdict:
+    def types(self, deadline_s: float) -> CheckResult:
         return self._run("types", ("-m", "mypy"), r"^\S+:\d+: error: .*", deadline_s)
 
-    def simulations(self, deadline_s: float) -> Verdict:
+    def simulations(self, deadline_s: float) -> CheckResult:
         return self._run("simulations", SIMULATIONS, r"^FAILED: .*", deadline_s)
 
-    def confirmed(self, verdict: Verdict, deadline_s: float) -> Verdict:
+    def confirmed(self, result: CheckResult, deadline_s: float) -> CheckResult:
         """Rerun a failed test's file alone. If it passes, treat the failure as inconclusive."""
-        file, is_test, _ = verdict.detail.partition("::")
-        if verdict.outcome is not Outcome.RED or not is_test:
-            return verdict
+        file, is_test, _ = result.detail.partition("::")
+        if result.outcome is not Outcome.FAILED or not is_test:
+            return result
         again = self.tests([file], 1, deadline_s)
-        is_red = again.outcome is Outcome.RED
-        return again if is_red else Verdict(Outcome.UNCLEAR, f"{verdict.detail} passed on rerun")
+        has_failed_again = again.outcome is Outcome.FAILED
+        return (
+            again
+            if has_failed_again
+            else CheckResult(Outcome.INCONCLUSIVE, f"{result.detail} passed on rerun")
+        )
 
-    def tests(self, files: Sequence[str], cores: int, deadline_s: float) -> Verdict:
+    def tests(self, files: Sequence[str], cores: int, deadline_s: float) -> CheckResult:
         """Run the test files in the given order, and stop at the first failure."""
         if not files:
-            return Verdict(Outcome.PASSED)
+            return CheckResult(Outcome.PASSED)
         listed = self._scratch / "files"
         listed.write_text("\n".join(files))
         arguments = [*PYTEST, f"--file-list={listed}", f"--journal={self._journal}"]
@@ -101,7 +105,9 @@ class Checks:
             arguments += ["-n", str(cores), "--maxschedchunk=4"]
         return self._run("tests", arguments, "^ImportError while loading conftest", deadline_s)
 
-    def _run(self, name: str, arguments: Sequence[str], red: str, deadline_s: float) -> Verdict:
+    def _run(
+        self, name: str, arguments: Sequence[str], failure_pattern: str, deadline_s: float
+    ) -> CheckResult:
         """Run one check.
 
         `failure_pattern` is a regular expression that matches a failure's output.
@@ -125,18 +131,18 @@ class Checks:
             failed = self._first_failure(process, deadline_s)
             code = process.returncode
         finally:
-            _kill_family(process.pid)
+            _kill_process_tree(process.pid)
             process.wait()
-        said = output.read_text(errors="replace").strip()
+        text = output.read_text(errors="replace").strip()
         if failed is not None:
-            return Verdict(Outcome.RED, failed)
+            return CheckResult(Outcome.FAILED, failed)
         if code == 0:
-            return Verdict(Outcome.PASSED)
-        if found := re.search(red, said, re.MULTILINE):
-            return Verdict(Outcome.RED, f"{name}: {found[0]}")
+            return CheckResult(Outcome.PASSED)
+        if found := re.search(failure_pattern, text, re.MULTILINE):
+            return CheckResult(Outcome.FAILED, f"{name}: {found[0]}")
         if code is None:
-            return Verdict(Outcome.TIME_OVER, " ".join([name, *re.findall(r"\d+%", said)[-1:]]))
-        return Verdict(Outcome.UNCLEAR, f"{name} exited with {code}: {said[-200:]!r}")
+            return CheckResult(Outcome.TIMED_OUT, " ".join([name, *re.findall(r"\d+%", text)[-1:]]))
+        return CheckResult(Outcome.INCONCLUSIVE, f"{name} exited with {code}: {text[-200:]!r}")
 
     def _first_failure(self, process: "subprocess.Popen[bytes]", deadline_s: float) -> str | None:
         """Wait for a test failure, process exit or the deadline. Return the failed test, if any."""

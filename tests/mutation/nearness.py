@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.mutation.breaks import source_files
+from tests.mutation.mutations import source_files
 
 FOLDERS = ("unit", "property", "crash", "faults", "interop", "features", "complaints")
 """Test directories of the unit and property stages of `tools/test`, except `repo` and `compat`."""

@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import cast
 
 from ringlog.client import AsyncConsumer, Record, TopicPartition, errors
-from tests.property.group_witness import PARTITIONS, Place, Witness, place_of
-from tests.property.virtual_loop import LineClient
-from tests.unit.broker.groups.office_bench import GROUP, TOPIC
+from tests.property.group_checker import PARTITIONS, DeliveryChecker, RecordPosition, position_of
+from tests.property.virtual_loop import MemoryClient
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 
-TOO_LATE = errors.FencedMember, errors.UnknownMember, errors.UnknownPartition
+OWNERSHIP_ERRORS = errors.FencedMember, errors.UnknownMember, errors.UnknownPartition
 """Errors raised by a call on a partition that the member no longer owns."""
 
 
@@ -24,8 +24,8 @@ class Uncaught(Exception):
 class Application:
     """One simulated process with one consumer."""
 
-    def __init__(self, name: str, witness: Witness, styles: list[str]) -> None:
-        self.name, self.witness, self.rng = name, witness, witness.loop.rng
+    def __init__(self, name: str, checker: DeliveryChecker, styles: list[str]) -> None:
+        self.name, self.checker, self.rng = name, checker, checker.loop.rng
         self._styles = styles
         acks_after = self.rng.random() < 0.25
         self._acks_after = acks_after and set(styles) <= {"polls", "iterates"}
@@ -35,28 +35,28 @@ class Application:
             ack_policy="after" if self._acks_after else "manual",
             value_deserializer=lambda value: int(value or b""),
             on_lost=lambda lost: self._on_lost(*lost),
-            **witness.settings,
+            **checker.settings,
         )
-        self.client = cast("LineClient", self.consumer._client)
+        self.client = cast("MemoryClient", self.consumer._client)
         self.busy: list[Record] = []
-        self.touched: set[Place] = set()
-        self.owed: set[Place] = set()
+        self.touched: set[RecordPosition] = set()
+        self.expected_redeliveries: set[RecordPosition] = set()
         """Processed records that must be redelivered because this application sought back to them.
         """
-        self.chores: list[Callable[[], Awaitable[object]]] = []
+        self.pending_calls: list[Callable[[], Awaitable[object]]] = []
         """Calls to make between two polls or two records."""
-        self.is_unsure = False
+        self.may_lose_acks = False
         """True if the session may have expired, so that acks may be lost."""
         self.is_closed = self.raises = False
-        self.task = asyncio.create_task(self._live())
+        self.task = asyncio.create_task(self._main())
 
-    def tell(self, *words: object) -> None:
-        self.witness.tell(self.name, *words)
+    def trace(self, *words: object) -> None:
+        self.checker.trace(self.name, *words)
 
-    def doubt(self) -> None:
+    def risk_session_expiry(self) -> None:
         """Note that the session may expire, so this member's records may be redelivered."""
-        self.is_unsure = self.witness.has_losses = True
-        self.witness.repeatable |= self.touched
+        self.may_lose_acks = self.checker.has_losses = True
+        self.checker.repeatable |= self.touched
 
     async def subscribe(self) -> None:
         await self.consumer.subscribe(TOPIC, on_revoke=self._on_revoke)
@@ -65,7 +65,7 @@ class Application:
         self.is_closed = True
         await self.consumer.close(30)
 
-    async def _live(self) -> None:
+    async def _main(self) -> None:
         await self.subscribe()
         try:
             await self._work()
@@ -79,66 +79,68 @@ class Application:
             except errors.DeserializationFailed as error:
                 if await self._succeeds(error.record, at_once=True):
                     self.consumer.ack(error.record)
-            while self.chores and not self.is_closed:
-                with suppress(*TOO_LATE):
-                    await self.chores.pop(0)()
+            while self.pending_calls and not self.is_closed:
+                with suppress(*OWNERSHIP_ERRORS):
+                    await self.pending_calls.pop(0)()
 
     def _on_revoke(self, partitions: list[TopicPartition]) -> None:
-        self.tell("gives up", *(f"p{one.partition}" for one in partitions))
-        self.owed = {one for one in self.owed if (TOPIC, one[0]) not in partitions}
+        self.trace("gives up", *(f"p{one.partition}" for one in partitions))
+        self.expected_redeliveries = {
+            one for one in self.expected_redeliveries if (TOPIC, one[0]) not in partitions
+        }
 
     def _on_lost(self, partition: TopicPartition, start: int, end: int) -> None:
-        there = {(partition.partition, at) for at in range(start, end)} - self.witness.deleted
+        there = {(partition.partition, at) for at in range(start, end)} - self.checker.deleted
         assert not there, f"told as lost: {there}"
 
     async def _succeeds(self, record: Record, *, at_once: bool = False) -> bool:
         """Process a record, and nack or reject it if it fails. Return False if it was nacked."""
-        witness, place = self.witness, place_of(record)
-        self.tell(f"p{record.partition} begins", record.offset, record.key, record.attempt)
+        checker, place = self.checker, position_of(record)
+        self.trace(f"p{record.partition} begins", record.offset, record.key, record.attempt)
         self.touched.add(place)
-        self.owed.discard(place)
-        if self.is_unsure:
-            witness.repeatable.add(place)
+        self.expected_redeliveries.discard(place)
+        if self.may_lose_acks:
+            checker.repeatable.add(place)
         # `run()` raises for an undeserializable record while older ones may still await a handler.
-        witness.begins(record, in_order=not (at_once and "runs" in self._styles))
+        checker.check_delivery(record, in_order=not (at_once and "runs" in self._styles))
         if not at_once:
             await self._take_time(record)
         if self.raises and asyncio.current_task() is self.task:
-            self.tell("raises")
-            witness.guilt[place] += 1
-            self.doubt()
+            self.trace("raises")
+            checker.failures[place] += 1
+            self.risk_session_expiry()
             raise Uncaught
-        witness.will_fail[place] -= 1
-        if witness.will_fail[place] < 0:
-            witness.processed.add(place)
-            witness.through.add(place)
+        checker.will_fail[place] -= 1
+        if checker.will_fail[place] < 0:
+            checker.processed.add(place)
+            checker.finished.add(place)
             return True
-        witness.guilt[place] += 1
+        checker.failures[place] += 1
         if self.rng.random() < 0.15:
-            witness.give_up(place)
-            self.tell(f"p{record.partition} rejects", record.offset, self.consumer.reject(record))
+            checker.give_up(place)
+            self.trace(f"p{record.partition} rejects", record.offset, self.consumer.reject(record))
             return True
         delay_ms = self.rng.choice((None, None, 0, 400))
         counts = self.consumer.nack(record, delay_ms)
-        self.tell(f"p{record.partition} nacks", record.offset, delay_ms, counts)
+        self.trace(f"p{record.partition} nacks", record.offset, delay_ms, counts)
         if counts and delay_ms:
-            witness.not_before_ms[place] = witness.loop.bench.clock_ms + delay_ms
+            checker.not_before_ms[place] = checker.loop.bench.clock_ms + delay_ms
         return False
 
     async def _take_time(self, record: Record) -> None:
         time_ms = self.rng.choice((0, 0, 0, 5, 30, 100))
-        timeout_ms = self.witness.settings.get("ack_timeout_ms")
+        timeout_ms = self.checker.settings.get("ack_timeout_ms")
         if timeout_ms and self.rng.random() < 0.02:
             time_ms = timeout_ms + 300
-            self.tell(f"p{record.partition} is slow", record.offset)
+            self.trace(f"p{record.partition} is slow", record.offset)
             if self.rng.random() < 0.5 or not self.consumer.extend(record, time_ms + 200):
                 # If this record was already withdrawn, the timeout hits the next record of its
                 # poll, which is then redelivered.
-                for partition in range(PARTITIONS) if self.witness.order != "continue" else ():
-                    self.witness.repeatable |= self.witness.places(partition)
-                self.witness.guilt[place_of(record)] += 1
+                for partition in range(PARTITIONS) if self.checker.order != "continue" else ():
+                    self.checker.repeatable |= self.checker.positions(partition)
+                self.checker.failures[position_of(record)] += 1
                 # If the group keeps order, the later records of the poll are withdrawn.
-                self.witness.repeatable |= self.witness.places(record.partition, record.offset)
+                self.checker.repeatable |= self.checker.positions(record.partition, record.offset)
         if time_ms:
             self.busy.append(record)
             try:
@@ -149,16 +151,16 @@ class Application:
     async def _poll(self) -> list[Record]:
         records = await self.consumer.poll(0.3, self.rng.choice((1, 5, 500)))
         if records:
-            self.tell("got", *(f"p{one.partition}:{one.offset}" for one in records))
+            self.trace("got", *(f"p{one.partition}:{one.offset}" for one in records))
         return records
 
-    async def _go_through(self, records: list[Record], *, acks: bool) -> None:
-        failed: list[Place] = []
+    async def _process_records(self, records: list[Record], *, acks: bool) -> None:
+        failed: list[RecordPosition] = []
         for record in records:
-            if any(self.witness.waits(record, one) for one in failed):
+            if any(self.checker.must_wait(record, one) for one in failed):
                 continue
             if not await self._succeeds(record):
-                failed.append(place_of(record))
+                failed.append(position_of(record))
             elif acks:
                 self.consumer.ack(record)
 
@@ -168,54 +170,54 @@ class Application:
         """Poll once, and process and ack the records one by one."""
         records = await self._poll()
         if self._acks_after:
-            self.witness.repeatable.update(
-                map(place_of, records)
+            self.checker.repeatable.update(
+                map(position_of, records)
             )  # it may close before the next poll
-        await self._go_through(records, acks=not self._acks_after)
-        if self._acks_after and self.chores and "ack_timeout_ms" in self.witness.settings:
-            self.witness.guilt.update(
-                map(place_of, records)
+        await self._process_records(records, acks=not self._acks_after)
+        if self._acks_after and self.pending_calls and "ack_timeout_ms" in self.checker.settings:
+            self.checker.failures.update(
+                map(position_of, records)
             )  # they can time out during pending calls
 
     async def sorts(self) -> None:
         """Poll once, and process the records in another order that `retry_order` allows."""
         records = await self._poll()
-        by_key = self.witness.order != "block"
+        by_key = self.checker.order != "block"
         records.sort(key=lambda one: (str(one.key) * by_key, -one.partition))
-        await self._go_through(records, acks=True)
+        await self._process_records(records, acks=True)
 
     async def commits(self) -> None:
         """Poll once, and ack all records that did not fail with one `commit()`."""
-        await self._go_through(await self._poll(), acks=False)
+        await self._process_records(await self._poll(), acks=False)
         await self.consumer.commit()
 
     async def commits_offsets(self) -> None:
         """Commit the offset after each partition's last record, as in Kafka. No record may fail."""
         records = await self._poll()
-        await self._go_through(records, acks=False)
-        for partition, offset in dict(map(place_of, records)).items():
-            with suppress(*TOO_LATE):
-                self.tell(f"p{partition} commits", offset + 1)
+        await self._process_records(records, acks=False)
+        for partition, offset in dict(map(position_of, records)).items():
+            with suppress(*OWNERSHIP_ERRORS):
+                self.trace(f"p{partition} commits", offset + 1)
                 await self.consumer.commit({TopicPartition(TOPIC, partition): offset + 1})
 
     async def commits_positions(self) -> None:
         """Commit each partition's `position()`. No record may fail."""
         records = await self._poll()
-        await self._go_through(records, acks=False)
+        await self._process_records(records, acks=False)
         for partition in sorted({one.partition for one in records}):
-            with suppress(*TOO_LATE):
+            with suppress(*OWNERSHIP_ERRORS):
                 offset = await self.consumer.position(TOPIC, partition)
-                self.tell(f"p{partition} commits", offset)
+                self.trace(f"p{partition} commits", offset)
                 await self.consumer.commit({TopicPartition(TOPIC, partition): offset})
 
     async def iterates(self) -> None:
         """Iterate over the consumer, and cancel the wait if no record arrives within 0.3 s."""
         records = aiter(self.consumer)
         with suppress(TimeoutError):
-            while not self.chores:
+            while not self.pending_calls:
                 async with asyncio.timeout(0.3):
                     record = await anext(records)
-                if await self._succeeds(record) and (self.chores or not self._acks_after):
+                if await self._succeeds(record) and (self.pending_calls or not self._acks_after):
                     self.consumer.ack(record)
 
     async def runs(self) -> None:
@@ -226,15 +228,15 @@ class Application:
                 keys = [
                     one.key for one in self.busy if one.key and one.partition == record.partition
                 ]
-                assert record.key not in keys, f"beside one of its key: {place_of(record)}"
+                assert record.key not in keys, f"beside one of its key: {position_of(record)}"
                 await self._succeeds(record)
             except AssertionError as error:  # `run()` would turn it into a nack
-                self.witness.loop.call_exception_handler({"exception": error})
+                self.checker.loop.call_exception_handler({"exception": error})
 
-        self.tell("runs")
+        self.trace("runs")
         running = asyncio.create_task(self.consumer.run(handle, self.rng.choice((1, 4))))
         try:
-            while not (self.chores or running.done()):
+            while not (self.pending_calls or running.done()):
                 await asyncio.wait([running], timeout=0.1)
         finally:
             running.cancel()

@@ -52,7 +52,7 @@ IN_NODES: dict[str, list[Any]] = {
 }
 
 
-class Row(NamedTuple):
+class Format(NamedTuple):
     """One format: its input generator, its decoder, and the errors that the decoder may raise."""
 
     make: Callable[[Hostile, random.Random], bytes]
@@ -112,13 +112,13 @@ def raft_message(hostile: Hostile, rng: random.Random) -> bytes:
 # -- Data from files -------------------------------------------------------------------------
 
 
-def own_entries(hostile: Hostile, rng: random.Random) -> bytes:
+def control_entries(hostile: Hostile, rng: random.Random) -> bytes:
     """Return a `raft-log` file in which each entry has a valid checksum."""
     data = b""
     for _ in range(rng.randrange(1, 4)):
-        number, offset, term, kind, body = hostile.message(raft_log.OwnEntry).values()
+        number, offset, term, kind, body = hostile.message(raft_log.ControlEntry).values()
         place = (number % 2**63, offset % 2**63, term % 2**63)
-        data += raft_log.encode_entry(raft_log.OwnEntry(*place, raft_log.EntryKind(kind), body))
+        data += raft_log.encode_entry(raft_log.ControlEntry(*place, raft_log.EntryKind(kind), body))
     return data
 
 
@@ -150,78 +150,78 @@ def index_file(hostile: Hostile, _rng: random.Random) -> bytes:
     return index.SparseIndex(coverage.base_offset, 4096).encode(coverage, seed=0)[0]
 
 
-ROWS = {
-    "response": Row(response, read_response, (framing.MalformedFrame,)),
-    "peer message": Row(
+FORMATS = {
+    "response": Format(response, read_response, (framing.MalformedFrame,)),
+    "peer message": Format(
         peer_message,
         lambda data: peer_messages.decode([data]),
         (peer_messages.RefusedMessage,),
     ),
-    "raft message": Row(
+    "raft message": Format(
         raft_message, lambda data: raft_messages.decode([data]), (raft_messages.BadMessage,)
     ),
-    "start of a reset": Row(
+    "start of a reset": Format(
         packed(StartState),
         lambda data: raft_messages.decode_start((data,)),
         (raft_messages.BadMessage,),
     ),
-    "group commands": Row(packed(list[Command], b"\1"), decode_commands, (UnreadableCommands,)),
-    "cluster id": Row(written(znodes._ClusterId), znodes.decode_cluster_id, (znodes.BadZnode,)),
-    "feature level": Row(
+    "group commands": Format(packed(list[Command], b"\1"), decode_commands, (UnreadableCommands,)),
+    "cluster id": Format(written(znodes._ClusterId), znodes.decode_cluster_id, (znodes.BadZnode,)),
+    "feature level": Format(
         written(znodes._FeatureLevel), znodes.decode_feature_level, (znodes.BadZnode,)
     ),
-    "broker node": Row(
+    "broker node": Format(
         written(znodes._Broker), lambda data: znodes.decode_broker(1, data), (znodes.BadZnode,)
     ),
-    "topic node": Row(
+    "topic node": Format(
         written(znodes._Topic), lambda data: znodes.decode_topic("t", data), (znodes.BadZnode,)
     ),
-    "deleted topic": Row(
+    "deleted topic": Format(
         written(znodes._Deleted),
         lambda data: znodes.decode_deleted(UUID.hex(), data),
         (znodes.BadZnode,),
     ),
-    "journal": Row(written(znodes.Journal), znodes.decode_journal, (znodes.BadZnode,)),
-    "plan": Row(
+    "journal": Format(written(znodes.Journal), znodes.decode_journal, (znodes.BadZnode,)),
+    "plan": Format(
         written(plan_nodes._Plan),
         lambda data: plan_nodes.decode_plan("0" * 32, data),
         (znodes.BadZnode,),
     ),
-    "own entries": Row(
-        own_entries, lambda data: raft_log.scan_entries(data, first_n=None), (WrongDirectory,)
+    "own entries": Format(
+        control_entries, lambda data: raft_log.scan_entries(data, first_n=None), (WrongDirectory,)
     ),
-    "voters": Row(written(voters.Members, b"\1"), voters.decode_voters, (WrongDirectory,)),
-    "log start": Row(
+    "voters": Format(written(voters.Members, b"\1"), voters.decode_voters, (WrongDirectory,)),
+    "log start": Format(
         lambda _, rng: entries.encode_log_start(Offset(rng.choice([0, 2**62]))),
         entries.decode_log_start,
         (WrongDirectory,),
     ),
-    "producer snapshot": Row(producer_snapshot, producer_state.decode_snapshot),
-    "state file": Row(state, read_state, (DamagedState, WrongDirectory)),
-    "index": Row(
+    "producer snapshot": Format(producer_snapshot, producer_state.decode_snapshot),
+    "state file": Format(state, read_state, (DamagedState, WrongDirectory)),
+    "index": Format(
         index_file, lambda data: index.decode_index(data, data, interval_bytes=4096, seed=0)
     ),
-    "seal": Row(
+    "seal": Format(
         lambda _, rng: seal.encode_seal(
             seal.Seal(Offset(0), 1, Offset(2), -1, rng.randrange(9), 7), seed=0
         ),
         lambda data: seal.decode_seal(data, seed=0),
     ),
 }
-NAMES = list(ROWS)
-REFUSALS = tuple({kind for row in ROWS.values() for kind in row.refusals})
+NAMES = list(FORMATS)
+REFUSALS = tuple({kind for row in FORMATS.values() for kind in row.refusals})
 
 
 def make(rng: random.Random, number: int) -> bytes:
     """Return a byte that selects the format, followed by an input in that format."""
     place = number % len(NAMES)
-    data = ROWS[NAMES[place]].make(Hostile(rng, LIKELY), rng)
+    data = FORMATS[NAMES[place]].make(Hostile(rng, LIKELY), rng)
     return bytes([place]) + (damaged(rng, data) if rng.random() < 0.5 else data)
 
 
 def feed(data: bytes) -> None:
     """Decode the input. An error that only another format may raise is a failure."""
-    row = ROWS[NAMES[data[0]]]
+    row = FORMATS[NAMES[data[0]]]
     try:
         row.decode(data[1:])
     except row.refusals:

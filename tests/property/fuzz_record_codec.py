@@ -54,7 +54,7 @@ def good_batch(rng: random.Random) -> bytes:
     )
 
 
-def soup(rng: random.Random) -> bytes:
+def random_varints(rng: random.Random) -> bytes:
     """Return a random sequence of varints, most of them small."""
     return b"".join(
         encode_varint(rng.choice(EDGES) if rng.random() < 0.1 else rng.randrange(-2, 12))
@@ -92,7 +92,7 @@ def make(rng: random.Random, number: int) -> bytes:
     if number % 200 == 199:
         section = bomb(rng)
     elif rng.random() < 0.3:
-        section = soup(rng)
+        section = random_varints(rng)
     elif rng.random() < 0.6:
         section = damaged(rng, section)
     codec, pack = rng.choice(PACKERS[1:] if len(section) > LIMIT_BYTES else PACKERS)

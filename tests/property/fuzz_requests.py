@@ -80,7 +80,7 @@ class World:
             monotonic_ms=self.bench.monotonic_ms,
         )
 
-    def meet(self, rng: random.Random) -> None:
+    def send_random_request(self, rng: random.Random) -> None:
         """Send one random request. Sometimes wait an hour and check that none is still pending."""
         if rng.random() < 0.1:
             self._set_up(rng)
@@ -136,4 +136,4 @@ def world() -> World:
 
 def feed(data: bytes) -> None:
     """Send the broker the request that this seed generates."""
-    world().meet(random.Random(data))
+    world().send_random_request(random.Random(data))

@@ -37,7 +37,7 @@ class Request(msgspec.Struct, frozen=True):
     number: int
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Response(msgspec.Struct, frozen=True):
     epoch: int
     assignment: frozenset[PartitionKey] | None
 
@@ -59,7 +59,7 @@ class Member:
         self.made += 1
         return Request(self.member_id, self.epoch, frozenset(self.holding), self.made)
 
-    def on_answer(self, request: Request, answer: Answer) -> None:
+    def on_response(self, request: Request, answer: Response) -> None:
         if request.number != self.made or request.number in self.answered:
             return
         self.answered.add(request.number)
@@ -68,7 +68,7 @@ class Member:
             self.revoking = self.holding - answer.assignment
             self.holding |= answer.assignment
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         self.holding -= self.revoking
         self.revoking = set()
 
@@ -86,7 +86,7 @@ class Group:
         self.membership = Membership()
         self.replica = Membership()
         self.reconciler = Reconciler(self.membership)
-        self.told_to_give_back: dict[str, set[PartitionKey]] = {}
+        self.revoked: dict[str, set[PartitionKey]] = {}
         self.wake()
 
     def run(self, commands: Sequence[MembershipCommand]) -> None:
@@ -98,7 +98,7 @@ class Group:
             self.membership.apply(command)
         for command in membership_commands(value):
             self.replica.apply(command)
-        assert list(self.replica.image()) == list(self.membership.image())
+        assert list(self.replica.snapshot()) == list(self.membership.snapshot())
 
     def wake(self) -> None:
         """Mark the group as changed, and run all work that is due."""
@@ -106,15 +106,15 @@ class Group:
         self.tick()
 
     def tick(self) -> None:
-        before = {name: self.told(name) for name in self.membership.members}
+        before = {name: self.assigned(name) for name in self.membership.members}
         self.reconciler.on_deadline(self.topics, self.settings, self.now_ms)
-        self.told_to_give_back = {
-            name: taken for name in before if (taken := before[name] - self.told(name))
+        self.revoked = {
+            name: taken for name in before if (taken := before[name] - self.assigned(name))
         }
         self.run(self.reconciler.reconcile())
         assert self.reconciler.reconcile() == []
 
-    def told(self, member_id: str) -> set[PartitionKey]:
+    def assigned(self, member_id: str) -> set[PartitionKey]:
         grants = self.reconciler.assignment(member_id)
         return {(grant.topic_uuid, grant.partition) for grant in grants or ()}
 
@@ -126,47 +126,47 @@ class Group:
     def join(self, member_id: str, topics: tuple[str, ...]) -> None:
         self.change(self.membership.join(member_id, "client", topics, exclusive=False))
 
-    def put_out(self, member_id: str, reason: int = SESSION_ENDED) -> None:
+    def remove(self, member_id: str, reason: int = SESSION_ENDED) -> None:
         self.change(self.membership.leave(member_id, reason))
 
     def leave(self, member_id: str) -> None:
-        self.put_out(member_id, LEFT)
+        self.remove(member_id, LEFT)
 
-    def put_out_overdue(self) -> list[str]:
+    def remove_overdue(self) -> list[str]:
         late = self.reconciler.overdue(self.now_ms)
         for member_id in late:
-            self.put_out(member_id, REVOCATION_OVERDUE)
+            self.remove(member_id, REVOCATION_OVERDUE)
         return late
 
-    def heartbeat(self, request: Request) -> Answer | None:
+    def heartbeat(self, request: Request) -> Response | None:
         """Handle a heartbeat and return the response, or None if the member is unknown."""
         try:
             self.membership.check(request.member_id, request.epoch)
         except UnknownMember:
             return None
-        self.run(self.membership.returned(request.member_id, request.epoch, request.owned))
+        self.run(self.membership.release_missing(request.member_id, request.epoch, request.owned))
         self.run(self.reconciler.reconcile())
-        self.reconciler.note_heard(request.member_id, request.epoch, request.owned)
-        news = self.reconciler.is_news(request.member_id)
+        self.reconciler.note_heartbeat(request.member_id, request.epoch, request.owned)
+        news = self.reconciler.has_unsent_assignment(request.member_id)
         if news or not self.reconciler.is_confirmed(request.member_id):
             grants = self.reconciler.assignment(request.member_id)
             if grants is not None:
-                self.reconciler.note_told(request.member_id)
+                self.reconciler.note_sent(request.member_id)
                 keys = frozenset((grant.topic_uuid, grant.partition) for grant in grants)
-                return Answer(self.membership.members[request.member_id].epoch, keys)
-        return Answer(self.membership.members[request.member_id].epoch, None)
+                return Response(self.membership.members[request.member_id].epoch, keys)
+        return Response(self.membership.members[request.member_id].epoch, None)
 
     def take_snapshot(self) -> None:
-        self.image = encode_commands(list(self.membership.image()))
+        self.image = encode_commands(list(self.membership.snapshot()))
         self.image_at = len(self.log)
 
     def fail_over(self) -> None:
         """Simulate a new coordinator, which replays the log and has no in-memory state."""
-        expected = list(self.membership.image())
+        expected = list(self.membership.snapshot())
         self.membership = Membership()
         for value in [self.image, *self.log[self.image_at :]]:
             for command in membership_commands(value):
                 self.membership.apply(command)
-        assert list(self.membership.image()) == expected
+        assert list(self.membership.snapshot()) == expected
         self.reconciler = Reconciler(self.membership)
         self.wake()

@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
-from ringlog.tools.history.journal import FOR_EVER, STRANGER, Journal, Sent
+from ringlog.tools.history.journal import FOREIGN, FOREVER, Journal, RecordId
 
 PRODUCERS = ("p1", "p2", "p3")
 PARTITIONS = 3
@@ -24,13 +24,13 @@ class RandomHistory:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
-        self.log: list[list[Sent]] = [[] for _ in range(PARTITIONS)]
+        self.log: list[list[RecordId]] = [[] for _ in range(PARTITIONS)]
         self.begins = [0] * PARTITIONS
         self.keeps_ms = 0
-        self.acked: list[tuple[int, Sent]] = []
-        self.refused: list[Sent] = []
+        self.acked: list[tuple[int, RecordId]] = []
+        self.refused: list[RecordId] = []
         self.events: list[Event] = []
-        self.seen: dict[tuple[str, int], list[tuple[int, Sent]]] = {}
+        self.seen: dict[tuple[str, int], list[tuple[int, RecordId]]] = {}
         self._next = dict.fromkeys(((p, n) for p in PRODUCERS for n in range(PARTITIONS)), 0)
         late: list[Event] = []
         for _ in range(rng.randrange(20, 60)):
@@ -47,7 +47,7 @@ class RandomHistory:
         first, count = self._next[producer, partition], rng.randrange(1, 5)
         self._next[producer, partition] += count
         what = (producer, partition, first, count)
-        records = [Sent(producer, partition, first + step) for step in range(count)]
+        records = [RecordId(producer, partition, first + step) for step in range(count)]
         self.events.append(("send", what))
         outcome = rng.choice(("stored", "stored", "stored", "failed", "unknown", "unknown there"))
         log = self.log[partition]
@@ -91,7 +91,7 @@ class RandomHistory:
             journal.add("judge")
 
 
-def _kept(history: RandomHistory) -> list[tuple[int, Sent]]:
+def _kept(history: RandomHistory) -> list[tuple[int, RecordId]]:
     """Return the acknowledged records that were not deleted."""
     return [row for row in history.acked if row[0] >= history.begins[row[1].partition]]
 
@@ -109,11 +109,11 @@ def _delete(history: RandomHistory) -> None:
     """Move the log start past a record although retention is unlimited."""
     offset, record = history.rng.choice(_kept(history))
     history.begins[record.partition] = offset + 1
-    history.keeps_ms = FOR_EVER
+    history.keeps_ms = FOREVER
 
 
 def _invent(history: RandomHistory) -> None:
-    strange = Sent("somebody's", 0, STRANGER)
+    strange = RecordId("somebody's", 0, FOREIGN)
     record = history.rng.choice([*history.refused, strange])
     history.log[record.partition].append(record)
 
@@ -130,12 +130,12 @@ def _swap(history: RandomHistory) -> None:
     log[first], log[second] = log[second], log[first]
 
 
-def _double(history: RandomHistory) -> None:
+def _duplicate(history: RandomHistory) -> None:
     _, record = history.rng.choice(_kept(history))
     history.log[record.partition].append(record)
 
 
-def _rows(history: RandomHistory, reader: str, least: int) -> list[tuple[int, Sent]]:
+def _rows(history: RandomHistory, reader: str, least: int) -> list[tuple[int, RecordId]]:
     """Return a reader's longest sequence of records, replacing it if shorter than `least`."""
     rows = max(
         (rows for (name, _), rows in history.seen.items() if name == reader), key=len, default=[]
@@ -152,10 +152,10 @@ def _differ(history: RandomHistory) -> None:
     rows = _rows(history, "r1", 2)
     place = history.rng.randrange(len(rows))
     offset, record = rows[place]
-    rows[place] = offset, rows[place - 1][1] if place else record._replace(number=STRANGER)
+    rows[place] = offset, rows[place - 1][1] if place else record._replace(number=FOREIGN)
 
 
-def _pass_over(history: RandomHistory) -> None:
+def _skip(history: RandomHistory) -> None:
     rows = _rows(history, "r1", 3)
     del rows[history.rng.randrange(1, len(rows) - 1)]
 
@@ -172,14 +172,14 @@ def _miss(history: RandomHistory) -> None:
     rows[:] = [row for row in rows if row[0] != offset]
 
 
-LIES: dict[str, Callable[[RandomHistory], None]] = {
+ANOMALIES: dict[str, Callable[[RandomHistory], None]] = {
     "lost": _lose,
     "deleted": _delete,
     "phantom": _invent,
     "reorder": _swap,
-    "duplicate": _double,
+    "duplicate": _duplicate,
     "inconsistent": _differ,
-    "skip": _pass_over,
+    "skip": _skip,
     "backwards": _go_back,
     "missed": _miss,
 }

@@ -30,11 +30,17 @@ from ringlog.client.errors import (
 )
 from ringlog.client.errors import ProducerFenced as FencedAnswer
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.requests import ANY_BROKER, Answer, Request
+from ringlog.client.network.requests import ANY_BROKER, Request, Response
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import MAX_IN_FLIGHT, Acks, ProducerConfig
-from ringlog.client.producer.effects import Ended, Produce, WantMetadata, WantProducerId, Withdraw
-from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.producer.effects import (
+    Completed,
+    Produce,
+    WantMetadata,
+    WantProducerId,
+    Withdraw,
+)
+from ringlog.client.producer.sender import Sender
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,
@@ -95,7 +101,7 @@ class Log:
 
 
 @dataclass(eq=False)
-class Flight:
+class InFlightRequest:
     """A produce request that is in transit or awaiting its response."""
 
     produce: Produce
@@ -116,7 +122,7 @@ class World:
         self.rng = random.Random(11)
         self.now_ms = 1_000
         self.acks = acks
-        self.is_kind = False
+        self.is_fault_free = False
         self.log = Log()
         self.committed = 0
         """The number of committed batches."""
@@ -124,10 +130,10 @@ class World:
         """The logs of replaced leaders that still believe they lead, by broker id."""
         self.leader, self.epoch = 1, 1
         self.metadata = MetadataCache()
-        self.flights: list[Flight] = []
-        self.waiting: list[Flight] = []
-        self.limbo: list[Flight] = []
-        self.ended: dict[Batch, Ended] = {}
+        self.flights: list[InFlightRequest] = []
+        self.waiting: list[InFlightRequest] = []
+        self.abandoned: list[InFlightRequest] = []
+        self.ended: dict[Batch, Completed] = {}
         self.given: dict[Batch, list[bytes]] = {}
         self.open: Batch | None = None
         self.count = self.ids = 0
@@ -140,14 +146,14 @@ class World:
             max_in_flight=in_flight,
             linger_ms=0,
         )
-        self.core = ProducerCore(
+        self.core = Sender(
             config,
             self.metadata,
             self.rng,
             backoff=Backoff(10, 80),
             request_timeout_ms=REQUEST_TIMEOUT_MS,
         )
-        self.learn()
+        self.refresh_metadata()
 
     # -- Application and driver ------------------------------------------------------------------
 
@@ -156,7 +162,7 @@ class World:
             self.count += 1
             value = b"%06d" % self.count
             batch = self.open
-            if batch is None or batch.closed or batch.taken() == CAPACITY:
+            if batch is None or batch.closed or batch.claimed() == CAPACITY:
                 batch = self.open = Batch("t", 0, CAPACITY, self.now_ms)
                 batch.deadline_ms = self.now_ms + DELIVERY_TIMEOUT_MS
                 self.given[batch] = []
@@ -170,7 +176,7 @@ class World:
         due_ms = self.core.next_deadline_ms()
         if due_ms is not None and due_ms <= self.now_ms:
             self.core.on_deadline(self.now_ms)
-        self.core.turn(self.now_ms, 1_700_000_000_000 + self.now_ms)
+        self.core.run_once(self.now_ms, 1_700_000_000_000 + self.now_ms)
         for effect in self.core.take_effects():
             match effect:
                 case Produce():
@@ -179,7 +185,7 @@ class World:
                     self.wants_id = True
                 case Withdraw(carrier):
                     self.withdraw(carrier)
-                case Ended(batch, base_offset, error):
+                case Completed(batch, base_offset, error):
                     assert batch not in self.ended, "ended twice"
                     self.ended[batch] = effect
                     batch.finish(base_offset, error)
@@ -194,9 +200,11 @@ class World:
         )
         carrier.sent = True
         for batch in produce.batches:
-            batch.carrier = carrier
+            batch.request = carrier
         frames = [batch.payload for batch in produce.batches]
-        self.flights.append(Flight(produce, frames, carrier, self.now_ms + produce.timeout_ms))
+        self.flights.append(
+            InFlightRequest(produce, frames, carrier, self.now_ms + produce.timeout_ms)
+        )
 
     def withdraw(self, carrier: Request) -> None:
         for place in (self.flights, self.waiting):
@@ -205,16 +213,16 @@ class World:
                 self.withdrawn += 1
                 self.lose(flight)
 
-    def lose(self, flight: Flight) -> None:
+    def lose(self, flight: InFlightRequest) -> None:
         """Report a request as lost to the producer. A broker may still process it later."""
         if flight.log is None:
-            self.limbo.append(flight)
-        self.core.on_produced(flight.produce, Answer(error=LOST, lost=True), self.now_ms)
+            self.abandoned.append(flight)
+        self.core.on_produced(flight.produce, Response(error=LOST, lost=True), self.now_ms)
 
-    def learn(self) -> None:
+    def refresh_metadata(self) -> None:
         """Give the producer metadata, which may be stale, and a producer id if it needs one."""
         leader, epoch = self.leader, self.epoch
-        if not self.is_kind and self.rng.random() < 0.3:
+        if not self.is_fault_free and self.rng.random() < 0.3:
             leader, epoch = self.rng.choice([(-1, epoch), (1 + self.epoch % 3, epoch - 1)])
         row = PartitionMetadata(0, leader, epoch, [1, 2, 3])
         brokers = [BrokerEndpoint(*broker) for broker in BROKERS.items()]
@@ -245,7 +253,7 @@ class World:
                 self.waiting.remove(flight)
                 self.lose(flight)
 
-    def process(self, flight: Flight, *, heard: bool = True) -> None:
+    def process(self, flight: InFlightRequest, *, heard: bool = True) -> None:
         broker = flight.produce.broker_id
         log = self.log if broker == self.leader else self.stale.get(broker)
         if log is None:
@@ -265,7 +273,7 @@ class World:
             self.waiting.append(flight)
             self.answer_waiting()
 
-    def assert_remembered(self, flight: Flight, log: Log) -> None:
+    def assert_remembered(self, flight: InFlightRequest, log: Log) -> None:
         for batch, frame, row in zip(
             flight.produce.batches, flight.frames, flight.rows, strict=True
         ):
@@ -296,8 +304,8 @@ class World:
                 self.waiting.remove(flight)
                 self.answer(flight, [_result(row) for row in flight.rows])
 
-    def answer(self, flight: Flight, results: list[ProduceResult]) -> None:
-        self.core.on_produced(flight.produce, Answer(ProduceResponse(results)), self.now_ms)
+    def answer(self, flight: InFlightRequest, results: list[ProduceResult]) -> None:
+        self.core.on_produced(flight.produce, Response(ProduceResponse(results)), self.now_ms)
 
     def commit(self, number: int) -> None:
         self.committed = min(len(self.log.payloads), self.committed + 1 + number)
@@ -326,9 +334,9 @@ class World:
             case _:  # the old leader believes that it still leads
                 self.stale[old] = old_log
 
-    def haunt(self) -> None:
-        if self.limbo:
-            flight = self.limbo.pop(self.rng.randrange(len(self.limbo)))
+    def process_abandoned(self) -> None:
+        if self.abandoned:
+            flight = self.abandoned.pop(self.rng.randrange(len(self.abandoned)))
             self.process(flight, heard=False)
 
     def expire(self) -> None:
@@ -350,20 +358,20 @@ class World:
             case "hold":
                 self.hold(number)
             case "haunt":
-                self.haunt()
+                self.process_abandoned()
             case "wait":
                 self.now_ms += (5, 50, 300, 1_000, 2_500, 7_000)[number % 6]
             case _:
-                self.learn()
+                self.refresh_metadata()
         self.expire()
         self.settle()
 
     def finish(self) -> None:
         """Stop all faults, let the producer finish, and then deliver the delayed requests."""
-        self.is_kind = True
+        self.is_fault_free = True
         self.stale.clear()
         for _ in range(600):
-            self.learn()
+            self.refresh_metadata()
             self.settle()
             while self.flights:
                 self.arrive(9)
@@ -374,8 +382,8 @@ class World:
                 break
             self.now_ms += 50
             self.expire()
-        while self.limbo:
-            self.haunt()
+        while self.abandoned:
+            self.process_abandoned()
 
 
 def _result(row: tuple[int, int] | ErrorInfo) -> ProduceResult:

@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 
 from ringlog.client import AsyncConsumer, Record, errors
 from ringlog.storage.records.codec import encode_batch
-from tests.property.group_witness import PARTITIONS, Place, Witness, place_of
-from tests.property.virtual_loop import LineClient, VirtualLoop
+from tests.property.group_checker import PARTITIONS, DeliveryChecker, RecordPosition, position_of
+from tests.property.virtual_loop import MemoryClient, VirtualLoop
 from tests.unit.broker.core_bench import NOW_MS
-from tests.unit.broker.groups.office_bench import GROUP, TOPIC, office
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC, group_broker
 
 TIMEOUT_MS = 4_000
 MODES = ("ordered", "shared")
@@ -34,7 +34,7 @@ class Group:
     """A group of applications that are restarted whenever they die."""
 
     def __init__(self, seed: int, records: int, **settings: object) -> None:
-        bench, _, _ = office(PARTITIONS)
+        bench, _, _ = group_broker(PARTITIONS)
         self.loop = VirtualLoop(bench, random.Random(seed))
         self.settings: dict[str, Any] = {
             "session_timeout_ms": 3_000,
@@ -43,21 +43,21 @@ class Group:
             "retry_order": "continue",
             **settings,
         }
-        self.witness = Witness(self.loop, self.settings)
+        self.checker = DeliveryChecker(self.loop, self.settings)
         self.deaths = 0
         for partition in range(PARTITIONS):
             batch = encode_batch([b""] * records, timestamps=NOW_MS)
             bench.produce(batch, topic=TOPIC, partition=partition)
 
     def parked(self) -> int:
-        return sum(one.parked for one in self.witness.ledgers())
+        return sum(one.parked for one in self.checker.ledgers())
 
     def committed(self) -> int:
-        return sum(max(0, one.committed) for one in self.witness.ledgers())
+        return sum(max(0, one.committed) for one in self.checker.ledgers())
 
-    async def await_the_dead(self) -> None:
+    async def await_expired_sessions(self) -> None:
         """Wait, in virtual time, until the sessions of dead members have expired."""
-        while (found := self.witness.group()) is None or len(found.membership) > 1:
+        while (found := self.checker.group()) is None or len(found.membership) > 1:
             await asyncio.sleep(0.1)
 
     def run(
@@ -92,7 +92,7 @@ class Group:
             consumer = AsyncConsumer(
                 bootstrap_servers="127.0.0.1:5555", group_id=GROUP, **self.settings
             )
-            client = cast("LineClient", consumer._client)
+            client = cast("MemoryClient", consumer._client)
             try:
                 with suppress(Died):
                     await consumer.subscribe(TOPIC)
@@ -132,7 +132,7 @@ def test_batching_consumer_progresses_after_crashes_without_dead_letters(
     """The application dies at the writes numbered in `fatal`, whichever records they contain."""
     group = Group(seed, 400, group_mode=mode, max_attempts=max_attempts)
     writes = iter(range(10_000))
-    written: set[Place] = set()
+    written: set[RecordPosition] = set()
 
     async def work(consumer: AsyncConsumer) -> None:
         while True:
@@ -140,12 +140,12 @@ def test_batching_consumer_progresses_after_crashes_without_dead_letters(
             await asyncio.sleep(0.3)
             if next(writes) in fatal:
                 raise Died
-            written.update(map(place_of, records))
+            written.update(map(position_of, records))
             await consumer.commit()
 
     group.run(work, members, until=300)
     assert (group.deaths, group.parked()) == (len(fatal), 0)
-    for ledger in group.witness.ledgers():
+    for ledger in group.checker.ledgers():
         assert {(ledger.partition, at) for at in range(ledger.committed)} <= written
 
 
@@ -153,14 +153,14 @@ def test_batching_consumer_progresses_after_crashes_without_dead_letters(
 def test_poison_record_after_a_record_that_is_never_acked_is_found(mode: str) -> None:
     """While the unacked record is retried, the application looks like a batching consumer."""
     group = Group(1, 12, group_mode=mode)
-    acked: set[Place] = set()
+    acked: set[RecordPosition] = set()
 
     async def work(consumer: AsyncConsumer) -> None:
         async for record in consumer:
-            if place_of(record) == (0, 7):
+            if position_of(record) == (0, 7):
                 raise Died
-            if place_of(record) != (0, 5):
-                acked.add(place_of(record))
+            if position_of(record) != (0, 5):
+                acked.add(position_of(record))
                 consumer.ack(record)
 
     group.run(work, 1, until=12 * PARTITIONS)
@@ -175,8 +175,8 @@ def test_poison_record_of_a_strictly_batching_consumer_is_eventually_dead_letter
     group = Group(1, 100, group_mode=mode)
 
     async def work(consumer: AsyncConsumer) -> None:
-        await group.await_the_dead()  # otherwise it reads all other records first
-        while (0, 1) not in map(place_of, await collect(consumer, 10, iterates=False)):
+        await group.await_expired_sessions()  # otherwise it reads all other records first
+        while (0, 1) not in map(position_of, await collect(consumer, 10, iterates=False)):
             await consumer.commit()
         raise Died
 
@@ -194,13 +194,13 @@ def test_consumer_that_acks_on_an_empty_poll_dead_letters_only_the_poison_record
         while True:
             records += (new := await consumer.poll(0.3, 10))
             if len(records) >= 25 or not new:
-                if (1, 17) in map(place_of, records):
+                if (1, 17) in map(position_of, records):
                     raise Died
                 await consumer.commit()
                 records.clear()
 
     group.run(work, 1, until=40 * PARTITIONS)
     assert [
-        one.parked for one in sorted(group.witness.ledgers(), key=lambda one: one.partition)
+        one.parked for one in sorted(group.checker.ledgers(), key=lambda one: one.partition)
     ] == [0, 1, 0]
     assert group.deaths <= 6

@@ -13,14 +13,14 @@ from typing import NamedTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker.groups.state.acks import Judge, settle
+from ringlog.broker.groups.state.acks import AckContext, settle
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, decode_commands, encode_commands
-from ringlog.broker.groups.state.lease_policy import acquire, held_alone, hold_alone
+from ringlog.broker.groups.state.lease_policy import acquire, isolation_batch, start_isolation_batch
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.state.poison_isolation import Held, lose
+from ringlog.broker.groups.state.poison_isolation import HeldPartition, handle_crash
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.protocol.groups import NACK, Failure
-from tests.unit.broker.groups.ledger_steps import holds
+from tests.unit.broker.groups.ledger_driver import holds
 
 UUID = b"0123456789abcdef"
 SESSION_MS = 10_000
@@ -30,8 +30,8 @@ RECORDS = 24
 class Plan(NamedTuple):
     """The records that misbehave, by (partition, offset)."""
 
-    killers: frozenset[tuple[int, int]]
-    clumsy: dict[tuple[int, int], int]
+    poison: frozenset[tuple[int, int]]
+    nacks: dict[tuple[int, int], int]
     """How often each record is nacked before it succeeds or, if it is poison, crashes the member.
     """
 
@@ -51,26 +51,26 @@ class World:
             self.write(ledger.begin(0, 1))
 
     @property
-    def judge(self) -> Judge:
-        return Judge(self.settings, self.now_ms, self.rng)
+    def ack_context(self) -> AckContext:
+        return AckContext(self.settings, self.now_ms, self.rng)
 
     def write(self, commands: list[AnyLedgerCommand]) -> None:
         for command in decode_commands(encode_commands(commands)):
             assert isinstance(command, AnyLedgerCommand)
             self.ledgers[command.partition].apply(command)
         for ledger in self.ledgers:
-            for copy in ledger.to_copy(100):
+            for copy in ledger.pending_dead_letters(100):
                 self.copied(ledger, copy.offset)
 
     def copied(self, ledger: Ledger, offset: int) -> None:
         where = (ledger.partition, offset)
-        assert where in self.plan.killers, f"{where} is parked in the place of another"
-        ledger.apply(ledger.copied(offset)[0])
+        assert where in self.plan.poison, f"{where} is parked in the place of another"
+        ledger.apply(ledger.finish_copy(offset)[0])
 
     def coordinator_moves(self) -> None:
         moved = [Ledger(UUID, number) for number in range(len(self.ledgers))]
         for ledger in self.ledgers:
-            for command in ledger.image():
+            for command in ledger.snapshot():
                 moved[ledger.partition].apply(command)
         self.ledgers = moved
 
@@ -84,8 +84,8 @@ class World:
         ledger = self.ledgers[number]
         attempt = ledger.attempt_of(offset)
         self.deliveries[where] += 1
-        fails = self.deliveries[where] <= self.plan.clumsy.get(where, 0)
-        if where in self.plan.killers and not fails:
+        fails = self.deliveries[where] <= self.plan.nacks.get(where, 0)
+        if where in self.plan.poison and not fails:
             self.kills[where] += 1
             return False
         failed = [Failure(offset, offset + 1, NACK, -1, "clumsy", attempt)] if fails else []
@@ -97,14 +97,14 @@ class World:
                 failed,
                 member_id=member_id,
                 high_watermark=RECORDS,
-                judge=self.judge,
+                ack_context=self.ack_context,
             ).commands
         )
         return True
 
     def lose(self, member_id: str, ends: Sequence[int | None]) -> None:
-        held = [Held(each, end) for each, end in zip(self.ledgers, ends, strict=True)]
-        self.write(lose(held, member_id, self.judge))
+        held = [HeldPartition(each, end) for each, end in zip(self.ledgers, ends, strict=True)]
+        self.write(handle_crash(held, member_id, self.ack_context))
 
     def ready(self, ledger: Ledger) -> list[int]:
         """Return the offsets that the partition's owner may deliver now."""
@@ -118,7 +118,7 @@ class World:
         return [at for start, end in spans for at in range(start, end) if at not in waiting]
 
 
-def live_ordered(world: World, member_id: str) -> None:
+def run_ordered_member(world: World, member_id: str) -> None:
     """Run one member that owns every partition, until it crashes or has nothing to do."""
     ends = [ledger.committed for ledger in world.ledgers]
     harmless: set[tuple[int, int]] = set()
@@ -138,8 +138,10 @@ def live_ordered(world: World, member_id: str) -> None:
         if careful:
             number, offset = careful[0]
             ledger, most = world.ledgers[number], world.rng.randint(1, 8)
-            world.write(hold_alone(ledger, member_id, offset, high_watermark=RECORDS, most=most))
-            lot = held_alone(world.ledgers[number], member_id)
+            world.write(
+                start_isolation_batch(ledger, member_id, offset, high_watermark=RECORDS, most=most)
+            )
+            lot = isolation_batch(world.ledgers[number], member_id)
             out = [(number, at) for start, end in lot for at in range(start, end)]
             world.rng.shuffle(out)
             harmless.update(out)
@@ -155,11 +157,11 @@ def live_ordered(world: World, member_id: str) -> None:
                 return
 
 
-def live_shared(world: World, members: list[str]) -> None:
+def step_shared_member(world: World, members: list[str]) -> None:
     """Let a random member of a shared group lease records and process one."""
     member_id = world.rng.choice(members)
     for ledger in world.ledgers:
-        if any(held_alone(each, member_id) for each in world.ledgers):
+        if any(isolation_batch(each, member_id) for each in world.ledgers):
             break
         world.write(
             list(
@@ -193,10 +195,10 @@ def live_shared(world: World, members: list[str]) -> None:
 @st.composite
 def plans(draw: st.DrawFn, partitions: int, max_attempts: int) -> Plan:
     where = st.tuples(st.integers(0, partitions - 1), st.integers(0, RECORDS - 1))
-    killers = draw(st.frozensets(where, max_size=4))
-    where |= st.sampled_from(sorted(killers)) if killers else st.nothing()
-    clumsy = draw(st.dictionaries(where, st.integers(1, max(1, max_attempts - 2)), max_size=6))
-    return Plan(killers, clumsy if max_attempts >= 3 else {})
+    poison = draw(st.frozensets(where, max_size=4))
+    where |= st.sampled_from(sorted(poison)) if poison else st.nothing()
+    nacks = draw(st.dictionaries(where, st.integers(1, max(1, max_attempts - 2)), max_size=6))
+    return Plan(poison, nacks if max_attempts >= 3 else {})
 
 
 @given(st.data(), st.booleans(), st.integers(1, 3), st.integers(1, 9), st.integers(0, 2**32))
@@ -218,15 +220,15 @@ def test_exactly_the_poison_records_are_dead_lettered(
         if rng.random() < 0.1:
             world.coordinator_moves()
         if is_shared:
-            live_shared(world, ["a", "b", "c"])
+            step_shared_member(world, ["a", "b", "c"])
         else:
-            live_ordered(world, f"member {lives}")
-    assert sum(ledger.parked for ledger in world.ledgers) == len(plan.killers)
-    for killer in plan.killers:
+            run_ordered_member(world, f"member {lives}")
+    assert sum(ledger.parked for ledger in world.ledgers) == len(plan.poison)
+    for poison_record in plan.poison:
         # The count can be off by one either way, because a crash can be attributed to the wrong
         # record. Finding the batch and then the record takes two more crashes, which count as
         # attempts. A record that was nacked first may be considered harmless, which costs one more
         # crash.
-        failures = plan.clumsy.get(killer, 0)
+        failures = plan.nacks.get(poison_record, 0)
         least, most = max(1, max_attempts - 1 - failures), max(max_attempts + 1 - failures, 3)
-        assert least <= world.kills[killer] <= most + bool(failures)
+        assert least <= world.kills[poison_record] <= most + bool(failures)

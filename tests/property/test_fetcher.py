@@ -12,9 +12,9 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.fetcher import Fetcher, Lost
-from ringlog.client.fetch.requests import FetchLimits, Outgoing
+from ringlog.client.fetch.requests import FetchLimits, LeaderRequest
 from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.protocol.messages import (
     EARLIEST,
@@ -31,7 +31,7 @@ from tests.unit.client.fetch_world import UUID, Leader, metadata_of
 LARGEST_BATCH_BYTES = 200
 """An upper bound on the size of a batch of eight short records."""
 
-ROUNDS_TO_THE_END = 2_000
+MAX_ITERATIONS = 2_000
 """The iteration limit for reading to the end, far more than the batches in any log."""
 
 
@@ -41,7 +41,7 @@ class Reader:
     def __init__(self, leader: Leader, fetcher: Fetcher) -> None:
         self.leader = leader
         self.fetcher = fetcher
-        self.hand_out = HandOut(fetcher, contextlib.nullcontext(), None, None)
+        self.hand_out = RecordDecoder(fetcher, contextlib.nullcontext(), None, None)
         self.next: dict[int, int] = {}
         """The next expected offset by partition, absent until the first record or seek."""
         self.gaps: set[tuple[int, int, int]] = set()
@@ -59,7 +59,7 @@ class Reader:
     def check(self, record: Record) -> None:
         number = record.partition
         assert record.value == b"%d:%d" % (number, record.offset)
-        assert not self.fetcher.slots[TopicPartition("t", number)].paused
+        assert not self.fetcher.states[TopicPartition("t", number)].paused
         # Every skipped range must have been reported. Several gaps can be adjacent.
         if number not in self.next:
             # The first record is at the log start, which may have advanced since the offset lookup.
@@ -74,24 +74,24 @@ class Reader:
         self.next[number] = record.offset + 1
 
 
-def check_memory(fetcher: Fetcher, limits: FetchLimits, due: list[Outgoing]) -> None:
+def check_memory(fetcher: Fetcher, limits: FetchLimits, due: list[LeaderRequest]) -> None:
     """Assert that the buffer limit is exceeded by at most one batch per partition."""
     if any(request.max_bytes for request in due):
         # A fetch is sent only if its response fits in the buffer.
-        used_bytes = fetcher.buffered_bytes + fetcher.kept.size_bytes
-        assert used_bytes + fetcher.asked_bytes <= limits.buffer_bytes
-    slots = fetcher.slots.values()
+        used_bytes = fetcher.buffered_bytes + fetcher.rewind_cache.size_bytes
+        assert used_bytes + fetcher.requested_bytes <= limits.buffer_bytes
+    slots = fetcher.states.values()
     buffered = sum(len(chunk.data) for slot in slots for chunk in slot.chunks)
     assert fetcher.buffered_bytes == buffered
-    assert fetcher.asked_bytes >= 0
-    first_batches = LARGEST_BATCH_BYTES * len(fetcher.slots)
-    assert buffered + fetcher.asked_bytes <= limits.buffer_bytes + first_batches
+    assert fetcher.requested_bytes >= 0
+    first_batches = LARGEST_BATCH_BYTES * len(fetcher.states)
+    assert buffered + fetcher.requested_bytes <= limits.buffer_bytes + first_batches
 
 
-def learn(metadata: MetadataCache, leader: Leader, draw: random.Random | None) -> None:
+def refresh_metadata(metadata: MetadataCache, leader: Leader, draw: random.Random | None) -> None:
     """Apply a metadata response. With `draw`, it may name a stale leader or none."""
     rows = []
-    for number, led in enumerate(leader.led):
+    for number, led in enumerate(leader.leader_history):
         broker_id, epoch = led[-1] if draw is None or draw.random() < 0.7 else draw.choice(led)
         if draw is not None and draw.random() < 0.2:
             broker_id = -1
@@ -101,24 +101,24 @@ def learn(metadata: MetadataCache, leader: Leader, draw: random.Random | None) -
 
 
 def read_to_the_end(
-    reader: Reader, metadata: MetadataCache, under_way: list[Outgoing], now_ms: int
+    reader: Reader, metadata: MetadataCache, under_way: list[LeaderRequest], now_ms: int
 ) -> None:
     """Stop all faults, and read every partition to its end."""
     leader, fetcher = reader.leader, reader.fetcher
-    for slot in fetcher.slots.values():
+    for slot in fetcher.states.values():
         slot.paused = False
-    for _ in range(ROUNDS_TO_THE_END):
-        if all(slot.position == leader.end[at.partition] for at, slot in fetcher.slots.items()):
+    for _ in range(MAX_ITERATIONS):
+        if all(slot.position == leader.end[at.partition] for at, slot in fetcher.states.items()):
             break
         now_ms += 60
         if fetcher.stale_topics:
-            learn(metadata, leader, None)
+            refresh_metadata(metadata, leader, None)
             fetcher.stale_topics.clear()
-        under_way += fetcher.turn(now_ms, metadata)
+        under_way += fetcher.build_requests(now_ms, metadata)
         waits = under_way or fetcher.next_chunk() or fetcher.stale_topics
         assert waits, "nothing is asked for and nothing is buffered"
         for request in under_way:
-            fetcher.on_answer(request, leader.answer(request), now_ms)
+            fetcher.on_response(request, leader.answer(request), now_ms)
         under_way.clear()
         reader.take(50)
     else:
@@ -136,15 +136,15 @@ def test_every_record_is_delivered_once_and_in_order(
     reader = Reader(leader, fetcher)
     metadata = metadata_of(partitions)
     fetcher.assign([TopicPartition("t", number) for number in range(partitions)], EARLIEST)
-    under_way: list[Outgoing] = []
+    under_way: list[LeaderRequest] = []
     now_ms = 0
     for step in range(400):
         calm = step >= 250
         now_ms += draw.randrange(20)
-        due = fetcher.turn(now_ms, metadata)
+        due = fetcher.build_requests(now_ms, metadata)
         under_way += due
         check_memory(fetcher, limits, due)
-        slot = fetcher.slots[TopicPartition("t", draw.randrange(partitions))]
+        slot = fetcher.states[TopicPartition("t", draw.randrange(partitions))]
         number = slot.partition.partition
         match draw.randrange(11):
             case 0 | 1 if not calm:
@@ -163,12 +163,12 @@ def test_every_record_is_delivered_once_and_in_order(
             case 6 if not calm:
                 leader.move(number, draw.randrange(3))
             case 7:
-                learn(metadata, leader, None if calm else draw)
+                refresh_metadata(metadata, leader, None if calm else draw)
                 fetcher.stale_topics.clear()
             case _ if under_way:
                 request = under_way.pop(draw.randrange(len(under_way)))
                 reply = leader.answer(request, None if calm else draw)
-                fetcher.on_answer(request, reply, now_ms)
+                fetcher.on_response(request, reply, now_ms)
                 assert fetcher.take_error() is None
             case _:
                 pass
@@ -177,4 +177,4 @@ def test_every_record_is_delivered_once_and_in_order(
         assert max(reader.next.get(number, 0), leader.start[number]) == leader.end[number]
     assert fetcher.next_chunk() is None
     assert fetcher.buffered_bytes == 0
-    assert fetcher.asked_bytes == sum(request.max_bytes for request in under_way)
+    assert fetcher.requested_bytes == sum(request.max_bytes for request in under_way)

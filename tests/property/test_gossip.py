@@ -9,9 +9,14 @@ from hypothesis import strategies as st
 
 from ringlog.broker.peers import sequencing
 from ringlog.broker.peers.messages import Digest, Refusal
-from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState, RowSet
+from ringlog.broker.peers.replica_states import (
+    WHOLE_TOPIC,
+    ReplicaState,
+    ReplicaStateSet,
+    ReplicaStatus,
+)
 from ringlog.client.errors import ErrorInfo
-from tests.unit.broker.mesh_world import INTERVAL_MS, Faults, Node, World, topic
+from tests.unit.broker.gossip_world import INTERVAL_MS, Faults, Node, World, topic
 
 SIZE = 3
 SENTINELS = 5
@@ -24,9 +29,9 @@ pairs = st.tuples(ids, ids).filter(lambda pair: pair[0] != pair[1])
 keys = st.tuples(st.integers(1, 2).map(topic), st.integers(WHOLE_TOPIC, 3))
 shares = st.sampled_from([0.0, 0.1, 0.5, 1.0])
 rows = st.builds(
-    lambda key, state, epoch, error: Holding(key[0], key[1], state, epoch, error),
+    lambda key, state, epoch, error: ReplicaState(key[0], key[1], state, epoch, error),
     keys,
-    st.sampled_from(HoldingState),
+    st.sampled_from(ReplicaStatus),
     st.integers(-1, 3),
     st.sampled_from([None, ErrorInfo(1, "cause"), ErrorInfo(2, "x" * 400, "hint")]),
 )
@@ -49,36 +54,36 @@ steps = st.one_of(
 @pytest.fixture(scope="module", autouse=True)
 def small_messages() -> Iterator[None]:
     """Limit messages to three entries, so that a small update spans several messages."""
-    with patch.object(sequencing, "MAX_ROWS", 3):
+    with patch.object(sequencing, "MAX_STATES_PER_MESSAGE", 3):
         yield
 
 
 def hold_sentinels(node: Node) -> None:
     for number in range(100, 100 + SENTINELS):
-        node.hold(Holding(topic(9), number, HoldingState.LEADING, 1))
+        node.set_state(ReplicaState(topic(9), number, ReplicaStatus.LEADING, 1))
 
 
 def sentinels_of(node: Node, broker_id: int) -> int:
-    return sum(1 for number in node.mesh.rows_of(topic(9)).values() if broker_id in number)
+    return sum(1 for number in node.gossip.states_of(topic(9)).values() if broker_id in number)
 
 
-def check_shown(node: Node) -> None:
+def check_visible_state(node: Node) -> None:
     """Assert that no partial update is visible and that each peer's digest matches its state."""
     for broker_id in range(SIZE):
         if broker_id != node.broker_id:
             assert sentinels_of(node, broker_id) in {0, SENTINELS}
-            kept = node.mesh._holdings.of(broker_id)
-            assert kept.digest == RowSet(kept.rows.values()).digest
+            kept = node.gossip._table.of(broker_id)
+            assert kept.digest == ReplicaStateSet(kept.states.values()).digest
 
 
-def carry_out(world: World, step: tuple[object, ...]) -> None:
+def apply_step(world: World, step: tuple[object, ...]) -> None:
     match step:
-        case ("hold", int(who), Holding() as row):
-            world.nodes[who].hold(row)
+        case ("hold", int(who), ReplicaState() as row):
+            world.nodes[who].set_state(row)
         case ("release", int(who), (bytes(topic_uuid), int(partition))):
-            world.nodes[who].release((topic_uuid, partition))
+            world.nodes[who].remove_state((topic_uuid, partition))
         case ("version", int(who), int(version)):
-            world.nodes[who].saw_version(version)
+            world.nodes[who].set_registry_version(version)
         case ("cut", (int(one), int(other))):
             world.cut(one, other)
         case ("connect", (int(one), int(other))):
@@ -88,7 +93,7 @@ def carry_out(world: World, step: tuple[object, ...]) -> None:
         case ("restart", int(who)):
             hold_sentinels(world.restart(who))
         case ("list", int(who), set(listed)):
-            world.nodes[who].mesh.set_peers([world.nodes[other].info for other in listed])
+            world.nodes[who].gossip.set_peers([world.nodes[other].info for other in listed])
         case ("faults", Faults() as wanted):
             world.faults = wanted
         case ("advance", int(duration_ms)):
@@ -102,11 +107,11 @@ def carry_out(world: World, step: tuple[object, ...]) -> None:
 def check_agreement(world: World) -> None:
     for node in world.nodes:
         for other in world.nodes:
-            assert node.mesh.is_connected(other.broker_id)
-            assert node.mesh.version_seen(other.broker_id) == other.version
-            shown = node.shown(other.broker_id)
-            assert shown.keys() == other.truth.keys()
-            for key, row in other.truth.items():
+            assert node.gossip.is_connected(other.broker_id)
+            assert node.gossip.version_seen(other.broker_id) == other.version
+            shown = node.known_states(other.broker_id)
+            assert shown.keys() == other.actual_states.keys()
+            for key, row in other.actual_states.items():
                 assert (shown[key].state, shown[key].leader_epoch) == (row.state, row.leader_epoch)
         check_lookups(world, node)
         assert node.changes > 0
@@ -115,12 +120,14 @@ def check_agreement(world: World) -> None:
 def check_lookups(world: World, node: Node) -> None:
     """Compare the lookups by topic and by leader with a scan of the true state."""
     truth = [
-        (key, other.broker_id, row) for other in world.nodes for key, row in other.truth.items()
+        (key, other.broker_id, row)
+        for other in world.nodes
+        for key, row in other.actual_states.items()
     ]
     for topic_uuid in (topic(1), topic(2), topic(9)):
         found = {
             (number, broker_id)
-            for number, by_broker in node.mesh.rows_of(topic_uuid).items()
+            for number, by_broker in node.gossip.states_of(topic_uuid).items()
             for broker_id in by_broker
         }
         assert found == {(key[1], who) for key, who, _ in truth if key[0] == topic_uuid}
@@ -128,9 +135,9 @@ def check_lookups(world: World, node: Node) -> None:
         leaders = [
             (-row.leader_epoch, who)
             for key, who, row in truth
-            if key == wanted and row.state is HoldingState.LEADING
+            if key == wanted and row.state is ReplicaStatus.LEADING
         ]
-        leader = node.mesh.leader_of(*wanted)
+        leader = node.gossip.leader_of(*wanted)
         assert leader == ((min(leaders)[1], -min(leaders)[0]) if leaders else None)
 
 
@@ -138,8 +145,8 @@ def heal(world: World, *, relist: bool, reconnect: bool) -> None:
     """Stop the faults, and list and connect all brokers. `relist` also refreshes stale entries."""
     world.faults = Faults()
     for node in world.nodes:
-        known = {peer.info.broker_id: peer.info for peer in node.mesh._peers.values()}
-        node.mesh.set_peers(
+        known = {peer.info.broker_id: peer.info for peer in node.gossip._peers.values()}
+        node.gossip.set_peers(
             [
                 other.info if relist else known.get(other.broker_id, other.info)
                 for other in world.nodes
@@ -158,7 +165,7 @@ def check_quiet(world: World) -> None:
     for node in world.nodes:
         assert len(node.sent) == 3 * (SIZE - 1)
         assert all(isinstance(message, Digest) for _, message in node.sent)
-        assert node.mesh.refused.keys() <= {
+        assert node.gossip.refused.keys() <= {
             *(Refusal.BEFORE_HELLO, Refusal.UNLISTED, Refusal.OTHER_BOOT),
         }
 
@@ -173,15 +180,15 @@ def test_all_brokers_converge_to_the_true_state(
     steps: list[tuple[object, ...]], seed: int, relist: bool, reconnect: bool
 ) -> None:
     world = World(SIZE, seed)
-    world.after_message = check_shown
+    world.after_message = check_visible_state
     for node in world.nodes:
         hold_sentinels(node)
     world.list_all()
     world.connect_all()
     for step in steps:
-        carry_out(world, step)
+        apply_step(world, step)
         for node in world.nodes:
-            check_shown(node)
+            check_visible_state(node)
     heal(world, relist=relist, reconnect=reconnect)
     world.advance(HEALED_WITHIN_MS)
     check_agreement(world)

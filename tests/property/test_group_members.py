@@ -9,7 +9,7 @@ from ringlog.broker.groups.reconciler import RETARGET_MS
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.membership import FIRST_EPOCH
 from ringlog.broker.groups.state.settings import Settings
-from tests.property.group_members import Answer, Group, Member, Request
+from tests.property.group_members import Group, Member, Request, Response
 
 NAMES = ("orders", "payments", "users")
 STEPS = {
@@ -46,7 +46,7 @@ class World:
         self.members: dict[str, Member] = {}
         """Live members that believe they are in the group."""
         self.requests: list[Request] = []
-        self.answers: list[tuple[Request, Answer | None]] = []
+        self.responses: list[tuple[Request, Response | None]] = []
         self.made = 0
         self.epochs: dict[str, int] = {}
         self.revocations = 0
@@ -65,16 +65,16 @@ class World:
             if self.requests:
                 self.deliver(kind, self.rng.randrange(len(self.requests)))
         elif kind == "answer":
-            if self.answers:
-                self.take_answer(*self.answers.pop(self.rng.randrange(len(self.answers))))
+            if self.responses:
+                self.receive_response(*self.responses.pop(self.rng.randrange(len(self.responses))))
         else:
             self.coordinate(kind)
         self.check_holders()
-        self.check_books()
+        self.check_ownership()
 
     # -- Members ---------------------------------------------------------------------------
 
-    def wish(self) -> tuple[str, ...]:
+    def random_subscription(self) -> tuple[str, ...]:
         if self.equal:
             return NAMES[:2]
         return tuple(self.rng.sample(NAMES, self.rng.randint(1, 3)))
@@ -82,7 +82,7 @@ class World:
     def join(self) -> None:
         self.made += 1
         member_id = f"{self.made * 7919 % 1000:032x}"
-        topics = self.wish()
+        topics = self.random_subscription()
         self.group.join(member_id, topics)
         self.group.join(member_id, topics)
         self.members[member_id] = Member(member_id)
@@ -93,17 +93,19 @@ class World:
             self.requests.append(member.request())
         elif kind == "talk":
             request = member.request()
-            self.take_answer(request, self.group.heartbeat(request))
+            self.receive_response(request, self.group.heartbeat(request))
         elif kind == "give back":
-            member.give_back()
+            member.release()
         elif kind == "subscribe":
             if member_id in self.group.membership:
-                self.group.change(self.group.membership.subscribe(member_id, self.wish()))
+                self.group.change(
+                    self.group.membership.subscribe(member_id, self.random_subscription())
+                )
         elif kind == "leave":
             self.group.leave(member_id)
             del self.members[member_id]
         else:
-            self.group.put_out(member_id)
+            self.group.remove(member_id)
             if kind == "die":
                 del self.members[member_id]
 
@@ -114,16 +116,16 @@ class World:
         request = self.requests[place] if again else self.requests.pop(place)
         answer = self.group.heartbeat(request)
         if kind != "request, answer lost":
-            self.answers.append((request, answer))
+            self.responses.append((request, answer))
 
-    def take_answer(self, request: Request, answer: Answer | None) -> None:
+    def receive_response(self, request: Request, answer: Response | None) -> None:
         member = self.members.get(request.member_id)
         if member is None:
             return
         if answer is None:
             del self.members[request.member_id]
         else:
-            member.on_answer(request, answer)
+            member.on_response(request, answer)
 
     # -- Coordinator -------------------------------------------------------------------------
 
@@ -140,7 +142,7 @@ class World:
         elif kind == "fail over":
             self.group.fail_over()
         elif kind == "put out overdue":
-            self.put_out_overdue()
+            self.remove_overdue()
 
     def topic(self, name: str, partitions: int) -> None:
         """Create or grow a topic, or delete it if `partitions` is 0."""
@@ -154,13 +156,13 @@ class World:
             self.group.topics[name] = shape._replace(partitions=max(shape.partitions, partitions))
         self.group.reconciler.note_change(self.group.now_ms)
 
-    def put_out_overdue(self) -> None:
+    def remove_overdue(self) -> None:
         self.group.now_ms += 400_000
         owing = {
-            name: set(member.owned) - self.group.told(name)
+            name: set(member.owned) - self.group.assigned(name)
             for name, member in self.group.membership.members.items()
         }
-        late = self.group.put_out_overdue()
+        late = self.group.remove_overdue()
         assert late == sorted(name for name, owed in owing.items() if owed & self.existing())
 
     def retarget(self) -> None:
@@ -178,7 +180,7 @@ class World:
         target = self.group.reconciler._target
         assert target is not None
         least = len(target) // len(members)
-        for member_id, taken in self.group.told_to_give_back.items():
+        for member_id, taken in self.group.revoked.items():
             had = [key for key in target if promised.get(key) == member_id]
             self.revocations += len(taken)
             assert len(had) > least or not taken & target.keys()
@@ -198,7 +200,7 @@ class World:
         shapes = self.group.reconciler._topics.values()
         return {(shape.topic_uuid, n) for shape in shapes for n in range(shape.partitions)}
 
-    def check_books(self) -> None:
+    def check_ownership(self) -> None:
         """Assert that ownership is consistent, epochs only grow, and assignments are owned."""
         membership = self.group.membership
         pairs = [
@@ -210,7 +212,7 @@ class World:
         assert dict(pairs) == membership.owners
         for member_id, member in membership.members.items():
             assert all(FIRST_EPOCH < epoch <= member.epoch for epoch in member.owned.values())
-            assert self.group.told(member_id) <= member.owned.keys()
+            assert self.group.assigned(member_id) <= member.owned.keys()
             assert member.epoch >= self.epochs.get(member_id, FIRST_EPOCH)
             self.epochs[member_id] = member.epoch
 
@@ -218,13 +220,13 @@ class World:
         """Stop all faults, and assert that every partition ends up assigned and confirmed."""
         for member_id in list(self.group.membership.members):
             if member_id not in self.members:
-                self.group.put_out(member_id)
+                self.group.remove(member_id)
         self.group.now_ms += RETARGET_MS
         self.group.wake()
         for _round in range(4):
             for member in list(self.members.values()):
                 self.act("talk", member)
-                member.give_back()
+                member.release()
         membership, reconciler = self.group.membership, self.group.reconciler
         wanted = {name for member in membership.members.values() for name in member.topics}
         shapes = [shape for name, shape in self.group.topics.items() if name in wanted]
@@ -235,7 +237,7 @@ class World:
         for member_id, member in self.members.items():
             assert member.holding == membership.members[member_id].owned.keys()
             assert reconciler.is_confirmed(member_id)
-            assert not reconciler.is_news(member_id)
+            assert not reconciler.has_unsent_assignment(member_id)
         self.group.now_ms += 400_000
         assert reconciler.overdue(self.group.now_ms) == []
         self.group.tick()

@@ -5,32 +5,32 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.history.report import Verdict, judge_file
-from tests.property.random_history import LIES, RandomHistory
+from ringlog.tools.history.report import CheckResult, check_file
+from tests.property.random_history import ANOMALIES, RandomHistory
 
 HISTORIES = 100
 
 
-def judged(history: RandomHistory, path: Path) -> Verdict:
+def check_history(history: RandomHistory, path: Path) -> CheckResult:
     history.write(path)
-    return judge_file(path)
+    return check_file(path)
 
 
 def test_correct_histories_have_no_anomalies(tmp_path: Path) -> None:
     judged_records = 0
     for seed in range(HISTORIES):
         history = RandomHistory(random.Random(seed))
-        verdict = judged(history, tmp_path / "history")
+        verdict = check_history(history, tmp_path / "history")
         assert verdict.anomalies == {}, (seed, verdict.examples)
         assert verdict.not_judged == 0
         judged_records += verdict.judged
     assert judged_records > 50 * HISTORIES
 
 
-@pytest.mark.parametrize("kind", LIES)
+@pytest.mark.parametrize("kind", ANOMALIES)
 def test_every_injected_anomaly_is_found(tmp_path: Path, kind: str) -> None:
     for seed in range(HISTORIES):
         history = RandomHistory(random.Random(seed))
-        LIES[kind](history)
-        verdict = judged(history, tmp_path / "history")
+        ANOMALIES[kind](history)
+        verdict = check_history(history, tmp_path / "history")
         assert kind in verdict.anomalies, (seed, verdict)

@@ -6,15 +6,15 @@ from itertools import pairwise
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from ringlog.broker.groups.state.acks import Judge, settle
+from ringlog.broker.groups.state.acks import AckContext, settle
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, decode_commands, encode_commands
-from ringlog.broker.groups.state.lease_policy import acquire, hold_alone
-from ringlog.broker.groups.state.ledger import CopyNumbers, Ledger
-from ringlog.broker.groups.state.poison_isolation import REASON, Held, lose
+from ringlog.broker.groups.state.lease_policy import acquire, start_isolation_batch
+from ringlog.broker.groups.state.ledger import CopySequence, Ledger
+from ringlog.broker.groups.state.poison_isolation import CRASH_REASON, HeldPartition, handle_crash
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import NACK, REJECT, Failure
-from tests.property.ledger_twin import Again, LedgerTwin, Lent, Out
+from tests.property.ledger_model import LedgerModel, ModelDeadLetter, ModelLease, ModelRetry
 
 UUID = b"0123456789abcdef"
 MEMBERS = st.sampled_from(["a", "b", "c"])
@@ -43,14 +43,14 @@ class LedgerMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.ledger = Ledger(UUID, 3)
-        self.twin = LedgerTwin()
+        self.model = LedgerModel()
         self.replica = Ledger(UUID, 3)
         self.now_ms = 1_000
         self.high_watermark = 10
         self.rng = random.Random(5)
         self.is_shared = False
         self.settings = Settings()
-        self.through: set[int] = set()
+        self.finished: set[int] = set()
         """Offsets that `committed` may pass, derived only from the calls made."""
 
     @initialize(
@@ -71,12 +71,12 @@ class LedgerMachine(RuleBasedStateMachine):
             retry_backoff_max_ms=1_500,
         )
         self.write(self.ledger.begin(offset, 7))
-        self.twin.committed, self.twin.leader_epoch = offset, 7
-        self.through = set(range(offset))
+        self.model.committed, self.model.leader_epoch = offset, 7
+        self.finished = set(range(offset))
 
     @property
-    def judge(self) -> Judge:
-        return Judge(self.settings, self.now_ms, self.rng)
+    def ack_context(self) -> AckContext:
+        return AckContext(self.settings, self.now_ms, self.rng)
 
     def write(self, commands: list[AnyLedgerCommand]) -> None:
         for command in commands:
@@ -100,7 +100,7 @@ class LedgerMachine(RuleBasedStateMachine):
         assert self.ledger.begin(offset, 9) == []
 
     @rule(ranges=RANGES, failures=FAILURES, member_id=MEMBERS)
-    def verdicts(
+    def acknowledges(
         self,
         ranges: list[tuple[int, int]],
         failures: list[tuple[int, int, int, int, str, int]],
@@ -112,19 +112,19 @@ class LedgerMachine(RuleBasedStateMachine):
         failed: list[Failure] = []
         for start, length, kind, delay_ms, reason, attempt in sorted(failures):
             if not failed or start >= failed[-1].end:
-                number = attempt or self.twin.attempt(start)
+                number = attempt or self.model.attempt(start)
                 end = start + length
                 failed.append(Failure(start, end, kind, delay_ms, reason, number))
         acknowledged = [at for start, end in acked for at in range(start, end)]
         acknowledged = [at for at in acknowledged if at < self.high_watermark]
-        self.through |= {at for at in acknowledged if at not in self.twin.out}
+        self.finished |= {at for at in acknowledged if at not in self.model.dead_letters}
         if not self.settings.dead_letters:
-            self.through |= {
+            self.finished |= {
                 at
                 for each in failed
                 if each.kind == REJECT
                 for at in range(each.start, each.end)
-                if each.attempt >= self.twin.attempt(at)
+                if each.attempt >= self.model.attempt(at)
             }
         for again in (False, True):
             outcome = settle(
@@ -133,13 +133,13 @@ class LedgerMachine(RuleBasedStateMachine):
                 failed,
                 member_id=member_id,
                 high_watermark=self.high_watermark,
-                judge=self.judge,
+                ack_context=self.ack_context,
             )
             assert not outcome.is_refused
             if again:
                 assert outcome.commands == [], "a verdict that comes twice changes something"
             self.write(outcome.commands)
-        self.twin.settle(
+        self.model.settle(
             acknowledged,
             [
                 Failure(
@@ -161,36 +161,36 @@ class LedgerMachine(RuleBasedStateMachine):
     @rule(offset=OFFSETS, metadata=st.sampled_from(["", "mine"]))
     def commits(self, offset: int, metadata: str) -> None:
         self.write(self.ledger.commit(offset, 8, metadata))
-        self.twin.commit(offset, 8, metadata)
-        self.through = set(range(offset))
+        self.model.commit(offset, 8, metadata)
+        self.finished = set(range(offset))
 
     @rule(log_start=st.integers(0, 12))
     def retention(self, log_start: int) -> None:
-        self.write(self.ledger.gone(log_start))
-        self.twin.gone(log_start)
-        self.through |= set(range(log_start))
-        assert self.ledger.gone(log_start) == []
+        self.write(self.ledger.skip_expired(log_start))
+        self.model.gone(log_start)
+        self.finished |= set(range(log_start))
+        assert self.ledger.skip_expired(log_start) == []
 
-    @precondition(lambda self: self.twin.out)
+    @precondition(lambda self: self.model.out)
     @rule(data=st.data())
     def copies(self, data: st.DataObject) -> None:
-        first = self.ledger.to_copy(1)[0]
-        assert first.offset == min(self.twin.copies or self.twin.out)
-        offset = data.draw(st.sampled_from(sorted(self.twin.out)))
+        first = self.ledger.pending_dead_letters(1)[0]
+        assert first.offset == min(self.model.copies or self.model.dead_letters)
+        offset = data.draw(st.sampled_from(sorted(self.model.dead_letters)))
         if data.draw(st.booleans()):
-            self.write(self.ledger.number_copy(offset, 77, 0, offset))
-            self.twin.copies.setdefault(offset, (77, 0, offset))
-            assert self.ledger.number_copy(offset, 77, 0, offset) == []
+            self.write(self.ledger.set_copy_sequence(offset, 77, 0, offset))
+            self.model.copies.setdefault(offset, (77, 0, offset))
+            assert self.ledger.set_copy_sequence(offset, 77, 0, offset) == []
         else:
-            self.write(self.ledger.copied(offset))
-            self.twin.copied(offset)
-            self.through.add(offset)
-            assert self.ledger.copied(offset) == []
+            self.write(self.ledger.finish_copy(offset))
+            self.model.copied(offset)
+            self.finished.add(offset)
+            assert self.ledger.finish_copy(offset) == []
 
     @precondition(lambda self: self.is_shared)
     @rule(member_id=MEMBERS, most=st.integers(1, 9), most_alone=st.integers(1, 9))
     def acquires(self, member_id: str, most: int, most_alone: int) -> None:
-        is_idle = all(lease.member_id != member_id for lease in self.twin.lent.values())
+        is_idle = all(lease.member_id != member_id for lease in self.model.leases.values())
         commands = acquire(
             self.ledger,
             member_id,
@@ -201,7 +201,7 @@ class LedgerMachine(RuleBasedStateMachine):
             now_ms=self.now_ms,
             most_alone=most_alone,
         )
-        expected, is_alone = self.twin.acquire(
+        expected, is_alone = self.model.acquire(
             most,
             most_alone=most_alone,
             is_idle=is_idle,
@@ -214,7 +214,7 @@ class LedgerMachine(RuleBasedStateMachine):
         assert all(each.is_alone == is_alone for each in commands)
         self.write(list(commands))
         for offset, attempt in expected.items():
-            self.twin.lent[offset] = Lent(member_id, attempt, is_alone)
+            self.model.leases[offset] = ModelLease(member_id, attempt, is_alone)
 
     @precondition(lambda self: self.is_shared)
     @rule(member_id=MEMBERS, sizes=st.lists(st.integers(1, 4), min_size=3, max_size=6))
@@ -222,52 +222,63 @@ class LedgerMachine(RuleBasedStateMachine):
         """Lease and nack repeatedly, since single random steps rarely reach a third attempt."""
         for most in sizes:
             self.acquires(member_id, most, most)
-            held = [at for at, lease in self.twin.lent.items() if lease.member_id == member_id]
-            self.verdicts([], [(at, 1, NACK, 0, "again", 0) for at in held], member_id)
+            held = [at for at, lease in self.model.leases.items() if lease.member_id == member_id]
+            self.acknowledges([], [(at, 1, NACK, 0, "again", 0) for at in held], member_id)
 
     @precondition(lambda self: self.is_shared and not self.settings.dead_letters)
     @rule(member_id=MEMBERS, most=st.integers(1, 3), sizes=st.lists(st.integers(1, 4), max_size=9))
-    def keeps_failing_behind_a_loss(self, member_id: str, most: int, sizes: list[int]) -> None:
+    def keeps_failing_after_an_expiry(self, member_id: str, most: int, sizes: list[int]) -> None:
         self.acquires(member_id, most, most)
-        self.is_lost(member_id, 0)
+        self.expires(member_id, 0)
         self.keeps_failing(member_id, [1, 1, 1, *sizes])
 
     @precondition(lambda self: not self.is_shared)
     @rule(member_id=MEMBERS, offset=OFFSETS, most=st.integers(1, 9))
-    def holds_alone(self, member_id: str, offset: int, most: int) -> None:
+    def isolates(self, member_id: str, offset: int, most: int) -> None:
         end = self.high_watermark
-        lent = self.twin.lent.get(offset)
+        lent = self.model.leases.get(offset)
         is_said = lent is not None and (lent.member_id, lent.is_alone) == (member_id, True)
-        self.write(hold_alone(self.ledger, member_id, offset, high_watermark=end, most=most))
-        if self.twin.is_open(offset) and offset < end and not is_said:
-            lease = Lent(member_id, self.twin.attempt(offset), True)
-            self.twin.lent = dict.fromkeys(self.twin.named_lot(offset, most, end), lease)
-        assert hold_alone(self.ledger, member_id, offset, high_watermark=end, most=most) == []
+        self.write(
+            start_isolation_batch(self.ledger, member_id, offset, high_watermark=end, most=most)
+        )
+        if self.model.is_open(offset) and offset < end and not is_said:
+            lease = ModelLease(member_id, self.model.attempt(offset), True)
+            self.model.leases = dict.fromkeys(
+                self.model.requested_isolation_batch(offset, most, end), lease
+            )
+        assert (
+            start_isolation_batch(self.ledger, member_id, offset, high_watermark=end, most=most)
+            == []
+        )
 
     @rule(member_id=MEMBERS)
-    def lets_go(self, member_id: str) -> None:
-        self.write(self.ledger.let_go(member_id))
-        self.twin.lent = {
-            at: lease for at, lease in self.twin.lent.items() if lease.member_id != member_id
+    def releases(self, member_id: str) -> None:
+        self.write(self.ledger.release_leases(member_id))
+        self.model.leases = {
+            at: lease for at, lease in self.model.leases.items() if lease.member_id != member_id
         }
-        assert self.ledger.let_go(member_id) == []
+        assert self.ledger.release_leases(member_id) == []
 
     @rule(member_id=MEMBERS, handed_end=OFFSETS)
-    def is_lost(self, member_id: str, handed_end: int) -> None:
+    def expires(self, member_id: str, handed_end: int) -> None:
         end = None if self.is_shared else min(handed_end, self.high_watermark)
-        self.write(lose([Held(self.ledger, end)], member_id, self.judge))
-        self.twin.lose(member_id, end, self.settings, self.now_ms, REASON, self.wait)
+        self.write(handle_crash([HeldPartition(self.ledger, end)], member_id, self.ack_context))
+        self.model.expire_member(
+            member_id, end, self.settings, self.now_ms, CRASH_REASON, self.wait
+        )
         if self.is_shared:
-            assert lose([Held(self.ledger, None)], member_id, self.judge) == []
+            assert (
+                handle_crash([HeldPartition(self.ledger, None)], member_id, self.ack_context) == []
+            )
 
     @rule()
     def asks_for_retries(self) -> None:
         due = self.ledger.due
-        again = {at: each for at, each in self.twin.again.items() if at not in self.twin.lent}
+        again = {at: each for at, each in self.model.retries.items() if at not in self.model.leases}
         later = [each.not_before_ms for each in again.values() if each.not_before_ms > self.now_ms]
-        found = [at for start, end in due.by(self.now_ms) for at in range(start, end)]
+        found = [at for start, end in due.due_by(self.now_ms) for at in range(start, end)]
         all_due = sorted(at for at in again if again[at].not_before_ms <= self.now_ms)
-        assert found == self.twin.in_sweep(all_due)
+        assert found == self.model.in_sweep(all_due)
         next_ms = due.next_ms(self.now_ms)
         assert next_ms is None or next_ms > self.now_ms
         assert not later or (next_ms is not None and next_ms <= min(later))
@@ -276,52 +287,52 @@ class LedgerMachine(RuleBasedStateMachine):
     def coordinator_moves(self) -> None:
         """Rebuild the ledger from a snapshot, as a new coordinator does."""
         moved = Ledger(UUID, 3)
-        replay(moved, encode_commands(self.ledger.image()))
-        assert moved.image() == self.ledger.image()
+        replay(moved, encode_commands(self.ledger.snapshot()))
+        assert moved.snapshot() == self.ledger.snapshot()
         assert moved.view(self.now_ms) == self.ledger.view(self.now_ms)
         self.ledger = moved
-        self.twin.sweep, self.twin.owed, self.twin.harmless = range(0), 0, set()
+        self.model.sweep, self.model.owed, self.model.harmless = range(0), 0, set()
 
     @invariant()
-    def the_twin_agrees(self) -> None:
-        ledger, twin = self.ledger, self.twin
-        assert ledger.committed == twin.committed
-        assert (ledger.leader_epoch, ledger.metadata) == (twin.leader_epoch, twin.metadata)
+    def model_agrees(self) -> None:
+        ledger, model = self.ledger, self.model
+        assert ledger.committed == model.committed
+        assert (ledger.leader_epoch, ledger.metadata) == (model.leader_epoch, model.metadata)
         assert (ledger.parked, ledger.lost, ledger.rejected) == (
-            twin.parked,
-            twin.lost,
-            twin.rejected,
+            model.parked,
+            model.lost,
+            model.rejected,
         )
-        assert ledger.careful_until == twin.careful_until
-        assert {at for start, end in ledger.settled for at in range(start, end)} == twin.settled
+        assert ledger.careful_until == model.careful_until
+        assert {at for start, end in ledger.settled for at in range(start, end)} == model.settled
         assert {
-            at: Again(each.attempt, each.not_before_ms, each.reason)
+            at: ModelRetry(each.attempt, each.not_before_ms, each.reason)
             for start, end, each in ledger.retries
             for at in range(start, end)
-        } == twin.again
+        } == model.retries
         assert {
-            at: Out(each.attempts, each.reason, each.member_id, each.started_ms)
+            at: ModelDeadLetter(each.attempts, each.reason, each.member_id, each.started_ms)
             for start, end, each in ledger.parking
             for at in range(start, end)
-        } == twin.out
+        } == model.dead_letters
         assert {
-            at: Lent(each.member_id, each.attempt, each.is_alone)
+            at: ModelLease(each.member_id, each.attempt, each.is_alone)
             for start, end, each in ledger.leases
             for at in range(start, end)
-        } == twin.lent
-        assert ledger.copies == {at: CopyNumbers(*numbers) for at, numbers in twin.copies.items()}
+        } == model.leases
+        assert ledger.copies == {at: CopySequence(*numbers) for at, numbers in model.copies.items()}
 
     @invariant()
-    def committed_passes_only_what_is_through(self) -> None:
-        assert self.through >= set(range(self.ledger.committed))
+    def committed_passes_only_finished_records(self) -> None:
+        assert self.finished >= set(range(self.ledger.committed))
 
     @invariant()
     def a_replica_is_equal(self) -> None:
-        assert self.replica.image() == self.ledger.image()
+        assert self.replica.snapshot() == self.ledger.snapshot()
         assert self.replica.unsettled_ranges == self.ledger.unsettled_ranges
 
     @invariant()
-    def spans_have_one_shape(self) -> None:
+    def ranges_are_normalized(self) -> None:
         for spans in (self.ledger.retries, self.ledger.parking, self.ledger.leases):
             pieces = list(spans)
             for (_, end, value), (start, _, following) in pairwise(pieces):
@@ -331,4 +342,4 @@ class LedgerMachine(RuleBasedStateMachine):
         assert not flat or flat[0] > self.ledger.committed
 
 
-TestLedgerTwin = LedgerMachine.TestCase
+TestLedgerModel = LedgerMachine.TestCase

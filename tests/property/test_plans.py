@@ -80,7 +80,7 @@ def plan_of(
         plan = make_plan(kind, broker_id, by, weight, state, brokers, "ab", 5)
     except PlanRefused as error:
         event(f"{kind} refused")
-        check_told(error)
+        check_refusal(error)
         return None
     event(f"{kind}")
     assert plan.moves
@@ -89,7 +89,7 @@ def plan_of(
     return plan
 
 
-def check_told(error: PlanRefused) -> None:
+def check_refusal(error: PlanRefused) -> None:
     """Assert that a refusal has a cause and a hint."""
     assert str(error)
     assert error.hint

@@ -38,18 +38,18 @@ from ringlog.client.errors import (
 )
 from ringlog.client.errors import ProducerFenced as FencedAnswer
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.requests import ANY_BROKER, Answer, Request
+from ringlog.client.network.requests import ANY_BROKER, Request, Response
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import (
-    Closed,
-    Ended,
+    Completed,
+    Encoded,
     Produce,
     WantMetadata,
     WantProducerId,
     Withdraw,
 )
-from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.producer.sender import Sender
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,
@@ -106,14 +106,14 @@ def _refused(info: ErrorInfo) -> ProduceResult:
 
 
 @dataclass(eq=False)
-class Flight:
+class InFlightRequest:
     """A produce request in flight."""
 
     produce: Produce
     frames: list[bytes]
     carrier: Request
     late_ms: int
-    answer: Answer | None = None
+    answer: Response | None = None
     """The response, while the broker holds it back."""
 
 
@@ -123,13 +123,13 @@ class World:
 
     idempotent: bool = True
     now_ms: int = 1_000
-    is_kind: bool = False
+    is_fault_free: bool = False
     most_records: int = CAPACITY
-    flights: list[Flight] = field(default_factory=list)
-    held: list[Flight] = field(default_factory=list)
+    flights: list[InFlightRequest] = field(default_factory=list)
+    held: list[InFlightRequest] = field(default_factory=list)
     """Requests that were processed and whose responses are held back."""
-    limbo: list[Flight] = field(default_factory=list)
-    ended: dict[Batch, Ended] = field(default_factory=dict)
+    abandoned: list[InFlightRequest] = field(default_factory=list)
+    ended: dict[Batch, Completed] = field(default_factory=dict)
     given: dict[Batch, list[bytes]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -149,7 +149,7 @@ class World:
             max_in_flight=IN_FLIGHT,
             enable_idempotence=self.idempotent,
         )
-        self.core = ProducerCore(
+        self.core = Sender(
             config,
             self.metadata,
             self.rng,
@@ -163,7 +163,7 @@ class World:
         self.count += 1
         value = b"%06d" % self.count
         batch = self.open.get(partition)
-        if batch is None or batch.closed or batch.taken() == CAPACITY:
+        if batch is None or batch.closed or batch.claimed() == CAPACITY:
             batch = self.open[partition] = Batch(TOPIC, partition, CAPACITY, self.now_ms)
             batch.deadline_ms = self.now_ms + DELIVERY_TIMEOUT_MS
             self.given[batch] = [value]
@@ -179,7 +179,7 @@ class World:
         due_ms = self.core.next_deadline_ms()
         if due_ms is not None and due_ms <= self.now_ms:
             self.core.on_deadline(self.now_ms)
-        self.core.turn(self.now_ms, 1_700_000_000_000 + self.now_ms)
+        self.core.run_once(self.now_ms, 1_700_000_000_000 + self.now_ms)
         for effect in self.core.take_effects():
             match effect:
                 case Produce():
@@ -188,11 +188,11 @@ class World:
                     self.want_id = True
                 case WantMetadata():
                     self.want_metadata = True
-                case Closed():
+                case Encoded():
                     pass
                 case Withdraw():
                     raise AssertionError("there is no other leader to go to")
-                case Ended(batch, base_offset, error):
+                case Completed(batch, base_offset, error):
                     assert batch not in self.ended, "ended twice"
                     self.ended[batch] = effect
                     batch.finish(base_offset, error)
@@ -203,11 +203,13 @@ class World:
         )
         carrier.sent = True
         for batch in produce.batches:
-            batch.carrier = carrier
+            batch.request = carrier
         frames = [batch.payload for batch in produce.batches]
-        self.flights.append(Flight(produce, frames, carrier, self.now_ms + produce.timeout_ms))
+        self.flights.append(
+            InFlightRequest(produce, frames, carrier, self.now_ms + produce.timeout_ms)
+        )
 
-    def answer_wishes(self) -> None:
+    def answer_lookups(self) -> None:
         if self.want_id:
             self.want_id = False
             self.ids += 1
@@ -223,9 +225,9 @@ class World:
     def _row(self, partition: int) -> PartitionMetadata:
         """Return the partition's metadata, which may be stale or have no leader."""
         leader, epoch = self.led[partition][-1]
-        if not self.is_kind and self.rng.random() < 0.3:
+        if not self.is_fault_free and self.rng.random() < 0.3:
             leader, epoch = self.rng.choice(self.led[partition])
-        if not self.is_kind and self.rng.random() < 0.2:
+        if not self.is_fault_free and self.rng.random() < 0.2:
             gone = LeaderNotAvailable("its leader is away").info()
             return PartitionMetadata(partition, -1, epoch, [1, 2, 3], gone)
         return PartitionMetadata(partition, leader, epoch, [1, 2, 3])
@@ -235,10 +237,10 @@ class World:
     def move(self, partition: int, leader: int) -> None:
         self.led[partition].append((leader, self.led[partition][-1][1] + 1))
 
-    def process(self, flight: Flight) -> Answer:
-        return Answer(ProduceResponse(self._append(flight, len(flight.frames))))
+    def process(self, flight: InFlightRequest) -> Response:
+        return Response(ProduceResponse(self._append(flight, len(flight.frames))))
 
-    def heard(self, flight: Flight, answer: Answer) -> None:
+    def deliver_response(self, flight: InFlightRequest, answer: Response) -> None:
         """Deliver a response, asserting that the broker has not forgotten a pending batch."""
         results = answer.body.results if isinstance(answer.body, ProduceResponse) else []
         for batch, result in zip(flight.produce.batches, results, strict=False):
@@ -248,7 +250,9 @@ class World:
                 assert batch.done or not is_forgotten, "stored, and forgotten before it was settled"
         self.core.on_produced(flight.produce, answer, self.now_ms)
 
-    def _append(self, flight: Flight, count: int, *, first: int = 0) -> list[ProduceResult]:
+    def _append(
+        self, flight: InFlightRequest, count: int, *, first: int = 0
+    ) -> list[ProduceResult]:
         rows = flight.produce.body.partitions[first:count]
         return [
             self.partitions[row.partition].append(frame, self.most_records)
@@ -259,7 +263,7 @@ class World:
 
     def _not_leader(self, partition: int) -> ErrorInfo:
         leader, epoch = self.led[partition][-1]
-        match 0 if self.is_kind else self.rng.randrange(6):
+        match 0 if self.is_fault_free else self.rng.randrange(6):
             case 3:
                 leader, epoch = self.rng.choice(self.led[partition])
             case 4:
@@ -278,56 +282,56 @@ class World:
         if not self.flights:
             return
         flight = self.flights.pop(0)
-        answer = self._fate(flight, how)
+        answer = self._respond_with_fault(flight, how)
         if how == 8:  # processed now, answered later
             flight.answer = answer
             self.held.append(flight)
         else:
-            self.heard(flight, answer)
+            self.deliver_response(flight, answer)
 
     def release(self, number: int) -> None:
         """Deliver one of the held responses, not necessarily the oldest."""
         if self.held:
             flight = self.held.pop(number % len(self.held))
             assert flight.answer is not None
-            self.heard(flight, flight.answer)
+            self.deliver_response(flight, flight.answer)
 
-    def _fate(self, flight: Flight, how: int) -> Answer:
+    def _respond_with_fault(self, flight: InFlightRequest, how: int) -> Response:
         lost = NoBrokerReachable("the connection was closed")
         match how:
             case 0:  # the request is lost
-                return Answer(error=lost, lost=True)
+                return Response(error=lost, lost=True)
             case 1:  # the response is lost
                 self.process(flight)
-                return Answer(error=lost, lost=True)
+                return Response(error=lost, lost=True)
             case 2:  # reported as lost now, processed later
-                self.limbo.append(flight)
-                return Answer(error=lost, lost=True)
+                self.abandoned.append(flight)
+                return Response(error=lost, lost=True)
             case 3:  # never sent
-                return Answer(error=lost, sent=False)
+                return Response(error=lost, sent=False)
             case 4:
-                return Answer(error=Busy("too much in flight"))
+                return Response(error=Busy("too much in flight"))
             case 5:  # the outcome is unknown
                 if self.rng.random() < 0.5:
                     self.process(flight)
                 info = self.rng.choice([RequestTimedOut("slow"), StorageFailed("broken")]).info()
-                return Answer(ProduceResponse([_refused(info) for _ in flight.frames]))
+                return Response(ProduceResponse([_refused(info) for _ in flight.frames]))
             case 6:  # the second half of the batches is rejected
                 results = self._append(flight, len(flight.frames) // 2)
                 full = _refused(Busy("full").info())
                 results += [full] * (len(flight.frames) - len(results))
-                return Answer(ProduceResponse(results))
+                return Response(ProduceResponse(results))
             case 7:  # the first batch is rejected
                 results = [_refused(Busy("full").info())]
                 results += self._append(flight, len(flight.frames), first=1)
-                return Answer(ProduceResponse(results))
+                return Response(ProduceResponse(results))
             case _:
                 return self.process(flight)
 
-    def haunt(self) -> None:
+    def process_abandoned(self) -> None:
         """Process a request that the producer has already given up on."""
-        if self.limbo:
-            self.process(self.limbo.pop(self.rng.randrange(len(self.limbo))))
+        if self.abandoned:
+            self.process(self.abandoned.pop(self.rng.randrange(len(self.abandoned))))
 
     def expire_flights(self) -> None:
         late = [one for one in self.flights + self.held if one.late_ms <= self.now_ms]
@@ -336,9 +340,9 @@ class World:
                 self.held.remove(flight)
             else:
                 self.flights.remove(flight)
-                self.limbo.append(flight)
+                self.abandoned.append(flight)
             error = DeadlineExceeded("no answer")
-            self.core.on_produced(flight.produce, Answer(error=error, lost=True), self.now_ms)
+            self.core.on_produced(flight.produce, Response(error=error, lost=True), self.now_ms)
 
     def step(self, op: str, number: int) -> None:
         match op:
@@ -351,22 +355,22 @@ class World:
             case "release":
                 self.release(number)
             case "haunt":
-                self.haunt()
+                self.process_abandoned()
             case "move":
                 self.move(number % PARTITIONS, 1 + number // PARTITIONS % len(BROKERS))
             case "narrow":
                 self.most_records = 1 + number % CAPACITY
             case _:
-                self.answer_wishes()
+                self.answer_lookups()
         self.expire_flights()
         self.settle()
 
     def finish(self) -> None:
         """Stop all faults, let the producer finish, and then deliver the delayed requests."""
         self.most_records = CAPACITY
-        self.is_kind = True
+        self.is_fault_free = True
         for _ in range(400):
-            self.answer_wishes()
+            self.answer_lookups()
             self.settle()
             while self.flights:
                 self.arrive(9)
@@ -375,11 +379,11 @@ class World:
                 break
             self.now_ms += 50
             self.expire_flights()
-        while self.limbo:
-            self.haunt()
+        while self.abandoned:
+            self.process_abandoned()
 
 
-def _values(flight: Flight, batch: Batch) -> set[bytes]:
+def _values(flight: InFlightRequest, batch: Batch) -> set[bytes]:
     frame = flight.frames[flight.produce.batches.index(batch)]
     return {record.value or b"" for record in decode_records(frame)}
 
@@ -421,7 +425,7 @@ OPS = st.tuples(
 )
 def test_no_record_is_lost_duplicated_or_reordered(steps: list[tuple[str, int]]) -> None:
     world = World()
-    world.answer_wishes()
+    world.answer_lookups()
     for op, number in steps:
         world.step(op, number)
     world.finish()
@@ -431,7 +435,7 @@ def test_no_record_is_lost_duplicated_or_reordered(steps: list[tuple[str, int]])
 @given(st.lists(OPS, max_size=80))
 def test_reported_outcomes_are_correct_without_idempotence(steps: list[tuple[str, int]]) -> None:
     world = World(idempotent=False)
-    world.answer_wishes()
+    world.answer_lookups()
     for op, number in steps:
         world.step(op, number)
     world.finish()
@@ -442,7 +446,7 @@ def test_reported_outcomes_are_correct_without_idempotence(steps: list[tuple[str
 def test_guarantees_hold_in_long_runs(seed: int) -> None:
     rng = random.Random(seed)
     world = World()
-    world.answer_wishes()
+    world.answer_lookups()
     for _ in range(rng.randrange(12)):
         world.send(0)
     names = ["send"] * 8 + ["arrive"] * 5 + ["wait", "haunt", "move", "narrow", "release"]

@@ -33,7 +33,7 @@ OPS = st.tuples(
     ),
     st.integers(0, 11),
 )
-PROVEN = [("send", 0), ("learn", 0), ("arrive", 9), ("commit", 0)]
+FIRST_BATCH_ACKED = [("send", 0), ("learn", 0), ("arrive", 9), ("commit", 0)]
 """Steps that get a first batch acknowledged, after which 16 batches may be in flight."""
 
 HELD_LONG = [
@@ -48,10 +48,18 @@ HELD_LONG = [
 @example([*HELD_LONG, ("elect", 1), ("learn", 0), ("learn", 0)])
 @example([*HELD_LONG, ("elect", 2), ("wait", 3), ("learn", 0), ("learn", 0)])
 @example(
-    [*PROVEN, ("send", 3), ("send", 3), ("arrive", 9), ("elect", 2), ("wait", 3), ("learn", 0)]
+    [
+        *FIRST_BATCH_ACKED,
+        ("send", 3),
+        ("send", 3),
+        ("arrive", 9),
+        ("elect", 2),
+        ("wait", 3),
+        ("learn", 0),
+    ]
 )
 def test_acks_all_loses_nothing_across_leader_changes(steps: list[tuple[str, int]]) -> None:
-    run(World(), [*PROVEN, *steps])
+    run(World(), [*FIRST_BATCH_ACKED, *steps])
 
 
 @given(st.lists(OPS, max_size=120))
@@ -62,7 +70,7 @@ def test_acks_all_loses_nothing_across_leader_changes(steps: list[tuple[str, int
     + [("send", 10), ("arrive", 1)]
 )
 def test_acks_1_keeps_order_and_never_duplicates(steps: list[tuple[str, int]]) -> None:
-    run(World(acks=1), [*PROVEN[:-1], *steps])
+    run(World(acks=1), [*FIRST_BATCH_ACKED[:-1], *steps])
 
 
 @given(st.integers(0, 2**32))
@@ -75,7 +83,7 @@ def test_guarantees_hold_in_long_runs_with_16_batches_in_flight(seed: int) -> No
     for _ in range(rng.randrange(300)):
         kind = rng.random() < 0.7
         steps.append((rng.choice(names), 9 if kind else rng.randrange(12)))
-    run(world, [*PROVEN, *steps])
+    run(world, [*FIRST_BATCH_ACKED, *steps])
 
 
 @given(st.integers(0, 2**32))
@@ -89,13 +97,13 @@ def test_guarantees_hold_when_held_responses_are_lost(seed: int) -> None:
             steps += [("send", 1), ("arrive", 9), ("commit", 9)]
         mishap = [("wait", 5), ("elect", rng.randrange(12)), ("hold", 0), ("arrive", 0)]
         steps += [rng.choice(mishap), ("learn", 0), ("wait", rng.randrange(4)), ("arrive", 9)]
-    run(World(acks), [*PROVEN, *steps])
+    run(World(acks), [*FIRST_BATCH_ACKED, *steps])
 
 
 def test_producer_abandons_a_hanging_leader_before_the_request_timeout() -> None:
     world = World()
-    world.is_kind = True
-    for op, number in PROVEN:
+    world.is_fault_free = True
+    for op, number in FIRST_BATCH_ACKED:
         world.step(op, number)
     world.step("send", 3)
     world.step("arrive", 9)
@@ -103,7 +111,7 @@ def test_producer_abandons_a_hanging_leader_before_the_request_timeout() -> None
     began_ms = world.now_ms
     while len(world.ended) < len(world.given):
         world.now_ms += 10
-        world.learn()
+        world.refresh_metadata()
         world.settle()
         while world.flights:
             world.arrive(9)
@@ -118,12 +126,12 @@ def test_producer_abandons_a_hanging_leader_before_the_request_timeout() -> None
 
 def test_acks_1_keeps_order_when_the_new_leader_does_not_know_the_producer() -> None:
     world = World(acks=1)
-    world.is_kind = True
-    for op, number in PROVEN[:-1]:
+    world.is_fault_free = True
+    for op, number in FIRST_BATCH_ACKED[:-1]:
         world.step(op, number)
     world.elect(1)
     world.log, world.committed = Log(), 0
-    world.learn()
+    world.refresh_metadata()
     for op, number in (("send", 1), ("send", 1), ("arrive", 1), ("arrive", 9)):
         world.step(op, number)
     world.finish()
@@ -133,7 +141,7 @@ def test_acks_1_keeps_order_when_the_new_leader_does_not_know_the_producer() -> 
 
 def test_failure_is_definite_when_every_attempt_was_rejected() -> None:
     world = World()
-    for op, number in PROVEN:
+    for op, number in FIRST_BATCH_ACKED:
         world.step(op, number)
     world.step("send", 1)
     (batch,) = [one for one in world.given if not one.done]

@@ -57,7 +57,7 @@ class HistoryModel:
                 others.add(batch.producer_id)
         return mine[:REMEMBERED][::-1]
 
-    def verdict(self, header: BatchHeader) -> object:
+    def decision(self, header: BatchHeader) -> object:
         if header.producer_id == -1 or header.producer_id not in self.known():
             return "append"
         batches = self.batches_of(header.producer_id)
@@ -82,7 +82,7 @@ def header_of(producer_id: int, epoch: int, sequence: int, count: int) -> BatchH
     )  # fmt: skip
 
 
-def verdict(table: ProducerTable, header: BatchHeader) -> object:
+def table_decision(table: ProducerTable, header: BatchHeader) -> object:
     try:
         offset = table.check(header)
     except ProducerFenced:
@@ -152,9 +152,9 @@ def test_every_decision_matches_the_model(steps: list[Step], first: int) -> None
         header = next_header(step, sent, first)
         if header.producer_id != -1 and header.producer_epoch < 0:
             continue
-        expected = model.verdict(header)
+        expected = model.decision(header)
         event(str(expected[0]) if isinstance(expected, tuple) else str(expected))
-        assert verdict(table, header) == expected
+        assert table_decision(table, header) == expected
         if expected == "append":
             offset = sum(appended.record_count for appended in sent)
             table.note(header, Offset(offset))
@@ -175,23 +175,23 @@ def test_restored_snapshot_behaves_like_the_original_table(
 ) -> None:
     """Restore a snapshot taken at any step into a second table, and give both the later batches."""
     table = ProducerTable(max_producers=MAX_PRODUCERS, remembered=REMEMBERED)
-    twin = ProducerTable(max_producers=MAX_PRODUCERS, remembered=REMEMBERED)
+    model = ProducerTable(max_producers=MAX_PRODUCERS, remembered=REMEMBERED)
     sent: list[BatchHeader] = []
     for number, step in enumerate(steps):
         if number == cut:
             decoded = decode_snapshot(table.encode_snapshot(Position(Offset(number), 0)))
             assert decoded is not None
-            twin.restore(decoded[1])
+            model.restore(decoded[1])
         header = next_header(step, sent, first)
         if header.producer_id != -1 and header.producer_epoch < 0:
             continue
-        judged = verdict(table, header)
+        judged = table_decision(table, header)
         if number >= cut:
-            assert verdict(twin, header) == judged
+            assert table_decision(model, header) == judged
         if judged == "append":
             table.note(header, Offset(number))
             sent.append(header)
             if number >= cut:
-                twin.note(header, Offset(number))
+                model.note(header, Offset(number))
     if cut < len(steps):
-        assert twin.snapshot() == table.snapshot()
+        assert model.snapshot() == table.snapshot()

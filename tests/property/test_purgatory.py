@@ -20,17 +20,17 @@ commit_steps = st.lists(
 @given(commit_steps)
 def test_commit_waits_match_the_model(steps: list[tuple[str, Position]]) -> None:
     waits: CommitWaits[int] = CommitWaits()
-    twin: list[tuple[Position, int]] = []
+    model: list[tuple[Position, int]] = []
     for number, (step, position) in enumerate(steps):
         if step == "add":
             waits.add(position, number)
-            twin.append((position, number))
+            model.append((position, number))
             continue
-        due = [e for e in sorted(twin) if step == "drain" or e[0] <= position]
-        twin = [e for e in twin if e not in due]
+        due = [e for e in sorted(model) if step == "drain" or e[0] <= position]
+        model = [e for e in model if e not in due]
         got = waits.drain() if step == "drain" else waits.release(position)
         assert got == [number for _, number in due]
-        assert len(waits) == len(twin)
+        assert len(waits) == len(model)
 
 
 keys = st.sampled_from("abcd")
@@ -45,7 +45,7 @@ byte_steps = st.lists(
 )
 
 
-class Twin:
+class ModelWait:
     """One byte wait in the reference model."""
 
     def __init__(self, number: int, names: list[str], missing: int) -> None:
@@ -60,24 +60,24 @@ def test_byte_waits_match_the_model(
 ) -> None:
     waits: ByteWaits[str, int] = ByteWaits()
     entries: list[ByteWait[str, int]] = []
-    twins: list[Twin] = []
+    models: list[ModelWait] = []
     for step, name, amount in steps:
         ended: list[int] = []
         if step == "add":
             entries.append(waits.add(name, amount, len(entries)))
-            twins.append(Twin(len(entries) - 1, list(name), amount))
+            models.append(ModelWait(len(entries) - 1, list(name), amount))
         elif step == "remove":
             if entries:
                 number = amount % len(entries)
                 waits.remove(entries[number])
-                twins = [twin for twin in twins if twin.number != number]
+                models = [model for model in models if model.number != number]
         else:
             assert isinstance(name, str)
-            for twin in twins:
-                if name in twin.names:
-                    twin.missing -= amount
-                    if step == "gone" or twin.missing <= 0:
-                        ended.append(twin.number)
-            twins = [twin for twin in twins if twin.number not in ended]
+            for model in models:
+                if name in model.names:
+                    model.missing -= amount
+                    if step == "gone" or model.missing <= 0:
+                        ended.append(model.number)
+            models = [model for model in models if model.number not in ended]
             assert (waits.arrived(name, amount) if step == "arrived" else waits.gone(name)) == ended
-        assert len(waits) == len(twins)
+        assert len(waits) == len(models)

@@ -8,11 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.storage.errors import WrongDirectory
-from ringlog.storage.state.raft_log import EntryKind, OwnEntry, RaftLog, encode_entry, scan_entries
+from ringlog.storage.state.raft_log import (
+    ControlEntry,
+    EntryKind,
+    RaftLog,
+    encode_entry,
+    scan_entries,
+)
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 
-class FlatTwin:
+class FlatLogModel:
     """A whole log as a list of ("record", term) and, for control entries, ("own", term)."""
 
     def __init__(self) -> None:
@@ -49,22 +55,22 @@ OPERATIONS = st.lists(
 )
 
 
-def apply(twin: FlatTwin, log: RaftLog, operation: str, number: int, counter: int) -> None:
-    positions = twin.positions()
+def apply(model: FlatLogModel, log: RaftLog, operation: str, number: int, counter: int) -> None:
+    positions = model.positions()
     end = positions[-1]
-    term = twin.flat[-1][1] if twin.flat else 0
+    term = model.flat[-1][1] if model.flat else 0
     if operation == "records" and term:
-        twin.flat += [("record", term)] * number
+        model.flat += [("record", term)] * number
     elif operation == "opening" or (operation == "own" and term):
         kind = EntryKind.TERM_OPENING if operation == "opening" else EntryKind.CONFIGURATION
         term += number
-        log.append(OwnEntry(end.own, end.offset, LeaderEpoch(term), kind, b"%d" % counter))
-        twin.flat.append(("own", term))
+        log.append(ControlEntry(end.own, end.offset, LeaderEpoch(term), kind, b"%d" % counter))
+        model.flat.append(("own", term))
     elif operation == "truncate":
         held = [place for place, position in enumerate(positions) if position >= log.base]
         place = held[-1 - min(number, len(held) - 1)]
         log.truncate(positions[place].own)
-        del twin.flat[place:]
+        del model.flat[place:]
     elif operation == "trim":
         edges = sorted({p.offset for p in positions if p.offset >= log.base.offset})
         log.trim(log.lowest_at(edges[min(number, len(edges) - 1)]))
@@ -74,19 +80,19 @@ def apply(twin: FlatTwin, log: RaftLog, operation: str, number: int, counter: in
 def test_every_query_matches_the_model(
     operations: list[tuple[str, int]],
 ) -> None:
-    twin, log = FlatTwin(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
+    model, log = FlatLogModel(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
     for counter, (operation, number) in enumerate(operations):
-        apply(twin, log, operation, number, counter)
-        positions = twin.positions()
+        apply(model, log, operation, number, counter)
+        positions = model.positions()
         end = positions[-1]
-        assert log.end_own == end.own
+        assert log.control_count == end.own
         # The base is the lowest position with its offset.
         assert log.base == min(p for p in positions if p.offset == log.base.offset)
         kept = [p for p in positions if p >= log.base]
         for position in kept:
-            assert log.term_before(position) == twin.term_before(position, 0)
+            assert log.term_before(position) == model.term_before(position, 0)
         for offset in range(log.base.offset, end.offset):
-            assert log.epoch_at(Offset(offset)) == twin.record_term(offset)
+            assert log.epoch_at(Offset(offset)) == model.record_term(offset)
         for offset in range(log.base.offset, end.offset + 1):
             there = [p for p in positions if p.offset == offset]
             assert log.lowest_at(Offset(offset)) == there[0]
@@ -94,21 +100,21 @@ def test_every_query_matches_the_model(
         for offset in range(end.offset + 2):
             for own in range(end.own + 2):
                 position = Position(Offset(offset), own)
-                assert log.holds(position, end) == (position in kept), position
+                assert log.contains(position, end) == (position in kept), position
 
 
 @given(OPERATIONS)
 def test_term_begins_at_its_first_entry(operations: list[tuple[str, int]]) -> None:
-    twin, log = FlatTwin(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
+    model, log = FlatLogModel(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
     for counter, (operation, number) in enumerate(operations):
-        apply(twin, log, operation, number, counter)
-    positions = twin.positions()
+        apply(model, log, operation, number, counter)
+    positions = model.positions()
     for place, position in enumerate(positions):
         if position < log.base:
             continue
-        term = twin.term_before(position, 0)
+        term = model.term_before(position, 0)
         begin = place
-        while begin and twin.flat[begin - 1][1] == term:
+        while begin and model.flat[begin - 1][1] == term:
             begin -= 1
         assert log.term_begin(position) == max(positions[begin], log.base)
 
@@ -116,12 +122,12 @@ def test_term_begins_at_its_first_entry(operations: list[tuple[str, int]]) -> No
 @given(OPERATIONS)
 def test_trimmed_and_untrimmed_files_load_the_same_log(operations: list[tuple[str, int]]) -> None:
     """A crash after writing `start-state` and before replacing `raft-log` leaves the old file."""
-    twin, log = FlatTwin(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
+    model, log = FlatLogModel(), RaftLog(LOG_BEGIN, LeaderEpoch(0))
     for counter, (operation, number) in enumerate(operations):
         if operation != "trim":
-            apply(twin, log, operation, number, counter)
+            apply(model, log, operation, number, counter)
     whole = log.encode()
-    offsets = {position.offset for position in twin.positions()}
+    offsets = {position.offset for position in model.positions()}
     for offset in offsets:
         log = RaftLog(LOG_BEGIN, LeaderEpoch(0), scan_entries(whole, first_n=0)[0])
         log.trim(log.lowest_at(offset))
@@ -142,12 +148,12 @@ ENTRIES = st.lists(
 )  # fmt: skip
 
 
-def ascending(parts: list[tuple[int, int, EntryKind, bytes]]) -> list[OwnEntry]:
-    entries: list[OwnEntry] = []
+def ascending(parts: list[tuple[int, int, EntryKind, bytes]]) -> list[ControlEntry]:
+    entries: list[ControlEntry] = []
     offset = term = 0
     for n, (offset_step, term_step, kind, body) in enumerate(parts):
         offset, term = offset + offset_step, term + term_step
-        entries.append(OwnEntry(n, Offset(offset), LeaderEpoch(term), kind, body))
+        entries.append(ControlEntry(n, Offset(offset), LeaderEpoch(term), kind, body))
     return entries
 
 

@@ -26,8 +26,8 @@ from ringlog.storage.records.codec import (
 )
 from ringlog.storage.types import Offset
 from tests.property.child_process import run_in_child
-from tests.property.plain_decoder import decode_plainly
 from tests.property.record_strategies import near_miss_sections, record_lists
+from tests.property.reference_decoder import reference_decode
 
 REFUSALS = (CorruptBatch, CodecMissing)
 LIMIT_BYTES = 1 << 24
@@ -45,7 +45,7 @@ def outcome(section: bytes, header: BatchHeader) -> list[Record] | None:
 
 def model_outcome(section: bytes, header: BatchHeader) -> list[Record] | None:
     try:
-        return decode_plainly(section, header)
+        return reference_decode(section, header)
     except CorruptBatch:
         return None
 
@@ -153,7 +153,7 @@ def test_codec_and_model_agree_on_records_that_are_mostly_alike(
         headers=headers if any(headers) else None,
     )
     header, section = read_header(batch), bytearray(batch[HEADER_SIZE:])
-    read = decode_plainly(bytes(section), header)
+    read = reference_decode(bytes(section), header)
     assert [(one.key, one.value, list(one.headers)) for one in read] == written
     for place, byte in edits:
         section[place % len(section)] = byte

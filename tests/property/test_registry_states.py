@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from ringlog.registry.model import BrokerInfo, DeletedTopic, RegistryState, TopicInfo
 from ringlog.registry.zookeeper import znodes
-from ringlog.registry.zookeeper.local_cache import Keeper, KeptRegistry
+from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
 from ringlog.registry.zookeeper.resync import merged
 from ringlog.registry.zookeeper.znodes import Create, Delete, Journal, SetData, state_items
 from ringlog.storage.fs.memory import MemoryDirectory
@@ -75,6 +75,6 @@ def test_disk_cache_round_trips(state: RegistryState, others: list[BrokerInfo]) 
     directory = MemoryDirectory()
     directory.create()
     journal = Journal().extended("0" * 16, ["topics/a"])
-    kept = KeptRegistry("c", state, journal, tuple(others), 1)
-    Keeper(directory).keep(kept)
-    assert Keeper(directory).load("c") == kept
+    kept = CachedRegistry("c", state, journal, tuple(others), 1)
+    RegistryCache(directory).save(kept)
+    assert RegistryCache(directory).load("c") == kept

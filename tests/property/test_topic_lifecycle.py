@@ -58,7 +58,7 @@ class World:
             one, other = sorted(pair)
             self.cluster.cut.discard(pair)
             if {one, other} <= self.cluster.brokers.keys():
-                self.cluster.join(one, other)
+                self.cluster.restore_link(one, other)
         for number in sorted(self.dead):
             self.cluster.start(number)
         self.dead.clear()
@@ -120,9 +120,9 @@ class World:
         if not {one, other} <= self.cluster.brokers.keys():
             return
         if frozenset((one, other)) in self.cluster.cut:
-            self.cluster.join(one, other)
+            self.cluster.restore_link(one, other)
         else:
-            self.cluster.part(one, other)
+            self.cluster.cut_link(one, other)
 
     def _run(self, number: int) -> None:
         for _ in range(number % 60):

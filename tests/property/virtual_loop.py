@@ -18,17 +18,17 @@ import msgspec
 import pytest
 
 from ringlog.client.aio.io_loop import AsyncClient
-from ringlog.client.network.traffic import Transit
-from ringlog.client.network.zmq_transport import Wire
+from ringlog.client.network.traffic import TransferState
+from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol import framing as wire
 from ringlog.client.protocol import messages as m
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import Bench, FakeReply
-from tests.unit.broker.groups.office_bench import LoopCourier, Replying
+from tests.unit.broker.groups.group_broker import CallbackReply, LoopbackClient
 
-MAX_ROUNDS_AT_ONCE = 5_000
+MAX_BUSY_ITERATIONS = 5_000
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -38,7 +38,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         super().__init__()
         self.bench, self.rng = bench, rng
         self.delays_ms = rng.choice(((1,), (1, 2, 10), (1, 20, 80)))
-        self.lines: list[Line] = []
+        self.connections: list[MemoryConnection] = []
         self._selector = self
         self._clock_resolution = 1e-6
         self._rounds = 0
@@ -57,7 +57,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         )
         patch.setattr("ringlog.client.network.engine.time", clock)
         patch.setattr("ringlog.client.consumer.core.new_rng", seeded)
-        patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(LineClient, self))
+        patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(MemoryClient, self))
 
     def time(self) -> float:
         return self.bench.clock_ms / 1000
@@ -66,8 +66,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Replace the selector's wait: run the broker's pending work, or advance the clock."""
         bench = self.bench
         self._rounds = 0 if timeout else self._rounds + 1
-        assert self._rounds < MAX_ROUNDS_AT_ONCE, "somebody spins"
-        if bench.waits:
+        assert self._rounds < MAX_BUSY_ITERATIONS, "somebody spins"
+        if bench.has_ready_work:
             bench.settle()
         elif timeout:
             until_ms = bench.clock_ms + max(1, math.floor(timeout * 1000 + 0.5))
@@ -76,11 +76,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def crash_broker(self) -> None:
         """Crash the broker, losing unflushed data, and restart it immediately."""
-        for line in list(self.lines):
+        for line in list(self.connections):
             line.cut()
-        old, courier = self.bench, LoopCourier()
+        old, courier = self.bench, LoopbackClient()
         disk = old.disk.crash(self.rng, CrashMode.LOSE_ALL)
-        self.bench = courier.bench = Bench(disk, start=False, life=old.life + 1, courier=courier)
+        self.bench = courier.bench = Bench(
+            disk, start=False, life=old.incarnation + 1, courier=courier
+        )
         self.bench.clock_ms, self.bench.wall_ms = old.clock_ms, old.wall_ms
         self.bench.start()
 
@@ -91,7 +93,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Do nothing, because no other thread needs to wake the loop."""
 
 
-class Line:
+class MemoryConnection:
     """An in-memory replacement for a ZeroMQ connection. Messages are delayed but stay in order."""
 
     def __init__(self, loop: VirtualLoop, wake: Callable[[], None]) -> None:
@@ -100,7 +102,7 @@ class Line:
         self._down: deque[list[Buffer]] = deque()
         self._arrived = 0
         self._is_cut = False
-        loop.lines.append(self)
+        loop.connections.append(self)
 
     def send(self, frames: Sequence[Buffer]) -> None:
         self._up.append(frames)
@@ -120,11 +122,11 @@ class Line:
     def ends(self) -> Iterator[str]:
         return iter(["it was cut"] if self._is_cut else [])
 
-    def transit(self, _now_ms: int) -> Transit:
-        return Transit()
+    def transit(self, _now_ms: int) -> TransferState:
+        return TransferState()
 
     def close(self, _linger_ms: int) -> None:
-        self._loop.lines.remove(self)
+        self._loop.connections.remove(self)
 
     def cut(self) -> None:
         """Break the connection and lose the messages in transit."""
@@ -140,7 +142,7 @@ class Line:
         header = wire.decode_request(bytes(first))
         key = m.ApiKey(header.api_key)
         body = msgspec.msgpack.decode(header.body, type=m.APIS[key].request)
-        reply = Replying(partial(self._answer, header.correlation_id))
+        reply = CallbackReply(partial(self._answer, header.correlation_id))
         if key is m.ApiKey.VERSIONS:
             apis = [
                 m.ApiVersions(at, api.min_version, api.max_version) for at, api in m.APIS.items()
@@ -154,7 +156,7 @@ class Line:
     def _answer(self, correlation_id: int, reply: FakeReply) -> None:
         error = None if reply.error is None else reply.error.info()
         header = wire.encode_response(correlation_id, error, reply.body)
-        self._down.append([wire.seal(header, reply.frames), *reply.frames])
+        self._down.append([wire.add_checksum(header, reply.frames), *reply.frames])
         self._later(self._reach_client)
 
     def _reach_client(self) -> None:
@@ -162,7 +164,7 @@ class Line:
         self._wake()
 
 
-class LineClient(AsyncClient):
+class MemoryClient(AsyncClient):
     """An asyncio client that uses in-memory connections."""
 
     def __init__(self, loop: VirtualLoop, config: ClientConfig) -> None:
@@ -173,20 +175,22 @@ class LineClient(AsyncClient):
     def cut_off(self, time_ms: int) -> None:
         """Break all connections, and fail new ones for `time_ms`."""
         self._back_ms = self._world.bench.clock_ms + time_ms
-        for line in self._wires.values():
-            cast("Line", line).cut()
+        for line in self._transports.values():
+            cast("MemoryConnection", line).cut()
 
-    def _dial(self, address: str, token: object, _in_vain: Sequence[str]) -> None:
+    def _start_probe(self, address: str, token: object, _in_vain: Sequence[str]) -> None:
         def dialled(now_ms: int) -> None:
             if self._probes.pop(address, None) is not token:
                 return
             if now_ms < self._back_ms:
-                self.session.on_closed(address, "no route", now_ms)
+                self.network.on_closed(address, "no route", now_ms)
             else:
-                self._wires[address] = cast("Wire", Line(self._world, self._soon))
-                self.session.on_opened(address)
+                self._transports[address] = cast(
+                    "Transport", MemoryConnection(self._world, self._schedule_iteration)
+                )
+                self.network.on_opened(address)
 
         self.post(dialled)
 
-    def _unwatch(self, wire: Wire) -> None:
+    def _unwatch(self, wire: Transport) -> None:
         """Do nothing, because in-memory connections wake the client directly."""

@@ -73,7 +73,7 @@ FILE_CALLS = {
 }
 """Names in `os` that access the file system. Environment, pid and eventfd calls are not listed."""
 
-SHELL_MODULES = {
+IO_LIBRARIES = {
     *("time", "threading", "_thread", "socket", "select", "selectors", "asyncio", "signal"),
     *("subprocess", "multiprocessing", "concurrent", "logging", "secrets", "queue", "ctypes"),
 }
@@ -83,10 +83,10 @@ LOGGING_LAYERS = {"broker", "client"}
 """Layers in which every module may log, since logging does not affect behaviour."""
 
 RANDOM_TYPE = {"random.Random"}
-CHANCE = {"os.urandom", "os.getrandom", "uuid.uuid1", "uuid.uuid4"}
+RANDOM_CALLS = {"os.urandom", "os.getrandom", "uuid.uuid1", "uuid.uuid4"}
 CLOCKS = {"datetime.now", "datetime.utcnow", "date.today"}
 
-SHELLS: dict[str, tuple[str, str]] = {
+IO_MODULES: dict[str, tuple[str, str]] = {
     "storage/fs/local.py": ("*", "implements the file interface on the local disk"),
     "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
     "storage/fs/libc.py": ("ctypes", "system calls that some Python builds lack"),
@@ -132,7 +132,7 @@ SHELLS: dict[str, tuple[str, str]] = {
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
     "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
-    "client/network/dial.py": ("select socket time", "diagnoses failed connects, which zmq hides"),
+    "client/network/probe.py": ("select socket time", "diagnoses failed connects, which zmq hides"),
     "client/aio/shutdown.py": (
         "asyncio threading",
         "closes abandoned clients when an event loop ends",
@@ -261,20 +261,20 @@ def file_violations(source: Source) -> list[str]:
     ]
 
 
-def _is_chance(name: str) -> bool:
+def _is_random(name: str) -> bool:
     """Return True if the name is a source of randomness other than a `random.Random` instance."""
-    return name in CHANCE or (name.startswith("random.") and name not in RANDOM_TYPE)
+    return name in RANDOM_CALLS or (name.startswith("random.") and name not in RANDOM_TYPE)
 
 
-def shell_violations(source: Source) -> list[str]:
+def io_violations(source: Source) -> list[str]:
     """Find uses of clocks, randomness, threads, sockets or logging in the I/O-free core."""
-    granted = set(SHELLS.get(source.path, ("", ""))[0].split())
+    granted = set(IO_MODULES.get(source.path, ("", ""))[0].split())
     if source.folder not in LAYERS or "*" in granted:
         return []
-    refused = SHELL_MODULES - granted - ({"logging"} if source.folder in LOGGING_LAYERS else set())
+    refused = IO_LIBRARIES - granted - ({"logging"} if source.folder in LOGGING_LAYERS else set())
     found = [(line, name) for line, name in _imports(source) if name.split(".")[0] in refused]
-    found += [(line, name) for line, name in _imports(source) if _is_chance(name)]
-    found += [(line, name) for line, name in _uses(source) if _is_chance(name) or name in CLOCKS]
+    found += [(line, name) for line, name in _imports(source) if _is_random(name)]
+    found += [(line, name) for line, name in _uses(source) if _is_random(name) or name in CLOCKS]
     return [
         f"{source.path}:{line}: {name}: pass clocks, randomness and threads in as arguments"
         for line, name in found
@@ -298,6 +298,6 @@ RULES = (
     package_violations,
     library_violations,
     file_violations,
-    shell_violations,
+    io_violations,
     forbidden_violations,
 )

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutation.breaks import Break, breaks_of, draw
+from tests.mutation.mutations import Mutation, mutations_of, sample
 
 SOURCE = b'''"""Text 1."""
 
@@ -19,7 +19,7 @@ def f(a: int, b: bool = True) -> bool:
 
 
 def _texts(kind: str) -> list[tuple[int, str, str]]:
-    found = [each for each in breaks_of(Path("a.py"), SOURCE) if each.kind == kind]
+    found = [each for each in mutations_of(Path("a.py"), SOURCE) if each.kind == kind]
     return [(each.line, SOURCE[each.start : each.end].decode(), each.new) for each in found]
 
 
@@ -44,20 +44,20 @@ def test_statements_are_removed_but_not_docstrings_or_asserts() -> None:
 
 
 def test_every_mutation_is_valid_python() -> None:
-    for each in breaks_of(Path("a.py"), SOURCE):
+    for each in mutations_of(Path("a.py"), SOURCE):
         broken = each.apply(SOURCE)
         assert broken != SOURCE
         ast.parse(broken)
 
 
-def _at(line: int, start: int) -> Break:
-    return Break(Path("a.py"), line, start, start + 1, "x", "constant")
+def _at(line: int, start: int) -> Mutation:
+    return Mutation(Path("a.py"), line, start, start + 1, "x", "constant")
 
 
 def test_sampling_picks_distinct_lines_and_is_deterministic() -> None:
     found = [_at(1, start) for start in range(50)] + [_at(line, 0) for line in range(2, 6)]
-    drawn = draw(found, 5, seed=3)
+    drawn = sample(found, 5, seed=3)
     assert sorted(each.line for each in drawn) == [1, 2, 3, 4, 5]
-    assert draw(found, 5, seed=3) == drawn
+    assert sample(found, 5, seed=3) == drawn
     with pytest.raises(ValueError, match="larger than population"):
-        draw(found, 6, seed=3)
+        sample(found, 6, seed=3)

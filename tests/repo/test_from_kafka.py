@@ -25,7 +25,7 @@ CALLBACKS = {"f", "g"}
 """Placeholder names that the page uses for the reader's own functions."""
 
 
-def named(node: ast.expr) -> object:
+def resolve(node: ast.expr) -> object:
     """Resolve an expression in ringlog's API. Raise AttributeError or TypeError if invalid."""
     match node:
         case ast.Name("record"):
@@ -34,9 +34,9 @@ def named(node: ast.expr) -> object:
             owners = (owner for owner in (Consumer, BatchProducer) if hasattr(owner, name))
             return getattr(next(owners, client), name)
         case ast.Attribute(owner, name):
-            return getattr(named(owner), name)
+            return getattr(resolve(owner), name)
         case ast.Call(called, arguments, keywords):
-            found = named(called)
+            found = resolve(called)
             itself = [] if inspect.isclass(found) else [None]
             by_name = {str(each.arg): None for each in keywords}
             assert callable(found)
@@ -46,18 +46,18 @@ def named(node: ast.expr) -> object:
             raise TypeError(f"{ast.unparse(node)} is not understood")
 
 
-def is_ours(code: str) -> bool:
+def is_valid(code: str) -> bool:
     """Return True if `code` is a valid ringlog command, setting, value, name or call."""
     if code.startswith("ringlog "):
         return tuple(code.split()[1:]) in ALL
     try:
         match ast.parse(code.replace("…", "...").replace("send(...)", "send(t, v)")).body:
             case [ast.Assign([ast.Name(name)], ast.Constant(choice))] if name in CHOICES:
-                in_group({name: choice}).close()
+                group_consumer({name: choice}).close()
                 return choice in CHOICES[name]  # only the broker validates these values
             case [ast.Assign([ast.Name(name)], value)]:
                 setting = {name: ast.literal_eval(value)}
-                made = BatchProducer(**setting) if name in PRODUCER else in_group(setting)
+                made = BatchProducer(**setting) if name in PRODUCER else group_consumer(setting)
                 made.close()
             case [ast.Expr(ast.Constant(choice))]:
                 return choice in VALUES
@@ -66,7 +66,7 @@ def is_ours(code: str) -> bool:
             case [ast.Expr(ast.Name(name))] if name in SETTINGS:
                 pass
             case [ast.Expr(value)]:
-                named(value)
+                resolve(value)
             case _:
                 return False
     except (AttributeError, TypeError, InvalidArgument):
@@ -74,7 +74,7 @@ def is_ours(code: str) -> bool:
     return True
 
 
-def in_group(setting: dict[str, Any]) -> Consumer:
+def group_consumer(setting: dict[str, Any]) -> Consumer:
     """Create a group consumer. It has no topics, so it does not contact a broker."""
     return Consumer(group_id="g", **setting)
 
@@ -84,7 +84,7 @@ def test_table_mentions_only_existing_names() -> None:
     ours = "".join(line.split("|")[2] for line in lines if line.startswith("| "))
     written = re.findall(r"`(.+?)`", ours)
     assert len(written) > 30
-    assert_none([code for code in written if not is_ours(code)])
+    assert_none([code for code in written if not is_valid(code)])
 
 
 @pytest.mark.parametrize(
@@ -94,4 +94,4 @@ def test_table_mentions_only_existing_names() -> None:
      'partitioner="murmur"', 'enable_auto_commit=True'],
 )  # fmt: skip
 def test_nonexistent_name_is_detected(code: str) -> None:
-    assert not is_ours(code)
+    assert not is_valid(code)

@@ -32,14 +32,14 @@ def test_product_sources_are_found() -> None:
 
 
 def test_io_module_entries_are_well_formed() -> None:
-    for path, (granted, reason) in layer_rules.SHELLS.items():
+    for path, (granted, reason) in layer_rules.IO_MODULES.items():
         assert path.split("/")[0] in LAYERS
-        assert set(granted.split()) <= {"*", *layer_rules.SHELL_MODULES}
+        assert set(granted.split()) <= {"*", *layer_rules.IO_LIBRARIES}
         assert len(reason) > 5
 
 
 def test_listed_io_modules_exist() -> None:
-    assert_none([path for path in layer_rules.SHELLS if path not in files()])
+    assert_none([path for path in layer_rules.IO_MODULES if path not in files()])
 
 
 def test_every_package_has_a_place_in_the_import_order():
@@ -102,19 +102,19 @@ PLANTED = [
     (layer_rules.file_violations, "storage/log/partition_log.py", "open('x')"),
     (layer_rules.file_violations, "broker/config/broker.py", "from pathlib import Path"),
     (layer_rules.file_violations, "client/runtime/config.py", "import shutil"),
-    (layer_rules.shell_violations, "broker/replicas/partition.py", "import time"),
-    (layer_rules.shell_violations, "broker/replicas/partition.py", "from time import monotonic_ns"),
+    (layer_rules.io_violations, "broker/replicas/partition.py", "import time"),
+    (layer_rules.io_violations, "broker/replicas/partition.py", "from time import monotonic_ns"),
     (
-        layer_rules.shell_violations,
+        layer_rules.io_violations,
         "client/runtime/backoff.py",
         "import random\nrandom.randrange(3)",
     ),
-    (layer_rules.shell_violations, "client/runtime/backoff.py", "from random import randrange"),
-    (layer_rules.shell_violations, "storage/log/partition_log.py", "import uuid\nuuid.uuid4()"),
-    (layer_rules.shell_violations, "storage/log/partition_log.py", "import os\nos.urandom(8)"),
-    (layer_rules.shell_violations, "replication/raft.py", "import threading"),
-    (layer_rules.shell_violations, "replication/raft.py", "import logging"),
-    (layer_rules.shell_violations, "broker/network/dispatch.py", "import time"),
+    (layer_rules.io_violations, "client/runtime/backoff.py", "from random import randrange"),
+    (layer_rules.io_violations, "storage/log/partition_log.py", "import uuid\nuuid.uuid4()"),
+    (layer_rules.io_violations, "storage/log/partition_log.py", "import os\nos.urandom(8)"),
+    (layer_rules.io_violations, "replication/raft.py", "import threading"),
+    (layer_rules.io_violations, "replication/raft.py", "import logging"),
+    (layer_rules.io_violations, "broker/network/dispatch.py", "import time"),
     (layer_rules.forbidden_violations, "tools/cli/topic.py", "import pickle"),
     (layer_rules.forbidden_violations, "tools/cli/topic.py", "eval('1')"),
     (layer_rules.forbidden_violations, "tests/unit/x.py", "from marshal import loads"),

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.mutation import checks as checks_module
-from tests.mutation.checks import Checks, Outcome, Verdict, rewrite
+from tests.mutation.checks import CheckResult, Checks, Outcome, rewrite
 from tests.mutation.nearness import FOLDERS, NEAR_S, Nearness, Order
 from tests.repo.source_tree import ROOT
 
@@ -46,14 +46,14 @@ def checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checks:
 @pytest.mark.timeout(30)
 def test_first_failure_is_reported_even_if_pytest_hangs(checks: Checks, tmp_path: Path) -> None:
     verdict = checks.tests(["test_b.py", "test_a.py"], 1, math.inf)
-    assert verdict == Verdict(Outcome.RED, "test_b.py::test_it")
+    assert verdict == CheckResult(Outcome.FAILED, "test_b.py::test_it")
     with (tmp_path / "copy/held").open() as held:
         fcntl.flock(held, fcntl.LOCK_EX)  # blocks until the test's child processes have exited
 
 
 def test_empty_run_and_timeout_neither_fail_nor_pass(checks: Checks) -> None:
-    assert checks.tests(["test_none.py"], 1, math.inf).outcome is Outcome.UNCLEAR
-    assert checks.tests(["test_a.py"], 1, 0).outcome is Outcome.TIME_OVER
+    assert checks.tests(["test_none.py"], 1, math.inf).outcome is Outcome.INCONCLUSIVE
+    assert checks.tests(["test_a.py"], 1, 0).outcome is Outcome.TIMED_OUT
 
 
 def test_rewrite_gives_each_version_a_distinct_mtime(tmp_path: Path) -> None:
@@ -83,7 +83,7 @@ def test_directories_match_the_unit_and_property_stages() -> None:
 
 
 def test_unreproducible_failure_is_inconclusive(checks: Checks, tmp_path: Path) -> None:
-    failed = Verdict(Outcome.RED, "test_a.py::test_it")
+    failed = CheckResult(Outcome.FAILED, "test_a.py::test_it")
     assert checks.confirmed(failed, math.inf) == failed
     rewrite(tmp_path / "copy/test_a.py", b"def test_it(): pass")
-    assert checks.confirmed(failed, math.inf).outcome is Outcome.UNCLEAR
+    assert checks.confirmed(failed, math.inf).outcome is Outcome.INCONCLUSIVE

@@ -25,7 +25,7 @@ MEASURED = sorted(
 seen: dict[str, set[int]] = defaultdict(set)
 
 
-NOTHING_BYTES = 6
+EMPTY_FUNCTION_BYTES = 6
 """The maximum bytecode size of a function whose body is only a docstring, as in a protocol."""
 
 
@@ -35,7 +35,7 @@ def lines_of(code: CodeType) -> set[int]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             is_function = constant.co_flags & inspect.CO_NEWLOCALS
-            if is_function and len(constant.co_code) > NOTHING_BYTES:
+            if is_function and len(constant.co_code) > EMPTY_FUNCTION_BYTES:
                 found |= {line for _begin, _end, line in constant.co_lines() if line}
             found |= lines_of(constant)
     return found

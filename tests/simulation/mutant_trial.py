@@ -67,13 +67,13 @@ def install(mutant: Mutant) -> None:
 def main(number: int, first: int, count: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     install(MUTANTS[number])
-    from ringlog.tools.simulator.raft.violation import Broken
     from ringlog.tools.simulator.raft.world import run
+    from ringlog.tools.simulator.violation import Violation
 
     for seed in range(first, first + count):
         try:
             run(seed)
-        except Broken as error:
+        except Violation as error:
             sys.stdout.write(f"{seed} {error}\n")
             return
     sys.stdout.write("survived\n")

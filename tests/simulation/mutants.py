@@ -39,8 +39,8 @@ MUTANTS = (
     Mutant(
         "a vote is sent before it is durable",
         DRIVER,
-        "        if self._saving:\n            self._held",
-        "        if False:\n            self._held",
+        "        if self._saving:\n            self._deferred_sends",
+        "        if False:\n            self._deferred_sends",
     ),
     Mutant(
         "a vote is not stored",
@@ -94,7 +94,8 @@ MUTANTS = (
     Mutant(
         "a removed replica campaigns",
         "replication/configuration.py",
-        "        return any(member in configuration.voters for _n, configuration in self._kept)\n",
+        "        return any(member in configuration.voters for "
+        "_n, configuration in self._configurations)\n",
         "        return bool(member)\n",
     ),
     Mutant(
@@ -115,7 +116,7 @@ MUTANTS = (
     Mutant(
         "entries of earlier terms are committed by counting replicas",
         LEADER,
-        "        if position > replica.commit and position >= self.opening_end:\n",
+        "        if position > replica.commit and position >= self.term_start_end:\n",
         "        if position > replica.commit:\n",
     ),
     Mutant(
@@ -127,8 +128,8 @@ MUTANTS = (
     Mutant(
         "learners count towards the majority",
         LEADER,
-        "            position = reached_by_majority(map(self._held_by, current.voters))\n",
-        "            position = reached_by_majority(map(self._held_by, current.members))\n",
+        "            position = reached_by_majority(map(self._match_of, current.voters))\n",
+        "            position = reached_by_majority(map(self._match_of, current.members))\n",
         is_quick=False,
     ),
     Mutant(
@@ -146,13 +147,13 @@ MUTANTS = (
     Mutant(
         "the leader of two voters steps down when isolated",
         LEADER,
-        "        return replica.commit >= self.opening_end and replica.history.is_one_of",
-        "        return replica.commit < self.opening_end and replica.history.is_one_of",
+        "        return replica.commit >= self.term_start_end and replica.history.is_one_of",
+        "        return replica.commit < self.term_start_end and replica.history.is_one_of",
     ),
     Mutant(
         "the membership changes before the term's opening entry commits",
         RAFT,
-        "        if replica.commit < leader.opening_end:\n",
+        "        if replica.commit < leader.term_start_end:\n",
         "        if False:\n",
     ),
     Mutant(
@@ -164,20 +165,20 @@ MUTANTS = (
     Mutant(
         "a removed leader does not step down",
         LEADER,
-        "                self._leave()\n                return\n",
+        "                self._step_down_after_removal()\n                return\n",
         "                pass\n",
         is_quick=False,
     ),
     Mutant(
         "a leader confirms its leadership without asking the followers",
         LEADER,
-        "        self._asked.append((self._round + 1, ticket))\n",
+        "        self._confirmations.append((self._round + 1, ticket))\n",
         "        self._replica.perform(Confirmed(ticket, ok=True))\n        return\n",
     ),
     Mutant(
         "a leader confirms its leadership before its opening entry commits",
         LEADER,
-        "        if self._replica.commit < self.opening_end:\n"
+        "        if self._replica.commit < self.term_start_end:\n"
         "            self._replica.perform(Confirmed(ticket, ok=False))\n            return\n",
         "",
     ),
@@ -191,8 +192,8 @@ MUTANTS = (
     Mutant(
         "a late, short append truncates the log",
         FOLLOWER,
-        "        is_new = self._take(entries)\n",
-        "        is_new = self._take(entries)\n"
+        "        is_new = self._append_entries(entries)\n",
+        "        is_new = self._append_entries(entries)\n"
         "        if max(message.end, replica.commit) < view.end:\n"
         "            self._truncate(max(message.end, replica.commit))\n",
     ),
@@ -224,7 +225,7 @@ MUTANTS = (
     Mutant(
         "the previous position is compared without control entries",
         "replication/log_view.py",
-        "        return raft_log.holds(position, self._log.end) and "
+        "        return raft_log.contains(position, self._log.end) and "
         "raft_log.term_before(position) == term\n",
         "        return position <= self._log.end and "
         "raft_log.epoch_at(Offset(position.offset - 1)) == term\n",
@@ -245,45 +246,45 @@ MUTANTS = (
     Mutant(
         "a reset is acked before it is durable",
         FOLLOWER,
-        "        replica.stored = self._told = None\n",
-        "        replica.stored, self._told = base, None\n",
+        "        replica.stored = self._last_acked = None\n",
+        "        replica.stored, self._last_acked = base, None\n",
         is_quick=False,
     ),
     Mutant(
         "a rebuilding replica votes before it has the committed entries",
         FOLLOWER,
-        "        if self._ackable() < named:\n            return\n",
-        "        named = min(named, self._ackable())\n",
+        "        if self._ackable() < target:\n            return\n",
+        "        target = min(target, self._ackable())\n",
         is_quick=False,
     ),
     Mutant(
         "a rebuilding replica votes without the leader confirming its incarnation",
         FOLLOWER,
         "        replica.commit_to(min(commit, replica.verified))\n"
-        "        replica.view.forget(replica.commit.offset)\n",
+        "        replica.view.trim_cache(replica.commit.offset)\n",
         "        replica.commit_to(min(commit, replica.verified))\n"
-        "        self._named = min(commit, self._named or commit)\n",
+        "        self._catch_up_target = min(commit, self._catch_up_target or commit)\n",
         is_quick=False,
     ),
     Mutant(
         "a rebuilding replica does not compare the confirmed incarnation",
         FOLLOWER,
-        "        if message.life == self._replica.state.life and self._named is None:\n",
-        "        if self._named is None:\n",
+        "        if message.life == self._replica.state.life and self._catch_up_target is None:\n",
+        "        if self._catch_up_target is None:\n",
         is_quick=False,
     ),
     Mutant(
         "a rebuilding replica votes before the leader's opening entry commits",
         FOLLOWER,
-        "        if replica.view.term_before(max(named, replica.view.base)) == replica.term:\n",
+        "        if replica.view.term_before(max(target, replica.view.base)) == replica.term:\n",
         "        if replica.term >= replica.state.no_vote_up_to:\n",
         is_quick=False,
     ),
     Mutant(
         "a rebuilding replica never regains its vote within the term",
         FOLLOWER,
-        "        if named is None or replica.may_vote or replica.stored is None:\n",
-        "        if named is None or replica.may_vote or replica.stored is None or "
+        "        if target is None or replica.may_vote or replica.stored is None:\n",
+        "        if target is None or replica.may_vote or replica.stored is None or "
         "replica.term <= replica.state.no_vote_up_to:\n",
     ),
     # -- the log and its write order
@@ -352,20 +353,20 @@ MUTANTS = (
     Mutant(
         "recovery truncates only in memory",
         RECOVERY,
-        "    disk.replace_own(raft_log.encode(seed=disk.place.seed))\n",
-        "    disk.open_raft_log(len(raft_log.encode(seed=disk.place.seed)))\n",
+        "    disk.replace_control(raft_log.encode(seed=disk.files.seed))\n",
+        "    disk.open_raft_log(len(raft_log.encode(seed=disk.files.seed)))\n",
     ),
     Mutant(
         "recovery does not rewrite data that may exist only in the page cache",
         "storage/log/segment_recovery.py",
-        "            report.rewritten_bytes += _write_again(disk, segment, begin)\n",
+        "            report.rewritten_bytes += _rewrite(disk, segment, begin)\n",
         "            report.rewritten_bytes += begin\n",
         is_quick=False,
     ),
     Mutant(
         "corruption below the durable mark is taken for a torn tail",
         RECOVERY,
-        "    _check_mark(disk, mark, own, own_end, found, report.end)\n",
+        "    _check_mark(disk, mark, control, control_count, found, report.end)\n",
         "    if report.end < mark.position:\n        disk.set_mark(mark_at(report.end, "
         "found.segments[-1]))\n",
     ),
@@ -381,13 +382,13 @@ MUTANTS = (
         PARTITION,
         "        if end <= self._driver.committed:\n",
         "        if end > self._driver.committed:\n"
-        "            _end_well(self._commit_waits.release(end))\n",
+        "            _complete_all(self._commit_waits.release(end))\n",
     ),
     Mutant(
         "a deposed leader acks its waiting requests",
         PARTITION,
         "        if self._was_leader:\n            self.end_waits(",
-        "        if self._was_leader:\n            _end_well(self._commit_waits.drain())\n"
+        "        if self._was_leader:\n            _complete_all(self._commit_waits.drain())\n"
         "            self.end_waits(",
     ),
     Mutant(
@@ -412,18 +413,18 @@ MUTANTS = (
         "a new log start offset is acked before it commits",
         PARTITION,
         "        self._log_start_waits.add(Position(before_offset, 0), wait)\n",
-        "        wait.ended(None)\n",
+        "        wait.on_complete(None)\n",
     ),
     Mutant(
         "batches from the leader reserve no memory",
         DRIVER,
-        "                    self._told_owner().on_taken(effect.size_bytes)\n",
+        "                    self._require_owner().on_batch_received(effect.size_bytes)\n",
         "                    pass\n",
     ),
     Mutant(
         "a write job that ran out of space is never retried",
         DRIVER,
-        "        if self._job is not None and self._job_waits:\n",
+        "        if self._job is not None and self._job_needs_space:\n",
         "        if False:\n",
         is_quick=False,
     ),

@@ -7,7 +7,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from ringlog.broker.replicas.disk_io import ShellDisk
+from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
 from ringlog.storage.log.partition_log import PartitionLog
@@ -17,7 +17,7 @@ from ringlog.storage.types import Position
 from ringlog.tools.simulator.cluster.options import Topic, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.world import ClusterWorld
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 STEPS = 3_000
 BUDGET = 40
@@ -25,10 +25,10 @@ BUDGET = 40
 
 
 def _forget_votes(
-    self: ShellDisk, state: RaftState, on_done: Callable[[Exception | None], None]
+    self: RuntimeDisk, state: RaftState, on_done: Callable[[Exception | None], None]
 ) -> None:
     del state
-    self._shell.run(lambda: None, lambda _result, error: on_done(error))
+    self._runtime.run(lambda: None, lambda _result, error: on_done(error))
 
 
 def _answer_at_once(self: Partition, end: Position, wait: Any) -> None:
@@ -38,7 +38,7 @@ def _answer_at_once(self: Partition, end: Position, wait: Any) -> None:
 
 BROKEN: list[tuple[type, str, object, set[str]]] = [
     (Driver, "stored", property(lambda self: self._log.end), {"GO2"}),
-    (ShellDisk, "save_state", _forget_votes, {"GO1"}),
+    (RuntimeDisk, "save_state", _forget_votes, {"GO1"}),
     (ProducerTable, "check", lambda _self, _header: None, {"HISTORY"}),
     (Partition, "await_commit", _answer_at_once, {"HISTORY"}),
     (Partition, "high_watermark", property(lambda self: self.log.end.offset), {"HISTORY", "BP3"}),
@@ -69,14 +69,14 @@ def test_deliberate_bug_is_detected(
 
 
 def test_failing_run_shrinks_to_fewer_steps() -> None:
-    told: list[str] = []
+    log_lines: list[str] = []
     with mock.patch.object(Driver, "stored", property(lambda self: self._log.end)):
         result = run_seed(0, STEPS)
-        small = shrink(result, told.append)
+        small = shrink(result, log_lines.append)
         assert run_seed(small.seed, small.steps, small.without).failure == small.failure
     assert small.invariant == result.invariant == "GO2"
     assert small.steps < result.steps
-    assert told
+    assert log_lines
 
 
 def test_stale_end_offset_from_a_deposed_leader_is_detected() -> None:
@@ -99,6 +99,6 @@ def test_stale_end_offset_from_a_deposed_leader_is_detected() -> None:
 def _failure_of(world: ClusterWorld) -> str:
     try:
         world.run(9_000)
-    except Broken as broken:
+    except Violation as broken:
         return str(broken)
     return ""

@@ -14,8 +14,8 @@ from ringlog.client.errors import BrokerError
 from ringlog.tools.simulator.raft.faults import may_vote
 from ringlog.tools.simulator.raft.options import Fault, draw
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.violation import Broken
 from ringlog.tools.simulator.raft.world import Group, Options, World, stream
+from ringlog.tools.simulator.violation import Violation
 
 SEEDS = 60
 
@@ -26,14 +26,14 @@ class Operator:
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
         self._rng = rng
-        self.look()
+        self.request_rebuild()
 
-    def look(self) -> None:
+    def request_rebuild(self) -> None:
         """Send a request to a random leader, which decides after a delay for follower responses."""
         world, rng = self._world, self._rng
-        if world.is_calm:
+        if world.faults_ended:
             return
-        world.schedule.after_ms(rng.randint(20, 500), self.look)
+        world.scheduler.after_ms(rng.randint(20, 500), self.request_rebuild)
         group = rng.choice(world.groups)
         leader = world.leader_of(group.number)
         if leader is None:
@@ -44,17 +44,17 @@ class Operator:
         leader.node.later(rng.randint(0, 700), "refetch", decide, leader)
 
     def _decide(self, group: Group, leader: Replica, target: str, asked_ms: int) -> None:
-        is_known = leader.raft.is_given_up(target)
+        is_known = leader.raft.is_discarding(target)
         try:
-            leader.check_leads()
-            leader.group.give_up(target, asked_ms)
+            leader.check_is_leader()
+            leader.group.order_discard(target, asked_ms)
         except BrokerError:
             self._world.counts["rebuild refused"] += 1
             return
         if is_known:
             return
         self._world.counts["rebuild accepted"] += 1
-        group.judge.damaged.add(target)
+        group.checker.damaged.add(target)
         voters = leader.raft.configuration.voters
         whole = [
             replica
@@ -65,7 +65,7 @@ class Operator:
             and replica.log.durable >= leader.raft.committed
         ]
         if 2 * len(whole) <= len(voters):
-            raise Broken(
+            raise Violation(
                 "LD9", f"without {target}, {len(whole)} of {len(voters)} logs are complete"
             )
 
@@ -81,8 +81,8 @@ def run(seed: int) -> Counter[str]:
     world.begin()
     Operator(world, stream(seed, "operator"))
     world.faults.begin()
-    world.schedule.run_until(10_000)
-    world.settle()
+    world.scheduler.run_until_ms(10_000)
+    world.recover()
     return world.counts
 
 
@@ -91,7 +91,7 @@ def test_forced_rebuilds_lose_no_acked_records() -> None:
     for seed in range(SEEDS):
         try:
             counts += run(seed)
-        except Broken as error:
+        except Violation as error:
             pytest.fail(f"seed {seed}: {error}")
     for what in (
         "rebuild accepted",

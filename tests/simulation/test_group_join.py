@@ -11,8 +11,8 @@ from ringlog.client.protocol.messages import ACKS_ALL, ProducePartition, Produce
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.world import silence
-from tests.simulation.calm_groups import TOPIC, CalmWorld
+from ringlog.tools.simulator.cluster.world import logging_disabled
+from tests.simulation.fault_free_group import TOPIC, FaultFreeWorld
 
 PARTITIONS = 12
 MEMBERS = 6
@@ -34,7 +34,7 @@ def load(client: ClientProcess, pace_us: int = PACE_US) -> None:
     client.later(pace_us, Kind.CALL, lambda _: load(client, pace_us))
 
 
-def longest_gap_ms(world: CalmWorld, begin_us: int, end_us: int) -> float:
+def longest_gap_ms(world: FaultFreeWorld, begin_us: int, end_us: int) -> float:
     """Return the longest gap between a partition's processed records that ends in the window."""
     gaps_us = []
     for number in range(PARTITIONS):
@@ -48,21 +48,21 @@ def longest_gap_ms(world: CalmWorld, begin_us: int, end_us: int) -> float:
 
 
 def test_joining_member_does_not_pause_consumption() -> None:
-    world = CalmWorld(PARTITIONS)
-    with silence():
+    world = FaultFreeWorld(PARTITIONS)
+    with logging_disabled():
         world._begin()
         for number in range(MEMBERS):
-            world.come(number)
-        world.until(lambda: world.are_in(MEMBERS) and world.is_settled())
+            world.start_member(number)
+        world.until(lambda: world.have_joined(MEMBERS) and world.is_balanced())
         producer = world.client("p")
         producer.call(lambda: load(producer))
         loaded_us = world.events.now_us
         world.until(lambda: world.events.now_us >= loaded_us + 2 * WINDOW_US)
         joined_us = world.events.now_us
-        world.come(MEMBERS)
+        world.start_member(MEMBERS)
         world.until(lambda: world.events.now_us >= joined_us + WINDOW_US)
-    assert world.are_in(MEMBERS + 1)
-    assert world.is_settled()
+    assert world.have_joined(MEMBERS + 1)
+    assert world.is_balanced()
     before_ms = longest_gap_ms(world, joined_us - WINDOW_US, joined_us)
-    behind_ms = longest_gap_ms(world, joined_us, joined_us + WINDOW_US)
-    assert behind_ms <= 1.5 * before_ms
+    after_ms = longest_gap_ms(world, joined_us, joined_us + WINDOW_US)
+    assert after_ms <= 1.5 * before_ms

@@ -10,19 +10,19 @@ from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.group_workload import GROUP_ID
 from ringlog.tools.simulator.cluster.introspection import coordinators_of
-from ringlog.tools.simulator.cluster.world import silence
-from tests.simulation.calm_groups import CalmWorld
+from ringlog.tools.simulator.cluster.world import logging_disabled
+from tests.simulation.fault_free_group import FaultFreeWorld
 from tests.simulation.test_group_join import PARTITIONS, load, longest_gap_ms
 
 MEMBERS = 3
 HANG_US = 12_000_000
 PACE_US = 100_000
-LOOK_MS = 1_000
+LOOKUP_INTERVAL_MS = 1_000
 """The interval at which a member looks up its coordinator while it gets no responses."""
 SLACK_MS = 500
 
 
-def coordinators(world: CalmWorld) -> list[BrokerProcess]:
+def coordinators(world: FaultFreeWorld) -> list[BrokerProcess]:
     """Return the brokers that consider themselves the group's coordinator."""
     number = coordinator_partition(GROUP_ID)
     return [
@@ -37,12 +37,12 @@ def coordinators(world: CalmWorld) -> list[BrokerProcess]:
 def test_members_keep_their_sessions_when_the_coordinator_hangs(
     session_ms: int, *, works: bool
 ) -> None:
-    world = CalmWorld(PARTITIONS, session_timeout_ms=session_ms)
-    with silence():
+    world = FaultFreeWorld(PARTITIONS, session_timeout_ms=session_ms)
+    with logging_disabled():
         world._begin()
         for number in range(MEMBERS):
-            world.come(number)
-        world.until(lambda: world.are_in(MEMBERS) and world.is_settled())
+            world.start_member(number)
+        world.until(lambda: world.have_joined(MEMBERS) and world.is_balanced())
         if works:
             producer = world.client("p")
             producer.call(lambda: load(producer, PACE_US))
@@ -50,7 +50,7 @@ def test_members_keep_their_sessions_when_the_coordinator_hangs(
         ids = [member.core.member.member_id for member in world.members]
         (hung,) = coordinators(world)
         hung.pause()
-        world.peers.watch(hung.place)
+        world.peers.start_timeouts(hung.name)
         hung_us = world.events.now_us
         replaced_s = world.until(lambda: len(coordinators(world)) == 2)
         world.until(lambda: world.events.now_us >= hung_us + HANG_US)
@@ -61,4 +61,4 @@ def test_members_keep_their_sessions_when_the_coordinator_hangs(
     )
     if works:
         gap_ms = longest_gap_ms(world, hung_us, hung_us + HANG_US)
-        assert gap_ms <= replaced_s * 1000 - hung_us / 1000 + LOOK_MS + SLACK_MS
+        assert gap_ms <= replaced_s * 1000 - hung_us / 1000 + LOOKUP_INTERVAL_MS + SLACK_MS

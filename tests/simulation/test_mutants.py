@@ -13,7 +13,7 @@ import pytest
 from tests.simulation.mutant_trial import ROOT, mutated_source
 from tests.simulation.mutants import FEW_SEEDS, MUTANTS, Mutant
 
-MOST_SEEDS = 400
+MAX_SEEDS = 400
 TRIAL_S = 900
 
 
@@ -53,4 +53,4 @@ def test_quick_mutants_are_detected() -> None:
 
 @pytest.mark.long
 def test_all_mutants_are_detected() -> None:
-    assert survivors(list(range(len(MUTANTS))), MOST_SEEDS) == []
+    assert survivors(list(range(len(MUTANTS))), MAX_SEEDS) == []

@@ -11,18 +11,18 @@ from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.tools.simulator.raft.options import WEIGHTS, Fault
-from ringlog.tools.simulator.raft.violation import Broken
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
+from ringlog.tools.simulator.violation import Violation
 
 SEEDS = 250
 LONG_SEEDS = range(1_000, 4_000)
 
 
-def judged(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
+def run_or_fail(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
     """Run one seed, or fail the test with the parameters that reproduce the violation."""
     try:
         return run(seed, ms, Options(**options))  # type: ignore[arg-type]  # mixed types
-    except Broken as error:
+    except Violation as error:
         pytest.fail(f"seed {seed}, {ms} ms, {options}: {error}")
 
 
@@ -34,7 +34,7 @@ def test_invariants_hold_and_groups_recover(
     events = messages = 0
     began_s = time.process_time()
     for seed in range(SEEDS):
-        report = judged(seed)
+        report = run_or_fail(seed)
         counts.update(report.counts)
         events, messages = events + report.events, messages + report.messages
     took_s = time.process_time() - began_s
@@ -58,14 +58,14 @@ def test_invariants_hold_and_groups_recover(
     ids=["few", "many"],
 )
 def test_invariants_hold_when_followers_run_out_of_space(seeds: range) -> None:
-    assert sum(judged(seed, full_disks=True).counts["no room"] for seed in seeds)
+    assert sum(run_or_fail(seed, full_disks=True).counts["no room"] for seed in seeds)
 
 
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))
 def test_same_seed_gives_the_same_run(profile: str) -> None:
-    first, second = (judged(7, 5_000, profile=profile) for _ in range(2))
+    first, second = (run_or_fail(7, 5_000, profile=profile) for _ in range(2))
     assert first == second
-    assert first.crc != judged(8, 5_000, profile=profile).crc
+    assert first.crc != run_or_fail(8, 5_000, profile=profile).crc
 
 
 def test_simulator_runs_the_production_classes() -> None:
@@ -81,4 +81,4 @@ def test_simulator_runs_the_production_classes() -> None:
 @pytest.mark.long
 def test_invariants_hold_in_long_runs() -> None:
     for seed in LONG_SEEDS:
-        judged(seed, 60_000)
+        run_or_fail(seed, 60_000)

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from ringlog.tools.simulator.cluster.options import TROUBLES, draw_options
+from ringlog.tools.simulator.cluster.options import FAULT_KINDS, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed
 
 STEPS = 4_000
@@ -89,7 +89,7 @@ def test_every_fault_occurs_and_a_third_of_events_are_messages() -> None:
         for name, count in result.counts.items():
             counts[name] = counts.get(name, 0) + count
     assert counts["message"] * 3 >= events
-    assert {kind for kind in TROUBLES if counts.get(kind)} == set(TROUBLES)
+    assert {kind for kind in FAULT_KINDS if counts.get(kind)} == set(FAULT_KINDS)
     for worth in ("election", "entry", "write stored", "reads", "admin answered", "fatal"):
         assert counts[worth] > 0, worth
 

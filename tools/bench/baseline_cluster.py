@@ -33,9 +33,9 @@ def serve(up: str, downs: list[str], path: str) -> None:
     end = 0
     while True:
         ready = zmq.select([router, *followers], [], [])[0]
-        for place, follower in enumerate(followers, 1):
+        for index, follower in enumerate(followers, 1):
             while follower in ready and follower.poll(0):
-                flushed[place] = int.from_bytes(follower.recv(), "big")
+                flushed[index] = int.from_bytes(follower.recv(), "big")
         parts: list[bytes | memoryview] = []
         while router in ready and len(parts) < 2 * 16 and router.poll(0):
             identity, frame = router.recv_multipart(copy=False)
@@ -65,7 +65,7 @@ def running(folder: Path, *, replicas: int) -> Iterator[Socket]:
         up, *downs = (f"{HOST}:{dealer.bind_to_random_port(HOST)}" for _ in range(replicas))
         for address in downs:
             dealer.unbind(address)  # free the port for the leader to bind
-        places = [(up, downs, f"{folder}/raw-leader.log")]
-        places += [(each, [], f"{folder}/raw-{place}.log") for place, each in enumerate(downs)]
-        with serving(serve, *places):
+        arguments = [(up, downs, f"{folder}/raw-leader.log")]
+        arguments += [(each, [], f"{folder}/raw-{index}.log") for index, each in enumerate(downs)]
+        with serving(serve, *arguments):
             yield dealer

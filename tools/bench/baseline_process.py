@@ -13,7 +13,7 @@ from multiprocessing import resource_tracker
 from pathlib import Path
 
 from ringlog.tools.bench.watch import watched
-from ringlog.tools.launch.signals import end_with, temporary_folder
+from ringlog.tools.launch.signals import die_with_parent, temporary_directory
 
 _STDERR = 2
 
@@ -22,7 +22,7 @@ _STDERR = 2
 def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterator[None]:
     """Run `serve(*args)` in a separate process for each item of `arguments`, during the block."""
     spawn = multiprocessing.get_context("spawn").Process
-    with temporary_folder() as folder, ExitStack() as stack:
+    with temporary_directory() as folder, ExitStack() as stack:
         # The children inherit the blocked SIGINT. This process receives it once it is unblocked.
         resource_tracker.ensure_running()  # if started later, it would unblock SIGINT
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -42,6 +42,6 @@ def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterato
 
 
 def _logged(parent: int, log: Path, serve: Callable[..., None], *arguments: object) -> None:
-    end_with(parent)
+    die_with_parent(parent)
     os.dup2(os.open(log, os.O_WRONLY), _STDERR)
     serve(*arguments)

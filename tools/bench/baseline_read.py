@@ -17,7 +17,7 @@ from ringlog.tools.bench.baseline_process import serving
 
 CHUNK_BYTES = 1 << 20
 Socket = zmq.Socket[bytes]
-AHEAD = 16
+QUEUED_CHUNKS = 16
 """Maximum number of chunks queued on each socket."""
 
 
@@ -47,7 +47,7 @@ def read(files: list[Path]) -> int:
 def serve(address: str, files: list[Path]) -> None:
     """Answer each request with all chunks of `files` and then an empty frame, forever."""
     socket: Socket = zmq.Context.instance().socket(zmq.DEALER)
-    socket.setsockopt(zmq.SNDHWM, AHEAD)
+    socket.setsockopt(zmq.SNDHWM, QUEUED_CHUNKS)
     socket.connect(address)
     while True:
         socket.recv()
@@ -63,7 +63,7 @@ def running(files: list[Path]) -> Iterator[Socket]:
     with zmq.Context.instance().socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.RCVTIMEO, 60_000)  # do not hang if the server process dies
         dealer.setsockopt(zmq.SNDTIMEO, 60_000)
-        dealer.setsockopt(zmq.RCVHWM, AHEAD)
+        dealer.setsockopt(zmq.RCVHWM, QUEUED_CHUNKS)
         dealer.setsockopt(zmq.LINGER, 0)
         address = f"tcp://127.0.0.1:{dealer.bind_to_random_port('tcp://127.0.0.1')}"
         with serving(serve, (address, files)):

@@ -5,12 +5,12 @@ from pathlib import Path
 from ringlog.tools.bench import produce
 from ringlog.tools.bench.comparison import Comparison
 from ringlog.tools.bench.plot import Chart, Line
-from ringlog.tools.bench.workdir import check_room
+from ringlog.tools.bench.workdir import check_free_space
 
 SIZES = (1, 4, 16, 64, 256, 1024, 4096, 16_384)
 """Batch sizes to measure, in records. They are capped at what fits into a producer batch."""
 
-BATCHES = 1000
+MAX_BATCHES = 1000
 """Maximum number of batches per run, so that small batch sizes do not take minutes."""
 
 
@@ -18,13 +18,15 @@ def measure(
     folder: Path | None, *, records: int, value_bytes: int, runs: int
 ) -> dict[int, Comparison]:
     """Run the produce benchmark at each of `SIZES`, with at most `records` records per run."""
-    sizes = sorted({produce.fitting(size, value_bytes) for size in SIZES})
-    most = max(max(1, min(records // size, BATCHES)) * size for size in sizes)
-    check_room(folder, produce.written_bytes(most, value_bytes, runs))  # fail before any run
+    sizes = sorted({produce.cap_batch_records(size, value_bytes) for size in SIZES})
+    max_records = max(max(1, min(records // size, MAX_BATCHES)) * size for size in sizes)
+    check_free_space(
+        folder, produce.written_bytes(max_records, value_bytes, runs)
+    )  # fail before any run
     return {
         size: produce.measure(
             folder,
-            records=min(records, BATCHES * size),
+            records=min(records, MAX_BATCHES * size),
             value_bytes=value_bytes,
             batch_records=size,
             runs=runs,
@@ -41,7 +43,7 @@ def chart(found: dict[int, Comparison]) -> Chart:
         "records per batch",
         "records/s",
         [
-            Line(name, list(found), [one.sides[place].rates.median for one in found.values()])
-            for place, name in enumerate(names)
+            Line(name, list(found), [one.sides[index].rates.median for one in found.values()])
+            for index, name in enumerate(names)
         ],
     )

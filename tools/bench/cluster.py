@@ -9,10 +9,10 @@ from pathlib import Path
 
 from ringlog.client import BatchProducer
 from ringlog.tools.bench import baseline_cluster
-from ringlog.tools.bench.cluster_processes import make_led_topic, running_cluster
+from ringlog.tools.bench.cluster_processes import create_topic_with_leaders, running_cluster
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.produce import TOPIC, cap_batch_records, raw_rate, send_all
+from ringlog.tools.bench.workdir import working_directory
 
 
 def measure(
@@ -26,16 +26,18 @@ def measure(
 ) -> Comparison:
     """Measure the cluster and the baseline alternately, `runs` times each."""
     value = b"x" * value_bytes
-    batch_records = fitting(batch_records, value_bytes)
+    batch_records = cap_batch_records(batch_records, value_bytes)
     batches = max(1, records // batch_records)
     count = batches * batch_records
     data_bytes = 2 * replication_factor * (runs + 1) * count * value_bytes
     with (
-        folder_with_room(folder, data_bytes) as place,
-        running_cluster(place) as cluster,
-        baseline_cluster.running(place, replicas=replication_factor) as socket,
+        working_directory(folder, data_bytes) as workdir,
+        running_cluster(workdir) as cluster,
+        baseline_cluster.running(workdir, replicas=replication_factor) as socket,
     ):
-        make_led_topic(cluster, TOPIC, partitions=1, replication_factor=replication_factor)
+        create_topic_with_leaders(
+            cluster, TOPIC, partitions=1, replication_factor=replication_factor
+        )
         with BatchProducer(cluster.addresses, batch_size=batch_records) as producer:
             return compare(
                 f"three brokers, one partition with replication factor {replication_factor}, "

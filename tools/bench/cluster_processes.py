@@ -22,7 +22,7 @@ TOPIC_TIMEOUT_MS = 180_000
 _POLL_S = 0.2
 
 
-def needed(broker: BrokerProcess) -> AbstractContextManager[None]:
+def watched_broker(broker: BrokerProcess) -> AbstractContextManager[None]:
     """Return a context manager that fails if the running `broker` exits during the block."""
     return watched(broker.name.replace("-", " "), broker.pid, broker.log_path)
 
@@ -33,7 +33,7 @@ def running_broker(folder: Path) -> Iterator[str]:
     broker = BrokerProcess(folder)
     try:
         broker.start()
-        with needed(broker):
+        with watched_broker(broker):
             yield broker.address
         broker.stop()
     finally:
@@ -53,15 +53,15 @@ def running_cluster(folder: Path) -> Iterator[LocalCluster]:
             ExitStack() as watches,
         ):
             for broker in cluster.brokers:
-                watches.enter_context(needed(broker))
+                watches.enter_context(watched_broker(broker))
             for address in cluster.addresses:
-                _wait_until_settled(address)
+                _wait_for_all_brokers(address)
             yield cluster
     finally:
         zookeeper.stop()
 
 
-def make_led_topic(
+def create_topic_with_leaders(
     cluster: LocalCluster, name: str, *, partitions: int, replication_factor: int
 ) -> float:
     """Create a topic and wait until every partition has a leader. Return the elapsed seconds."""
@@ -75,7 +75,7 @@ def make_led_topic(
     return time.monotonic() - began_s
 
 
-def _wait_until_settled(address: str) -> None:
+def _wait_for_all_brokers(address: str) -> None:
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     with Admin(address) as admin:
         while True:

@@ -27,7 +27,7 @@ class Side(NamedTuple):
     name: str
     run: Callable[[], float]
     """Function that performs one run and returns its rate in records per second."""
-    part: float = 1
+    cpu_scale: float = 1
     """Factor applied to the CPU time of a side that moves only 1/N of the records."""
 
 
@@ -77,7 +77,7 @@ def compare(
             rate = side.run()
             if number:
                 rates[side.name].append(rate)
-                cpu_s[side.name] += side.part * (tree_cpu_s(os.getpid()) - before_s)
+                cpu_s[side.name] += side.cpu_scale * (tree_cpu_s(os.getpid()) - before_s)
     first = sides[0].name
     return Comparison(
         what=what,

@@ -15,8 +15,8 @@ from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
 from ringlog.tools.bench import baseline_read
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored, fitting
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, cap_batch_records, check_stored
+from ringlog.tools.bench.workdir import working_directory
 
 POLL_S = 60.0
 KEYED_TOPIC = "bench-keyed"
@@ -28,10 +28,10 @@ def measure(
     folder: Path | None, *, records: int, value_bytes: int, batch_records: int, runs: int
 ) -> Comparison:
     """Read `records` records with each kind of consumer. Each group has one member."""
-    batch_records = fitting(batch_records, value_bytes)
+    batch_records = cap_batch_records(batch_records, value_bytes)
     with (
-        folder_with_room(folder, 2 * records * value_bytes) as place,
-        running_broker(place) as address,
+        working_directory(folder, 2 * records * value_bytes) as workdir,
+        running_broker(workdir) as address,
     ):
         fill(address, TOPIC, value_bytes, records, batch_records)
         fill(address, KEYED_TOPIC, value_bytes, records, batch_records, key=KEY, headers=HEADERS)
@@ -42,7 +42,7 @@ def measure(
         with (
             Consumer(TOPIC, bootstrap_servers=address) as consumer,
             reading_async(address) as read_async,
-            baseline_read.running(segments(place)) as socket,
+            baseline_read.running(segments(workdir)) as socket,
         ):
             return compare(
                 f"one partition, batches of {batch_records:,}; groups acknowledge each record",

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import msgspec
 
-from ringlog.tools.bench.cluster_processes import make_led_topic, running_cluster
+from ringlog.tools.bench.cluster_processes import create_topic_with_leaders, running_cluster
 from ringlog.tools.bench.process_usage import Usage, usage_of
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 _log = logging.getLogger(__name__)
 
@@ -47,11 +47,11 @@ def measure(
 ) -> IdleFigures:
     """Start a cluster, let it become idle, and measure its resource use for `seconds`."""
     with (
-        folder_with_room(folder) as place,
-        running_cluster(place) as cluster,
+        working_directory(folder) as workdir,
+        running_cluster(workdir) as cluster,
     ):
         _log.info("creating %s partitions", f"{partitions:,}")
-        made_s = make_led_topic(
+        made_s = create_topic_with_leaders(
             cluster, TOPIC, partitions=partitions, replication_factor=replication_factor
         )
         _log.info("leaving the brokers idle for %d s", SETTLE_S + seconds)

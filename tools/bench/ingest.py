@@ -15,7 +15,7 @@ import zmq
 
 from ringlog import __version__
 from ringlog.client import Admin
-from ringlog.client.network.connection import GREETING_ID, Link
+from ringlog.client.network.connection import HANDSHAKE_ID, Connection
 from ringlog.client.protocol.framing import decode_body, decode_response, encode_request
 from ringlog.client.protocol.messages import (
     APIS,
@@ -29,7 +29,7 @@ from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.produce import TOPIC
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 TIMEOUT_MS = 60_000
 ACKS_ALL = -1
@@ -45,9 +45,9 @@ def measure(
     batch = encode_batch(values, timestamps=time.time_ns() // 1_000_000)
     records = batches * len(values)
     with (
-        folder_with_room(folder, 2 * (runs + 1) * batches * len(batch)) as place,
-        running_broker(place) as address,
-        baseline_write.running(place, flush=flush) as socket,
+        working_directory(folder, 2 * (runs + 1) * batches * len(batch)) as workdir,
+        running_broker(workdir) as address,
+        baseline_write.running(workdir, flush=flush) as socket,
     ):
         with Admin(address) as admin:
             admin.create_topic(TOPIC, config={} if flush else {"flush.policy": "os"})
@@ -77,15 +77,15 @@ def send_all(
     start = time.perf_counter()
     for number in range(batches):
         if number >= baseline_write.IN_FLIGHT:
-            _check_answer(socket)
-        header = encode_request(ApiKey.PRODUCE, version, GREETING_ID + 1 + number, body)
+            _check_response(socket)
+        header = encode_request(ApiKey.PRODUCE, version, HANDSHAKE_ID + 1 + number, body)
         socket.send_multipart((header, batch), copy=False)
     for _ in range(min(batches, baseline_write.IN_FLIGHT)):
-        _check_answer(socket)
+        _check_response(socket)
     return time.perf_counter() - start
 
 
-def _check_answer(socket: baseline_write.Socket) -> None:
+def _check_response(socket: baseline_write.Socket) -> None:
     response = decode_response(socket.recv())
     assert response.error is None, response.error
     (result,) = decode_body(response.body, _results).results
@@ -100,7 +100,7 @@ def connected(address: str) -> Iterator[baseline_write.Socket]:
         socket.setsockopt(zmq.RCVTIMEO, TIMEOUT_MS)
         socket.setsockopt(zmq.SNDTIMEO, TIMEOUT_MS)
         socket.connect(f"tcp://{address}")
-        socket.send(Link(address).greeting("ringlog-bench", __version__))
+        socket.send(Connection(address).handshake_request("ringlog-bench", __version__))
         assert decode_response(socket.recv()).error is None, "the broker rejected the handshake"
         yield socket
     finally:

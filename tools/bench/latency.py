@@ -15,7 +15,7 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.stats import Spread, percentile, ratios, spread
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 TOPIC = "bench"
 RESULT_TIMEOUT_S = 30
@@ -40,7 +40,7 @@ def measure(folder: Path | None, *, blocks: int) -> LatencyFigures:
     value = b"x" * 100
     rows: list[tuple[float, float, float, float]] = []
     with (
-        folder_with_room(folder) as place,
+        working_directory(folder) as place,
         running_broker(place) as address,
         baseline_write.running(place, flush=False) as socket,
     ):
@@ -48,14 +48,14 @@ def measure(folder: Path | None, *, blocks: int) -> LatencyFigures:
             admin.create_topic(TOPIC)
         with BatchProducer(address) as producer:
             for block in range(blocks + 1):
-                lone = _lone_sends(producer, value)
+                sends = _time_single_sends(producer, value)
                 trips = [baseline_write.produce(socket, [value], 1) for _ in range(BLOCK)]
-                flushes = _flushes(place / "flush", value)
+                flushes = _time_flushes(place / "flush", value)
                 if block:
                     rows.append(
                         (
-                            percentile(lone, 0.5) * 1e6,
-                            percentile(lone, 0.99) * 1e6,
+                            percentile(sends, 0.5) * 1e6,
+                            percentile(sends, 0.99) * 1e6,
                             percentile(trips, 0.5) * 1e6,
                             percentile(flushes, 0.5) * 1e6,
                         )
@@ -72,7 +72,7 @@ def measure(folder: Path | None, *, blocks: int) -> LatencyFigures:
     )
 
 
-def _lone_sends(producer: BatchProducer, value: bytes) -> list[float]:
+def _time_single_sends(producer: BatchProducer, value: bytes) -> list[float]:
     times = []
     for _ in range(BLOCK):
         start = time.perf_counter()
@@ -81,7 +81,7 @@ def _lone_sends(producer: BatchProducer, value: bytes) -> list[float]:
     return times
 
 
-def _flushes(path: Path, value: bytes) -> list[float]:
+def _time_flushes(path: Path, value: bytes) -> list[float]:
     times = []
     file = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o600)
     try:

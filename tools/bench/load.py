@@ -25,14 +25,14 @@ from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.plot import Chart, Line
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
 from ringlog.tools.bench.stats import Spread, percentile, spread
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 _log = logging.getLogger(__name__)
 
 RATES = (100, 1_000, 10_000, 50_000, 100_000, 200_000, 400_000, 800_000)
 """Send rates to measure, in records per second."""
 
-SHARES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
+PERCENTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
 TICK_S = 0.001
 WARM_UP_S = 0.2
 
@@ -49,7 +49,7 @@ class LoadFigures(msgspec.Struct):
     """Latency in milliseconds over all runs, by percentile name."""
 
 
-class Sent(msgspec.Struct):
+class RunSamples(msgspec.Struct):
     """The achieved rate and the latency samples of a single run."""
 
     reached: float
@@ -62,14 +62,14 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
     found = []
     data_bytes = round(2 * sum(RATES) * (WARM_UP_S + runs * seconds) * value_bytes)
     with (
-        folder_with_room(folder, data_bytes) as place,
-        running_broker(place) as address,
-        baseline_write.running(place) as socket,
+        working_directory(folder, data_bytes) as workdir,
+        running_broker(workdir) as address,
+        baseline_write.running(workdir) as socket,
         BatchProducer(address) as producer,
     ):
         with Admin(address) as admin:
             admin.create_topic(TOPIC)
-        sides: dict[str, Callable[[int, float], Sent]] = {
+        sides: dict[str, Callable[[int, float], RunSamples]] = {
             "ringlog": lambda rate, length_s: send_at(producer, value, rate, length_s),
             "raw loop": lambda rate, length_s: raw_at(socket, value, rate, length_s),
         }
@@ -77,12 +77,14 @@ def measure(folder: Path | None, *, value_bytes: int, seconds: int, runs: int) -
             _log.info("%s records/s for %s s, %d runs", f"{rate:,}", seconds, runs)
             for run in sides.values():
                 run(rate, WARM_UP_S)
-            turns = [{side: run(rate, seconds) for side, run in sides.items()} for _ in range(runs)]
-            found += [figures(side, rate, [turn[side] for turn in turns]) for side in sides]
+            rounds = [
+                {side: run(rate, seconds) for side, run in sides.items()} for _ in range(runs)
+            ]
+            found += [figures(side, rate, [samples[side] for samples in rounds]) for side in sides]
     return found
 
 
-def figures(side: str, rate: int, sent: list[Sent]) -> LoadFigures:
+def figures(side: str, rate: int, sent: list[RunSamples]) -> LoadFigures:
     """Compute the latency percentiles of each run and their spread across runs."""
     return LoadFigures(
         side=side,
@@ -90,7 +92,7 @@ def figures(side: str, rate: int, sent: list[Sent]) -> LoadFigures:
         reached=spread([run.reached for run in sent]).median,
         latency={
             name: spread([percentile(run.latencies_s, share) * 1000 for run in sent])
-            for name, share in SHARES.items()
+            for name, share in PERCENTILES.items()
         },
     )
 
@@ -103,12 +105,12 @@ def chart(found: list[LoadFigures]) -> Chart:
         rates = [row.rate for row in rows]
         lines += [
             Line(f"{side} {name}", rates, [row.latency[name].median for row in rows])
-            for name in SHARES
+            for name in PERCENTILES
         ]
     return Chart("Latency against load, flushed before ack", "records/s", "ms", lines)
 
 
-def due(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
+def schedule(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
     """Yield (scheduled time, record count) at even intervals of at least one millisecond."""
     start_s = time.perf_counter()
     step_s = max(TICK_S, 1 / rate)
@@ -119,7 +121,7 @@ def due(rate: int, length_s: float) -> Iterator[tuple[float, int]]:
         sent = total
 
 
-def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -> Sent:
+def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -> RunSamples:
     """Send at `rate` for `length_s` seconds and wait for all acknowledgements.
 
     Raises:
@@ -137,7 +139,7 @@ def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -
             errors.append(error)
 
     start_s, records = now(), 0
-    for due_s, count in due(rate, length_s):
+    for due_s, count in schedule(rate, length_s):
         if (early_s := due_s - now()) > 0:
             time.sleep(early_s)
         last = send(TOPIC, value)
@@ -152,10 +154,10 @@ def send_at(producer: BatchProducer, value: bytes, rate: int, length_s: float) -
         raise errors[0]
     if first is not None and last is not None:
         check_stored(first.result(0), last.result(0), records)  # includes untimed records
-    return Sent(reached, latencies_s)
+    return RunSamples(reached, latencies_s)
 
 
-def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: float) -> Sent:
+def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: float) -> RunSamples:
     """Like `send_at`, but for the baseline. Receives acks while waiting for the next send."""
     latencies_s: list[float] = []
     waiting: list[float] = []
@@ -171,7 +173,7 @@ def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: flo
                 select.select([socket.fileno()], [], [], left_s)
 
     start_s, records = now(), 0
-    for due_s, count in due(rate, length_s):
+    for due_s, count in schedule(rate, length_s):
         take(due_s)
         if (early_s := due_s - now()) > 0:
             time.sleep(early_s)
@@ -181,4 +183,4 @@ def raw_at(socket: baseline_write.Socket, value: bytes, rate: int, length_s: flo
         records += count
     take(now() + FLUSH_TIMEOUT_S)
     assert not waiting, "timed out waiting for acknowledgements from the raw loop"
-    return Sent(records / (now() - start_s), latencies_s)
+    return RunSamples(records / (now() - start_s), latencies_s)

@@ -28,7 +28,7 @@ def facts(folder: Path | None) -> dict[str, object]:
     }
 
 
-def at_load(title: str) -> str:
+def with_load_average(title: str) -> str:
     """Return `title` with the one-minute load average appended."""
     return f"{title}; load average {os.getloadavg()[0]:.1f}"
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from ringlog.tools.bench.programs import find
 from ringlog.tools.bench.watch import watched
 from ringlog.tools.launch.ports import HOST, free_port
-from ringlog.tools.launch.signals import tie
+from ringlog.tools.launch.signals import child_preexec_fn
 
 if TYPE_CHECKING:
     from nats import NATS
@@ -33,11 +33,11 @@ PART = 50
 """NATS gets 1/50 of the records. It flushes once per record, so a full run would take minutes."""
 
 SUBJECT = "bench"
-TOGETHER = 1000
+FETCH_RECORDS = 1000
 """Records per fetch."""
 
 START_TIMEOUT_S = 60.0
-ANSWER_TIMEOUT_S = 60.0
+FETCH_TIMEOUT_S = 60.0
 
 CONFIGURATION = """\
 listen: "{host}:{port}"
@@ -63,8 +63,8 @@ class Peer:
     async def _produce(self, value: bytes, records: int) -> float:
         publish = self._stream.publish_async
         start = time.perf_counter()
-        for answer in [await publish(SUBJECT, value) for _ in range(records)]:
-            await answer  # raises if the server rejected the record
+        for ack in [await publish(SUBJECT, value) for _ in range(records)]:
+            await ack  # raises if the server rejected the record
         await self._stream.publish_async_completed()
         return records / (time.perf_counter() - start)
 
@@ -74,12 +74,12 @@ class Peer:
         pull = await self._stream.pull_subscribe(
             SUBJECT,
             f"group-{time.monotonic_ns()}",
-            config=ConsumerConfig(max_ack_pending=10 * TOGETHER),
+            config=ConsumerConfig(max_ack_pending=10 * FETCH_RECORDS),
         )
         start = time.perf_counter()
         left = records
         while left > 0:
-            found = await pull.fetch(min(TOGETHER, left), timeout=ANSWER_TIMEOUT_S)
+            found = await pull.fetch(min(FETCH_RECORDS, left), timeout=FETCH_TIMEOUT_S)
             left -= len(found)
             for message in found if left else found[:-1]:
                 await message.ack()
@@ -98,7 +98,7 @@ def running(folder: Path) -> Iterator[Peer]:
         process = subprocess.Popen(
             [find(SERVER) or SERVER, "-c", str(settings)],
             stderr=log,
-            preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
+            preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
         )
     try:
         with watched(SERVER, process.pid, Path(log.name)), asyncio.Runner() as loop:

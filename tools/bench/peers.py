@@ -19,9 +19,9 @@ from ringlog.tools.bench import baseline_read, baseline_write, nats_peer, plot, 
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.consume import fill, rate_of, read_in_group, segments
-from ringlog.tools.bench.produce import TOPIC, fitting, raw_rate, send_all
+from ringlog.tools.bench.produce import TOPIC, cap_batch_records, raw_rate, send_all
 from ringlog.tools.bench.programs import find
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 BATCH_RECORDS = 1024
 
@@ -76,59 +76,63 @@ def missing() -> dict[str, str]:
 
 def measure(folder: Path | None, *, records: int, value_bytes: int, runs: int) -> PeersFigures:
     """Measure produce and then consume for ringlog, the installed brokers and the baseline."""
-    batch_records = fitting(BATCH_RECORDS, value_bytes)
+    batch_records = cap_batch_records(BATCH_RECORDS, value_bytes)
     batches = max(1, records // batch_records)
     return PeersFigures(
-        _measure_in(folder, [b"x" * value_bytes] * batch_records, batches, runs),
-        _measure_out(folder, [b"x" * value_bytes] * batch_records, batches, runs),
+        _measure_produce(folder, [b"x" * value_bytes] * batch_records, batches, runs),
+        _measure_consume(folder, [b"x" * value_bytes] * batch_records, batches, runs),
     )
 
 
-def _measure_in(folder: Path | None, batch: list[bytes], batches: int, runs: int) -> Comparison:
+def _measure_produce(
+    folder: Path | None, batch: list[bytes], batches: int, runs: int
+) -> Comparison:
     value, records = batch[0], batches * len(batch)
     with (
-        _running(folder, 2 * (runs + 1) * records * len(value)) as world,
-        baseline_write.running(world.folder) as socket,
-        Admin(world.address) as admin,
-        BatchProducer(world.address, batch_size=len(batch)) as producer,
+        _running(folder, 2 * (runs + 1) * records * len(value)) as brokers,
+        baseline_write.running(brokers.folder) as socket,
+        Admin(brokers.address) as admin,
+        BatchProducer(brokers.address, batch_size=len(batch)) as producer,
     ):
         admin.create_topic(TOPIC)
         return compare(
             "into one partition or stream, flushed before they are acknowledged",
             [
                 Side("ringlog", lambda: send_all(producer, value, records)),
-                *world.sides(lambda peer, count: peer.produce(value, count), records),
+                *brokers.sides(lambda peer, count: peer.produce(value, count), records),
                 Side("raw loop", lambda: raw_rate(socket, batch, batches)),
             ],
             runs=runs,
             records=records,
             value_bytes=len(value),
-            settings=world.settings(),
+            settings=brokers.settings(),
         )
 
 
-def _measure_out(folder: Path | None, batch: list[bytes], batches: int, runs: int) -> Comparison:
+def _measure_consume(
+    folder: Path | None, batch: list[bytes], batches: int, runs: int
+) -> Comparison:
     value, records = batch[0], batches * len(batch)
-    with _running(folder, records * len(value)) as world:
-        fill(world.address, TOPIC, len(value), records, len(batch))
-        for side in world.sides(lambda peer, count: peer.produce(value, count), records):
+    with _running(folder, records * len(value)) as brokers:
+        fill(brokers.address, TOPIC, len(value), records, len(batch))
+        for side in brokers.sides(lambda peer, count: peer.produce(value, count), records):
             side.run()
-        with baseline_read.running(segments(world.folder)) as socket:
+        with baseline_read.running(segments(brokers.folder)) as socket:
             return compare(
                 "out of one partition or stream by a group that acknowledges each record",
                 [
-                    Side("ringlog", lambda: read_in_group(world.address, TOPIC, records)),
-                    *world.sides(lambda peer, count: peer.consume(count), records),
+                    Side("ringlog", lambda: read_in_group(brokers.address, TOPIC, records)),
+                    *brokers.sides(lambda peer, count: peer.consume(count), records),
                     Side("raw loop", lambda: rate_of(lambda: baseline_read.fetch(socket))),
                 ],
                 runs=runs,
                 records=records,
                 value_bytes=len(value),
-                settings=world.settings(),
+                settings=brokers.settings(),
             )
 
 
-class _World(NamedTuple):
+class _Brokers(NamedTuple):
     """A running ringlog broker and the other brokers, with their files in one directory."""
 
     folder: Path
@@ -148,11 +152,11 @@ class _World(NamedTuple):
 
 
 @contextmanager
-def _running(folder: Path | None, data_bytes: int) -> Iterator[_World]:
+def _running(folder: Path | None, data_bytes: int) -> Iterator[_Brokers]:
     """Start all brokers. `data_bytes` excludes the other brokers, which may compress data."""
     with ExitStack() as stack:
-        place = stack.enter_context(folder_with_room(folder, data_bytes))
-        address = stack.enter_context(running_broker(place))
+        workdir = stack.enter_context(working_directory(folder, data_bytes))
+        address = stack.enter_context(running_broker(workdir))
         present = [peer for peer in PEERS if peer.NAME not in missing()]
-        peers = [(peer, stack.enter_context(peer.running(place))) for peer in present]
-        yield _World(place, address, peers)
+        peers = [(peer, stack.enter_context(peer.running(workdir))) for peer in present]
+        yield _Brokers(workdir, address, peers)

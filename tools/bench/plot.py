@@ -22,17 +22,17 @@ class Line(NamedTuple):
     """One data series. All coordinates must be positive."""
 
     name: str
-    places: Sequence[float]
-    values: Sequence[float]
+    x: Sequence[float]
+    y: Sequence[float]
 
 
 class Chart(NamedTuple):
     """A chart of several data series on shared axes."""
 
     title: str
-    across: str
+    x_label: str
     """Label of the x axis, with its unit."""
-    up: str
+    y_label: str
     """Label of the y axis, with its unit."""
     lines: Sequence[Line]
 
@@ -51,12 +51,12 @@ def write_png(chart: Chart, path: Path) -> None:
     FigureCanvasAgg(figure)
     axes = figure.add_subplot()
     for line in chart.lines:
-        axes.plot(line.places, line.values, marker="o", label=line.name)
+        axes.plot(line.x, line.y, marker="o", label=line.name)
     axes.set_xscale("log")
     axes.set_yscale("log")
     axes.set_title(chart.title)
-    axes.set_xlabel(chart.across)
-    axes.set_ylabel(chart.up)
+    axes.set_xlabel(chart.x_label)
+    axes.set_ylabel(chart.y_label)
     axes.grid(visible=True, which="both", alpha=0.3)
     axes.legend()
     figure.savefig(path, format="png", dpi=120)
@@ -70,16 +70,16 @@ def as_text(chart: Chart) -> str:
     plotext.plotsize(WIDTH, HEIGHT)
     plotext.theme("clear")
     for line, marker in zip(chart.lines, itertools.cycle(MARKERS), strict=False):
-        plotext.plot(list(line.places), list(line.values), label=line.name, marker=marker)
-    places = sorted({place for line in chart.lines for place in line.places})
+        plotext.plot(list(line.x), list(line.y), label=line.name, marker=marker)
+    ticks = sorted({tick for line in chart.lines for tick in line.x})
     plotext.xscale("log")
-    plotext.xticks(places, [f"{place:,}" for place in places])
-    tens = decades([value for line in chart.lines for value in line.values])
+    plotext.xticks(ticks, [f"{tick:,}" for tick in ticks])
+    tens = decades([value for line in chart.lines for value in line.y])
     plotext.yscale("log")
     plotext.yticks(tens, [f"{ten:,.9g}" for ten in tens])
     plotext.title(chart.title)
-    plotext.xlabel(chart.across)
-    plotext.ylabel(chart.up)
+    plotext.xlabel(chart.x_label)
+    plotext.ylabel(chart.y_label)
     return str(plotext.uncolorize(plotext.build()))
 
 

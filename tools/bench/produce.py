@@ -18,7 +18,7 @@ from ringlog.client.producer.delivery import RecordMetadata
 from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 TOPIC = "bench"
 FLUSH_TIMEOUT_S = 120
@@ -34,13 +34,13 @@ def measure(
 ) -> Comparison:
     """Measure `BatchProducer`, `AsyncBatchProducer` and the baseline alternately."""
     value = b"x" * value_bytes
-    batch_records = fitting(batch_records, value_bytes)
+    batch_records = cap_batch_records(batch_records, value_bytes)
     batches = max(1, records // batch_records)
     count = batches * batch_records
     with (
-        folder_with_room(folder, written_bytes(count, value_bytes, runs)) as place,
-        running_broker(place) as address,
-        baseline_write.running(place) as socket,
+        working_directory(folder, written_bytes(count, value_bytes, runs)) as workdir,
+        running_broker(workdir) as address,
+        baseline_write.running(workdir) as socket,
         BatchProducer(address, batch_size=batch_records) as producer,
         sending_async(address, batch_records) as send_async,
     ):
@@ -64,7 +64,7 @@ def written_bytes(records: int, value_bytes: int, runs: int) -> int:
     return 3 * (runs + 1) * records * value_bytes
 
 
-def fitting(batch_records: int, value_bytes: int) -> int:
+def cap_batch_records(batch_records: int, value_bytes: int) -> int:
     """Cap `batch_records` at the number of values that fit into the producer's `batch_bytes`.
 
     Without the cap, the baseline would send larger batches than the producer, or reject its own.

@@ -19,7 +19,7 @@ from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.consume import read_in_group
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 
 SAMPLE_BYTES = 1 << 20
 """Approximate size of the sample that is generated for each kind and sent repeatedly."""
@@ -53,12 +53,12 @@ def measure(
     folder: Path | None, *, records: int, value_bytes: int, runs: int
 ) -> dict[str, Comparison]:
     """Measure all kinds of records, and return a "produce" and a "consume" comparison."""
-    in_turns = partial(compare, runs=runs, records=records, value_bytes=value_bytes)
+    run_comparison = partial(compare, runs=runs, records=records, value_bytes=value_bytes)
     samples = {name: list(_sample(kind, value_bytes)) for name, kind in KINDS.items()}
     mean_bytes = sum(fmean(len(row[0]) for row in sample) for sample in samples.values())
     with (
-        folder_with_room(folder, round((runs + 1) * records * mean_bytes)) as place,
-        running_broker(place) as address,
+        working_directory(folder, round((runs + 1) * records * mean_bytes)) as workdir,
+        running_broker(workdir) as address,
         Admin(address) as admin,
         BatchProducer(address) as producer,
     ):
@@ -69,8 +69,10 @@ def measure(
             writers.append(Side(name, partial(_send_all, producer, topic, sample, records)))
             readers.append(Side(name, partial(read_in_group, address, topic, records)))
         return {
-            "produce": in_turns("BatchProducer, flushed before they are acknowledged", writers),
-            "consume": in_turns("a group that acknowledges each record", readers),
+            "produce": run_comparison(
+                "BatchProducer, flushed before they are acknowledged", writers
+            ),
+            "consume": run_comparison("a group that acknowledges each record", readers),
         }
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from ringlog.tools.bench.programs import find
 from ringlog.tools.bench.watch import watched
 from ringlog.tools.launch.ports import HOST, free_port
-from ringlog.tools.launch.signals import tie
+from ringlog.tools.launch.signals import child_preexec_fn
 
 if TYPE_CHECKING:
     from redis import Redis
@@ -28,7 +28,7 @@ MODULES: tuple[str, ...] = ("redis", "hiredis")
 INSTALL = "sudo apt-get install -y redis-server"
 PART = 1
 STREAM = "bench"
-TOGETHER = 1000
+PIPELINE_RECORDS = 1000
 """Records per round trip."""
 
 START_TIMEOUT_S = 60.0
@@ -43,9 +43,9 @@ class Peer:
     def produce(self, value: bytes, records: int) -> float:
         """Add `records` records and wait for the replies. Return records per second."""
         start = time.perf_counter()
-        for begin in range(0, records, TOGETHER):
+        for begin in range(0, records, PIPELINE_RECORDS):
             pipeline = self._client.pipeline(transaction=False)
-            for _ in range(min(TOGETHER, records - begin)):
+            for _ in range(min(PIPELINE_RECORDS, records - begin)):
                 pipeline.xadd(STREAM, {"value": value})
             pipeline.execute()
         return records / (time.perf_counter() - start)
@@ -58,7 +58,7 @@ class Peer:
         left = records
         while left > 0:
             ((_, entries),) = self._client.xreadgroup(
-                group, "member", {STREAM: ">"}, count=min(TOGETHER, left)
+                group, "member", {STREAM: ">"}, count=min(PIPELINE_RECORDS, left)
             )
             self._client.xack(STREAM, group, *[entry_id for entry_id, _ in entries])
             left -= len(entries)
@@ -80,7 +80,7 @@ def running(folder: Path) -> Iterator[Peer]:
             ],
             stdout=log,
             stderr=log,
-            preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
+            preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
         )
     client = redis.Redis(HOST, port, protocol=2)
     try:

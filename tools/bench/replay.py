@@ -14,25 +14,25 @@ from ringlog.tools.bench import baseline_read
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.consume import fill, rate_of, segments
-from ringlog.tools.bench.produce import TOPIC, fitting
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.produce import TOPIC, cap_batch_records
+from ringlog.tools.bench.workdir import working_directory
 
 
 def measure(
     folder: Path | None, *, records: int, value_bytes: int, batch_records: int, runs: int
 ) -> Comparison:
     """Measure the replay and the baseline alternately, `runs` times each."""
-    batch_records = fitting(batch_records, value_bytes)
+    batch_records = cap_batch_records(batch_records, value_bytes)
     with (
-        folder_with_room(folder, records * value_bytes) as place,
-        running_broker(place) as address,
+        working_directory(folder, records * value_bytes) as workdir,
+        running_broker(workdir) as address,
     ):
         fill(address, TOPIC, value_bytes, records, batch_records)
-        files = segments(place)
+        files = segments(workdir)
 
         def cold(read: Callable[[], int]) -> Callable[[], float]:
             def run() -> float:
-                forget(files)
+                evict_from_page_cache(files)
                 return rate_of(read)
 
             return run
@@ -55,7 +55,7 @@ def count(consumer: Consumer) -> int:
     return sum(1 for _ in consumer.replay(TOPIC))
 
 
-def forget(files: Iterable[Path]) -> None:
+def evict_from_page_cache(files: Iterable[Path]) -> None:
     """Flush `files` and evict them from the page cache."""
     for path in files:
         file = os.open(path, os.O_RDONLY)

@@ -18,20 +18,20 @@ from typing import NamedTuple
 import msgspec
 
 from ringlog.client import Admin, BatchProducer, Delivery
-from ringlog.tools.bench.cluster_processes import needed
+from ringlog.tools.bench.cluster_processes import watched_broker
 from ringlog.tools.bench.process_usage import open_files_of, usage_of
 from ringlog.tools.bench.produce import TOPIC, check_stored
-from ringlog.tools.bench.replay import forget
+from ringlog.tools.bench.replay import evict_from_page_cache
 from ringlog.tools.bench.stats import Spread, spread
-from ringlog.tools.bench.workdir import folder_with_room
+from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import BrokerProcess
 
 _log = logging.getLogger(__name__)
 
-LONGEST_MS = 600_000
+STEP_TIMEOUT_MS = 600_000
 """Timeout of each step of the benchmark."""
 
-RUN_OF_RECORDS = 1000
+RECORDS_PER_PARTITION = 1000
 """Number of consecutive records sent to one partition before moving on to the next."""
 
 
@@ -68,46 +68,46 @@ class _Restart(NamedTuple):
     started_cpu_s: float
 
 
-class _Filled:
+class _FilledBroker:
     """The broker process that the benchmark fills and restarts."""
 
     def __init__(self, folder: Path, partitions: int, *, cold: bool) -> None:
         settings = {
             "RINGLOG_MAX_PARTITIONS": str(partitions + 16),
-            "RINGLOG_STOP_TIMEOUT_MS": str(LONGEST_MS),
+            "RINGLOG_STOP_TIMEOUT_MS": str(STEP_TIMEOUT_MS),
         }
         self.broker = BrokerProcess(folder, settings=settings)
-        self.broker.start(LONGEST_MS / 1000)
+        self.broker.start(STEP_TIMEOUT_MS / 1000)
         self._partitions = partitions
         self._cold = cold
 
     def create(self) -> None:
-        with Admin(self.broker.address, request_timeout_ms=LONGEST_MS) as admin:
+        with Admin(self.broker.address, request_timeout_ms=STEP_TIMEOUT_MS) as admin:
             admin.create_topic(TOPIC, self._partitions)
 
     def send(self, records: int, value: bytes) -> None:
         """Send `records` records to each partition and wait until they are flushed."""
         ends: dict[int, list[Delivery]] = {}  # first and last delivery, by partition
         with BatchProducer(
-            self.broker.address, delivery_timeout_ms=LONGEST_MS, max_block_ms=LONGEST_MS
+            self.broker.address, delivery_timeout_ms=STEP_TIMEOUT_MS, max_block_ms=STEP_TIMEOUT_MS
         ) as producer:
-            for begin in range(0, records, RUN_OF_RECORDS):
+            for begin in range(0, records, RECORDS_PER_PARTITION):
                 for partition in range(self._partitions):
-                    for _ in range(min(RUN_OF_RECORDS, records - begin)):
+                    for _ in range(min(RECORDS_PER_PARTITION, records - begin)):
                         last = producer.send(TOPIC, value, partition=partition)
                         ends.setdefault(partition, [last, last])[1] = last
-            producer.flush(LONGEST_MS / 1000)
+            producer.flush(STEP_TIMEOUT_MS / 1000)
             for first, last in ends.values():
                 check_stored(first.result(0), last.result(0), records)
 
     def restart(self, end: Callable[[], None]) -> "_Restart":
-        with needed(self.broker):
+        with watched_broker(self.broker):
             self.send(1, b"x")
         ended_s = _seconds(end)
         if self._cold:
-            forget(path for path in self.broker.data.rglob("*") if path.is_file())
+            evict_from_page_cache(path for path in self.broker.data.rglob("*") if path.is_file())
         began_s = time.monotonic()
-        self.broker.start(LONGEST_MS / 1000)
+        self.broker.start(STEP_TIMEOUT_MS / 1000)
         return _Restart(ended_s, time.monotonic() - began_s, usage_of(self.broker.pid).cpu_s)
 
 
@@ -127,11 +127,11 @@ def measure(
     """
     value = os.urandom(value_bytes)
     records = max(1, megabytes * 1_000_000 // (value_bytes * partitions))
-    with folder_with_room(folder, records * partitions * value_bytes) as place:
-        filled = _Filled(place, partitions, cold=cold)
+    with working_directory(folder, records * partitions * value_bytes) as workdir:
+        filled = _FilledBroker(workdir, partitions, cold=cold)
         broker = filled.broker
         try:
-            with needed(broker):
+            with watched_broker(broker):
                 _log.info("creating %s partitions", f"{partitions:,}")
                 made_s = _seconds(filled.create)
                 _log.info("sending %s records to each partition", f"{records:,}")
@@ -142,7 +142,7 @@ def measure(
             stops, kills = [], []
             for number in range(runs):
                 _log.info("restarting the broker, run %d of %d", number + 1, runs)
-                stops.append(filled.restart(lambda: broker.stop(LONGEST_MS / 1000)))
+                stops.append(filled.restart(lambda: broker.stop(STEP_TIMEOUT_MS / 1000)))
                 kills.append(filled.restart(broker.kill))
             return StartFigures(
                 partitions=partitions,

@@ -17,24 +17,24 @@ from pathlib import Path
 
 from ringlog.tools.launch.errors import ProcessFailed
 
-SOON_S = 0.5
+GRACE_S = 0.5
 """Seconds to wait for events related to a process exit, such as socket errors or a group signal."""
 
-_give_up: list[Callable[[ProcessFailed], object]] = []
+_abort_handlers: list[Callable[[ProcessFailed], object]] = []
 
 
 @contextmanager
-def given_up_by(end: Callable[[ProcessFailed], object]) -> Iterator[None]:
+def abort_handler(end: Callable[[ProcessFailed], object]) -> Iterator[None]:
     """Register `handler` to abort the program when a watched block hangs after a failure.
 
     The handler runs on the watcher thread, and the watched block cannot end while it runs. Without
     a handler, the block keeps waiting until its own timeouts expire.
     """
-    _give_up.append(end)
+    _abort_handlers.append(end)
     try:
         yield
     finally:
-        _give_up.remove(end)
+        _abort_handlers.remove(end)
 
 
 @contextmanager
@@ -60,31 +60,31 @@ def watching(name: str, wait: Callable[[threading.Event], ProcessFailed | None])
     `wait` receives an event that is set when the block ends.
     """
     failures: list[ProcessFailed] = []
-    ended, left, leaving = threading.Event(), threading.Event(), threading.Lock()
+    ended, block_done, lock = threading.Event(), threading.Event(), threading.Lock()
 
     def watch() -> None:
-        if (failure := wait(left)) is None:
+        if (failure := wait(block_done)) is None:
             return
-        with leaving:
-            if left.is_set():
+        with lock:
+            if block_done.is_set():
                 return
             failures.append(failure)
             ended.set()
-        left.wait(SOON_S)
-        with leaving:
-            if _give_up and not left.is_set():
-                _give_up[-1](failures[0])
+        block_done.wait(GRACE_S)
+        with lock:
+            if _abort_handlers and not block_done.is_set():
+                _abort_handlers[-1](failures[0])
 
     threading.Thread(target=watch, name=f"watcher of {name}", daemon=True).start()
     try:
         yield
     except Exception as error:
-        if ended.wait(SOON_S):  # a dying process closes its sockets before waitid returns
+        if ended.wait(GRACE_S):  # a dying process closes its sockets before waitid returns
             raise failures[0] from error
         raise
     finally:
-        with leaving:
-            left.set()
+        with lock:
+            block_done.set()
     if failures:
         raise failures[0]
 

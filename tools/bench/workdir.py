@@ -14,59 +14,59 @@ from pathlib import Path
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.client.errors import RinglogError
-from ringlog.tools.bench.watch import SOON_S, watching
+from ringlog.tools.bench.watch import GRACE_S, watching
 from ringlog.tools.launch.errors import ProcessFailed
-from ringlog.tools.launch.signals import temporary_folder
+from ringlog.tools.launch.signals import temporary_directory
 
-KEPT_BYTES = BrokerConfig().disk_reserve_bytes + (4 << 20)
+RESERVED_BYTES = BrokerConfig().disk_reserve_bytes + (4 << 20)
 """Free bytes below which the disk counts as full.
 
 A broker rejects a batch that would reach into its reserve, so free space stays slightly above it.
 """
 
-LOOK_S = SOON_S / 2
+CHECK_INTERVAL_S = GRACE_S / 2
 """Seconds between free-space checks. Shorter than `GRACE_S`, so a check explains a write error."""
 
 _HINT = "choose another directory with --data-dir, or a smaller run (see --help)"
 
 
-def check_room(parent: Path | None, data_bytes: int) -> None:
+def check_free_space(parent: Path | None, data_bytes: int) -> None:
     """Raise RinglogError unless `data_bytes` fit on the disk next to the broker's reserve."""
-    place = parent or Path(tempfile.gettempdir())
-    free_bytes = shutil.disk_usage(place).free
-    if free_bytes < data_bytes + KEPT_BYTES:
+    directory = parent or Path(tempfile.gettempdir())
+    free_bytes = shutil.disk_usage(directory).free
+    if free_bytes < data_bytes + RESERVED_BYTES:
         raise RinglogError(
-            f"{place} has {_size(free_bytes)} free, and the run needs at least "
-            f"{_size(data_bytes + KEPT_BYTES)}, including the broker's reserve of "
-            f"{_size(KEPT_BYTES)}",
+            f"{directory} has {_size(free_bytes)} free, and the run needs at least "
+            f"{_size(data_bytes + RESERVED_BYTES)}, including the broker's reserve of "
+            f"{_size(RESERVED_BYTES)}",
             hint=_HINT,
         )
 
 
 @contextmanager
-def folder_with_room(parent: Path | None, data_bytes: int = 0) -> Iterator[Path]:
+def working_directory(parent: Path | None, data_bytes: int = 0) -> Iterator[Path]:
     """Yield a temporary directory for a run that writes at least `data_bytes` in total.
 
     Raises:
         RinglogError: The disk has too little free space. Nothing was written.
         ProcessFailed: The disk filled up during the run.
     """
-    check_room(parent, data_bytes)
-    with temporary_folder(parent) as place:
+    check_free_space(parent, data_bytes)
+    with temporary_directory(parent) as directory:
 
-        def until_full(left: threading.Event) -> ProcessFailed | None:
-            while not left.wait(LOOK_S):
-                if (free_bytes := shutil.disk_usage(place.parent).free) < KEPT_BYTES:
+        def until_full(block_done: threading.Event) -> ProcessFailed | None:
+            while not block_done.wait(CHECK_INTERVAL_S):
+                if (free_bytes := shutil.disk_usage(directory.parent).free) < RESERVED_BYTES:
                     return ProcessFailed(
-                        f"the disk of {place.parent} has filled up during the run: "
+                        f"the disk of {directory.parent} has filled up during the run: "
                         f"{_size(free_bytes)} are free, and the broker reserves "
-                        f"{_size(KEPT_BYTES)}",
+                        f"{_size(RESERVED_BYTES)}",
                         hint=_HINT,
                     )
             return None
 
         with watching("the disk", until_full):
-            yield place
+            yield directory
 
 
 def _size(size_bytes: int) -> str:

@@ -19,9 +19,9 @@ import click
 from ringlog import __version__
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
-from ringlog.tools.cli.output import show_warnings, visible
+from ringlog.tools.cli.output import escape_text, show_warnings
 from ringlog.tools.launch.errors import ProcessFailed
-from ringlog.tools.launch.signals import ASKED_TO_END, exit_code, interrupted_by
+from ringlog.tools.launch.signals import TERMINATION_SIGNALS, exit_code, interrupted_by
 
 COMMANDS = {
     "broker": "broker",
@@ -40,7 +40,7 @@ COMMANDS = {
 """Maps each subcommand to the module in this package that defines its click `command`."""
 
 
-class _Lazy(click.Group):
+class _LazyGroup(click.Group):
     """A click group that imports each subcommand on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -57,7 +57,7 @@ class _Lazy(click.Group):
         return command
 
 
-@click.command(cls=_Lazy, context_settings={"help_option_names": ["-h", "--help"]})
+@click.command(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="ringlog")
 @click.pass_context
 def cli(context: click.Context) -> None:
@@ -66,16 +66,16 @@ def cli(context: click.Context) -> None:
         show_warnings()
         # Turn these signals into KeyboardInterrupt, so that consumers leave their group, pending
         # records are delivered and child processes are stopped.
-        context.with_resource(interrupted_by(signal.SIGINT, *ASKED_TO_END))
+        context.with_resource(interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the `ringlog` command and return its exit code."""
-    code = _run_to_its_end(arguments)
+    code = _run_and_report(arguments)
     return exit_code() if code == Exit.INTERRUPTED else code
 
 
-def _run_to_its_end(arguments: Sequence[str] | None) -> int:
+def _run_and_report(arguments: Sequence[str] | None) -> int:
     if sys.stderr is None:  # the parent process closed stderr, so discard messages
         sys.stderr = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115  open until exit
     stdout = _buffer_stdout()
@@ -94,7 +94,7 @@ def _run_to_its_end(arguments: Sequence[str] | None) -> int:
         # A broken pipe means that the reader exited early (`| head`), which is not an error.
         return code
     if isinstance(problem, ProcessFailed):
-        sys.stderr.writelines(f"{visible(line)}\n" for line in problem.log.splitlines())
+        sys.stderr.writelines(f"{escape_text(line)}\n" for line in problem.log.splitlines())
     if not isinstance(problem, KeyboardInterrupt):
         sys.stderr.write(f"ringlog: {one_line(problem)}\n")
     return exit_of(problem)

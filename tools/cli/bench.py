@@ -26,17 +26,17 @@ from ringlog.tools.bench.cluster_processes import BROKERS
 from ringlog.tools.bench.comparison import Comparison
 from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.stats import Spread
-from ringlog.tools.bench.watch import given_up_by
+from ringlog.tools.bench.watch import abort_handler
 from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import json_option
-from ringlog.tools.cli.output import counted, print_json, print_table, say, show_steps
+from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
 from ringlog.tools.launch.errors import ProcessFailed
-from ringlog.tools.launch.signals import children_tied, end_at_once, is_interrupted
+from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _with_caveat(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
+def _warn_about_data_dir(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
     if caveat := machine.caveat(folder):
         say(f"warning: {caveat}")
     return folder
@@ -45,7 +45,7 @@ def _with_caveat(_: click.Context, __: click.Parameter, folder: Path | None) -> 
 _data_dir = click.option(
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    callback=_with_caveat,
+    callback=_warn_about_data_dir,
     help="Directory for temporary data. Default: the system's temp directory.",
 )
 
@@ -108,7 +108,7 @@ _png = click.option(
 )
 
 
-def _sizes(function: F) -> F:
+def _comparison_options(function: F) -> F:
     """Add the options shared by the benchmarks that compare rates."""
     for option in (json_option, _data_dir, _runs, _value_bytes):
         function = cast("F", option(function))
@@ -127,20 +127,20 @@ def command() -> None:
     below 1 means that the first row is slower. `by CPU time` is the same ratio for records per CPU
     second of all processes, which depends less on other load.
     """
-    show_steps("ringlog.tools.bench")
-    click.get_current_context().with_resource(given_up_by(_give_up))
+    show_info_messages("ringlog.tools.bench")
+    click.get_current_context().with_resource(abort_handler(_abort))
     click.get_current_context().with_resource(children_tied())
 
 
-def _give_up(failure: ProcessFailed) -> None:
+def _abort(failure: ProcessFailed) -> None:
     if not is_interrupted():  # terminals and `timeout` send their signal to child processes too
-        end_at_once(lambda: say(f"ringlog: {one_line(failure)}"), code=exit_of(failure))
+        force_exit(lambda: say(f"ringlog: {one_line(failure)}"), code=exit_of(failure))
 
 
 @command.command()
 @_records(1_000_000)
 @_batch_records
-@_sizes
+@_comparison_options
 def produce(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Measure producer throughput, blocking and asyncio.
 
@@ -152,7 +152,7 @@ def produce(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @command.command()
 @_records(1_000_000)
 @_batch_records
-@_sizes
+@_comparison_options
 def consume(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Measure consumer throughput, with and without a group.
 
@@ -164,7 +164,7 @@ def consume(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @command.command()
 @_records(1_000_000)
 @_batch_records
-@_sizes
+@_comparison_options
 def replay(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Measure how fast an uncached log is replayed.
 
@@ -177,7 +177,7 @@ def replay(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @_records(1_000_000)
 @_batch_records
 @_replication_factor
-@_sizes
+@_comparison_options
 def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Measure producer throughput on a three-broker cluster.
 
@@ -205,7 +205,7 @@ def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 @click.option(
     "--flush/--no-flush", default=False, help="Flush before each ack, in the raw loop too."
 )
-@_sizes
+@_comparison_options
 def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -> None:
     """Measure how fast a broker accepts pre-encoded batches."""
     _show(ingest_bench.measure(data_dir, flush=flush, **sizes), as_json=as_json)
@@ -213,7 +213,7 @@ def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -
 
 @command.command()
 @_records(200_000)
-@_sizes
+@_comparison_options
 def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Measure throughput with mixed lengths, text, keys and headers."""
     found = kinds_bench.measure(data_dir, **sizes)
@@ -226,7 +226,7 @@ def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 
 @command.command()
 @_records(200_000)
-@_sizes
+@_comparison_options
 def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Compare throughput with Redis Streams and NATS JetStream.
 
@@ -245,7 +245,7 @@ def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 
 @command.command()
 @_records(1_000_000)
-@_sizes
+@_comparison_options
 @_png
 def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Chart throughput against batch size."""
@@ -267,7 +267,7 @@ def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: 
     show_default=True,
     help="Duration of each run at each rate.",
 )
-@_sizes
+@_comparison_options
 @_png
 def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int) -> None:
     """Chart latency percentiles against load."""
@@ -276,7 +276,12 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
         print_json({**_machine(), "rates": msgspec.to_builtins(found)})
     else:
         print_table(
-            ("records/s", "sender", "achieved", *(f"{name}, ms" for name in load_bench.SHARES)),
+            (
+                "records/s",
+                "sender",
+                "achieved",
+                *(f"{name}, ms" for name in load_bench.PERCENTILES),
+            ),
             [
                 (
                     f"{row.rate:,}",
@@ -286,7 +291,9 @@ def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int
                 )
                 for row in found
             ],
-            title=machine.at_load("Latency from scheduled send to ack, median of all runs"),
+            title=machine.with_load_average(
+                "Latency from scheduled send to ack, median of all runs"
+            ),
         )
     _draw(load_bench.chart(found), png, as_json=as_json)
 
@@ -313,13 +320,13 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
     print_table(
         ("", "lowest", "median", "highest"),
         [
-            ("ringlog p50, us", *_whole(figures.p50)),
-            ("ringlog p99, us", *_whole(figures.p99)),
-            ("raw round trip p50, us", *_whole(figures.round_trip_p50)),
-            ("fdatasync p50, us", *_whole(figures.fdatasync_p50)),
+            ("ringlog p50, us", *_format_integers(figures.p50)),
+            ("ringlog p99, us", *_format_integers(figures.p99)),
+            ("raw round trip p50, us", *_format_integers(figures.round_trip_p50)),
+            ("fdatasync p50, us", *_format_integers(figures.fdatasync_p50)),
             ("p50 / (round trip + fdatasync)", *(f"{value:.2f}" for value in figures.ratio)),
         ],
-        title=machine.at_load(
+        title=machine.with_load_average(
             f"{figures.records} single records, {counted(blocks, 'block')} of {latency_bench.BLOCK}"
         ),
     )
@@ -367,7 +374,7 @@ def idle(
             (row.broker_id, f"{row.core_percent:.1f} %", f"{row.rss_bytes / 2**20:,.0f} MiB")
             for row in figures.brokers
         ],
-        title=machine.at_load(
+        title=machine.with_load_average(
             f"{figures.partitions:,} partitions with replication factor "
             f"{figures.replication_factor}, created in {figures.made_s:.1f} s, then "
             f"idle for {figures.seconds:.0f} s"
@@ -432,13 +439,13 @@ def start(
     print_table(
         ("", "lowest", "median", "highest"),
         [
-            ("start after a clean stop, s", *_hundredths(figures.after_stop)),
-            ("of which CPU time", *_hundredths(figures.after_stop_cpu)),
-            ("start after kill -9, s", *_hundredths(figures.after_kill)),
-            ("of which CPU time", *_hundredths(figures.after_kill_cpu)),
-            ("clean stop, s", *_hundredths(figures.stopped)),
+            ("start after a clean stop, s", *_format_decimals(figures.after_stop)),
+            ("of which CPU time", *_format_decimals(figures.after_stop_cpu)),
+            ("start after kill -9, s", *_format_decimals(figures.after_kill)),
+            ("of which CPU time", *_format_decimals(figures.after_kill_cpu)),
+            ("clean stop, s", *_format_decimals(figures.stopped)),
         ],
-        title=machine.at_load(
+        title=machine.with_load_average(
             f"{figures.data_bytes / 1e9:.2f} GB in {figures.partitions:,} partitions, page cache "
             f"{'cold' if figures.cold else 'warm'}; created in {figures.made_s:.1f} s, filled in "
             f"{figures.filled_s:.1f} s; {figures.filled_rss_bytes / 2**20:,.0f} MiB resident and "
@@ -462,7 +469,7 @@ def _print_comparison(figures: Comparison) -> None:
         [
             (
                 side.name,
-                *_whole(side.rates),
+                *_format_integers(side.rates),
                 "{1:.2f} ({0:.2f} to {2:.2f})".format(*side.ratio),
                 f"{side.cpu_ratio:.2f}",
             )
@@ -494,11 +501,11 @@ def _draw(chart: Chart, png: Path | None, *, as_json: bool) -> None:
         say(f"saved the chart to {png}")
 
 
-def _whole(values: Spread) -> tuple[str, ...]:
+def _format_integers(values: Spread) -> tuple[str, ...]:
     return tuple(f"{value:,.0f}" for value in values)
 
 
-def _hundredths(values: Spread) -> tuple[str, ...]:
+def _format_decimals(values: Spread) -> tuple[str, ...]:
     return tuple(f"{value:,.2f}" for value in values)
 
 

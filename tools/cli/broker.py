@@ -79,7 +79,7 @@ Add a standalone broker to a cluster, keeping its topics:
 def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: object) -> int:
     """Merge the config file, environment and flags, and run the broker until it stops."""
     config = build_config(
-        toml=_text_of(config_file) if config_file else "",
+        toml=_read_config_file(config_file) if config_file else "",
         toml_name=str(config_file),
         environment=os.environ,
         # Pass None for a flag that was not given, so that it does not override the environment.
@@ -88,7 +88,7 @@ def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: o
     return run(config)
 
 
-def _text_of(path: Path) -> str:
+def _read_config_file(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8")
     except UnicodeDecodeError as error:

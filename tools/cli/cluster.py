@@ -12,11 +12,11 @@ from ringlog.client.errors import RinglogError
 from ringlog.tools.cli import plan as plan_commands
 from ringlog.tools.cli import replicas
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
+from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
 
-SHOWN_TROUBLES = 50
+MAX_SHOWN_PROBLEMS = 50
 """Maximum rows in the table of problems. `--json` lists all that the broker reported."""
 
 
@@ -58,17 +58,17 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     individual moves are shown. `ringlog cluster brokers --help` explains the broker states.
 
     Exit codes: 0 healthy, with or without warnings; 1 not healthy; 4 no broker reachable.
-    """  # noqa: D301
-    with admin_of(bootstrap_servers) as admin:
+    """  # noqa: D301  click needs the \b marker
+    with open_admin(bootstrap_servers) as admin:
         found = admin.cluster_status()
-        plans = _under_way(admin, found)
+        plans = _active_plans(admin, found)
     if as_json:
         facts = {"is_healthy": found.is_healthy, "plans": msgspec.to_builtins(plans)}
         print_json(msgspec.to_builtins(found) | facts)
     else:
         _print_status(found)
         if plans is None:
-            plan_commands.print_under_way(found.moves)
+            plan_commands.print_active_moves(found.moves)
         for plan in plans or ():
             plan_commands.print_progress(plan)
     return Exit.DONE if found.is_healthy else Exit.FAILED
@@ -90,8 +90,8 @@ def brokers(bootstrap_servers: str | None, *, as_json: bool) -> None:
     - `NOT REGISTERED`: connected, but without a ZooKeeper session. All
       brokers have this state while ZooKeeper is unavailable.
     - `AWAY`: neither registered nor connected, but still holds replicas.
-    """  # noqa: D301
-    with admin_of(bootstrap_servers) as admin:
+    """  # noqa: D301  click needs the \b marker
+    with open_admin(bootstrap_servers) as admin:
         found = admin.cluster_status()
     if as_json:
         print_json(msgspec.to_builtins(found.brokers))
@@ -100,7 +100,7 @@ def brokers(bootstrap_servers: str | None, *, as_json: bool) -> None:
         _print_addresses(found)
 
 
-def _under_way(admin: Admin, found: ClusterStatus) -> list[Plan] | None:
+def _active_plans(admin: Admin, found: ClusterStatus) -> list[Plan] | None:
     """Return the plans in progress, or None if the registry cannot be read."""
     if found.registry == "standalone":
         return []
@@ -130,32 +130,33 @@ def _print_status(found: ClusterStatus) -> None:
         waiting = counted(found.pending_deletions, "deleted topic")
         facts.append(("deletions", f"{waiting} still to be removed from offline brokers"))
     facts += [("warning", warning) for warning in found.warnings]
-    click.echo(f"{health}: {_why(found)}" if _why(found) else health)
-    unlinked = [str(row.broker_id) for row in found.brokers if not row.connected]
-    if unlinked:
+    click.echo(f"{health}: {_unhealthy_reasons(found)}" if _unhealthy_reasons(found) else health)
+    disconnected = [str(row.broker_id) for row in found.brokers if not row.connected]
+    if disconnected:
         click.echo(
-            f"broker {found.broker_id} has no connection to these brokers: {', '.join(unlinked)}"
+            f"broker {found.broker_id} has no connection to "
+            f"these brokers: {', '.join(disconnected)}"
         )
     print_table(("", ""), facts)
     _print_brokers(found)
     if found.troubles:
         rows = [
             (row.topic, "" if row.partition < 0 else row.partition, row.trouble)
-            for row in found.troubles[:SHOWN_TROUBLES]
+            for row in found.troubles[:MAX_SHOWN_PROBLEMS]
         ]
         print_table(("topic", "partition", "problem"), rows)
-        if len(found.troubles) > SHOWN_TROUBLES:
-            say(f"and {len(found.troubles) - SHOWN_TROUBLES} more; --json shows them")
+        if len(found.troubles) > MAX_SHOWN_PROBLEMS:
+            say(f"and {len(found.troubles) - MAX_SHOWN_PROBLEMS} more; --json shows them")
 
 
 def _health(found: ClusterStatus) -> str:
     if not found.is_healthy:
         return "NOT healthy"
-    everybody = all(row.registered and row.connected for row in found.brokers)
-    return "healthy" if everybody and not found.warnings else "healthy, with warnings"
+    all_brokers_up = all(row.registered and row.connected for row in found.brokers)
+    return "healthy" if all_brokers_up and not found.warnings else "healthy, with warnings"
 
 
-def _why(found: ClusterStatus) -> str:
+def _unhealthy_reasons(found: ClusterStatus) -> str:
     """Summarize why the cluster is unhealthy, or return "" if it is healthy."""
     reasons = []
     if found.registry_trouble or not found.registry_connected:
@@ -238,6 +239,6 @@ def republish(broker: str, bootstrap_servers: str | None) -> None:
 
     Example: ringlog cluster republish --broker 1
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.republish(int(broker) if broker.isascii() and broker.isdecimal() else broker)
     say(f"broker {broker} republished its metadata; see ringlog cluster status")

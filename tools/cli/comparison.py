@@ -22,7 +22,7 @@ LONG_BYTES = 4 << 20
 SHORT_BYTES = 64 << 10
 """The precision with which a difference is located, unless a single batch is larger."""
 
-PAUSES = 20
+MAX_CATCH_UP_PAUSES = 20
 """Maximum number of pauses while waiting for a replica to catch up."""
 
 
@@ -37,11 +37,11 @@ class Digest(Protocol):
     log_end: int
 
 
-Ask = Callable[[int, int, int, int], Digest]
+RequestDigest = Callable[[int, int, int, int], Digest]
 """(broker id, offset, end offset, max bytes) -> digest. Raises RinglogError."""
 
 
-class Stretch(msgspec.Struct, frozen=True):
+class ComparedRange(msgspec.Struct, frozen=True):
     """An offset range, with the brokers grouped by their content. `end_offset` is exclusive."""
 
     first_offset: int
@@ -55,11 +55,11 @@ class Stretch(msgspec.Struct, frozen=True):
         return len(self.groups) > 1
 
     @property
-    def odd(self) -> tuple[int, ...]:
+    def outliers(self) -> tuple[int, ...]:
         """The brokers that differ from the majority, or () if there is no majority."""
-        most = self.groups[0]
+        majority = self.groups[0]
         others = tuple(broker for group in self.groups[1:] for broker in group)
-        return tuple(sorted(others)) if len(most) > len(others) else ()
+        return tuple(sorted(others)) if len(majority) > len(others) else ()
 
 
 class Comparison:
@@ -71,19 +71,21 @@ class Comparison:
         differences: The ranges that differ, in offset order.
     """
 
-    def __init__(self, replicas: Sequence[int], ask: Ask, pause: Callable[[], None]) -> None:
+    def __init__(
+        self, replicas: Sequence[int], request_digest: RequestDigest, pause: Callable[[], None]
+    ) -> None:
         """Prepare the comparison without sending any request.
 
         Args:
             replicas: Broker IDs. The leader, if any, comes first because it is the most up to date.
-            ask: Requests a digest from a broker.
+            request_digest: Requests a digest from a broker.
             pause: Waits briefly so that lagging replicas can catch up.
         """
         self.missing: dict[int, str] = {}
-        self.differences: list[Stretch] = []
+        self.differences: list[ComparedRange] = []
         self.first_offset = self.end_offset = 0
         self._replicas = replicas
-        self._ask = ask
+        self._request_digest = request_digest
         self._pause = pause
 
     def run(self) -> Iterator[int]:
@@ -91,8 +93,8 @@ class Comparison:
         end = self._find_bounds()
         passed = self.first_offset
         for found in self._walk(passed, end, LONG_BYTES):
-            for one in self._narrowed(found) if found.differs else ():
-                self._note(one)
+            for one in self._narrow_down(found) if found.differs else ():
+                self._add_difference(one)
             self.end_offset = found.end_offset
             yield found.end_offset - passed
             passed = found.end_offset
@@ -105,12 +107,14 @@ class Comparison:
         committed, all replicas are reported as missing.
         """
         high_watermark = log_end = 0
-        for _ in range(PAUSES):
-            told = [row for one in self._replicas if (row := self._of(one, -1, 0, 1)) is not None]
-            self.first_offset = max((row.log_start for row in told), default=0)
-            high_watermark = max((row.high_watermark for row in told), default=0)
+        for _ in range(MAX_CATCH_UP_PAUSES):
+            digests = [
+                row for one in self._replicas if (row := self._digest(one, -1, 0, 1)) is not None
+            ]
+            self.first_offset = max((row.log_start for row in digests), default=0)
+            high_watermark = max((row.high_watermark for row in digests), default=0)
             # Keep the log end from the first poll, so that newer records are not waited for.
-            log_end = log_end or max((row.log_end for row in told), default=0)
+            log_end = log_end or max((row.log_end for row in digests), default=0)
             if high_watermark >= log_end:
                 break
             self._pause()
@@ -120,10 +124,10 @@ class Comparison:
             self.missing = unsure | self.missing
         return high_watermark
 
-    def _walk(self, offset: int, end: int, max_bytes: int) -> Iterator[Stretch]:
+    def _walk(self, offset: int, end: int, max_bytes: int) -> Iterator[ComparedRange]:
         """Yield each range of [offset, end), equal or not, while at least two replicas respond."""
         while offset < end:
-            found = self._range(offset, end, max_bytes)
+            found = self._digest_range(offset, end, max_bytes)
             log_start = max((row.log_start for row in found.values()), default=0)
             if log_start > offset:
                 self.first_offset = offset = min(log_start, end)
@@ -132,9 +136,9 @@ class Comparison:
             if len(found) <= 1:  # nothing to compare with
                 return
             first, offset = offset, max(row.next_offset for row in found.values())
-            yield Stretch(first, offset, _groups(found))
+            yield ComparedRange(first, offset, _groups(found))
 
-    def _narrowed(self, found: Stretch) -> Sequence[Stretch]:
+    def _narrow_down(self, found: ComparedRange) -> Sequence[ComparedRange]:
         """Return the short ranges within `found` in which the replicas differ.
 
         If none is found because a replica stopped responding, return `found` itself so that the
@@ -148,22 +152,22 @@ class Comparison:
         is_lost = any(broker in self.missing for group in found.groups for broker in group)
         return [found] if is_lost and not short else short
 
-    def _note(self, new: Stretch) -> None:
+    def _add_difference(self, new: ComparedRange) -> None:
         """Record a difference, merging it with an adjacent one that has the same broker groups."""
         last = self.differences[-1] if self.differences else None
         if last is not None and (last.end_offset, last.groups) == (new.first_offset, new.groups):
-            self.differences[-1] = Stretch(last.first_offset, new.end_offset, new.groups)
+            self.differences[-1] = ComparedRange(last.first_offset, new.end_offset, new.groups)
         else:
             self.differences.append(new)
 
-    def _range(self, offset: int, end: int, max_bytes: int) -> Mapping[int, Digest]:
+    def _digest_range(self, offset: int, end: int, max_bytes: int) -> Mapping[int, Digest]:
         """Return each broker's digest of one range, starting at `offset`.
 
         The first broker that responds determines where the range ends, within `max_bytes`.
         """
         found: dict[int, Digest] = {}
         for broker in self._replicas:
-            row = self._of_committed(broker, offset, end, max_bytes)
+            row = self._committed_digest(broker, offset, end, max_bytes)
             if row is None:
                 continue
             if not found and row.log_start <= offset:
@@ -177,23 +181,25 @@ class Comparison:
                 break
         return found
 
-    def _of_committed(self, broker: int, offset: int, end: int, max_bytes: int) -> Digest | None:
+    def _committed_digest(
+        self, broker: int, offset: int, end: int, max_bytes: int
+    ) -> Digest | None:
         """Request a digest, waiting until the broker knows that the whole range is committed."""
-        row = self._of(broker, offset, end, max_bytes)
-        for _ in range(PAUSES):
+        row = self._digest(broker, offset, end, max_bytes)
+        for _ in range(MAX_CATCH_UP_PAUSES):
             if row is None or row.high_watermark >= end:
                 return row
             self._pause()
-            row = self._of(broker, offset, end, max_bytes)
+            row = self._digest(broker, offset, end, max_bytes)
         if row is not None:
             self.missing[broker] = f"it has only caught up to offset {row.high_watermark}"
         return None
 
-    def _of(self, broker: int, offset: int, end: int, max_bytes: int) -> Digest | None:
+    def _digest(self, broker: int, offset: int, end: int, max_bytes: int) -> Digest | None:
         if broker in self.missing:
             return None
         try:
-            return self._ask(broker, offset, end, max_bytes)
+            return self._request_digest(broker, offset, end, max_bytes)
         except RinglogError as error:
             self.missing[broker] = str(error)
             return None

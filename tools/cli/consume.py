@@ -26,18 +26,18 @@ from ringlog.client.errors import (
 from ringlog.tools.cli.consume_group import read_as_member
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.leaders import topic_with_leaders, why_no_end
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, bytes_from
-from ringlog.tools.cli.output import bar, json_line, refuse_unread, say, visible_bytes
-from ringlog.tools.cli.waiting import waits_told
+from ringlog.tools.cli.leaders import end_offset_error, topic_with_leaders
+from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, parse_separator
+from ringlog.tools.cli.output import bar, check_stdout_reader, escape_bytes, json_line, say
+from ringlog.tools.cli.waiting import report_stalls
 
 POLL_S = 0.5
 POLL_RECORDS = 500
 
-ONE_PARTITION = (BrokerError, CorruptRecord)
+PARTITION_ERRORS = (BrokerError, CorruptRecord)
 """Errors that affect a single partition, so that the others can still be read."""
 
-Write = Callable[[Record], bytes]
+FormatRecord = Callable[[Record], bytes]
 
 
 @click.command(name="consume")
@@ -98,9 +98,9 @@ def command(  # noqa: PLR0913  one parameter per option
 
     Example: ringlog consume orders --from-beginning --until-end > orders.log
     """
-    _refuse_contradictions(group_id, partition, offset, from_beginning=from_beginning)
-    end = bytes_from(delimiter)
-    separator = bytes_from(key_separator, "--key-separator") if print_key else None
+    _check_option_conflicts(group_id, partition, offset, from_beginning=from_beginning)
+    end = parse_separator(delimiter)
+    separator = parse_separator(key_separator, "--key-separator") if print_key else None
     write = _json_writer() if form == "json" else _value_writer(end, separator)
     if group_id is not None:
         read_as_member(
@@ -116,22 +116,23 @@ def command(  # noqa: PLR0913  one parameter per option
     with Consumer(
         bootstrap_servers=bootstrap_servers,
         client_id="ringlog-consume",
-        auto_offset_reset=_reset(offset, from_beginning=from_beginning),
+        auto_offset_reset=_offset_reset_policy(offset, from_beginning=from_beginning),
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
-        _begin(consumer, topic, partition, offset)
-        steps = _Steps(write)
-        with waits_told(lambda: _waits_at(consumer, steps), lambda: _why(consumer)):
-            _copy(consumer, steps.write, max_records, bootstrap_servers, until_end=until_end)
-    if until_end and not (from_beginning or steps.count) and offset is None:
-        say(
-            "no records read: reading started at the end; add --from-beginning to read "
-            "existing records"
-        )
+        _assign_partitions(consumer, topic, partition, offset)
+        formatter = _CountingFormatter(write)
+        with report_stalls(
+            lambda: _progress_token(consumer, formatter), lambda: _stall_reason(consumer)
+        ):
+            _copy(consumer, formatter.write, max_records, bootstrap_servers, until_end=until_end)
+    if until_end and not (from_beginning or formatter.count) and offset is None:
+        say("no records read: reading started at the end; use --from-beginning for older records")
     return Exit.DONE
 
 
-def _begin(consumer: Consumer, topic: str, partition: int | None, offset: int | None) -> None:
+def _assign_partitions(
+    consumer: Consumer, topic: str, partition: int | None, offset: int | None
+) -> None:
     if partition is None:
         consumer.subscribe(topic)
         return
@@ -141,7 +142,7 @@ def _begin(consumer: Consumer, topic: str, partition: int | None, offset: int | 
         consumer.seek(topic, partition, offset)
 
 
-def _refuse_contradictions(
+def _check_option_conflicts(
     group_id: str | None, partition: int | None, offset: int | None, *, from_beginning: bool
 ) -> None:
     if offset is not None and (partition is None or from_beginning):
@@ -156,10 +157,10 @@ def _refuse_contradictions(
         )
 
 
-class _Steps:
+class _CountingFormatter:
     """Wraps a record formatter and counts the records that it formats."""
 
-    def __init__(self, write: Write) -> None:
+    def __init__(self, write: FormatRecord) -> None:
         self._write = write
         self.count = 0
 
@@ -169,20 +170,20 @@ class _Steps:
         return self._write(record)
 
 
-def _waits_at(consumer: Consumer, steps: _Steps) -> int | None:
+def _progress_token(consumer: Consumer, formatter: _CountingFormatter) -> int | None:
     """Return the progress token for `report_stalls`, or None if the consumer is healthy.
 
     A consumer that is idle at the end of the log is healthy, so that is not reported as a stall.
     """
-    return None if consumer.health().state == "ok" else steps.count
+    return None if consumer.health().state == "ok" else formatter.count
 
 
-def _why(consumer: Consumer) -> str:
+def _stall_reason(consumer: Consumer) -> str:
     health = consumer.health()
     return f"{health.why}; {health.hint}" if health.hint else health.why
 
 
-def _reset(offset: int | None, *, from_beginning: bool) -> OffsetReset:
+def _offset_reset_policy(offset: int | None, *, from_beginning: bool) -> OffsetReset:
     if offset is not None:
         # An explicit offset that is out of range must fail instead of being reset.
         return "none"
@@ -191,31 +192,31 @@ def _reset(offset: int | None, *, from_beginning: bool) -> OffsetReset:
 
 def _copy(
     consumer: Consumer,
-    write: Write,
+    write: FormatRecord,
     max_records: int | None,
     bootstrap_servers: str | None,
     *,
     until_end: bool,
 ) -> None:
-    trouble: list[RinglogError] = []
+    errors: list[RinglogError] = []
     try:
-        written = 0 if until_end else _follow(consumer, write, max_records, trouble)
-        if until_end or trouble:
+        written = 0 if until_end else _follow(consumer, write, max_records, errors)
+        if until_end or errors:
             most = None if max_records is None else max_records - written
-            ends = _ends(consumer, bootstrap_servers, trouble)
-            _read_to_end(consumer, write, most, ends, trouble)
-        if trouble:
-            raise trouble[0]
+            ends = _end_offsets(consumer, bootstrap_servers, errors)
+            _read_to_end(consumer, write, most, ends, errors)
+        if errors:
+            raise errors[0]
     except OffsetOutOfRange as error:  # raised by either `poll` or `position`
         raise reworded(error, hint="give an --offset in that range, or --from-beginning") from None
 
 
 def _read_to_end(
     consumer: Consumer,
-    write: Write,
+    write: FormatRecord,
     max_records: int | None,
     ends: dict[TopicPartition, int],
-    trouble: list[RinglogError],
+    errors: list[RinglogError],
 ) -> None:
     left = sum(max(0, end - consumer.position(*one)) for one, end in ends.items())
     most = left if max_records is None else max_records
@@ -225,8 +226,8 @@ def _read_to_end(
         _drop_finished(consumer, ends, [one for one in ends if _is_within(consumer, one, ends)])
         while ends and (max_records is None or most > 0):
             written = 0
-            room = POLL_RECORDS if max_records is None else min(POLL_RECORDS, most)
-            records = _poll(consumer, room, trouble)
+            poll_limit = POLL_RECORDS if max_records is None else min(POLL_RECORDS, most)
+            records = _poll(consumer, poll_limit, errors)
             for record in records:
                 limit = ends.get(TopicPartition(record.topic, record.partition))
                 if limit is not None and record.offset < limit:
@@ -237,35 +238,35 @@ def _read_to_end(
             read = {TopicPartition(record.topic, record.partition) for record in records}
             # After an empty poll, check all partitions: a log may have been truncated.
             _drop_finished(consumer, ends, list(read & ends.keys() if read else ends))
-            for halted in consumer.health().halted if trouble else ():
+            for halted in consumer.health().halted if errors else ():
                 ends.pop(halted, None)
 
 
 def _follow(
-    consumer: Consumer, write: Write, max_records: int | None, trouble: list[RinglogError]
+    consumer: Consumer, write: FormatRecord, max_records: int | None, errors: list[RinglogError]
 ) -> int:
     """Write records until `max_records` is reached or a partition fails. Return the count."""
     written = 0
-    while not trouble and (max_records is None or written < max_records):
+    while not errors and (max_records is None or written < max_records):
         left = POLL_RECORDS if max_records is None else min(POLL_RECORDS, max_records - written)
-        for record in _poll(consumer, left, trouble):
+        for record in _poll(consumer, left, errors):
             sys.stdout.buffer.write(write(record))
             written += 1
     return written
 
 
-def _poll(consumer: Consumer, most: int, trouble: list[RinglogError]) -> list[Record]:
+def _poll(consumer: Consumer, most: int, errors: list[RinglogError]) -> list[Record]:
     sys.stdout.buffer.flush()  # show the records written so far before waiting for more
-    refuse_unread()
+    check_stdout_reader()
     try:
         return consumer.poll(POLL_S, most)
-    except ONE_PARTITION as error:
-        trouble.append(error)
+    except PARTITION_ERRORS as error:
+        errors.append(error)
     return []
 
 
-def _ends(
-    consumer: Consumer, bootstrap_servers: str | None, trouble: list[RinglogError]
+def _end_offsets(
+    consumer: Consumer, bootstrap_servers: str | None, errors: list[RinglogError]
 ) -> dict[TopicPartition, int]:
     """Return the end offset of each assigned partition, waiting briefly for leader elections.
 
@@ -279,10 +280,10 @@ def _ends(
                 partition = TopicPartition(topic, row.partition)
                 if partition not in partitions:
                     continue
-                if (error := why_no_end(topic, row)) is None:
+                if (error := end_offset_error(topic, row)) is None:
                     ends[partition] = row.high_watermark
                 else:
-                    trouble.append(error)
+                    errors.append(error)
     return ends
 
 
@@ -293,17 +294,17 @@ def _is_within(
 
 
 def _drop_finished(
-    consumer: Consumer, ends: dict[TopicPartition, int], looked_at: list[TopicPartition]
+    consumer: Consumer, ends: dict[TopicPartition, int], partitions: list[TopicPartition]
 ) -> None:
     """Pause the partitions that have reached their end offset and remove them from `ends`."""
-    for partition in looked_at:
+    for partition in partitions:
         if consumer.position(*partition) >= ends[partition]:
             consumer.pause(partition)
             del ends[partition]
 
 
-def _value_writer(end: bytes, separator: bytes | None) -> Write:
-    shown: Callable[[bytes], bytes] = visible_bytes if sys.stdout.isatty() else bytes
+def _value_writer(end: bytes, separator: bytes | None) -> FormatRecord:
+    shown: Callable[[bytes], bytes] = escape_bytes if sys.stdout.isatty() else bytes
 
     def write(record: Record) -> bytes:
         value = shown(record.value or b"")
@@ -314,7 +315,7 @@ def _value_writer(end: bytes, separator: bytes | None) -> Write:
     return write
 
 
-def _json_writer() -> Write:
+def _json_writer() -> FormatRecord:
     def write(record: Record) -> bytes:
         row: dict[str, object] = {
             "topic": record.topic,

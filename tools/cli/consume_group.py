@@ -16,19 +16,19 @@ from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
-from ringlog.client.consumer.config import AS_THE_GROUP_HAS
+from ringlog.client.consumer.config import GROUP_DEFAULT
 from ringlog.client.consumer.group_operations import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.topic_info import TopicInfo
-from ringlog.tools.cli.leaders import topic_with_leaders, why_no_end
+from ringlog.tools.cli.leaders import end_offset_error, topic_with_leaders
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
-from ringlog.tools.cli.output import refuse_unread
-from ringlog.tools.cli.waiting import waits_told
+from ringlog.tools.cli.output import check_stdout_reader
+from ringlog.tools.cli.waiting import report_stalls
 
 POLL_S = 0.25
 POLL_RECORDS = 500
-PIECE_BYTES = 4_096
+CHUNK_BYTES = 4_096
 """Largest write that is atomic on a pipe, so a written record's ack never waits for later ones."""
 
 
@@ -45,27 +45,29 @@ def read_as_member(
     """Join the group, then write and acknowledge records until `max_records` or the end."""
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         if from_beginning:
-            _refuse_known(admin, group_id, topic)
+            _reject_group_with_offsets(admin, group_id, topic)
         found = topic_with_leaders(admin, topic) if until_end else admin.describe_topic(topic)
-        if is_of_letters := DEAD_LETTER_OF in found.config:
-            _refuse_own_letters(admin, group_id, topic)
-        ends = _ends(found) if until_end else {}
+        if is_dead_letter_topic := DEAD_LETTER_OF in found.config:
+            _reject_dead_lettering_group(admin, group_id, topic)
+        ends = _end_offsets(found) if until_end else {}
 
         def why_not() -> str:
             return (
-                _unsettled(admin, group_id, topic, ends) if until_end else "waiting for new records"
+                _describe_uncommitted(admin, group_id, topic, ends)
+                if until_end
+                else "waiting for new records"
             )
 
-        unwritten: OSError | None = None
+        write_error: OSError | None = None
         with Consumer(
             topic,
             group_id=group_id,
             bootstrap_servers=bootstrap_servers,
             client_id="ringlog-consume",
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-            dead_letter_topic=None if is_of_letters else AS_THE_GROUP_HAS,
+            dead_letter_topic=None if is_dead_letter_topic else GROUP_DEFAULT,
         ) as consumer:
-            written, look_s = 0, time.monotonic() + POLL_S
+            written, next_check_s = 0, time.monotonic() + POLL_S
 
             def waits_at() -> int | None:
                 is_waiting = until_end or consumer.health().state != "ok"
@@ -75,24 +77,24 @@ def read_as_member(
                 health = consumer.health()
                 return "; ".join(filter(None, (health.why, health.hint))) or why_not()
 
-            with waits_told(waits_at, why):
-                while unwritten is None and (max_records is None or written < max_records):
-                    refuse_unread()
+            with report_stalls(waits_at, why):
+                while write_error is None and (max_records is None or written < max_records):
+                    check_stdout_reader()
                     most = POLL_RECORDS if max_records is None else max_records - written
                     records = consumer.poll(POLL_S, min(most, POLL_RECORDS))
                     try:
                         written += _write(consumer, records, write)
                     except OSError as error:
-                        unwritten = error  # raising inside `with Consumer` would count an attempt
-                    is_due = time.monotonic() >= look_s  # polls may never be empty
+                        write_error = error  # raising inside `with Consumer` would count an attempt
+                    is_due = time.monotonic() >= next_check_s  # polls may never be empty
                     if (is_due or not records) and not why_not():
                         break
-                    look_s = time.monotonic() + POLL_S if is_due else look_s
-        if unwritten is not None:
-            raise unwritten
+                    next_check_s = time.monotonic() + POLL_S if is_due else next_check_s
+        if write_error is not None:
+            raise write_error
 
 
-def _refuse_own_letters(admin: Admin, group_id: str, topic: str) -> None:
+def _reject_dead_lettering_group(admin: Admin, group_id: str, topic: str) -> None:
     """Reject a group that has its own dead-letter topic, since it may not read dead letters.
 
     The broker rejects such a group too, but its hint is written for the Python API.
@@ -112,50 +114,50 @@ def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], 
 
     Records that were reassigned to another member while a write blocked are skipped.
     """
-    pieces = []
+    chunks = []
     # The processing deadline runs only for the first unacknowledged record of a poll. That is
     # always the first record of a chunk, because each chunk is acked in reverse order. Extend all
     # of these deadlines up front, since a partition may be revoked while a write blocks.
-    for piece, data in _pieces(records, write):
-        consumer.extend(piece[0], MAX_DELAY_MS)
-        pieces.append((piece, data))
-    out, count, is_all_held = sys.stdout.buffer, 0, True
-    for piece, data in pieces:
-        held = piece if is_all_held else [r for r in piece if consumer.extend(r, MAX_DELAY_MS)]
-        out.write(data if is_all_held else b"".join(map(write, held)))
+    for chunk, data in _chunks(records, write):
+        consumer.extend(chunk[0], MAX_DELAY_MS)
+        chunks.append((chunk, data))
+    out, count, all_owned = sys.stdout.buffer, 0, True
+    for chunk, data in chunks:
+        owned = chunk if all_owned else [r for r in chunk if consumer.extend(r, MAX_DELAY_MS)]
+        out.write(data if all_owned else b"".join(map(write, owned)))
         out.flush()
-        is_all_held &= sum(map(consumer.ack, reversed(held))) == len(held)
-        count += len(held)
+        all_owned &= sum(map(consumer.ack, reversed(owned))) == len(owned)
+        count += len(owned)
     return count
 
 
-def _pieces(
+def _chunks(
     records: list[Record], write: Callable[[Record], bytes]
 ) -> Iterator[tuple[list[Record], bytearray]]:
     """Yield chunks of records from one partition, each with the bytes to write for it."""
     for _, run in groupby(records, attrgetter("partition")):
-        piece: list[Record] = []
+        chunk: list[Record] = []
         data = bytearray()
         for record in run:
             line = write(record)
-            if len(data) + len(line) > PIECE_BYTES and piece:
-                yield piece, data
-                piece, data = [], bytearray()
-            piece.append(record)
+            if len(data) + len(line) > CHUNK_BYTES and chunk:
+                yield chunk, data
+                chunk, data = [], bytearray()
+            chunk.append(record)
             data += line
-        yield piece, data
+        yield chunk, data
 
 
-def _ends(topic: TopicInfo) -> dict[int, int]:
+def _end_offsets(topic: TopicInfo) -> dict[int, int]:
     """Return the end offset of each non-empty partition. Raise the error of any that has none."""
     rows = topic.partitions
     for row in rows:
-        if (error := why_no_end(topic.name, row)) is not None:
+        if (error := end_offset_error(topic.name, row)) is not None:
             raise error
     return {row.partition: row.high_watermark for row in rows if row.high_watermark > row.log_start}
 
 
-def _unsettled(admin: Admin, group_id: str, topic: str, ends: Mapping[int, int]) -> str:
+def _describe_uncommitted(admin: Admin, group_id: str, topic: str, ends: Mapping[int, int]) -> str:
     """Describe the first partition that the group has not committed up to `ends`, or return ""."""
     rows = {row.partition: row for row in _progress(admin, group_id, topic)}
     for number, end in sorted(ends.items()):
@@ -172,7 +174,7 @@ def _unsettled(admin: Admin, group_id: str, topic: str, ends: Mapping[int, int])
     return ""
 
 
-def _refuse_known(admin: Admin, group_id: str, topic: str) -> None:
+def _reject_group_with_offsets(admin: Admin, group_id: str, topic: str) -> None:
     if any(row.committed >= 0 for row in _progress(admin, group_id, topic)):
         raise InvalidArgument(
             f"--from-beginning has no effect: group {group_id!r} already has offsets for {topic!r}",

@@ -11,7 +11,7 @@ from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.group_info import DeadLetter
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.options import FiniteRange, admin_of, bootstrap_option, json_option
+from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import bar, counted, is_confirmed, print_json, print_table, say
 
 _SHOWN_BYTES = 80
@@ -32,7 +32,7 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     Redriven records are counted until they are purged; `dlq show --pending` omits them. The count
     is `?` (null in JSON) while a partition is unavailable.
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
     names = {topic.topic_uuid.hex(): topic.name for topic in topics}
     rows = []
@@ -85,7 +85,7 @@ def show(
     --json prints one object per line. A key or value that is not UTF-8 appears as `key_base64` or
     `value_base64`.
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         letters = admin.list_dead_letters(topic, group_id, max_records, pending=pending)
         count = len(letters)
         if count == max_records:
@@ -94,7 +94,7 @@ def show(
         for letter in letters:
             print_json(_as_json(letter))
     elif letters:
-        _print_letters(letters)
+        _print_dead_letters(letters)
     else:
         which = " left to redrive" if pending else ""
         say(f"group {group_id} has no dead letters from {topic}{which}")
@@ -103,7 +103,7 @@ def show(
         say(f"showing the oldest {len(letters)} of {count}; --max-records {count} shows all{rest}")
 
 
-def _print_letters(letters: list[DeadLetter]) -> None:
+def _print_dead_letters(letters: list[DeadLetter]) -> None:
     print_table(
         ("source", "attempts", "reason", "key", "value", "redriven"),
         [
@@ -143,22 +143,29 @@ def redrive(
     run the command again later.
     """
     chosen = _matching(match)
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         with ExitStack() as stack:
             progress = _Progress(stack)
             found = admin.redrive(
-                topic, group_id, match=chosen, rate=rate, dry_run=dry_run, on_progress=progress.at
+                topic,
+                group_id,
+                match=chosen,
+                rate=rate,
+                dry_run=dry_run,
+                on_progress=progress.update,
             )
         verb = "would redrive" if dry_run else "redrove"
         say(
             f"{verb} {counted(found.redriven, 'record')} ({found.unmatched} did not "
             f"match, {found.already} already redriven)"
         )
-        is_in_vain = found.unmatched and not (found.redriven or found.already or found.refused)
-        if is_in_vain and match and re.escape(match) != match:
+        nothing_matched = found.unmatched and not (found.redriven or found.already or found.refused)
+        if nothing_matched and match and re.escape(match) != match:
             say("--match is a regular expression: escape ( ) [ ] ? with \\ to match them literally")
         if found.redriven:
-            _tell_of_others(admin, topic, group_id, "would receive" if dry_run else "will receive")
+            _warn_about_other_groups(
+                admin, topic, group_id, "would receive" if dry_run else "will receive"
+            )
     if found.refused:
         say(f"{counted(found.refused, 'record')} cannot be redriven: {found.why}")
     if found.stopped:
@@ -177,7 +184,7 @@ def purge(topic: str, group_id: str, bootstrap_servers: str | None, *, yes: bool
     if not (yes or is_confirmed(f"Delete all dead letters of topic {topic} and group {group_id}?")):
         say("nothing was changed")
         return Exit.FAILED
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         count = admin.purge_dead_letters(topic, group_id)
     say(f"deleted {counted(count, 'record')}")
     return Exit.DONE
@@ -191,7 +198,7 @@ class _Progress:
         self._done = 0
         self._advance: Callable[[int], object] | None = None
 
-    def at(self, done: int, total: int) -> None:
+    def update(self, done: int, total: int) -> None:
         """Report that `done` of `total` dead letters have been examined."""
         if self._advance is None:
             self._advance = self._stack.enter_context(bar("redriving", total))
@@ -199,7 +206,7 @@ class _Progress:
         self._done = done
 
 
-def _tell_of_others(admin: Admin, topic: str, group_id: str, verb: str) -> None:
+def _warn_about_other_groups(admin: Admin, topic: str, group_id: str, verb: str) -> None:
     """Warn that other groups reading the topic will receive the redriven records again."""
     try:
         groups = admin.list_groups()

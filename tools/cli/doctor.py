@@ -12,7 +12,7 @@ from ringlog.client.cluster_info import BrokerInfo
 from ringlog.client.errors import NoBrokerReachable, RinglogError
 from ringlog.client.runtime.config import bootstrap_addresses
 from ringlog.tools.cli.doctor_checks import (
-    Asked,
+    BrokerProbe,
     Check,
     Level,
     address_checks,
@@ -41,7 +41,7 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
     Example: ringlog doctor -b broker1:5555,broker2:5555
     """
     addresses = bootstrap_addresses(bootstrap_servers, os.environ)
-    checks = _examine(addresses)
+    checks = _run_checks(addresses)
     if as_json:
         print_json([check._asdict() for check in checks])
     else:
@@ -54,18 +54,18 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
     return Exit.FAILED if Level.WRONG in levels else Exit.DONE
 
 
-def _examine(addresses: Sequence[str]) -> list[Check]:
+def _run_checks(addresses: Sequence[str]) -> list[Check]:
     """Query the given addresses and all addresses that they advertise, and run the checks."""
-    asked: dict[str, Asked] = {}
+    probes: dict[str, BrokerProbe] = {}
     unreachable: dict[str, str] = {}
     advertised: dict[tuple[int, str], BrokerInfo] = {}
     waiting = list(addresses)
     while waiting:
         address = waiting.pop(0)
-        if address in asked or address in unreachable:
+        if address in probes or address in unreachable:
             continue
         try:
-            asked[address], brokers = _ask(address)
+            probes[address], brokers = _query_broker(address)
         except RinglogError as error:
             unreachable[address] = _reason(error)
             continue
@@ -74,22 +74,22 @@ def _examine(addresses: Sequence[str]) -> list[Check]:
     checks = [
         Check(address, "dial", Level.WRONG, unreachable[address])
         if address in unreachable
-        else Check(address, "dial", Level.OK, f"broker {asked[address].answer.broker_id} responds")
+        else Check(address, "dial", Level.OK, f"broker {probes[address].answer.broker_id} responds")
         for address in addresses
     ]
-    checks += address_checks(list(asked.values()), list(advertised.values()), unreachable)
+    checks += address_checks(list(probes.values()), list(advertised.values()), unreachable)
     seen: set[str] = set()
-    for one in asked.values():
+    for one in probes.values():
         # Check a broker only once, even if it is reachable at several addresses.
         identity = f"{one.answer.cluster_id}/{one.answer.broker_id}"
         if identity not in seen:
             seen.add(identity)
             checks += broker_checks(one, __version__)
-    everybody = list(asked.values())
-    return checks + cluster_checks(everybody) + view_checks(everybody)
+    all_probes = list(probes.values())
+    return checks + cluster_checks(all_probes) + view_checks(all_probes)
 
 
-def _ask(address: str) -> tuple[Asked, Sequence[BrokerInfo]]:
+def _query_broker(address: str) -> tuple[BrokerProbe, Sequence[BrokerInfo]]:
     with Admin(
         address,
         client_id="ringlog-doctor",
@@ -100,8 +100,8 @@ def _ask(address: str) -> tuple[Asked, Sequence[BrokerInfo]]:
         before_ms = _now_ms()
         answer = admin.describe_broker(address)
         after_ms = _now_ms()
-        asked = Asked(address, answer, before_ms, after_ms, admin.cluster_status())
-        return asked, admin.describe_cluster().brokers
+        probes = BrokerProbe(address, answer, before_ms, after_ms, admin.cluster_status())
+        return probes, admin.describe_cluster().brokers
 
 
 def _reason(error: RinglogError) -> str:

@@ -21,7 +21,7 @@ NO_SPACE_BYTES = 4096
 FEW_OPEN_FILES = 4_096
 """An open-file limit below this is reported as low."""
 
-SHOWN_TROUBLES = 20
+MAX_SHOWN_PROBLEMS = 20
 """Maximum number of topic and partition problems listed. `ringlog cluster status` shows more."""
 
 
@@ -44,7 +44,7 @@ class Check(NamedTuple):
     text: str
 
 
-class Asked(NamedTuple):
+class BrokerProbe(NamedTuple):
     """A broker's response, with the local time (Unix ms) before and after the request.
 
     `view` is the cluster status reported by a broker of the same cluster, usually this one.
@@ -57,9 +57,9 @@ class Asked(NamedTuple):
     view: ClusterStatus
 
 
-def broker_checks(asked: Asked, version: str) -> list[Check]:
+def broker_checks(asked: BrokerProbe, version: str) -> list[Check]:
     """Check one broker's own state. `version` is the version of this command."""
-    judged = (
+    results = (
         _version(asked.answer, version),
         _clock(asked),
         _space(asked.answer),
@@ -69,11 +69,11 @@ def broker_checks(asked: Asked, version: str) -> list[Check]:
         *_damage(asked.answer),
         *_disk(asked.answer),
     )
-    return [Check(asked.address, what, level, text) for what, level, text in judged]
+    return [Check(asked.address, what, level, text) for what, level, text in results]
 
 
 def address_checks(
-    asked: Sequence[Asked], brokers: Sequence[BrokerInfo], unreachable: dict[str, str]
+    asked: Sequence[BrokerProbe], brokers: Sequence[BrokerInfo], unreachable: dict[str, str]
 ) -> list[Check]:
     """Check that each advertised address leads to the broker that advertises it.
 
@@ -106,7 +106,7 @@ def address_checks(
     return checks
 
 
-def cluster_checks(asked: Sequence[Asked]) -> list[Check]:
+def cluster_checks(asked: Sequence[BrokerProbe]) -> list[Check]:
     """Check that all responding brokers belong to the same cluster."""
     clusters = sorted({one.answer.cluster_id for one in asked})
     if len(clusters) < 2:
@@ -118,25 +118,25 @@ def cluster_checks(asked: Sequence[Asked]) -> list[Check]:
     return [Check("", "cluster", Level.WRONG, text)]
 
 
-def view_checks(asked: Sequence[Asked]) -> list[Check]:
+def view_checks(asked: Sequence[BrokerProbe]) -> list[Check]:
     """Check the cluster status reported by each broker, listing each problem only once."""
     views = {(one.view.cluster_id, one.view.broker_id): one.view for one in asked}.values()
     known = {text for one in asked for text in one.answer.warnings}
     checks: dict[Check, None] = {}
     for view in views:
         checks.update(dict.fromkeys(_registry(view)))
-    for row in _away(views):
+    for row in _offline_brokers(views):
         text = (
             f"broker {row.broker_id} is down and holds {row.replicas} "
             f"replica{'s' if row.replicas != 1 else ''}; start it"
         )
         checks[Check(row.endpoint, "broker", Level.WRONG, text)] = None
     for view in views:
-        checks.update(dict.fromkeys(_unlinked(view)))
-    troubles = _troubles(views)
-    checks.update(dict.fromkeys(troubles[:SHOWN_TROUBLES]))
-    if len(troubles) > SHOWN_TROUBLES:
-        text = f"and {len(troubles) - SHOWN_TROUBLES} more; ringlog cluster status shows them"
+        checks.update(dict.fromkeys(_missing_connections(view)))
+    problems = _topic_problems(views)
+    checks.update(dict.fromkeys(problems[:MAX_SHOWN_PROBLEMS]))
+    if len(problems) > MAX_SHOWN_PROBLEMS:
+        text = f"and {len(problems) - MAX_SHOWN_PROBLEMS} more; ringlog cluster status shows them"
         checks[Check("", "topics", Level.WRONG, text)] = None
     for view in views:
         new = (text for text in view.warnings if text not in known)
@@ -155,14 +155,14 @@ def _registry(view: ClusterStatus) -> Iterator[Check]:
         yield Check(view.registry, "controller", Level.WRONG, f"{where}: {text}")
 
 
-def _away(views: Iterable[ClusterStatus]) -> list[BrokerStatus]:
+def _offline_brokers(views: Iterable[ClusterStatus]) -> list[BrokerStatus]:
     """Return the brokers that no responding broker sees as registered or connected."""
     rows = [row for view in views for row in view.brokers]
-    there = {row.broker_id for row in rows if row.registered or row.connected}
-    return list({row.broker_id: row for row in rows if row.broker_id not in there}.values())
+    online = {row.broker_id for row in rows if row.registered or row.connected}
+    return list({row.broker_id: row for row in rows if row.broker_id not in online}.values())
 
 
-def _unlinked(view: ClusterStatus) -> Iterator[Check]:
+def _missing_connections(view: ClusterStatus) -> Iterator[Check]:
     for row in view.brokers:
         if row.registered and not row.connected:
             text = (
@@ -173,7 +173,7 @@ def _unlinked(view: ClusterStatus) -> Iterator[Check]:
             yield Check(row.peer_endpoint, "link", Level.WRONG, text)
 
 
-def _troubles(views: Iterable[ClusterStatus]) -> list[Check]:
+def _topic_problems(views: Iterable[ClusterStatus]) -> list[Check]:
     """Return one check for each topic or partition with a problem, using its first report."""
     first: dict[tuple[str, int], str] = {}
     for view in views:
@@ -185,17 +185,17 @@ def _troubles(views: Iterable[ClusterStatus]) -> list[Check]:
     ]
 
 
-_Judged = tuple[str, Level, str]
+_CheckResult = tuple[str, Level, str]
 
 
-def _version(answer: DescribeBrokerResponse, version: str) -> _Judged:
+def _version(answer: DescribeBrokerResponse, version: str) -> _CheckResult:
     if answer.broker_version == version:
         return "version", Level.OK, version
     text = f"broker {answer.broker_version}, this command {version}; install the same version"
     return "version", Level.NOTE, text
 
 
-def _clock(asked: Asked) -> _Judged:
+def _clock(asked: BrokerProbe) -> _CheckResult:
     now_ms = asked.answer.now_ms
     if now_ms < asked.before_ms:
         skew_ms = now_ms - asked.before_ms
@@ -211,7 +211,7 @@ def _clock(asked: Asked) -> _Judged:
     return "clock", Level.WRONG, text
 
 
-def _space(answer: DescribeBrokerResponse) -> _Judged:
+def _space(answer: DescribeBrokerResponse) -> _CheckResult:
     free, reserve = _mib(answer.free_bytes), _mib(answer.reserve_bytes)
     text = f"{free} free in {answer.data_directory}, reserve {reserve}"
     if answer.free_bytes < NO_SPACE_BYTES:
@@ -247,7 +247,7 @@ def _space(answer: DescribeBrokerResponse) -> _Judged:
     return "space", Level.OK, text
 
 
-def _inodes(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
+def _inodes(answer: DescribeBrokerResponse) -> Iterator[_CheckResult]:
     """Check the free inodes, unless the file system has no inode limit."""
     free, reserve = answer.free_inodes, answer.reserve_inodes
     if free is None:
@@ -262,7 +262,7 @@ def _inodes(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
         yield "inodes", Level.OK, text
 
 
-def _files(answer: DescribeBrokerResponse) -> _Judged:
+def _files(answer: DescribeBrokerResponse) -> _CheckResult:
     used, limit = answer.open_files, answer.open_files_limit
     text = f"{used} open of {limit} allowed"
     if limit < 0:
@@ -278,7 +278,7 @@ def _files(answer: DescribeBrokerResponse) -> _Judged:
     return "files", Level.OK, text
 
 
-def _policy(answer: DescribeBrokerResponse) -> _Judged:
+def _policy(answer: DescribeBrokerResponse) -> _CheckResult:
     if not answer.warnings:
         return (
             "flush",
@@ -293,24 +293,30 @@ def _policy(answer: DescribeBrokerResponse) -> _Judged:
     )
 
 
-def _damage(answer: DescribeBrokerResponse) -> list[_Judged]:
+def _damage(answer: DescribeBrokerResponse) -> list[_CheckResult]:
     if not answer.damaged:
-        return [("partitions", Level.OK, f"{answer.partitions} on this broker, {_checked(answer)}")]
+        return [
+            (
+                "partitions",
+                Level.OK,
+                f"{answer.partitions} on this broker, {_scrub_summary(answer)}",
+            )
+        ]
     hint = f"stop the broker, then run ringlog log verify {answer.data_directory}"
     return [("partitions", Level.DAMAGE, f"{text}; {hint}") for text in answer.damaged]
 
 
-def _disk(answer: DescribeBrokerResponse) -> Iterator[_Judged]:
+def _disk(answer: DescribeBrokerResponse) -> Iterator[_CheckResult]:
     """Report damage found in the last 30 days, even if it has since been repaired."""
-    met = answer.damage_met
-    if not met:
+    incidents = answer.damage_met
+    if not incidents:
         return
-    last = met[-1]
+    last = incidents[-1]
     text = (
-        f"damage found {len(met)} time{'s' if len(met) != 1 else ''} in 30 days, most "
+        f"damage found {len(incidents)} time{'s' if len(incidents) != 1 else ''} in 30 days, most "
         f"recently {_hours(answer, last.time_ms)} ago in {last.partition}: {last.cause}"
     )
-    if len(met) == 1:
+    if len(incidents) == 1:
         yield "disk", Level.NOTE, f"{text}; replace the disk if it happens again"
     else:
         yield "disk", Level.WRONG, f"{text}; check the disk that holds {answer.data_directory}"
@@ -320,7 +326,7 @@ def _hours(answer: DescribeBrokerResponse, since_ms: int) -> str:
     return f"{max(0, answer.now_ms - since_ms) / 3_600_000:.0f} h"
 
 
-def _checked(answer: DescribeBrokerResponse) -> str:
+def _scrub_summary(answer: DescribeBrokerResponse) -> str:
     """Describe how much of an undamaged broker's data has actually been verified."""
     if answer.damage_met:
         return "none of them damaged now"

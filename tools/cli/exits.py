@@ -27,7 +27,7 @@ from ringlog.storage.errors import (
     ReadFailed,
     StorageError,
 )
-from ringlog.tools.cli.output import visible
+from ringlog.tools.cli.output import escape_text
 from ringlog.tools.launch.errors import ProcessFailed
 
 
@@ -101,4 +101,4 @@ def one_line(error: BaseException) -> str:
         case _:
             cause, hint = f"{type(error).__name__}: {error}", "set RINGLOG_DEBUG=1 for a traceback"
     text = f"{cause}; {hint}" if hint else cause
-    return visible(" ".join(text.split()))
+    return escape_text(" ".join(text.split()))

@@ -21,27 +21,27 @@ from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.arguments import is_too_early
 from ringlog.tools.cli.options import (
     FiniteRange,
-    admin_of,
     bootstrap_option,
     json_option,
-    settings_from,
+    open_admin,
+    parse_settings,
 )
 from ringlog.tools.cli.output import (
     counted,
+    escape_text,
     print_json,
     print_table,
     say,
     table_of,
     time_text,
-    visible,
 )
 
-_WHOLE = ("earliest", "latest")
+_NAMED_POSITIONS = ("earliest", "latest")
 _COLUMNS = ("partition", "owner", "committed", "end", "lag")
-_RARE = ("waiting", "retrying", "parking", "parked", "rejected", "lost", "rewound")
+_OPTIONAL_COLUMNS = ("waiting", "retrying", "parking", "parked", "rejected", "lost", "rewound")
 """Columns that are shown only if a value is non-zero, so that the usual table fits 80 columns."""
 
-_SHORT = 8
+_MEMBER_ID_CHARS = 8
 """Number of leading characters of a member ID that are shown."""
 
 
@@ -58,7 +58,7 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
 
     A group named GROUP.redrive tracks which dead letters of GROUP have been redriven.
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         groups = admin.list_groups()
     if as_json:
         print_json([msgspec.to_builtins(row) for row in groups])
@@ -102,8 +102,8 @@ def describe(
 
     `ok` means that the group is not blocked, even if records fail or time out; those appear under
     `retrying` and then `parked`. With --watch, --json prints one line per refresh.
-    """  # noqa: D301
-    with admin_of(bootstrap_servers) as admin:
+    """  # noqa: D301  click needs the \b marker
+    with open_admin(bootstrap_servers) as admin:
         if watch is not None:
             _watch(admin, group_id, watch, as_json=as_json)
             return
@@ -118,7 +118,7 @@ def describe(
             ("member", "client", "partitions", "last heartbeat"),
             [
                 (
-                    row.member_id[:_SHORT],
+                    row.member_id[:_MEMBER_ID_CHARS],
                     row.client_id,
                     " ".join(map(str, row.partitions)) or without,
                     f"{row.idle_ms / 1000:.1f} s ago",
@@ -127,7 +127,7 @@ def describe(
             ],
         )
     print_table(("setting", "value"), sorted(found.settings.items()))
-    for text in _troubles(found):
+    for text in _problems(found):
         say(f"warning: {text}")
 
 
@@ -170,13 +170,13 @@ def reset(
     if place is None:
         target = {
             _partition(name, topic): _number(text, "an offset, such as 1500")
-            for name, text in settings_from(
+            for name, text in parse_settings(
                 offsets, "--offset", "PARTITION=OFFSET", "0=1500"
             ).items()
         }
     else:
-        target = place if place in _WHOLE else _time(place)
-    with admin_of(bootstrap_servers) as admin:
+        target = place if place in _NAMED_POSITIONS else _time(place)
+    with open_admin(bootstrap_servers) as admin:
         try:
             before = admin.describe_group(group_id)
         except UnknownGroup:
@@ -220,12 +220,12 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
     """
     settings = {
         name: int(text) if text.isdecimal() and name != "dead_letter_topic" else text
-        for name, text in settings_from(pairs).items()
+        for name, text in parse_settings(pairs).items()
     }
     if str(settings.get("dead_letter_topic", "")).lower() in WORDS_FOR_OFF:
         settings["dead_letter_topic"] = ""
     group_settings(settings)  # validate first: a keyword like `group_id` would raise TypeError
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.alter_group(group_id, **settings)
     say(f"altered {group_id}")
 
@@ -238,7 +238,7 @@ def delete(group_id: str, bootstrap_servers: str | None) -> None:
 
     The group must have no members. Its dead letters and the group GROUP_ID.redrive are kept.
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.delete_group(group_id)
     say(f"deleted {group_id}")
 
@@ -266,8 +266,8 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
 def _live_table(found: GroupInfo) -> Table:
     """Build the `--watch` table, with a timestamp because it goes stale if no broker responds."""
     table = table_of(*_progress(found), _title(found))
-    lines = [f"as of {time_text(wall_ms())}", *_troubles(found)]
-    table.caption, table.caption_justify = Text("\n".join(map(visible, lines))), "left"
+    lines = [f"as of {time_text(wall_ms())}", *_problems(found)]
+    table.caption, table.caption_justify = Text("\n".join(map(escape_text, lines))), "left"
     return table
 
 
@@ -287,25 +287,27 @@ def _title(found: GroupInfo) -> str:
 
 def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:
     """Return the column names and rows of the partition table."""
-    rare = [_rare(row) for row in found.partitions]
-    shown = [place for place in range(len(_RARE)) if any(numbers[place] for numbers in rare)]
+    rare = [_optional_counts(row) for row in found.partitions]
+    shown = [
+        place for place in range(len(_OPTIONAL_COLUMNS)) if any(numbers[place] for numbers in rare)
+    ]
     rows = [
         [*_row(row), *(numbers[place] for place in shown)]
         for row, numbers in zip(found.partitions, rare, strict=True)
     ]
-    return [*_COLUMNS, *(_RARE[place] for place in shown)], rows
+    return [*_COLUMNS, *(_OPTIONAL_COLUMNS[place] for place in shown)], rows
 
 
 def _row(row: GroupProgress) -> list[object]:
     known = [row.committed, row.high_watermark, row.lag]
     return [
         f"{row.topic}-{row.partition}",
-        row.owner[:_SHORT] or "-",
+        row.owner[:_MEMBER_ID_CHARS] or "-",
         *("?" if number < 0 else number for number in known),
     ]
 
 
-def _rare(row: GroupProgress) -> tuple[int, ...]:
+def _optional_counts(row: GroupProgress) -> tuple[int, ...]:
     return (
         row.unsettled,
         row.retrying,
@@ -317,7 +319,7 @@ def _rare(row: GroupProgress) -> tuple[int, ...]:
     )
 
 
-def _troubles(found: GroupInfo) -> list[str]:
+def _problems(found: GroupInfo) -> list[str]:
     rows = [
         f"{row.topic}-{row.partition}: {row.trouble} ({row.hint})"
         for row in found.partitions

@@ -29,10 +29,10 @@ def records_of(
     number = 0
     while chunk := _read_some(stream):
         # Search only the new bytes, so that a long record in many chunks takes linear time.
-        looked_through = max(0, len(rest) - len(delimiter) + 1)
+        search_start = max(0, len(rest) - len(delimiter) + 1)
         on_read(len(chunk))
         rest += chunk
-        if rest.find(delimiter, looked_through) >= 0:
+        if rest.find(delimiter, search_start) >= 0:
             pieces = bytes(rest).split(delimiter)
             rest = bytearray(pieces.pop())
             number += len(pieces)

@@ -12,11 +12,11 @@ import click
 
 from ringlog.storage.errors import CorruptBatch, StorageError
 from ringlog.storage.fs.interface import Directory
-from ringlog.storage.integrity.findings import Finding, PartitionVerdict, Severity
+from ringlog.storage.integrity.findings import Finding, PartitionReport, Severity
 from ringlog.tools.cli import log_check, segment_dump
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import json_option
-from ringlog.tools.cli.output import print_json, progress, say, visible
+from ringlog.tools.cli.output import escape_text, print_json, progress, say
 
 
 @click.group(name="log")
@@ -38,7 +38,7 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     """
     damaged = False
     for file in segment_dump.segment_files(path):
-        surplus = segment_dump.surplus_of(file)
+        surplus = segment_dump.trailing_bytes(file)
         if surplus:
             sys.stdout.flush()
             say(f"ringlog log dump: {file}: harmless: {surplus} extra bytes after the sealed end")
@@ -55,7 +55,7 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
 
 def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iterable[str]:
     if not as_json:
-        yield visible(str(file))
+        yield escape_text(str(file))
         if not records:
             yield segment_dump.BATCH_TITLE
     for batch in segment_dump.batches_of(file, surplus):
@@ -100,33 +100,33 @@ def verify(data_dir: Path, *, repair: bool, dry_run: bool, replicated: bool, as_
     """
     if (dry_run or replicated) and not repair:
         raise click.UsageError("--dry-run and --replicated require --repair")
-    with log_check.claimed(data_dir) as root:
-        root.forget_pages()
-        verdicts = _verify_all(root)
+    with log_check.locked_data_directory(data_dir) as root:
+        root.drop_page_cache()
+        reports = _verify_all(root)
         if not as_json:
-            _show(verdicts)
+            _show(reports)
         plans: list[dict[str, object]] = []
-        if repair and not dry_run and any(verdict.is_damaged for verdict in verdicts):
+        if repair and not dry_run and any(report.is_damaged for report in reports):
             log_check.check_owner(data_dir)
         if repair:
             plans = _repair_all(
-                root, verdicts, dry_run=dry_run, replicated=replicated, quiet=as_json
+                root, reports, dry_run=dry_run, replicated=replicated, quiet=as_json
             )
-    damaged = any(verdict.is_damaged for verdict in verdicts)
+    damaged = any(report.is_damaged for report in reports)
     if as_json:
-        rows = [_verdict_json(verdict) for verdict in verdicts]
+        rows = [_report_json(report) for report in reports]
         print_json({"damaged": damaged, "verdicts": rows, "repairs": plans})
     return Exit.DAMAGED if damaged else Exit.DONE
 
 
-def _verify_all(root: Directory) -> list[PartitionVerdict]:
+def _verify_all(root: Directory) -> list[PartitionReport]:
     """Return the report for the data directory itself, followed by one for each partition."""
     marks = log_check.open_marks(root)
     names, listed = log_check.partition_names(root), log_check.replicas_listed(root)
     return [
         log_check.verify_root(root),
         *(
-            log_check.verdict_of(root, name, marks, listed.get(name, 1))
+            log_check.check_partition(root, name, marks, listed.get(name, 1))
             for name in progress(names, "verifying")
         ),
     ]
@@ -134,7 +134,7 @@ def _verify_all(root: Directory) -> list[PartitionVerdict]:
 
 def _repair_all(
     root: Directory,
-    verdicts: list[PartitionVerdict],
+    reports: list[PartitionReport],
     *,
     dry_run: bool,
     replicated: bool,
@@ -146,47 +146,47 @@ def _repair_all(
     """
     plans: list[dict[str, object]] = []
     marks = log_check.open_marks(root)
-    for place, verdict in enumerate(verdicts[1:], start=1):
-        name = Path(verdict.path).name
-        if not verdict.is_damaged:
+    for place, report in enumerate(reports[1:], start=1):
+        name = Path(report.path).name
+        if not report.is_damaged:
             continue
-        plan = log_check.plan_of(root, verdict, marks, replicated=replicated)
+        plan = log_check.plan_of(root, report, marks, replicated=replicated)
         if plan is None:
             continue
         done = not dry_run and not plan.refusal
         if done:
-            verdicts[place] = log_check.repair(root, name, plan)
-        lines = plan.lines() + ([] if done else log_check.other_way(verdict, plan))
+            reports[place] = log_check.repair(root, name, plan)
+        lines = plan.lines() + ([] if done else log_check.drop_oldest_advice(report, plan))
         plans.append({"path": plan.path, "done": done, "plan": lines})
         if not quiet:
             click.echo(f"{'repaired' if done else 'not repaired'}:")
             for line in lines:
-                click.echo(f"  {visible(line)}")
-    verdicts[0] = log_check.verify_root(root)
+                click.echo(f"  {escape_text(line)}")
+    reports[0] = log_check.verify_root(root)
     return plans
 
 
-def _show(verdicts: list[PartitionVerdict]) -> None:
-    for verdict in verdicts:
-        for finding in verdict.findings:
-            click.echo(visible(f"{finding.severity.value}: {_place_of(verdict, finding)}"))
-    for verdict in verdicts:
-        if verdict.replicas > 1 and (step := log_check.next_step(verdict)):
-            click.echo(visible(f"{verdict.path} has replicas on other brokers: {step}"))
-    partitions = verdicts[1:]
-    damaged = sum(verdict.is_damaged for verdict in verdicts)
+def _show(reports: list[PartitionReport]) -> None:
+    for report in reports:
+        for finding in report.findings:
+            click.echo(escape_text(f"{finding.severity.value}: {_place_of(report, finding)}"))
+    for report in reports:
+        if report.replicas > 1 and (step := log_check.next_step(report)):
+            click.echo(escape_text(f"{report.path} has replicas on other brokers: {step}"))
+    partitions = reports[1:]
+    damaged = sum(report.is_damaged for report in reports)
     click.echo(
         f"{len(partitions)} partitions, "
-        f"{sum(verdict.batch_count for verdict in partitions)} batches, "
-        f"{sum(verdict.record_count for verdict in partitions)} records, "
-        f"{sum(verdict.size_bytes for verdict in partitions)} bytes read: "
+        f"{sum(report.batch_count for report in partitions)} batches, "
+        f"{sum(report.record_count for report in partitions)} records, "
+        f"{sum(report.size_bytes for report in partitions)} bytes read: "
         + (f"damage in {damaged}" if damaged else "no damage")
     )
 
 
-def _place_of(verdict: PartitionVerdict, finding: Finding) -> str:
+def _place_of(report: PartitionReport, finding: Finding) -> str:
     # Normalize `..`: a partition's durable mark is stored in the parent directory.
-    path = os.path.normpath(f"{verdict.path}/{finding.path}")
+    path = os.path.normpath(f"{report.path}/{finding.path}")
     return f"{path}{_finding_text(finding)}"
 
 
@@ -200,15 +200,15 @@ def _finding_text(finding: Finding) -> str:
     return text
 
 
-def _verdict_json(verdict: PartitionVerdict) -> dict[str, object]:
+def _report_json(report: PartitionReport) -> dict[str, object]:
     return {
-        "path": verdict.path,
-        "damaged": verdict.is_damaged,
-        "log_start": verdict.log_start,
-        "end_offset": verdict.end.offset,
-        "batches": verdict.batch_count,
-        "records": verdict.record_count,
-        "size_bytes": verdict.size_bytes,
+        "path": report.path,
+        "damaged": report.is_damaged,
+        "log_start": report.log_start,
+        "end_offset": report.end.offset,
+        "batches": report.batch_count,
+        "records": report.record_count,
+        "size_bytes": report.size_bytes,
         "findings": [
             {
                 "severity": finding.severity.value,
@@ -218,6 +218,6 @@ def _verdict_json(verdict: PartitionVerdict) -> dict[str, object]:
                 "first_offset": finding.first_offset,
                 "end_offset": finding.end_offset,
             }
-            for finding in verdict.findings
+            for finding in report.findings
         ],
     }

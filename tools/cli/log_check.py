@@ -27,7 +27,7 @@ from ringlog.registry.standalone import FORMAT as REGISTRY_FORMAT
 from ringlog.registry.standalone import LOST_HINT
 from ringlog.registry.zookeeper.local_cache import FILE_NAME as KEPT_NAME
 from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
-from ringlog.registry.zookeeper.local_cache import KeptRegistry
+from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.storage.errors import (
     AccessRefused,
     DamagedState,
@@ -40,9 +40,9 @@ from ringlog.storage.fs.interface import Directory
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.memory import MemoryDirectory
 from ringlog.storage.fs.state_file import load_state
-from ringlog.storage.integrity.findings import PartitionVerdict, Severity
+from ringlog.storage.integrity.findings import PartitionReport, Severity
 from ringlog.storage.integrity.offline_repair import (
-    REPLICATED,
+    REPLICATED_REASON,
     RepairPlan,
     apply_repair,
     plan_repair,
@@ -67,16 +67,16 @@ from ringlog.storage.types import TopicPartition
 
 T = TypeVar("T", bound=msgspec.Struct)
 
-ANEW = (
+REFETCH_HINT = (
     "start the broker, which fetches the data from another replica when it finds the "
     "damage; no manual repair is needed"
 )
-_VOTES = (RAFT_STATE_NAME, PARTITION_IDENTITY_NAME)
-_REFUSED = "cannot be verified"
+_VOTE_FILES = (RAFT_STATE_NAME, PARTITION_IDENTITY_NAME)
+_ACCESS_DENIED = "cannot be verified"
 
 
 @contextmanager
-def claimed(path: Path) -> Iterator[RealDirectory]:
+def locked_data_directory(path: Path) -> Iterator[RealDirectory]:
     """Lock a data directory and yield it.
 
     Raises:
@@ -105,19 +105,19 @@ def claimed(path: Path) -> Iterator[RealDirectory]:
 
 def partition_names(root: Directory) -> list[str]:
     """Return the names of the subdirectories that contain a partition identity file."""
-    return [name for name in root.names() if _says_partition(root, name)]
+    return [name for name in root.names() if _is_partition(root, name)]
 
 
-def _says_partition(root: Directory, name: str) -> bool:
+def _is_partition(root: Directory, name: str) -> bool:
     try:
         return root.subdirectory(name).exists(PARTITION_IDENTITY_NAME)
     except AccessRefused:
         return False  # `verify_root` reports this directory
 
 
-def verdict_of(
+def check_partition(
     root: Directory, name: str, marks: DurableMarks | None, replicas: int = 1
-) -> PartitionVerdict:
+) -> PartitionReport:
     """Verify one partition. A permission error is reported as damage to that partition only.
 
     `replicas` is the replica count from the registry. The report uses the partition's own count if
@@ -125,49 +125,51 @@ def verdict_of(
     """
     directory = root.subdirectory(name)
     try:
-        verdict = verify_partition(directory, marks)
-        verdict.replicas = max(verdict.replicas, replicas)
-        return verdict
+        report = verify_partition(directory, marks)
+        report.replicas = max(report.replicas, replicas)
+        return report
     except AccessRefused as error:
-        verdict = PartitionVerdict(directory.path, [], replicas=replicas)
-        verdict.add(Severity.DAMAGE, PARTITION_IDENTITY_NAME, f"{_REFUSED}: {_told(error)}")
-        return verdict
+        report = PartitionReport(directory.path, [], replicas=replicas)
+        report.add(
+            Severity.DAMAGE, PARTITION_IDENTITY_NAME, f"{_ACCESS_DENIED}: {_error_with_hint(error)}"
+        )
+        return report
 
 
-def _told(error: StorageError) -> str:
+def _error_with_hint(error: StorageError) -> str:
     return f"{error}; {error.hint}"
 
 
 def open_marks(root: Directory) -> DurableMarks | None:
     """Open the durable marks, or return None if the file is missing. Raises WrongDirectory."""
-    return DurableMarks.open(root, mend=False) if root.exists(DURABLE_MARKS_NAME) else None
+    return DurableMarks.open(root, repair=False) if root.exists(DURABLE_MARKS_NAME) else None
 
 
-def verify_root(root: Directory) -> PartitionVerdict:
+def verify_root(root: Directory) -> PartitionReport:
     """Verify the files outside the partitions, and that every expected partition exists."""
-    verdict = PartitionVerdict(root.path, [])
-    identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, verdict)
+    report = PartitionReport(root.path, [])
+    identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, report)
     if not root.exists(DURABLE_MARKS_NAME):
-        verdict.add(Severity.DAMAGE, DURABLE_MARKS_NAME, "is missing")
-    listing = _listing(root, identity, verdict)
+        report.add(Severity.DAMAGE, DURABLE_MARKS_NAME, "is missing")
+    listing = _listing(root, identity, report)
     expected = _expected(listing)
     for name in root.names():
         try:
             root.subdirectory(name).exists(PARTITION_IDENTITY_NAME)
         except AccessRefused as error:
-            verdict.add(Severity.DAMAGE, name, f"{_REFUSED}: {_told(error)}")
+            report.add(Severity.DAMAGE, name, f"{_ACCESS_DENIED}: {_error_with_hint(error)}")
             expected.pop(name, None)
     for name, topic in expected.items():
         assignment = topic.partitions[int(name.rpartition("-")[2])]
         hint = f"; {LOST_REPLICA_HINT}" if len(assignment.holders) > 1 else ""
         if not root.exists(name):
             text = f"is missing; {listing.file} lists this partition{hint}"
-            verdict.add(Severity.DAMAGE, name, text)
+            report.add(Severity.DAMAGE, name, text)
         elif not root.subdirectory(name).exists(PARTITION_IDENTITY_NAME):
-            verdict.add(Severity.DAMAGE, f"{name}/{PARTITION_IDENTITY_NAME}", f"is missing{hint}")
+            report.add(Severity.DAMAGE, f"{name}/{PARTITION_IDENTITY_NAME}", f"is missing{hint}")
     for name in partition_names(root):
-        _compare(root, name, listing, expected, verdict)
-    return verdict
+        _compare(root, name, listing, expected, report)
+    return report
 
 
 def _compare(
@@ -175,7 +177,7 @@ def _compare(
     name: str,
     listing: "_Listing",
     expected: Mapping[str, TopicInfo],
-    verdict: PartitionVerdict,
+    report: PartitionReport,
 ) -> None:
     """Check that a directory's partition identity matches its name and the registry."""
     path = f"{name}/{PARTITION_IDENTITY_NAME}"
@@ -185,26 +187,26 @@ def _compare(
         return  # the partition's own report covers this
     holds = f"holds partition {found.partition} of topic {found.topic}"
     if name == deleted_name(found.topic_partition, found.topic_uuid):
-        verdict.add(Severity.HARMLESS, name, "was deleted; the next start removes it")
+        report.add(Severity.HARMLESS, name, "was deleted; the next start removes it")
     elif name == left_name(found.topic_partition, found.topic_uuid):
         text = "was moved to other brokers; only its Raft votes remain, and they must be kept"
-        verdict.add(Severity.HARMLESS, name, text)
+        report.add(Severity.HARMLESS, name, text)
     elif name != str(found.topic_partition):
-        verdict.add(
+        report.add(
             Severity.DAMAGE,
             path,
             f"{holds}, so the broker will not open it here; move the directory (or this "
             f"file) back to {found.topic_partition}, or out of the data directory",
         )
     elif name in expected and expected[name].topic_uuid != found.topic_uuid.bytes:
-        verdict.add(
+        report.add(
             Severity.DAMAGE,
             path,
             f"{holds} with UUID {found.topic_uuid.hex}, {listing.file} lists it with "
             f"{expected[name].topic_uuid.hex()}; restore both from the same backup",
         )
     elif listing.state is not None and not _is_listed(listing, found):
-        verdict.add(
+        report.add(
             Severity.HARMLESS,
             name,
             f"{listing.file} does not list it, so the broker ignores it",
@@ -220,17 +222,17 @@ class _Listing(NamedTuple):
     broker_id: int | None
     """This broker's ID, or None if every listed partition belongs here."""
 
-    def places(self, assignment: Assignment) -> bool:
+    def is_assigned(self, assignment: Assignment) -> bool:
         """Return True if the partition is assigned to this broker."""
         return self.broker_id is None or self.broker_id in assignment.replicas
 
-    def admits(self, assignment: Assignment) -> bool:
+    def is_assigned_or_incoming(self, assignment: Assignment) -> bool:
         """Return True if the partition is assigned to this broker or is being moved to it."""
         return self.broker_id is None or self.broker_id in assignment.holders
 
 
 def _listing(
-    root: Directory, identity: DirectoryIdentity | None, verdict: PartitionVerdict
+    root: Directory, identity: DirectoryIdentity | None, report: PartitionReport
 ) -> _Listing:
     """Load `registry.json` of a standalone broker, or a cluster broker's cached registry."""
     if identity is None and root.exists(KEPT_NAME):
@@ -238,13 +240,13 @@ def _listing(
     if identity is not None and identity.registry is RegistryKind.ZOOKEEPER:
         kept = None
         if root.exists(KEPT_NAME):  # optional: the broker can reload it from ZooKeeper
-            kept = _state(root, KEPT_NAME, KeptRegistry, KEPT_FORMAT, verdict)
+            kept = _state(root, KEPT_NAME, CachedRegistry, KEPT_FORMAT, report)
         return _Listing(KEPT_NAME, kept.state if kept else None, identity.broker_id)
     state = None
     if root.exists(REGISTRY_NAME):
-        state = _state(root, REGISTRY_NAME, RegistryState, REGISTRY_FORMAT, verdict)
+        state = _state(root, REGISTRY_NAME, RegistryState, REGISTRY_FORMAT, report)
     else:
-        verdict.add(Severity.DAMAGE, REGISTRY_NAME, f"is missing; {LOST_HINT}")
+        report.add(Severity.DAMAGE, REGISTRY_NAME, f"is missing; {LOST_HINT}")
     return _Listing(REGISTRY_NAME, state, None)
 
 
@@ -255,7 +257,7 @@ def _is_listed(listing: _Listing, found: PartitionIdentity) -> bool:
         topic is not None
         and topic.topic_uuid == found.topic_uuid.bytes
         and found.partition < len(topic.partitions)
-        and listing.admits(topic.partitions[found.partition])
+        and listing.is_assigned_or_incoming(topic.partitions[found.partition])
     )
 
 
@@ -264,18 +266,18 @@ def _state(
     name: str,
     kind: type[T],
     newest_format: int,
-    verdict: PartitionVerdict,
+    report: PartitionReport,
 ) -> T | None:
     if not root.exists(name):
-        verdict.add(Severity.DAMAGE, name, "is missing")
+        report.add(Severity.DAMAGE, name, "is missing")
         return None
     try:
         loaded = load_state(root, name, kind, format=newest_format)
     except (DamagedState, WrongDirectory) as error:
-        verdict.add(Severity.DAMAGE, name, str(error))
+        report.add(Severity.DAMAGE, name, str(error))
         return None
     if loaded.damaged_copy:
-        verdict.add(Severity.HARMLESS, name, "one of its two copies is damaged")
+        report.add(Severity.HARMLESS, name, "one of its two copies is damaged")
     return loaded.value
 
 
@@ -287,13 +289,13 @@ def _expected(listing: _Listing) -> dict[str, TopicInfo]:
         for topic in topics.values()
         if topic.state is TopicState.ONLINE and topic.config.get("storage") != "memory"
         for number, assignment in enumerate(topic.partitions)
-        if not assignment.creating and listing.places(assignment)
+        if not assignment.creating and listing.is_assigned(assignment)
     }
 
 
 def replicas_listed(root: Directory) -> dict[str, int]:
     """Map the directory name of each partition in the registry to its replica count."""
-    unread = PartitionVerdict(root.path, [])  # findings are dropped: `verify_root` reports them
+    unread = PartitionReport(root.path, [])  # findings are dropped: `verify_root` reports them
     identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, unread)
     listing = _listing(root, identity, unread)
     topics = listing.state.topics if listing.state is not None else {}
@@ -304,25 +306,25 @@ def replicas_listed(root: Directory) -> dict[str, int]:
     }
 
 
-def _lost(verdict: PartitionVerdict, names: Iterable[str]) -> list[str]:
+def _damaged_files(report: PartitionReport, names: Iterable[str]) -> list[str]:
     """Return the files among `names` that are damaged."""
-    damaged = {one.path for one in verdict.findings if one.severity is Severity.DAMAGE}
+    damaged = {one.path for one in report.findings if one.severity is Severity.DAMAGE}
     return [name for name in names if name in damaged]
 
 
-def next_step(verdict: PartitionVerdict) -> str:
+def next_step(report: PartitionReport) -> str:
     """Return advice for a damaged replicated partition.
 
     The result is "" if the partition is intact, or if its findings already include a hint.
     """
-    if not verdict.is_damaged or any(one.text.startswith(_REFUSED) for one in verdict.findings):
+    if not report.is_damaged or any(one.text.startswith(_ACCESS_DENIED) for one in report.findings):
         return ""
-    return LOST_REPLICA_HINT if _lost(verdict, _VOTES) else ANEW
+    return LOST_REPLICA_HINT if _damaged_files(report, _VOTE_FILES) else REFETCH_HINT
 
 
 def plan_of(
     root: Directory,
-    verdict: PartitionVerdict,
+    report: PartitionReport,
     marks: DurableMarks | None,
     *,
     replicated: bool = False,
@@ -331,37 +333,39 @@ def plan_of(
 
     The plan is a refusal if the partition has other replicas and `replicated` is False.
     """
-    has_others = verdict.replicas > 1
-    if verdict.is_damaged and has_others and not replicated:
-        return refuse(verdict, LOST_REPLICA_HINT if _lost(verdict, _VOTES) else REPLICATED)
-    if has_others and (lost := _lost(verdict, (*_VOTES, START_STATE_NAME))):
+    has_others = report.replicas > 1
+    if report.is_damaged and has_others and not replicated:
+        return refuse(
+            report, LOST_REPLICA_HINT if _damaged_files(report, _VOTE_FILES) else REPLICATED_REASON
+        )
+    if has_others and (lost := _damaged_files(report, (*_VOTE_FILES, START_STATE_NAME))):
         # A backup cannot replace these files either: it would lack any later Raft votes.
         text = f"{' and '.join(lost)} cannot be recreated"
-        return refuse(verdict, f"{text}: repair the replica of another broker")
-    directory = root.subdirectory(Path(verdict.path).name)
+        return refuse(report, f"{text}: repair the replica of another broker")
+    directory = root.subdirectory(Path(report.path).name)
     marks = marks if marks is not None else _no_marks()
     return plan_repair(directory, marks, replicated=has_others)
 
 
-def other_way(verdict: PartitionVerdict, plan: RepairPlan) -> list[str]:
+def drop_oldest_advice(report: PartitionReport, plan: RepairPlan) -> list[str]:
     """Return advice on dropping the oldest records instead of the newest, or [] if impossible."""
-    identity, edge = verdict.identity, plan.whole_from
+    identity, edge = report.identity, plan.whole_from
     if identity is None or edge is None or identity.topic.startswith(INTERNAL_PREFIX):
         return []
     line = (
         f"OR keep offsets from {edge} on, and lose the "
-        f"{max(0, edge - verdict.log_start)} records before them: do not repair; start "
+        f"{max(0, edge - report.log_start)} records before them: do not repair; start "
         "the broker and, before any consumer reads, run: ringlog topic delete-records "
         f"{identity.topic} --partition {identity.partition} --before-offset {edge}"
     )
     return [line]
 
 
-def repair(root: Directory, name: str, plan: RepairPlan) -> PartitionVerdict:
+def repair(root: Directory, name: str, plan: RepairPlan) -> PartitionReport:
     """Apply a repair plan and verify the partition again. Raises StorageError."""
     marks = DurableMarks.open(root)
     apply_repair(root.subdirectory(name), marks, plan)
-    return verdict_of(root, name, marks)
+    return check_partition(root, name, marks)
 
 
 def check_owner(path: Path) -> None:

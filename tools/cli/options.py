@@ -51,14 +51,14 @@ def json_option(command: Callable[P, R]) -> Callable[P, R]:
     return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
 
 
-def admin_of(bootstrap_servers: str | None) -> "Admin":
+def open_admin(bootstrap_servers: str | None) -> "Admin":
     """Create an `Admin` client from the value of `--bootstrap-servers`."""
     from ringlog.client import Admin  # imported late: some commands need no client
 
     return Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS)
 
 
-def settings_from(
+def parse_settings(
     pairs: Sequence[str],
     option: str = "--config",
     shape: str = "NAME=VALUE",
@@ -82,7 +82,7 @@ def settings_from(
     return settings
 
 
-def bytes_from(text: str, name: str = "--delimiter") -> bytes:
+def parse_separator(text: str, name: str = "--delimiter") -> bytes:
     r"""Convert a separator argument to bytes, expanding `\n \r \t \0 \\ \xNN`.
 
     Raises:

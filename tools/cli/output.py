@@ -29,7 +29,7 @@ _FILE_COLUMNS = 10_000
 """Table width for files and pipes. Names are never wrapped there, so they can be searched for."""
 
 
-def refuse_unread() -> None:
+def check_stdout_reader() -> None:
     """Raise BrokenPipeError if the reader of standard output has exited (`| head`).
 
     Otherwise only the next write would detect this, and a quiet topic may not cause one for days.
@@ -64,11 +64,11 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title:
 
 def table_of(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> Table:
     """Build a table whose title and cells have their control characters escaped."""
-    table = Table(title=Text(visible(title)) if title else None, title_justify="left")
+    table = Table(title=Text(escape_text(title)) if title else None, title_justify="left")
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in rows:
-        table.add_row(*(Text(visible(str(cell))) for cell in row))
+        table.add_row(*(Text(escape_text(str(cell))) for cell in row))
     return table
 
 
@@ -84,7 +84,7 @@ def time_text(ms: int) -> str:
 
 def say(text: str) -> None:
     """Print a message to standard error, with control characters escaped."""
-    sys.stderr.write(f"{visible(text)}\n")
+    sys.stderr.write(f"{escape_text(text)}\n")
     sys.stderr.flush()
 
 
@@ -116,7 +116,7 @@ def _no_step(count: int) -> None:
     """Ignore a progress update when no bar is shown."""
 
 
-class _Lines(logging.Handler):
+class _StderrHandler(logging.Handler):
     """Prints each log record as one line on standard error."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -124,21 +124,21 @@ class _Lines(logging.Handler):
 
 
 _CLIENT = logging.getLogger("ringlog.client")
-_lines = _Lines(logging.WARNING)
-_lines_of_steps = _Lines(logging.INFO)
+_warning_handler = _StderrHandler(logging.WARNING)
+_info_handler = _StderrHandler(logging.INFO)
 
 
 def show_warnings() -> None:
     """Print the client library's warnings to standard error."""
-    _CLIENT.addHandler(_lines)  # adding the same handler twice has no effect
+    _CLIENT.addHandler(_warning_handler)  # adding the same handler twice has no effect
 
 
-def show_steps(name: str) -> None:
+def show_info_messages(name: str) -> None:
     """Print the INFO messages of the logger `name` if standard error is a terminal."""
     if sys.stderr.isatty():
         logger = logging.getLogger(name)
         logger.setLevel(logging.INFO)
-        logger.addHandler(_lines_of_steps)
+        logger.addHandler(_info_handler)
 
 
 @contextmanager
@@ -152,7 +152,7 @@ def without_warnings() -> Iterator[None]:
         _CLIENT.setLevel(before)
 
 
-def visible(text: str) -> str:
+def escape_text(text: str) -> str:
     """Return `text` with control characters, including ANSI sequences, escaped."""
     if text.isprintable():
         return text
@@ -161,7 +161,7 @@ def visible(text: str) -> str:
     )
 
 
-def visible_bytes(data: bytes) -> bytes:
+def escape_bytes(data: bytes) -> bytes:
     """Escape invalid UTF-8 and all control characters except tab, for display on a terminal."""
     text = data.decode("utf-8", "backslashreplace")
     return "".join(

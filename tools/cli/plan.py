@@ -10,13 +10,21 @@ from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan, PlanMove
 from ringlog.client.errors import RinglogError
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
-from ringlog.tools.cli.output import bar, counted, print_json, print_table, say, time_text, visible
+from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
+from ringlog.tools.cli.output import (
+    bar,
+    counted,
+    escape_text,
+    print_json,
+    print_table,
+    say,
+    time_text,
+)
 
 SHOWN_MOVES = 20
 """Maximum rows in the table of moves. `--json` lists all of them."""
 
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 """Seconds between polls while `apply --wait` waits for a plan."""
 
 
@@ -43,7 +51,7 @@ def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> Non
 
     Example: ringlog cluster plan join --broker 4
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         _show_new(admin.make_plan("join", broker_id), as_json=as_json)
 
 
@@ -56,7 +64,7 @@ def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool
 
     Example: ringlog cluster plan decommission --broker 2
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         _show_new(admin.make_plan("decommission", broker_id), as_json=as_json)
 
 
@@ -70,7 +78,7 @@ def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: 
 
     Example: ringlog cluster plan replace --broker 2 --by 5
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         _show_new(admin.make_plan("replace", broker_id, by=by), as_json=as_json)
 
 
@@ -88,7 +96,7 @@ def weight(
 
     Example: ringlog cluster plan weight --broker 1 --weight 2
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         _show_new(admin.make_plan("weight", broker_id, weight=new_weight), as_json=as_json)
 
 
@@ -97,7 +105,7 @@ def weight(
 @json_option
 def list_plans(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List the stored plans, newest first."""
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         plans = admin.list_plans()
     if as_json:
         print_json(msgspec.to_builtins(plans))
@@ -105,7 +113,7 @@ def list_plans(bootstrap_servers: str | None, *, as_json: bool) -> None:
     print_table(
         ("plan", "goal", "created", "moves", "state", "done"),
         [
-            (one.plan_id, _aim(one), time_text(one.created_ms), _moves(one), one.state, _done(one))
+            (one.plan_id, _goal(one), time_text(one.created_ms), _moves(one), one.state, _done(one))
             for one in plans
         ],
     )
@@ -117,8 +125,8 @@ def list_plans(bootstrap_servers: str | None, *, as_json: bool) -> None:
 @json_option
 def show(plan_id: str, bootstrap_servers: str | None, *, as_json: bool) -> None:
     """Show a stored plan."""
-    with admin_of(bootstrap_servers) as admin:
-        plan = _kept(admin, plan_id)
+    with open_admin(bootstrap_servers) as admin:
+        plan = _find_plan(admin, plan_id)
     _show(plan, as_json=as_json)
 
 
@@ -149,7 +157,7 @@ def apply(
 
     Example: ringlog cluster apply 1f0c9a5b7d3e2468 --wait
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         plan = admin.apply_plan(plan_id, max_bytes_per_second)
         if wait:
             plan = _await_end(admin, plan)
@@ -171,10 +179,10 @@ def cancel(plan_id: str, bootstrap_servers: str | None) -> None:
     Completed moves are kept. A move in progress is rolled back, unless it has already removed an
     old replica, in which case it finishes.
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         plan = admin.cancel_plan(plan_id)
     say(f"plan {plan_id} is {plan.state}")
-    for line in _held_up(plan):
+    for line in _blocking_reasons(plan):
         say(line)
 
 
@@ -184,9 +192,9 @@ def _await_end(admin: Admin, plan: Plan) -> Plan:
     with bar("moving", 100) as advance:
         shown = 0
         while plan.is_under_way:
-            time.sleep(LOOK_EVERY_S)
-            plan = _kept(admin, plan.plan_id)
-            for line in _held_up(plan):
+            time.sleep(POLL_INTERVAL_S)
+            plan = _find_plan(admin, plan.plan_id)
+            for line in _blocking_reasons(plan):
                 if line not in said:
                     said.add(line)
                     say(line)
@@ -195,7 +203,7 @@ def _await_end(admin: Admin, plan: Plan) -> Plan:
     return plan
 
 
-def _kept(admin: Admin, plan_id: str) -> Plan:
+def _find_plan(admin: Admin, plan_id: str) -> Plan:
     for plan in admin.list_plans():
         if plan.plan_id == plan_id:
             return plan
@@ -214,7 +222,7 @@ def _show(plan: Plan, *, as_json: bool) -> None:
     if as_json:
         print_json(msgspec.to_builtins(plan))
         return
-    click.echo(visible(f"plan {plan.plan_id}: {_aim(plan)}; {_total(plan)}; {plan.state}"))
+    click.echo(escape_text(f"plan {plan.plan_id}: {_goal(plan)}; {_total(plan)}; {plan.state}"))
     _print_moves(plan.moves)
 
 
@@ -242,22 +250,22 @@ def print_progress(plan: Plan) -> None:
     """Print the progress of a running plan and its active moves."""
     ended = sum(move.state in {"done", "dropped"} for move in plan.moves)
     click.echo(
-        visible(
-            f"plan {plan.plan_id} is {plan.state}: {_aim(plan)}; {ended} of "
+        escape_text(
+            f"plan {plan.plan_id} is {plan.state}: {_goal(plan)}; {ended} of "
             f"{counted(len(plan.moves), 'partition')} done, {_done(plan)}"
         )
     )
-    print_under_way(plan.moves)
+    print_active_moves(plan.moves)
     if plan.waits_because:
-        click.echo(visible(_waits(plan)))
+        click.echo(escape_text(_waiting_message(plan)))
 
 
-def print_under_way(moves: Sequence[PlanMove]) -> None:
+def print_active_moves(moves: Sequence[PlanMove]) -> None:
     """Print the active moves and the reason for each blocked move."""
     if moving := [move for move in moves if move.state == "moving"]:
         _print_moves(moving)
     for line in _obstacles(moves):
-        click.echo(visible(line))
+        click.echo(escape_text(line))
 
 
 def _obstacles(moves: Sequence[PlanMove]) -> list[str]:
@@ -268,12 +276,12 @@ def _obstacles(moves: Sequence[PlanMove]) -> list[str]:
     ]
 
 
-def _held_up(plan: Plan) -> list[str]:
+def _blocking_reasons(plan: Plan) -> list[str]:
     """Return one message for each reason that a plan is not making progress."""
-    return _obstacles(plan.moves) + ([_waits(plan)] if plan.waits_because else [])
+    return _obstacles(plan.moves) + ([_waiting_message(plan)] if plan.waits_because else [])
 
 
-def _waits(plan: Plan) -> str:
+def _waiting_message(plan: Plan) -> str:
     return f"the next move is waiting: {plan.waits_because}"
 
 
@@ -290,7 +298,7 @@ def _moves(plan: Plan) -> int:
     return sum(len(set(move.after) - set(move.before)) for move in plan.moves)
 
 
-def _aim(plan: Plan) -> str:
+def _goal(plan: Plan) -> str:
     match plan.kind:
         case "replace":
             return f"replace broker {plan.broker_id} with broker {plan.by}"

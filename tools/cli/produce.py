@@ -26,10 +26,10 @@ from ringlog.client.producer.config import Acks
 from ringlog.client.producer.partitioners import PartitionerName
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
 from ringlog.tools.cli.lines import records_of
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, bytes_from
+from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, parse_separator
 from ringlog.tools.cli.output import bar, counted, say, without_warnings
-from ringlog.tools.cli.waiting import waits_told
-from ringlog.tools.launch.signals import last_word
+from ringlog.tools.cli.waiting import report_stalls
+from ringlog.tools.launch.signals import on_forced_exit
 
 WINDOW = 200_000
 """Maximum number of deliveries tracked at once."""
@@ -42,7 +42,7 @@ INTERRUPTED_TIMEOUT_S = 5.0
 _NOT_AWAITED = DeliveryUnknown("stopped waiting for the acknowledgement")
 
 
-class Ledger:
+class DeliveryTracker:
     """Tracks delivery results in input order, so that a failed run can say where to resume."""
 
     def __init__(self, *, is_confirmed: bool = True) -> None:
@@ -51,40 +51,40 @@ class Ledger:
         self.sent = 0
         self.stored = 0
         """Number of consecutive records at the start of the input that are known to be stored."""
-        self.stored_behind = 0
+        self.stored_after_failure = 0
         """Number of stored records after the first failure. Final once `finish` has returned."""
         self.failed: RinglogError | None = None
         """The error of the first record that failed."""
         self.unknown = False
         """True if a record that is not counted as stored may have been stored anyway."""
-        self._open: deque[Delivery] = deque()
+        self._pending: deque[Delivery] = deque()
 
     def add(self, delivery: Delivery) -> None:
         """Track a new delivery and count the completed ones, so that failures show up early."""
         self.sent += 1
-        waiting = self._open
+        waiting = self._pending
         waiting.append(delivery)
         while waiting and (len(waiting) >= WINDOW or waiting[0].done()):
             self._account(waiting[0].exception())
             waiting.popleft()
 
-    def waits_for(self) -> Delivery | None:
+    def oldest_pending(self) -> Delivery | None:
         """Return the oldest tracked delivery if it is still pending, else None. Thread-safe."""
         with suppress(IndexError):  # the queue is empty
-            oldest = self._open[0]
+            oldest = self._pending[0]
             return None if oldest.done() else oldest
         return None
 
     def finish(self) -> None:
         """Wait for all pending deliveries. Safe to call again after an interrupt."""
-        while self._open:
-            self._account(self._open[0].exception())
-            self._open.popleft()
+        while self._pending:
+            self._account(self._pending[0].exception())
+            self._pending.popleft()
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Count the remaining deliveries without waiting. Pending ones have an unknown outcome."""
-        while self._open:
-            delivery = self._open.popleft()
+        while self._pending:
+            delivery = self._pending.popleft()
             self._account(delivery.exception() if delivery.done() else _NOT_AWAITED)
 
     def _account(self, error: RinglogError | None) -> None:
@@ -92,7 +92,7 @@ class Ledger:
             if self.failed is None:
                 self.stored += 1
             else:
-                self.stored_behind += 1
+                self.stored_after_failure += 1
             return
         self.unknown = self.unknown or isinstance(error, DeliveryUnknown)
         if self.failed is None:
@@ -161,9 +161,9 @@ def command(  # noqa: PLR0913  one parameter per option
 
     Example: ringlog produce orders --file orders.log --key-separator :
     """
-    end = bytes_from(delimiter)
-    separator = None if key_separator is None else bytes_from(key_separator, "--key-separator")
-    ledger = Ledger(is_confirmed=ACKS[acks] != 0)
+    end = parse_separator(delimiter)
+    separator = None if key_separator is None else parse_separator(key_separator, "--key-separator")
+    tracker = DeliveryTracker(is_confirmed=ACKS[acks] != 0)
     start = time.monotonic()
     problem: RinglogError | KeyboardInterrupt | None = None
     with (
@@ -178,32 +178,37 @@ def command(  # noqa: PLR0913  one parameter per option
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
         ) as producer,
     ):
-        telling = waits_told(ledger.waits_for, partial(_why, producer))
+        stall_reports = report_stalls(tracker.oldest_pending, partial(_stall_reason, producer))
         try:
-            with nullcontext() if quiet else telling, bar("sending", _size_of(stream)) as advance:
+            with (
+                nullcontext() if quiet else stall_reports,
+                bar("sending", _size_of(stream)) as advance,
+            ):
                 try:
                     for line in records_of(stream, end, MAX_RECORD_BYTES, advance):
-                        key, value = _split(line, separator, ledger.sent + 1)
-                        ledger.add(producer.send(topic, value, key=key, partition=partition))
-                        if ledger.failed is not None:
+                        key, value = _split(line, separator, tracker.sent + 1)
+                        tracker.add(producer.send(topic, value, key=key, partition=partition))
+                        if tracker.failed is not None:
                             break
                 except RinglogError as error:
                     problem = error
-                ledger.finish()
+                tracker.finish()
         except KeyboardInterrupt as error:
             problem = error
-            _end_soon(producer, ledger, quiet=quiet)
-    return _report(ledger, problem, time.monotonic() - start, topic, quiet=quiet)
+            _drain_after_interrupt(producer, tracker, quiet=quiet)
+    return _report(tracker, problem, time.monotonic() - start, topic, quiet=quiet)
 
 
-def _end_soon(producer: BatchProducer, ledger: Ledger, *, quiet: bool) -> None:
+def _drain_after_interrupt(
+    producer: BatchProducer, tracker: DeliveryTracker, *, quiet: bool
+) -> None:
     """Wait briefly for in-flight records after an interrupt. A second signal exits at once."""
 
     def break_off() -> None:
-        ledger.give_up()
-        _say_end("interrupted", ledger)
+        tracker.abandon()
+        _report_early_end("interrupted", tracker)
 
-    if not quiet and ledger.waits_for() is not None:
+    if not quiet and tracker.oldest_pending() is not None:
         why = producer.health().why
         held_up = f" ({why})" if why else ""
         say(
@@ -211,12 +216,12 @@ def _end_soon(producer: BatchProducer, ledger: Ledger, *, quiet: bool) -> None:
             "immediately"
         )
     # `close` fails any record not sent by the deadline, so `finish` below cannot block.
-    with last_word(break_off), suppress(DeadlineExceeded):
+    with on_forced_exit(break_off), suppress(DeadlineExceeded):
         producer.close(INTERRUPTED_TIMEOUT_S)
-    ledger.finish()
+    tracker.finish()
 
 
-def _why(producer: BatchProducer) -> str:
+def _stall_reason(producer: BatchProducer) -> str:
     health = producer.health()
     why = health.why or "no acknowledgement for several seconds"
     return f"{why}; {health.hint}" if health.hint else why
@@ -254,7 +259,7 @@ def _split(line: bytes, separator: bytes | None, number: int) -> tuple[bytes | N
 
 
 def _report(
-    ledger: Ledger,
+    tracker: DeliveryTracker,
     problem: RinglogError | KeyboardInterrupt | None,
     seconds: float,
     topic: str,
@@ -262,27 +267,30 @@ def _report(
     quiet: bool,
 ) -> int:
     interrupted = isinstance(problem, KeyboardInterrupt)
-    error = problem if interrupted else ledger.failed or problem
+    error = problem if interrupted else tracker.failed or problem
     if error is None:
         if not quiet:
-            rate = ledger.stored / seconds if seconds else 0.0
-            records = counted(ledger.stored, "record")
+            rate = tracker.stored / seconds if seconds else 0.0
+            records = counted(tracker.stored, "record")
             say(f"sent {records} to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
         return Exit.DONE
-    if not ledger.sent and not interrupted:
+    if not tracker.sent and not interrupted:
         raise error
-    _say_end("interrupted" if interrupted else one_line(error), ledger)
+    _report_early_end("interrupted" if interrupted else one_line(error), tracker)
     if interrupted:
         return Exit.INTERRUPTED
-    return Exit.UNKNOWN if ledger.unknown else exit_of(error)
+    return Exit.UNKNOWN if tracker.unknown else exit_of(error)
 
 
-def _say_end(why: str, ledger: Ledger) -> None:
+def _report_early_end(why: str, tracker: DeliveryTracker) -> None:
     """Report why the command ended early, where to resume and what would be duplicated."""
-    are = "are stored" if ledger.is_confirmed else "were accepted by a broker"
-    text = f"the first {ledger.stored} records {are}; resume at record {ledger.stored + 1}"
-    if ledger.unknown:
+    are = "are stored" if tracker.is_confirmed else "were accepted by a broker"
+    text = f"the first {tracker.stored} records {are}; resume at record {tracker.stored + 1}"
+    if tracker.unknown:
         text += "; that record and later ones may already be stored"
-    if ledger.stored_behind:
-        text += f"; {ledger.stored_behind} of the later records {are} too and would be duplicated"
+    if tracker.stored_after_failure:
+        text += (
+            f"; {tracker.stored_after_failure} of the later records {are} too "
+            "and would be duplicated"
+        )
     say(f"ringlog produce: {why}; {text}")

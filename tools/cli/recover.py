@@ -22,18 +22,18 @@ from ringlog.client.protocol.replicas import DigestReplicaResponse
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, PartitionInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option
-from ringlog.tools.cli.output import counted, is_confirmed, say, visible
+from ringlog.tools.cli.output import counted, escape_text, is_confirmed, say
 from ringlog.tools.cli.replicas import chosen_partitions
 
-ANSWER_MS = 10_000
+REQUEST_TIMEOUT_MS = 10_000
 """Request timeout, which limits the wait for a broker that is permanently lost."""
 
-AT_ONCE = 32
-NOBODY = -1
+MAX_PARALLEL_REQUESTS = 32
+NO_BROKER = -1
 
-LOOK_EVERY_S = 1.0
-MOST_LOOKS = 30
-STEADY_LOOKS = 6
+POLL_INTERVAL_S = 1.0
+MAX_POLLS = 30
+STABLE_POLLS = 6
 """Consecutive polls that must agree after a problem is seen.
 
 A dead or hung broker can affect further partitions, which only shows several seconds later.
@@ -49,7 +49,7 @@ _STOP_CLIENTS = (
     "__groups, the members of all groups): a client that keeps running may stall or "
     "skip records"
 )
-_OFFSETS_AGAIN = (
+_OFFSETS_REUSED = (
     "new records will reuse offsets from the recovered end offset onwards: groups that "
     "had read further rewind automatically (shown as rewound in ringlog group "
     "describe); applications that store their own offsets must lower them to that "
@@ -57,7 +57,7 @@ _OFFSETS_AGAIN = (
 )
 
 
-class Left(msgspec.Struct):
+class RemainingReplicas(msgspec.Struct):
     """The remaining replicas of a partition that has no leader."""
 
     topic: str
@@ -73,7 +73,7 @@ class Left(msgspec.Struct):
     def best(self) -> int:
         """The broker with the most up-to-date log, or -1 if no broker has a log."""
         held = {b: (r.last_epoch, r.log_end) for b, r in self.replicas.items() if r.last_epoch}
-        return max(held, key=lambda broker: (held[broker], -broker), default=NOBODY)
+        return max(held, key=lambda broker: (held[broker], -broker), default=NO_BROKER)
 
     def lines(self) -> list[str]:
         """Describe each replica and the data that a recovery could lose."""
@@ -83,15 +83,15 @@ class Left(msgspec.Struct):
             held = f"offsets {row.log_start} to {row.log_end} (exclusive), epoch {row.last_epoch}"
             lines.append(f"  broker {broker}: {held if row.last_epoch else 'no log'}")
         lines += [f"  broker {broker}: {why}" for broker, why in sorted(self.silent.items())]
-        if self.best == NOBODY:
+        if self.best == NO_BROKER:
             return [*lines, f"  {_NOTHING_LEFT}"]
         end = self.replicas[self.best].log_end
-        price = (
+        loss = (
             f"  recovering from broker {self.best} LOSES any records that the other "
             f"replicas held from offset {end} onwards, even acknowledged ones; it is "
             "unknown whether they held any"
         )
-        return [*lines, price]
+        return [*lines, loss]
 
 
 @click.command()
@@ -131,43 +131,45 @@ def recover(
     with Admin(
         bootstrap_servers,
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-        request_timeout_ms=ANSWER_MS,
+        request_timeout_ms=REQUEST_TIMEOUT_MS,
     ) as admin:
-        rows, unsure = _look(admin, topic, partition)
-        with ThreadPoolExecutor(AT_ONCE) as pool:  # in parallel, since requests may time out
-            found = list(pool.map(partial(_left, admin, {}), rows))
-        _print(found, unsure)
-        able = [one for one in found if one.best != NOBODY]
+        rows, warnings = _find_leaderless(admin, topic, partition)
+        with ThreadPoolExecutor(
+            MAX_PARALLEL_REQUESTS
+        ) as pool:  # in parallel, since requests may time out
+            found = list(pool.map(partial(_query_replicas, admin, {}), rows))
+        _print(found, warnings)
+        recoverable = [one for one in found if one.best != NO_BROKER]
         if not found:
-            if not unsure:
+            if not warnings:
                 click.echo("every partition has a leader: there is nothing to recover")
-            return Exit.FAILED if unsure else Exit.DONE
-        if able:
+            return Exit.FAILED if warnings else Exit.DONE
+        if recoverable:
             say(_STOP_CLIENTS)
         if not unsafe:
-            go_on = "; add --unsafe to recover from the remaining replicas" if able else ""
+            go_on = "; add --unsafe to recover from the remaining replicas" if recoverable else ""
             say(f"nothing was changed{go_on}")
             return Exit.FAILED
         question = (
-            f"Recover {counted(len(able), 'partition')} and lose any records that only the "
+            f"Recover {counted(len(recoverable), 'partition')} and lose any records that only the "
             "other replicas hold?"
         )
-        if not able or not (yes or is_confirmed(question)):
+        if not recoverable or not (yes or is_confirmed(question)):
             say("nothing was changed")
             return Exit.FAILED
-        is_done = _force_all(admin, able)
-    return Exit.DONE if is_done and len(able) == len(found) and not unsure else Exit.FAILED
+        is_done = _force_all(admin, recoverable)
+    return Exit.DONE if is_done and len(recoverable) == len(found) and not warnings else Exit.FAILED
 
 
-def _print(found: list[Left], unsure: list[str]) -> None:
-    for line in unsure:
+def _print(found: list[RemainingReplicas], warnings: list[str]) -> None:
+    for line in warnings:
         say(line)
     for one in found:
         for line in one.lines():
-            click.echo(visible(line))
+            click.echo(escape_text(line))
 
 
-def _look(
+def _find_leaderless(
     admin: Admin, topic: str | None, partition: int | None
 ) -> tuple[list[tuple[str, PartitionInfo]], list[str]]:
     """Poll until the set of leaderless partitions is stable.
@@ -177,63 +179,71 @@ def _look(
     """
     seen: list[list[tuple[str, int]]] = []
     while True:
-        names, cuts = _names(admin) if topic is None else ([topic], [])
+        names, truncation_warnings = _topics_to_check(admin) if topic is None else ([topic], [])
         rows = [
             (name, row)
             for name in names
             for row in chosen_partitions(admin.describe_topic(name), partition)
         ]
-        found = [(name, row) for name, row in rows if row.leader == NOBODY]
-        unsure = [f"{name}-{row.partition}: {why}" for name, row in rows if (why := _doubt(row))]
+        found = [(name, row) for name, row in rows if row.leader == NO_BROKER]
+        warnings = [
+            f"{name}-{row.partition}: {why}"
+            for name, row in rows
+            if (why := _stale_leader_reason(row))
+        ]
         seen.append([(name, row.partition) for name, row in found])
-        is_steady = not unsure and seen[-STEADY_LOOKS:] == seen[-1:] * STEADY_LOOKS
-        if is_steady or len(seen) == MOST_LOOKS or not (found or unsure or any(seen)):
-            return found, unsure + cuts
-        time.sleep(LOOK_EVERY_S)
+        is_steady = not warnings and seen[-STABLE_POLLS:] == seen[-1:] * STABLE_POLLS
+        if is_steady or len(seen) == MAX_POLLS or not (found or warnings or any(seen)):
+            return found, warnings + truncation_warnings
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _names(admin: Admin) -> tuple[list[str], list[str]]:
+def _topics_to_check(admin: Admin) -> tuple[list[str], list[str]]:
     """Return the topics to check, and a warning if that list may be incomplete.
 
     `list_topics` omits internal topics, so those are taken from the problems in the cluster status,
     which the broker may have truncated.
     """
     status = admin.cluster_status()
-    troubled = (one.topic for one in status.troubles if one.partition >= 0)
-    cuts = [
+    problem_topics = (one.topic for one in status.troubles if one.partition >= 0)
+    truncation_warnings = [
         f"{text}: internal topics may be missing from this list; run the command again "
         "after recovering these partitions"
         for text in status.warnings
         if text.endswith(" troubles are told")
     ]
-    return sorted({*admin.list_topics(), *troubled}), cuts
+    return sorted({*admin.list_topics(), *problem_topics}), truncation_warnings
 
 
-def _doubt(row: PartitionInfo) -> str:
+def _stale_leader_reason(row: PartitionInfo) -> str:
     """Explain why the reported leader may be stale, or return "" if it is sound or absent."""
-    if row.leader == NOBODY:
+    if row.leader == NO_BROKER:
         return ""
     if row.error is not None:
         return f"broker {row.leader} is listed as the leader but does not respond: {row.error}"
-    there = sum(one in {"leading", "following", FETCHED_ANEW, NO_SPACE} for one in row.conditions)
-    if row.conditions and 2 * there <= len(row.replicas):
+    live_replicas = sum(
+        one in {"leading", "following", FETCHED_ANEW, NO_SPACE} for one in row.conditions
+    )
+    if row.conditions and 2 * live_replicas <= len(row.replicas):
         return (
-            f"broker {row.leader} is the leader, but has only {there} of "
+            f"broker {row.leader} is the leader, but has only {live_replicas} of "
             f"{len(row.replicas)} replicas"
         )
     return ""
 
 
-def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) -> Left:
+def _query_replicas(
+    admin: Admin, unreachable: dict[int, str], one: tuple[str, PartitionInfo]
+) -> RemainingReplicas:
     """Request a digest from every replica, including those that a plan is adding.
 
     Unreachable brokers are recorded in `unreachable` and skipped for later partitions.
     """
     topic, row = one
-    found = Left(topic, row.partition, {}, {}, row.adding_replicas)
+    found = RemainingReplicas(topic, row.partition, {}, {}, row.adding_replicas)
     for broker in (*row.replicas, *row.adding_replicas):
-        if broker in away:
-            found.silent[broker] = away[broker]
+        if broker in unreachable:
+            found.silent[broker] = unreachable[broker]
             continue
         try:
             found.replicas[broker] = admin.digest_replica(topic, row.partition, broker)
@@ -241,19 +251,21 @@ def _left(admin: Admin, away: dict[int, str], one: tuple[str, PartitionInfo]) ->
             found.silent[broker] = str(error)
             is_there = isinstance(error.__cause__, BrokerError)  # only this replica is unusable
             if isinstance(error, DeadlineExceeded | NoBrokerReachable) and not is_there:
-                away[broker] = str(error)
+                unreachable[broker] = str(error)
     return found
 
 
-def _force_all(admin: Admin, able: list[Left]) -> bool:
-    with ThreadPoolExecutor(AT_ONCE) as pool:  # in parallel, since each takes a few seconds
-        done = list(pool.map(partial(_force, admin), able))
+def _force_all(admin: Admin, recoverable: list[RemainingReplicas]) -> bool:
+    with ThreadPoolExecutor(
+        MAX_PARALLEL_REQUESTS
+    ) as pool:  # in parallel, since each takes a few seconds
+        done = list(pool.map(partial(_force, admin), recoverable))
     if any(done):
-        say(_OFFSETS_AGAIN)
+        say(_OFFSETS_REUSED)
     return all(done)
 
 
-def _force(admin: Admin, one: Left) -> bool:
+def _force(admin: Admin, one: RemainingReplicas) -> bool:
     name, best = f"{one.topic}-{one.partition}", one.best
     reason = f"ringlog cluster recover; silent: {sorted(one.silent) or 'nobody'}"
     try:

@@ -12,13 +12,13 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.topic_info import NOT_THERE, PartitionInfo, TopicInfo
-from ringlog.tools.cli.comparison import Comparison, Digest, Stretch
+from ringlog.tools.cli.comparison import ComparedRange, Comparison, Digest
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option
-from ringlog.tools.cli.output import bar, print_json, say, visible
+from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
+from ringlog.tools.cli.output import bar, escape_text, print_json, say
 
 PAUSE_S = 0.25
-SHOWN = 20
+MAX_SHOWN_DIFFERENCES = 20
 """Maximum differences printed per partition. `--json` lists all of them."""
 
 
@@ -41,7 +41,7 @@ def compare(
 
     Example: ringlog cluster compare orders --partition 3
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         chosen = chosen_partitions(admin.describe_topic(topic), partition)
         found = [(row, _compare(admin, topic, row)) for row in chosen]
     if as_json:
@@ -88,29 +88,29 @@ def _show(topic: str, row: PartitionInfo, found: Comparison) -> None:
     is_empty = found.first_offset == found.end_offset
     if len(compared) > 1 and not found.differences and not is_empty:
         span = f"offsets {found.first_offset} to {found.end_offset} (exclusive)"
-        click.echo(visible(f"{name}: equal on brokers {', '.join(compared)}: {span}"))
+        click.echo(escape_text(f"{name}: equal on brokers {', '.join(compared)}: {span}"))
     elif len(row.replicas) == 1 and not found.missing:
-        click.echo(visible(f"{name}: only one replica, so there is nothing to compare"))
+        click.echo(escape_text(f"{name}: only one replica, so there is nothing to compare"))
     elif not found.missing and is_empty:
-        click.echo(visible(f"{name}: no records to compare"))
+        click.echo(escape_text(f"{name}: no records to compare"))
     for broker, why in sorted(found.missing.items()):
-        click.echo(visible(f"{name}: broker {broker} was not compared: {why}"))
-    for one in found.differences[:SHOWN]:
-        click.echo(visible(f"{name}: {_text(one)}"))
-    if len(found.differences) > SHOWN:
-        say(f"and {len(found.differences) - SHOWN} more; --json shows them")
-    odd = {broker for one in found.differences for broker in one.odd}
-    for broker in sorted(odd):
+        click.echo(escape_text(f"{name}: broker {broker} was not compared: {why}"))
+    for one in found.differences[:MAX_SHOWN_DIFFERENCES]:
+        click.echo(escape_text(f"{name}: {_text(one)}"))
+    if len(found.differences) > MAX_SHOWN_DIFFERENCES:
+        say(f"and {len(found.differences) - MAX_SHOWN_DIFFERENCES} more; --json shows them")
+    outliers = {broker for one in found.differences for broker in one.outliers}
+    for broker in sorted(outliers):
         say(
             f"to replace the replica, run: ringlog cluster refetch {topic} {row.partition} {broker}"
         )
 
 
-def _text(one: Stretch) -> str:
+def _text(one: ComparedRange) -> str:
     span = f"offsets {one.first_offset} to {one.end_offset} (exclusive) DIFFER"
-    if one.odd:
+    if one.outliers:
         most = ", ".join(map(str, one.groups[0]))
-        return f"{span}: broker {', '.join(map(str, one.odd))} disagrees with brokers {most}"
+        return f"{span}: broker {', '.join(map(str, one.outliers))} disagrees with brokers {most}"
     groups = " / ".join(", ".join(map(str, group)) for group in one.groups)
     return f"{span}, and no majority agrees: brokers {groups}"
 
@@ -122,7 +122,9 @@ def _as_json(topic: str, row: PartitionInfo, found: Comparison) -> dict[str, obj
         "first_offset": found.first_offset,
         "end_offset": found.end_offset,
         "not_compared": {str(broker): why for broker, why in found.missing.items()},
-        "differences": [{**msgspec.to_builtins(one), "odd": one.odd} for one in found.differences],
+        "differences": [
+            {**msgspec.to_builtins(one), "odd": one.outliers} for one in found.differences
+        ],
     }
 
 
@@ -140,6 +142,6 @@ def refetch(topic: str, partition: int, broker: int, bootstrap_servers: str | No
 
     Example: ringlog cluster refetch orders 3 2
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.refetch_replica(topic, partition, broker)
     say(f"broker {broker} is refetching {topic}-{partition}; see ringlog topic describe {topic}")

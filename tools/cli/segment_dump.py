@@ -20,13 +20,13 @@ from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, check_batch,
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.records.compression import CODEC_NAMES
 from ringlog.storage.segments.checksum import crc_of_pieces
-from ringlog.storage.segments.index import told_by_index
+from ringlog.storage.segments.index import decode_index_header
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
-from ringlog.storage.segments.seal import told_by_seal
+from ringlog.storage.segments.seal import decode_seal_with_owner
 from ringlog.storage.segments.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
 from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.output import json_line, visible_bytes
+from ringlog.tools.cli.output import escape_bytes, json_line
 
 BATCH_TITLE = (
     f"{'offset':>12} {'next':>12} {'byte':>12} {'size':>10} {'records':>8} {'epoch':>6} codec "
@@ -68,23 +68,27 @@ def _segments_in(directory: Path) -> list[Path]:
     return sorted(file for file in directory.iterdir() if segment_base(file.name) is not None)
 
 
-def surplus_of(path: Path) -> int:
+def trailing_bytes(path: Path) -> int:
     """Return the number of extra bytes after the sealed end of an intact closed segment, or 0."""
     base = segment_base(path.name)
     if base is None:
         return 0
-    found = told_by_seal(_cache(path, SEAL_SUFFIX)) or told_by_index(_cache(path, INDEX_SUFFIX))
+    found = decode_seal_with_owner(_cache(path, SEAL_SUFFIX)) or decode_index_header(
+        _cache(path, INDEX_SUFFIX)
+    )
     if found is None:
         return 0
-    seed, told = found
-    surplus = path.stat().st_size - told.size_bytes
-    is_closed = told.next_offset > base and path.with_name(segment_name(told.next_offset)).exists()
-    if surplus <= 0 or told.base_offset != base or not is_closed:
+    seed, sealed = found
+    surplus = path.stat().st_size - sealed.size_bytes
+    is_closed = (
+        sealed.next_offset > base and path.with_name(segment_name(sealed.next_offset)).exists()
+    )
+    if surplus <= 0 or sealed.base_offset != base or not is_closed:
         return 0
     with path.open("rb") as file:
-        lefts = range(told.size_bytes, 0, -SCAN_READ_BYTES)
+        lefts = range(sealed.size_bytes, 0, -SCAN_READ_BYTES)
         crc = crc_of_pieces((file.read(min(SCAN_READ_BYTES, left)) for left in lefts), seed)
-    return surplus if crc == told.segment_crc else 0
+    return surplus if crc == sealed.segment_crc else 0
 
 
 def _cache(path: Path, suffix: str) -> bytes:
@@ -187,7 +191,7 @@ def record_json(path: Path, record: Record) -> str:
 
 
 def _text(data: bytes | None) -> str:
-    return "-" if data is None else visible_bytes(data).decode().replace("\t", "\\t")
+    return "-" if data is None else escape_bytes(data).decode().replace("\t", "\\t")
 
 
 def _time(timestamp_ms: int) -> str:

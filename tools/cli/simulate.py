@@ -7,7 +7,7 @@ import click
 
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.output import counted
-from ringlog.tools.simulator.cluster.options import TROUBLES
+from ringlog.tools.simulator.cluster.options import FAULT_KINDS
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 
 
@@ -33,7 +33,7 @@ from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 @click.option("--trace", is_flag=True, help="Print each event and the messages that it sends.")
 @click.option(
     "--without",
-    type=click.Choice(TROUBLES),
+    type=click.Choice(FAULT_KINDS),
     multiple=True,
     help="Disable one kind of fault without changing the others. Repeatable.",
 )
@@ -72,7 +72,7 @@ def command(
                 print(f"seed {number}: NOT REPEATABLE: {result.crc:08x}, then {again.crc:08x}")
         if result.failure:
             failed += 1
-            _report(shrink(result, _tell) if is_shrunk else result)
+            _report(shrink(result, _print_to_stderr) if is_shrunk else result)
         elif not quiet:
             print(_line(result))
     seconds = max(1e-9, time.process_time() - started_s)
@@ -101,5 +101,5 @@ def _report(result: Result) -> None:
     print(f"to reproduce: {result.command}")
 
 
-def _tell(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     sys.stderr.write(f"{text}\n")

@@ -10,8 +10,8 @@ import msgspec
 
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option
-from ringlog.tools.cli.output import print_json, print_table, say, visible
-from ringlog.tools.history.report import Verdict, judge_file
+from ringlog.tools.cli.output import escape_text, print_json, print_table, say
+from ringlog.tools.history.report import CheckResult, check_file
 from ringlog.tools.soak.hooks import Hooks
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.run import Plan, Report, run
@@ -171,7 +171,7 @@ class _Options(msgspec.Struct):
 def command(*, judged: Path | None, as_json: bool, **options: object) -> int:
     """Run a soak test or check a saved history, and print the report."""
     if judged is not None:
-        report = Report(judge_file(judged), str(judged))
+        report = Report(check_file(judged), str(judged))
     else:
         report = run(_plan(msgspec.convert(options, _Options)), say)
     if as_json:
@@ -180,13 +180,15 @@ def command(*, judged: Path | None, as_json: bool, **options: object) -> int:
         _print(report)
     if report.verdict is not None and report.verdict.anomalies:
         return Exit.DAMAGED
-    in_vain = _why_in_vain(report, has_faults=judged is None and bool(options["faults"]))
-    if in_vain:
-        say(f"inconclusive: {in_vain}")
-    return Exit.FAILED if report.trouble or in_vain else Exit.DONE
+    inconclusive = _inconclusive_reason(
+        report, has_faults=judged is None and bool(options["faults"])
+    )
+    if inconclusive:
+        say(f"inconclusive: {inconclusive}")
+    return Exit.FAILED if report.trouble or inconclusive else Exit.DONE
 
 
-def _why_in_vain(report: Report, *, has_faults: bool) -> str:
+def _inconclusive_reason(report: Report, *, has_faults: bool) -> str:
     """Explain why a check without anomalies is inconclusive, or return "" if it is not."""
     if report.verdict is None:
         return ""
@@ -256,7 +258,7 @@ def _print(report: Report) -> None:
         _print_anomalies(verdict)
 
 
-def _print_anomalies(verdict: Verdict) -> None:
+def _print_anomalies(verdict: CheckResult) -> None:
     if verdict.deleted:
         click.echo(
             f"Not checked: {verdict.deleted:,} acknowledged records below the log start "
@@ -268,4 +270,4 @@ def _print_anomalies(verdict: Verdict) -> None:
         return
     print_table(("violation", "count"), sorted(verdict.anomalies.items()))
     for example in verdict.examples:
-        click.echo(visible(example))
+        click.echo(escape_text(example))

@@ -7,8 +7,8 @@ import msgspec
 
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli.options import admin_of, bootstrap_option, json_option, settings_from
-from ringlog.tools.cli.output import counted, print_json, print_table, say, visible
+from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin, parse_settings
+from ringlog.tools.cli.output import counted, escape_text, print_json, print_table, say
 
 
 @click.group(name="topic")
@@ -40,8 +40,8 @@ def create(
 
     Example: ringlog topic create orders --partitions 6 --config retention.ms=86400000
     """
-    settings = settings_from(pairs)
-    with admin_of(bootstrap_servers) as admin:
+    settings = parse_settings(pairs)
+    with open_admin(bootstrap_servers) as admin:
         made = admin.create_topic(name, partitions, replication_factor, settings)
     say(f"created {name} with {_partitions(partitions, made.replication_factor)}")
     for text in made.warnings:
@@ -59,13 +59,13 @@ def create(
 @json_option
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List all topics except internal ones."""
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         names = admin.list_topics()
     if as_json:
         print_json(names)
     else:
         for name in names:
-            click.echo(visible(name))
+            click.echo(escape_text(name))
 
 
 @command.command()
@@ -88,8 +88,8 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
     - `being fetched anew`: its log was lost and is being copied again.
     - `learner, does not vote`: it has a new data directory, and does not
       count towards a majority until it has caught up.
-    """  # noqa: D301
-    with admin_of(bootstrap_servers) as admin:
+    """  # noqa: D301  click needs the \b marker
+    with open_admin(bootstrap_servers) as admin:
         topic = admin.describe_topic(name)
     if as_json:
         print_json(_as_json(topic))
@@ -111,9 +111,9 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
     )
     for text in topic.warnings:
         say(f"warning: {text}")
-    troubles = [trouble for row in topic.partitions for trouble in _troubles(row)]
-    if troubles:
-        print_table(("#", "problem"), troubles)
+    problems = [problem for row in topic.partitions for problem in _problems(row)]
+    if problems:
+        print_table(("#", "problem"), problems)
     print_table(
         ("setting", "value", "from"),
         [
@@ -145,12 +145,12 @@ def alter(
     """
     if not pairs and not defaults:
         raise click.UsageError("nothing to change; give --config NAME=VALUE or --default NAME")
-    changes: dict[str, str | None] = {**settings_from(pairs)}
+    changes: dict[str, str | None] = {**parse_settings(pairs)}
     for setting in defaults:
         if setting in changes:
             raise click.UsageError(f"{setting} is given twice; give each setting once")
         changes[setting] = None
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.alter_topic(name, changes)
     say(f"altered {name}")
 
@@ -160,7 +160,7 @@ def alter(
 @bootstrap_option
 def delete(name: str, bootstrap_servers: str | None) -> None:
     """Delete a topic and all its records."""
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.delete_topic(name)
     say(f"deleted {name}")
 
@@ -174,7 +174,7 @@ def add_partitions(name: str, total: int, bootstrap_servers: str | None) -> None
 
     Existing keys may then map to different partitions.
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.add_partitions(name, total)
     say(f"{name} now has {total} partitions")
 
@@ -193,7 +193,7 @@ def delete_records(
     name: str, partition: int, before_offset: int, bootstrap_servers: str | None
 ) -> None:
     """Delete a partition's records before an offset."""
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         log_start = admin.delete_records(name, partition, before_offset)
     say(f"{name}-{partition} now starts at offset {log_start}")
 
@@ -211,16 +211,16 @@ def transfer(name: str, partition: int, broker: int, bootstrap_servers: str | No
 
     Example: ringlog topic transfer orders 3 2
     """
-    with admin_of(bootstrap_servers) as admin:
+    with open_admin(bootstrap_servers) as admin:
         admin.transfer_leader(name, partition, broker)
     say(f"broker {broker} is now the leader of {name}-{partition}")
 
 
 def _partitions(count: int, replication_factor: int) -> str:
-    told = counted(count, "partition")
+    text = counted(count, "partition")
     if replication_factor > 1:
-        told += f" and replication factor {replication_factor}"
-    return told
+        text += f" and replication factor {replication_factor}"
+    return text
 
 
 def _numbers(row: PartitionInfo) -> tuple[object, ...]:
@@ -237,7 +237,7 @@ def _following(row: PartitionInfo) -> str:
     return " ".join(str(broker) for broker, condition in pairs if condition == "following")
 
 
-def _troubles(row: PartitionInfo) -> Iterator[tuple[int, str]]:
+def _problems(row: PartitionInfo) -> Iterator[tuple[int, str]]:
     if row.error is not None:
         yield row.partition, row.error.cause
     elif len(row.conditions) == len(row.replicas):

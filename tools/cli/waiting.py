@@ -13,22 +13,22 @@ from contextlib import contextmanager
 
 from ringlog.tools.cli.output import say
 
-QUIET_S = 3.0
+STALL_S = 3.0
 """Seconds without progress before a stall is reported."""
 
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 _NUMBER = re.compile(r"\d+")
 
 
-class Patience:
+class StallDetector:
     """Decides when to report a stall. The caller supplies the time."""
 
     def __init__(self) -> None:
         self._token: object = None
         self._since_s = 0.0
-        self._told = ""
+        self._last_reason = ""
 
-    def look(self, token: object, reason: Callable[[], str], now_s: float) -> str:
+    def check(self, token: object, reason: Callable[[], str], now_s: float) -> str:
         """Return the message to print now, or "" if there is none.
 
         Args:
@@ -37,27 +37,27 @@ class Patience:
             now_s: Monotonic time in seconds.
         """
         if token is None or token != self._token:
-            self._token, self._since_s, self._told = token, now_s, ""
+            self._token, self._since_s, self._last_reason = token, now_s, ""
             return ""
-        if now_s - self._since_s < QUIET_S:
+        if now_s - self._since_s < STALL_S:
             return ""
         text = " ".join(reason().split())
         without_numbers = _NUMBER.sub("", text)
-        if not text or without_numbers == self._told:
+        if not text or without_numbers == self._last_reason:
             return ""
-        self._told = without_numbers
+        self._last_reason = without_numbers
         return f"waiting: {text}"
 
 
 @contextmanager
-def waits_told(token: Callable[[], object], reason: Callable[[], str]) -> Iterator[None]:
+def report_stalls(token: Callable[[], object], reason: Callable[[], str]) -> Iterator[None]:
     """Report stalls while the block runs. `token` and `reason` are called on another thread."""
     ended = threading.Event()
 
     def watch() -> None:
-        patience = Patience()
-        while not ended.wait(LOOK_EVERY_S):
-            line = patience.look(token(), reason, time.monotonic())
+        detector = StallDetector()
+        while not ended.wait(POLL_INTERVAL_S):
+            line = detector.check(token(), reason, time.monotonic())
             if line and not ended.is_set():
                 say(line)
 

@@ -66,7 +66,7 @@ class History:
         """
         self._seen: dict[TopicPartition, dict[int, bytes]] = {}
         self._next: dict[tuple[str, TopicPartition], int] = {}
-        self._given: dict[TopicPartition, set[int]] | None = None
+        self._delivered: dict[TopicPartition, set[int]] | None = None
         """Offsets delivered to group members, by partition. None if the run has no group."""
         self.committed_end: Callable[[TopicPartition], int] = _unknown
         """Returns a partition's true committed end offset. The simulator knows this and sets it."""
@@ -91,7 +91,7 @@ class History:
         write = self.writes[value]
         write.state, write.offset = STORED, offset
         if write.partition.topic not in self.weak:
-            self._reach(write.partition, offset + 1)
+            self._advance_end(write.partition, offset + 1)
         self.open -= 1
 
     def failed(self, value: bytes, *, is_known: bool) -> None:
@@ -103,31 +103,31 @@ class History:
         """Record that a reader received a record, and check its offset and value."""
         self.reads += 1
         if offset >= self.committed_end(partition):
-            self._accuse(f"dirty: {reader} read {partition}@{offset}, which is not committed")
-        self._reach(partition, offset + 1)
+            self._report(f"dirty: {reader} read {partition}@{offset}, which is not committed")
+        self._advance_end(partition, offset + 1)
         key = (reader, partition)
         expected = self._next.get(key)
         self._next[key] = offset + 1
         if expected is not None and offset < expected:
-            self._accuse(f"backwards: {reader} read {partition}@{offset}, {expected} was next")
+            self._report(f"backwards: {reader} read {partition}@{offset}, {expected} was next")
         elif expected is not None and offset > expected:
-            self._accuse(f"skip: {reader} read {partition}@{offset}, {expected} was next")
+            self._report(f"skip: {reader} read {partition}@{offset}, {expected} was next")
         self._see(reader, partition, offset, value)
 
-    def join(self) -> None:
+    def expect_group(self) -> None:
         """Require that a consumer group receives every record in the final contents."""
-        self._given = {}
+        self._delivered = {}
 
-    def given(self, member: str, partition: TopicPartition, offset: int, value: bytes) -> None:
+    def delivered(self, member: str, partition: TopicPartition, offset: int, value: bytes) -> None:
         """Record a delivery to a group member. Deliveries may repeat and arrive in any order."""
-        assert self._given is not None, "call expect_group() first"
-        self._given.setdefault(partition, set()).add(offset)
+        assert self._delivered is not None, "call expect_group() first"
+        self._delivered.setdefault(partition, set()).add(offset)
         self._see(member, partition, offset, value)
 
     def _see(self, reader: str, partition: TopicPartition, offset: int, value: bytes) -> None:
         seen = self._seen.setdefault(partition, {})
         if seen.setdefault(offset, value) != value:
-            self._accuse(f"inconsistent: {partition}@{offset} is {_show(seen[offset])}, {reader} "
+            self._report(f"inconsistent: {partition}@{offset} is {_show(seen[offset])}, {reader} "
                          f"read {_show(value)}")  # fmt: skip
 
     def deleted(self, reader: str, partition: TopicPartition, begin: int, end: int) -> None:
@@ -135,74 +135,76 @@ class History:
         del begin
         self._next[reader, partition] = end
 
-    def sent_back(self, reader: str, partition: TopicPartition, offset: int, end: int) -> None:
+    def log_ended_before(
+        self, reader: str, partition: TopicPartition, offset: int, end: int
+    ) -> None:
         """Report that a reader at `offset` found the log ending at the lower offset `end`."""
-        self._accuse(f"backwards: {reader} stood at {partition}@{offset}, the end is {end}")
+        self._report(f"backwards: {reader} stood at {partition}@{offset}, the end is {end}")
 
     def end(self, partition: TopicPartition) -> int:
         """Return a lower bound on the log's end offset, based on what clients have observed."""
         return self._ends.get(partition, 0)
 
-    def told_end(self, partition: TopicPartition, known: int, end: int) -> None:
+    def observed_end(self, partition: TopicPartition, known: int, end: int) -> None:
         """Check a reported end offset. `known` is the lower bound from before the request."""
         if end < known:
-            self._accuse(f"stale: {partition} was said to end at {end}, {known} was known before")
+            self._report(f"stale: {partition} was said to end at {end}, {known} was known before")
         if end > self.committed_end(partition):
-            self._accuse(f"dirty: {partition} was said to end at {end}, which is not committed")
-        self._reach(partition, end)
+            self._report(f"dirty: {partition} was said to end at {end}, which is not committed")
+        self._advance_end(partition, end)
 
     def may_delete(self, partition: TopicPartition, before: int) -> None:
         """Allow records below offset `before` to be removed by a request or by retention."""
         self._deletable[partition] = max(before, self._deletable.get(partition, 0))
 
-    def told_start(self, partition: TopicPartition, log_start: int) -> None:
+    def observed_start(self, partition: TopicPartition, log_start: int) -> None:
         """Check that a reported log start offset is explained by allowed deletions."""
         explained = self._deletable.get(partition, 0)
         if log_start > explained:
-            self._accuse(f"deleted: {partition} begins at {log_start}, and nothing explains more "
+            self._report(f"deleted: {partition} begins at {log_start}, and nothing explains more "
                          f"than {explained}")  # fmt: skip
 
-    def _reach(self, partition: TopicPartition, end: int) -> None:
+    def _advance_end(self, partition: TopicPartition, end: int) -> None:
         if end > self._ends.get(partition, 0):
             self._ends[partition] = end
 
     # -- final check -------------------------------------------------------------------------
 
-    def judge(self, final: Mapping[TopicPartition, Final]) -> list[str]:
+    def check(self, final: Mapping[TopicPartition, Final]) -> list[str]:
         """Check the history against the final partition contents, and return all anomalies."""
-        places: dict[bytes, tuple[TopicPartition, int]] = {}
+        locations: dict[bytes, tuple[TopicPartition, int]] = {}
         for partition, found in final.items():
             for offset in range(found.log_start, found.end):
                 if offset not in found.records:
-                    self._accuse(f"skip: {partition}@{offset} cannot be read at the end")
+                    self._report(f"skip: {partition}@{offset} cannot be read at the end")
             for offset, value in found.records.items():
-                self._judge_place(places, partition, offset, value)
-            if self._given is not None:
-                for offset in sorted(found.records.keys() - self._given.get(partition, set())):
-                    self._accuse(f"missed: no member of the group was given {partition}@{offset}")
-        self._judge_seen(final)
-        self._judge_writes(final, places)
-        self._judge_order(places)
+                self._check_location(locations, partition, offset, value)
+            if self._delivered is not None:
+                for offset in sorted(found.records.keys() - self._delivered.get(partition, set())):
+                    self._report(f"missed: no member of the group was given {partition}@{offset}")
+        self._check_reads(final)
+        self._check_writes(final, locations)
+        self._check_order(locations)
         return self.anomalies
 
-    def _judge_place(
+    def _check_location(
         self,
-        places: dict[bytes, tuple[TopicPartition, int]],
+        locations: dict[bytes, tuple[TopicPartition, int]],
         partition: TopicPartition,
         offset: int,
         value: bytes,
     ) -> None:
-        where = places.setdefault(value, (partition, offset))
+        where = locations.setdefault(value, (partition, offset))
         if where != (partition, offset):
-            self._accuse(f"duplicate: {_show(value)} is at {where[0]}@{where[1]} and "
+            self._report(f"duplicate: {_show(value)} is at {where[0]}@{where[1]} and "
                          f"{partition}@{offset}")  # fmt: skip
         write = self.writes.get(value)
         if write is None or write.partition != partition:
-            self._accuse(f"phantom: {_show(value)} at {partition}@{offset} was never written there")
+            self._report(f"phantom: {_show(value)} at {partition}@{offset} was never written there")
         elif write.state == FAILED:
-            self._accuse(f"phantom: {_show(value)} at {partition}@{offset} has failed")
+            self._report(f"phantom: {_show(value)} at {partition}@{offset} has failed")
 
-    def _judge_seen(self, final: Mapping[TopicPartition, Final]) -> None:
+    def _check_reads(self, final: Mapping[TopicPartition, Final]) -> None:
         """Check that every record read earlier is still present, unless it was validly deleted."""
         for partition, seen in self._seen.items():
             found = final.get(partition)
@@ -213,15 +215,15 @@ class History:
                 if offset < deleted_end:
                     write = self.writes.get(value)
                     if write is None or write.state == FAILED:
-                        self._accuse(f"phantom: {_show(value)} was read at {partition}@{offset}")
+                        self._report(f"phantom: {_show(value)} was read at {partition}@{offset}")
                 elif found.records.get(offset) != value:
-                    self._accuse(f"inconsistent: {partition}@{offset} was read as {_show(value)}, "
+                    self._report(f"inconsistent: {partition}@{offset} was read as {_show(value)}, "
                                  f"is {_show(found.records.get(offset))}")  # fmt: skip
 
-    def _judge_writes(
+    def _check_writes(
         self,
         final: Mapping[TopicPartition, Final],
-        places: Mapping[bytes, tuple[TopicPartition, int]],
+        locations: Mapping[bytes, tuple[TopicPartition, int]],
     ) -> None:
         for value, write in self.writes.items():
             found = final.get(write.partition)
@@ -230,34 +232,34 @@ class History:
             if 0 <= write.offset < self._deleted_end(write.partition, found):
                 self.excused += 1
                 continue
-            where = places.get(value)
+            where = locations.get(value)
             if where is None and write.offset >= 0:
-                self._accuse(f"lost: {_show(value)}, acknowledged at {write.partition}@"
+                self._report(f"lost: {_show(value)}, acknowledged at {write.partition}@"
                              f"{write.offset}")  # fmt: skip
             elif where is not None and 0 <= write.offset != where[1]:
-                self._accuse(f"inconsistent: {_show(value)} was acknowledged at {write.offset} and "
+                self._report(f"inconsistent: {_show(value)} was acknowledged at {write.offset} and "
                              f"is at {where[1]}")  # fmt: skip
 
     def _deleted_end(self, partition: TopicPartition, found: Final) -> int:
         """Return the offset below which records are both gone and allowed to be deleted."""
         return min(found.log_start, self._deletable.get(partition, 0))
 
-    def _judge_order(self, places: Mapping[bytes, tuple[TopicPartition, int]]) -> None:
+    def _check_order(self, locations: Mapping[bytes, tuple[TopicPartition, int]]) -> None:
         last: dict[tuple[str, TopicPartition], tuple[int, int]] = {}
         ordered = sorted(
-            (write.producer, write.partition, write.number, places[value][1])
+            (write.producer, write.partition, write.number, locations[value][1])
             for value, write in self.writes.items()
-            if value in places
+            if value in locations
         )
         for producer, partition, number, offset in ordered:
             key = (producer, partition)
             before = last.get(key)
             if before is not None and offset <= before[1]:
-                self._accuse(f"reorder: {producer} number {number} is at {partition}@{offset}, "
+                self._report(f"reorder: {producer} number {number} is at {partition}@{offset}, "
                              f"number {before[0]} at {before[1]}")  # fmt: skip
             last[key] = (number, offset)
 
-    def _accuse(self, what: str) -> None:
+    def _report(self, what: str) -> None:
         self.anomalies.append(what)
 
 

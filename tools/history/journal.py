@@ -40,14 +40,14 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 VERSION = 1
-STRANGER = -1
+FOREIGN = -1
 """The sequence number given to a record that no producer of the run sent."""
 
-FOR_EVER = -1
+FOREVER = -1
 """The `keeps_ms` value that forbids all deletion."""
 
 
-class Sent(NamedTuple):
+class RecordId(NamedTuple):
     """The identity of a record: its producer, its partition and its zero-based number there."""
 
     producer: str
@@ -55,21 +55,21 @@ class Sent(NamedTuple):
     number: int
 
 
-def value_of(record: Sent, size_bytes: int) -> bytes:
+def value_of(record: RecordId, size_bytes: int) -> bytes:
     """Return the record's value: its identity repeated to fill `size_bytes`, at least once."""
     name = b"%s/%d/%d|" % (record.producer.encode(), record.partition, record.number)
     return (name * (size_bytes // len(name) + 1))[: max(size_bytes, len(name))]
 
 
-def sent_as(value: bytes | None, partition: int) -> Sent:
+def parse_record_id(value: bytes | None, partition: int) -> RecordId:
     """Parse a record's identity from its value. A corrupt value gets the number `FOREIGN`."""
     data = value or b""
     name = data.partition(b"|")[0].split(b"/")
     if len(name) == 3 and name[1].isdigit() and name[2].isdigit():
-        record = Sent(name[0].decode(errors="replace"), int(name[1]), int(name[2]))
+        record = RecordId(name[0].decode(errors="replace"), int(name[1]), int(name[2]))
         if record.partition == partition and value_of(record, len(data)) == data:
             return record
-    return Sent(data[:64].decode(errors="replace"), partition, STRANGER)
+    return RecordId(data[:64].decode(errors="replace"), partition, FOREIGN)
 
 
 class Journal:
@@ -109,35 +109,37 @@ class Journal:
         with self._lock:
             self._file.flush()
 
-    def add_read(self, kind: str, who: str, rows: Iterable[tuple[int, int, Sent]]) -> None:
+    def add_read(self, kind: str, client: str, rows: Iterable[tuple[int, int, RecordId]]) -> None:
         """Append `read`, `given` or `there` events for rows of (partition, offset, record).
 
         Consecutive records are merged into one line. `client` is empty for `there` events.
         """
-        begin: tuple[int, int, Sent] | None = None
+        begin: tuple[int, int, RecordId] | None = None
         count = 0
         for row in rows:
-            if begin is not None and _goes_on(begin, count, row):
+            if begin is not None and _continues_run(begin, count, row):
                 count += 1
                 continue
-            self._add_run(kind, who, begin, count)
+            self._add_run(kind, client, begin, count)
             begin, count = row, 1
-        self._add_run(kind, who, begin, count)
+        self._add_run(kind, client, begin, count)
 
     def _add_run(
-        self, kind: str, who: str, begin: tuple[int, int, Sent] | None, count: int
+        self, kind: str, client: str, begin: tuple[int, int, RecordId] | None, count: int
     ) -> None:
         if begin is None:
             return
         partition, offset, record = begin
-        names = (who,) if who else ()
+        names = (client,) if client else ()
         self.add(kind, *names, partition, offset, record.producer, record.number, count)
 
 
-def _goes_on(begin: tuple[int, int, Sent], count: int, row: tuple[int, int, Sent]) -> bool:
+def _continues_run(
+    begin: tuple[int, int, RecordId], count: int, row: tuple[int, int, RecordId]
+) -> bool:
     partition, offset, record = begin
-    return record.number != STRANGER and row == (
+    return record.number != FOREIGN and row == (
         partition,
         offset + count,
-        Sent(record.producer, record.partition, record.number + count),
+        RecordId(record.producer, record.partition, record.number + count),
     )

@@ -19,15 +19,15 @@ import msgspec
 from ringlog.client.errors import InvalidArgument
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import UNKNOWN, Final, History, Write
-from ringlog.tools.history.journal import FOR_EVER, STRANGER, VERSION, Sent
+from ringlog.tools.history.journal import FOREIGN, FOREVER, VERSION, RecordId
 
-SHOWN = 20
+MAX_EXAMPLES = 20
 """Maximum number of anomaly descriptions to keep. Further anomalies are only counted."""
 
 Json = str | int
 
 
-class Verdict(msgspec.Struct):
+class CheckResult(msgspec.Struct):
     """The record counts and anomalies from checking a history."""
 
     topic: str = ""
@@ -52,7 +52,7 @@ class Verdict(msgspec.Struct):
     examples: list[str] = []
 
 
-def judge_file(path: Path, on_line: Callable[[int], object] = lambda _: None) -> Verdict:
+def check_file(path: Path, on_line: Callable[[int], object] = lambda _: None) -> CheckResult:
     """Check a history file. `on_line` is called with the size in bytes of each line read.
 
     Raises:
@@ -60,24 +60,24 @@ def judge_file(path: Path, on_line: Callable[[int], object] = lambda _: None) ->
             line. The message names the line.
         OSError: The file cannot be read.
     """
-    judge = _Judge()
+    checker = _FileChecker()
     with path.open("rb") as lines:
         header = next(lines, b"")
         on_line(len(header))
-        judge.begin(_header(path, header))
+        checker.begin(_header(path, header))
         for number, line in enumerate(lines, start=2):
             on_line(len(line))
             if not line.endswith(b"\n"):
                 break  # incomplete last line of a killed run
             try:
                 at_ms, kind, *what = json.loads(line)
-                judge.take(int(at_ms), kind, what)
+                checker.process(int(at_ms), kind, what)
             except (ValueError, TypeError, KeyError, AssertionError) as error:
                 raise InvalidArgument(
                     f"{path}:{number} is not a valid history event: {error}",
                     hint="use a file written by `ringlog soak --history FILE`",
                 ) from error
-    return judge.end()
+    return checker.end()
 
 
 def _header(path: Path, line: bytes) -> dict[str, Json]:
@@ -94,63 +94,69 @@ def _header(path: Path, line: bytes) -> dict[str, Json]:
     return header
 
 
-class _Judge:
+class _FileChecker:
     """Feeds history events to a `History`, and starts a new one after each `judge` event."""
 
     def __init__(self) -> None:
-        self._verdict = Verdict(anomalies={}, examples=[])
+        self._result = CheckResult(anomalies={}, examples=[])
         self._kinds: Counter[str] = Counter()
         self._has_group = False
-        self._keeps_ms = FOR_EVER
+        self._keeps_ms = FOREVER
         self._log_starts: dict[TopicPartition, int] = {}
         self._start()
 
     def begin(self, header: dict[str, Json]) -> None:
-        self._verdict.topic = str(header["topic"])
+        self._result.topic = str(header["topic"])
         self._has_group = bool(header.get("group"))
-        self._keeps_ms = int(header.get("keeps_ms", FOR_EVER))
+        self._keeps_ms = int(header.get("keeps_ms", FOREVER))
         self._start()
 
     def _start(self) -> None:
         self._history = History()
         if self._has_group:
-            self._history.join()
-        for place, log_start in self._log_starts.items():
-            self._history.may_delete(place, log_start)  # an earlier phase checked this start
-        self._there: dict[TopicPartition, dict[int, bytes]] = {}
+            self._history.expect_group()
+        for topic_partition, log_start in self._log_starts.items():
+            self._history.may_delete(
+                topic_partition, log_start
+            )  # an earlier phase checked this start
+        self._read_back: dict[TopicPartition, dict[int, bytes]] = {}
         self._final: dict[TopicPartition, Final] = {}
-        self._open_part = 0
+        self._unchecked_records = 0
 
-    def end(self) -> Verdict:
+    def end(self) -> CheckResult:
         """Return the result, including anomalies seen after the last `judge` event."""
         self._keep(self._history.anomalies)
-        verdict = self._verdict
-        verdict.not_judged = self._open_part
-        verdict.judged = verdict.sent - verdict.not_judged - verdict.deleted
-        verdict.unknown = verdict.sent - verdict.acknowledged - verdict.failed
-        verdict.anomalies = dict(self._kinds)
-        return verdict
+        result = self._result
+        result.not_judged = self._unchecked_records
+        result.judged = result.sent - result.not_judged - result.deleted
+        result.unknown = result.sent - result.acknowledged - result.failed
+        result.anomalies = dict(self._kinds)
+        return result
 
-    def take(self, at_ms: int, kind: str, what: list[Json]) -> None:
+    def process(self, at_ms: int, kind: str, what: list[Json]) -> None:
         """Process one event, written `at_ms` after the start of the run."""
         match kind, what:
             case "send" | "stored" | "failed" | "unknown", _:
                 self._write(kind, what)
-            case "read" | "given", [str(who), *rest]:
-                self._read(kind, who, rest)
+            case "read" | "given", [str(client), *rest]:
+                self._read(kind, client, rest)
             case "there", _:
                 self._find(what)
-            case "gone" | "back", [str(who), int(partition), int(begin), int(end)]:
-                tell_end = self._history.deleted if kind == "gone" else self._history.sent_back
-                tell_end(who, self._place(partition), begin, end)
+            case "gone" | "back", [str(client), int(partition), int(begin), int(end)]:
+                record_event = (
+                    self._history.deleted if kind == "gone" else self._history.log_ended_before
+                )
+                record_event(client, self._topic_partition(partition), begin, end)
             case "start", [int(partition), int(log_start)]:
-                self._look_at_start(self._place(partition), log_start, at_ms)
+                self._check_log_start(self._topic_partition(partition), log_start, at_ms)
             case "rest", [int(partition), int(begin), int(end)]:
-                place = self._place(partition)
-                self._final[place] = Final(begin, end, self._there.get(place, {}))
+                topic_partition = self._topic_partition(partition)
+                self._final[topic_partition] = Final(
+                    begin, end, self._read_back.get(topic_partition, {})
+                )
             case "judge", []:
-                self._keep(self._history.judge(self._final))
-                self._verdict.deleted += self._history.excused
+                self._keep(self._history.check(self._final))
+                self._result.deleted += self._history.excused
                 late = self._still_unknown()
                 self._start()
                 self._history.writes.update(late)
@@ -159,16 +165,16 @@ class _Judge:
             case _:
                 raise ValueError(f"unknown event {kind!r} with {what}")
 
-    def _look_at_start(self, place: TopicPartition, log_start: int, at_ms: int) -> None:
+    def _check_log_start(self, topic_partition: TopicPartition, log_start: int, at_ms: int) -> None:
         """Check a log start offset. Any value is valid at first, or once `keeps_ms` has passed."""
-        if place not in self._log_starts or 0 <= self._keeps_ms <= at_ms:
-            self._history.may_delete(place, log_start)
-        self._history.told_start(place, log_start)
-        self._log_starts[place] = log_start
+        if topic_partition not in self._log_starts or 0 <= self._keeps_ms <= at_ms:
+            self._history.may_delete(topic_partition, log_start)
+        self._history.observed_start(topic_partition, log_start)
+        self._log_starts[topic_partition] = log_start
 
     def _still_unknown(self) -> dict[bytes, Write]:
         """Return the writes with unknown outcomes that may still appear in a later phase."""
-        found = {value for records in self._there.values() for value in records.values()}
+        found = {value for records in self._read_back.values() for value in records.values()}
         return {
             value: write
             for value, write in self._history.writes.items()
@@ -177,57 +183,61 @@ class _Judge:
 
     def _write(self, kind: str, what: list[Json]) -> None:
         producer, partition, number, count = str(what[0]), *map(int, what[1:4])
-        place, history = self._place(partition), self._history
+        topic_partition, history = self._topic_partition(partition), self._history
         for each in range(number, number + count):
-            value = _name(Sent(producer, partition, each))
+            value = _name(RecordId(producer, partition, each))
             if kind == "send":
-                history.invoke(value, producer, each, place)
+                history.invoke(value, producer, each, topic_partition)
             elif kind == "stored":
                 offset = int(what[4])
                 history.stored(value, offset if offset < 0 else offset + each - number)
             else:
                 history.failed(value, is_known=kind == "failed")
-        verdict = self._verdict
+        result = self._result
         if kind == "send":
-            verdict.sent += count
-            self._open_part += count
+            result.sent += count
+            self._unchecked_records += count
         elif kind == "stored":
-            verdict.acknowledged += count
+            result.acknowledged += count
         elif kind == "failed":
-            verdict.failed += count
+            result.failed += count
 
-    def _read(self, kind: str, who: str, what: list[Json]) -> None:
-        tell = self._history.read if kind == "read" else self._history.given
-        for place, offset, value in self._records(what):
-            self._verdict.read += 1
-            tell(who, place, offset, value)
+    def _read(self, kind: str, client: str, what: list[Json]) -> None:
+        record_read = self._history.read if kind == "read" else self._history.delivered
+        for topic_partition, offset, value in self._records(what):
+            self._result.read += 1
+            record_read(client, topic_partition, offset, value)
 
     def _find(self, what: list[Json]) -> None:
-        for place, offset, value in self._records(what):
-            self._verdict.found += 1
-            found = self._there.setdefault(place, {})
+        for topic_partition, offset, value in self._records(what):
+            self._result.found += 1
+            found = self._read_back.setdefault(topic_partition, {})
             if offset in found:
-                self._history.anomalies.append(f"backwards: {place}@{offset} came twice")
+                self._history.anomalies.append(f"backwards: {topic_partition}@{offset} came twice")
             found[offset] = value
 
     def _records(self, what: list[Json]) -> Iterator[tuple[TopicPartition, int, bytes]]:
         partition, offset, producer, number, count = what
-        place = self._place(int(partition))
+        topic_partition = self._topic_partition(int(partition))
         for step in range(int(count)):
-            each = int(number) if number == STRANGER else int(number) + step
-            yield place, int(offset) + step, _name(Sent(str(producer), int(partition), each))
+            each = int(number) if number == FOREIGN else int(number) + step
+            yield (
+                topic_partition,
+                int(offset) + step,
+                _name(RecordId(str(producer), int(partition), each)),
+            )
 
-    def _place(self, partition: int) -> TopicPartition:
-        return TopicPartition(self._verdict.topic, partition)
+    def _topic_partition(self, partition: int) -> TopicPartition:
+        return TopicPartition(self._result.topic, partition)
 
     def _keep(self, anomalies: list[str]) -> None:
         self._kinds.update(anomaly.partition(":")[0] for anomaly in anomalies)
-        examples = self._verdict.examples
-        examples.extend(anomalies[: SHOWN - len(examples)])
+        examples = self._result.examples
+        examples.extend(anomalies[: MAX_EXAMPLES - len(examples)])
 
 
-def _name(record: Sent) -> bytes:
+def _name(record: RecordId) -> bytes:
     """Return the name that identifies a record in the checker and in anomaly descriptions."""
-    if record.number == STRANGER:
+    if record.number == FOREIGN:
         return f"a stranger, {record.producer!r}".encode()
     return f"{record.producer}/{record.partition}/{record.number}".encode()

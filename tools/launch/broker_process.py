@@ -16,7 +16,7 @@ from pathlib import Path
 from ringlog.broker.config.sources import PREFIX
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.ports import HOST
-from ringlog.tools.launch.signals import tie
+from ringlog.tools.launch.signals import child_preexec_fn
 
 START_DEADLINE_S = 90.0
 STOP_DEADLINE_S = 30.0
@@ -69,9 +69,9 @@ class BrokerProcess:
         self._options = options
         self._program = program
         self._process: subprocess.Popen[bytes] | None = None
-        self._log_begin = 0
+        self._log_start_byte = 0
         """Byte position in the log file where the current run's output starts."""
-        self._asked = False
+        self._stop_requested = False
         """True once SIGTERM was sent. A second SIGTERM would abort the clean shutdown."""
 
     @property
@@ -120,9 +120,9 @@ class BrokerProcess:
         self.folder.mkdir(parents=True, exist_ok=True)
         self.ready_path.unlink(missing_ok=True)  # a killed broker leaves its ready file
         kept = {name: text for name, text in os.environ.items() if not name.startswith(PREFIX)}
-        self._asked = False
+        self._stop_requested = False
         with self.log_path.open("ab") as log:
-            self._log_begin = log.tell()
+            self._log_start_byte = log.tell()
             self._process = subprocess.Popen(
                 [*self._program, *self.words()],
                 env={**kept, **self.settings},
@@ -131,7 +131,7 @@ class BrokerProcess:
                 stderr=log,
                 # Keep the terminal's Ctrl-C away from the child, so that the parent can stop it.
                 start_new_session=True,
-                preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
+                preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
             )
 
     def wait_until_ready(self, deadline_s: float = START_DEADLINE_S) -> None:
@@ -168,8 +168,8 @@ class BrokerProcess:
 
     def ask_to_stop(self) -> None:
         """Request a clean shutdown with SIGTERM, without waiting for it."""
-        if not self._asked:
-            self._asked = True
+        if not self._stop_requested:
+            self._stop_requested = True
             self.signal(signal.SIGTERM)
             self.signal(signal.SIGCONT)
 
@@ -198,7 +198,9 @@ class BrokerProcess:
         """Return the broker's output since its last start."""
         if not self.log_path.exists():
             return ""
-        return self.log_path.read_bytes()[self._log_begin :].decode(errors="replace").rstrip("\n")
+        return (
+            self.log_path.read_bytes()[self._log_start_byte :].decode(errors="replace").rstrip("\n")
+        )
 
     def log_end(self) -> str:
         """Return the last lines of the broker's output since its last start."""

@@ -13,7 +13,7 @@ from ringlog.tools.launch.zookeeper_server import ZooKeeperFailed, ZooKeeperServ
 
 DEFAULT_PORT = 5_555
 DEFAULT_FOLDER = "ringlog-data.cluster"
-_LOOK_EVERY_S = 0.25
+_POLL_INTERVAL_S = 0.25
 
 
 class ClusterFailed(Exception):
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (BrokerFailed, ZooKeeperFailed, ClusterFailed) as error:
         print(f"error: {error}\nhint: {error.hint}", file=sys.stderr)
         return 1
-    return 1 if run.has_losses else 0
+    return 1 if run.has_crashes else 0
 
 
 class ClusterRun:
@@ -51,7 +51,7 @@ class ClusterRun:
         self._zookeeper: ZooKeeperServer | None = None
         self._reported: set[int] = set()
         """Process ids of the servers whose exit has already been reported."""
-        self.has_losses = False
+        self.has_crashes = False
         """True if a server exited unexpectedly. A broker's clean shutdown does not count."""
 
     def run(self, zookeeper: str | None) -> None:
@@ -64,7 +64,7 @@ class ClusterRun:
             ZooKeeperFailed: ZooKeeper did not start.
             BrokerFailed: A broker did not start or did not stop cleanly.
         """
-        if self._own_port() > 65_535:
+        if self._zookeeper_port() > 65_535:
             raise ClusterFailed(
                 f"{self._brokers} brokers do not fit between port {self._base_port} and 65535",
                 hint="choose a lower --base-port",
@@ -72,7 +72,9 @@ class ClusterRun:
         self._folder.mkdir(parents=True, exist_ok=True)
         hosts = zookeeper
         if hosts is None:
-            self._zookeeper = ZooKeeperServer(self._folder / "zookeeper", port=self._own_port())
+            self._zookeeper = ZooKeeperServer(
+                self._folder / "zookeeper", port=self._zookeeper_port()
+            )
             hosts = self._zookeeper.address
         cluster = LocalCluster(
             self._folder, hosts, brokers=self._brokers, base_port=self._base_port
@@ -90,9 +92,9 @@ class ClusterRun:
             self._show(cluster, hosts)
             self._watch(cluster)
         finally:
-            self._end(cluster)
+            self._stop(cluster)
 
-    def _own_port(self) -> int:
+    def _zookeeper_port(self) -> int:
         """Return ZooKeeper's port, which follows the brokers' ports and is stable across runs."""
         return self._base_port + PORTS_PER_BROKER * self._brokers
 
@@ -119,24 +121,26 @@ class ClusterRun:
 
     def _watch(self, cluster: LocalCluster) -> None:
         """Report servers that exit. Return when no part of the cluster is left running."""
-        is_told = False
+        announced = False
         while True:
             # Check before reporting, so that the loop never returns with an exit unreported.
-            anybody_runs = any(broker.is_running for broker in cluster.brokers)
+            any_running = any(broker.is_running for broker in cluster.brokers)
             for broker in cluster.died():
                 self._report(broker)
             self._report_zookeeper()
-            if not anybody_runs:
-                stays_for = self._stays_for(cluster)
-                if not stays_for:
-                    _say("no broker is running any more; exiting")
+            if not any_running:
+                reason = self._reason_to_keep_running(cluster)
+                if not reason:
+                    _print_error("no broker is running any more; exiting")
                     return
-                if not is_told:
-                    _say(f"all brokers started here have exited; {stays_for}; press Ctrl-C to stop")
-                    is_told = True
-            time.sleep(_LOOK_EVERY_S)
+                if not announced:
+                    _print_error(
+                        f"all brokers started here have exited; {reason}; press Ctrl-C to stop"
+                    )
+                    announced = True
+            time.sleep(_POLL_INTERVAL_S)
 
-    def _stays_for(self, cluster: LocalCluster) -> str:
+    def _reason_to_keep_running(self, cluster: LocalCluster) -> str:
         """Describe what still runs after all brokers have exited, or return an empty string."""
         if self._zookeeper is not None and self._zookeeper.is_running:
             return "ZooKeeper keeps running so that you can restart them"
@@ -147,26 +151,26 @@ class ClusterRun:
         if broker.pid in self._reported:
             return
         self._reported.add(broker.pid)
-        again = f"restart it with: {broker.command_line()}"
+        restart_hint = f"restart it with: {broker.command_line()}"
         if broker.exit_code == 0:
-            _say(f"broker {broker.place.broker_id} stopped cleanly; {again}")
+            _print_error(f"broker {broker.place.broker_id} stopped cleanly; {restart_hint}")
             return
-        self.has_losses = True
+        self.has_crashes = True
         failure = broker.failed(f"died: {_cause(broker.exit_code)}")
-        _say(f"error: {failure}\nhint: {again}")
+        _print_error(f"error: {failure}\nhint: {restart_hint}")
 
     def _report_zookeeper(self) -> None:
         server = self._zookeeper
         if server is None or server.is_running or server.pid in self._reported:
             return
         self._reported.add(server.pid)
-        self.has_losses = True
-        _say(
+        self.has_crashes = True
+        _print_error(
             f"error: ZooKeeper died; last log lines:\n{server.log()}\nhint: restart it "
             f"with: tools/zookeeper --port {server.port} --data-dir {server.folder}"
         )
 
-    def _end(self, cluster: LocalCluster) -> None:
+    def _stop(self, cluster: LocalCluster) -> None:
         for broker in cluster.died():  # already reported, so `stop` must not report it again
             broker.kill()
         try:
@@ -176,7 +180,7 @@ class ClusterRun:
                 self._zookeeper.stop()
 
 
-def _say(text: str) -> None:
+def _print_error(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 

@@ -9,7 +9,7 @@ _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _LOWEST = 10_000
 _ATTEMPTS = 1_000
 
-_given: set[int] = set()
+_allocated: set[int] = set()
 """Ports already returned by `free_port`. Their servers may not be listening yet."""
 
 _share = (0, 1)
@@ -24,7 +24,7 @@ def first_ephemeral_port() -> int:
         return 32_768
 
 
-def keep_to_share(number: int, count: int) -> None:
+def restrict_to_share(number: int, count: int) -> None:
     """Make `free_port` use only share `number` (counted from 0) of `count` equal port ranges.
 
     A port stays unbound between `free_port` and the start of its server. Giving each concurrent
@@ -54,8 +54,8 @@ def free_port() -> int:
     choice = random.SystemRandom()
     for _ in range(_ATTEMPTS):
         port = choice.randrange(lowest, lowest + size)
-        if port not in _given and is_free(port):
-            _given.add(port)
+        if port not in _allocated and is_free(port):
+            _allocated.add(port)
             return port
     raise OSError(f"no free port from {lowest} to {lowest + size - 1} on {HOST}")
 

@@ -30,38 +30,38 @@ from functools import cache, partial
 from pathlib import Path
 from types import FrameType
 
-ASKED_TO_END = (signal.SIGTERM, signal.SIGHUP)
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
-SAME_S = 0.3
+DUPLICATE_WINDOW_S = 0.3
 """Signals that arrive within this many seconds of the first one count as duplicates."""
 
-WAKE_S = 0.1
+RESEND_AFTER_S = 0.1
 
-LAST_WORD_S = 1.0
+EXIT_CALLBACK_TIMEOUT_S = 1.0
 """Seconds to wait for each forced-exit callback, which may block on a pipe that nobody reads."""
 
 _SHOW_CURSOR = b"\x1b[?25h"
 
 _PR_SET_PDEATHSIG = 1
 
-_tying: list[int] = []
+_tying_threads: list[int] = []
 """Ids of the threads inside `children_tied`. The kernel kills a child when its thread ends."""
 
-_removed_at_end: set[str] = set()
+_temporary_directories: set[str] = set()
 
-_last_words: list[Callable[[], object]] = []
+_exit_callbacks: list[Callable[[], object]] = []
 
-_ending = threading.Lock()
+_exit_lock = threading.Lock()
 """Acquired by `force_exit` and never released."""
 
-_heard: signal.Signals | None = None
+_received: signal.Signals | None = None
 """The signal that interrupted the program, if any."""
 
-_is_lost = False
+_interrupt_lost = False
 """True if the KeyboardInterrupt was discarded and must be raised again."""
 
 
-def _raise() -> None:
+def _raise_interrupt() -> None:
     """Raise KeyboardInterrupt.
 
     If an asyncio loop is running, raise it between two callbacks. Interrupting a callback could
@@ -78,10 +78,10 @@ def _raise() -> None:
         raise KeyboardInterrupt
 
     def stop() -> None:
-        global _is_lost  # noqa: PLW0603 signal state is process-wide
+        global _interrupt_lost  # noqa: PLW0603 signal state is process-wide
         tasks = asyncio.all_tasks(loop)
         if not tasks:  # the loop is about to stop; raising now would abort its next run
-            _is_lost = True
+            _interrupt_lost = True
             return
         for task in tasks:
             task.cancel()
@@ -91,24 +91,29 @@ def _raise() -> None:
 
 
 @contextmanager
-def interrupted_by(*numbers: signal.Signals, hear: Callable[[], object] = _raise) -> Iterator[None]:
+def interrupted_by(
+    *numbers: signal.Signals, hear: Callable[[], object] = _raise_interrupt
+) -> Iterator[None]:
     """Raise KeyboardInterrupt in the block when the first of the given signals arrives.
 
     If `on_signal` is given, it is called instead. It runs as a signal handler, at an arbitrary
     point in the main thread.
     """
-    global _heard, _is_lost
-    _heard, _is_lost, is_heard = None, False, False
+    global _received, _interrupt_lost
+    _received, _interrupt_lost, is_heard = None, False, False
 
     def interrupt(number: int, _frame: FrameType | None) -> None:
-        global _heard, _is_lost
+        global _received, _interrupt_lost
         nonlocal is_heard
-        if _is_lost or not is_heard:
-            _heard, _is_lost, is_heard = signal.Signals(number), False, True
+        if _interrupt_lost or not is_heard:
+            _received, _interrupt_lost, is_heard = signal.Signals(number), False, True
             hear()
 
     heard = [each for each in numbers if signal.getsignal(each) is not signal.SIG_IGN]
-    with _watched(heard, lambda: is_heard and not _is_lost), _losses_noted():
+    with (
+        _watcher_thread(heard, lambda: is_heard and not _interrupt_lost),
+        _detect_lost_interrupts(),
+    ):
         before = {number: signal.signal(number, interrupt) for number in heard}
         try:
             yield
@@ -118,14 +123,14 @@ def interrupted_by(*numbers: signal.Signals, hear: Callable[[], object] = _raise
 
 
 @contextmanager
-def _losses_noted() -> Iterator[None]:
+def _detect_lost_interrupts() -> Iterator[None]:
     """Detect a KeyboardInterrupt that Python discards because it was raised in a finalizer."""
     before = sys.unraisablehook
 
     def dropped(what: "sys.UnraisableHookArgs") -> None:
-        global _is_lost  # noqa: PLW0603 signal state is process-wide
-        if _heard is not None and isinstance(what.exc_value, KeyboardInterrupt):
-            _is_lost = True
+        global _interrupt_lost  # noqa: PLW0603 signal state is process-wide
+        if _received is not None and isinstance(what.exc_value, KeyboardInterrupt):
+            _interrupt_lost = True
         else:
             before(what)
 
@@ -137,47 +142,47 @@ def _losses_noted() -> Iterator[None]:
 
 
 @contextmanager
-def _watched(numbers: Sequence[int], is_heard: Callable[[], bool]) -> Iterator[None]:
+def _watcher_thread(numbers: Sequence[int], is_handled: Callable[[], bool]) -> Iterator[None]:
     """Run a thread that resends a missed first signal and forces an exit on a later signal."""
-    main, (here, there) = threading.get_ident(), socket.socketpair()
+    main, (reader, writer) = threading.get_ident(), socket.socketpair()
 
     def watch() -> None:
-        first, first_s, is_woken = 0, 0.0, False
+        first, first_s, resent = 0, 0.0, False
         while True:
-            here.settimeout(WAKE_S if first else None)
+            reader.settimeout(RESEND_AFTER_S if first else None)
             try:
-                told = here.recv(1)
+                data = reader.recv(1)
             except TimeoutError:
-                if not is_woken and not is_heard():
-                    is_woken = True  # the resent signal also reaches the wakeup socket
+                if not resent and not is_handled():
+                    resent = True  # the resent signal also reaches the wakeup socket
                     signal.pthread_kill(main, first)
                 continue
-            if not told:
+            if not data:
                 return
-            if is_woken:
-                is_woken = False
-            elif told[0] in numbers and not first:
-                first, first_s = told[0], time.monotonic()
-            elif told[0] in numbers and time.monotonic() - first_s > SAME_S:
-                end_at_once()
+            if resent:
+                resent = False
+            elif data[0] in numbers and not first:
+                first, first_s = data[0], time.monotonic()
+            elif data[0] in numbers and time.monotonic() - first_s > DUPLICATE_WINDOW_S:
+                force_exit()
 
-    there.settimeout(0)  # set_wakeup_fd requires a non-blocking socket
-    before = signal.set_wakeup_fd(there.fileno(), warn_on_full_buffer=False)
+    writer.settimeout(0)  # set_wakeup_fd requires a non-blocking socket
+    before = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
     watcher = threading.Thread(target=watch, name="signals", daemon=True)
     watcher.start()
     try:
         yield
     finally:
         signal.set_wakeup_fd(before)
-        there.close()
+        writer.close()
         watcher.join()
-        here.close()
+        reader.close()
 
 
 @contextmanager
 def interruptible() -> Iterator[None]:
     """Treat SIGINT, SIGTERM and SIGHUP as a normal way to leave the block."""
-    with interrupted_by(signal.SIGINT, *ASKED_TO_END):
+    with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS):
         try:
             yield
         except KeyboardInterrupt:
@@ -185,49 +190,49 @@ def interruptible() -> Iterator[None]:
 
 
 @contextmanager
-def temporary_folder(parent: Path | None = None) -> Iterator[Path]:
+def temporary_directory(parent: Path | None = None) -> Iterator[Path]:
     """Create a temporary directory that is removed after the block, or by `force_exit`."""
     with tempfile.TemporaryDirectory(dir=parent, prefix="ringlog-") as name:
-        _removed_at_end.add(name)
+        _temporary_directories.add(name)
         try:
             yield Path(name)
         finally:
-            _removed_at_end.discard(name)
+            _temporary_directories.discard(name)
 
 
 @contextmanager
-def last_word(tell: Callable[[], object]) -> Iterator[None]:
+def on_forced_exit(callback: Callable[[], object]) -> Iterator[None]:
     """Call `callback` on another thread if `force_exit` runs during the block.
 
     Once a forced exit has begun, the calling thread cannot leave the block.
     """
-    _last_words.append(tell)
+    _exit_callbacks.append(callback)
     try:
         yield
     finally:
-        with _ending:
-            _last_words.remove(tell)
+        with _exit_lock:
+            _exit_callbacks.remove(callback)
 
 
 @contextmanager
 def children_tied() -> Iterator[None]:
     """Make children that this thread starts with `child_preexec_fn` die when the thread ends."""
-    _tying.append(threading.get_ident())
+    _tying_threads.append(threading.get_ident())
     try:
         yield
     finally:
-        _tying.remove(threading.get_ident())
+        _tying_threads.remove(threading.get_ident())
 
 
-def tie() -> Callable[[], None] | None:
+def child_preexec_fn() -> Callable[[], None] | None:
     """Return the `preexec_fn` for `subprocess.Popen`, or None outside `children_tied`."""
-    if threading.get_ident() not in _tying:
+    if threading.get_ident() not in _tying_threads:
         return None
     _prctl()  # load libc now, because importing between fork and exec is unsafe
-    return partial(end_with, os.getpid())
+    return partial(die_with_parent, os.getpid())
 
 
-def end_with(parent: int) -> None:
+def die_with_parent(parent: int) -> None:
     """Ask the kernel to kill this process when the thread of `parent` that started it ends."""
     _prctl()(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:  # the parent exited before the prctl call
@@ -245,21 +250,21 @@ def _prctl() -> Callable[[int, int], object]:
 
 def exit_code() -> int:
     """Return the shell's exit code for the signal that was received, such as 130 for Ctrl-C."""
-    return 128 + (_heard or signal.SIGINT)
+    return 128 + (_received or signal.SIGINT)
 
 
 def is_interrupted() -> bool:
     """Return True if a signal has been received and the program is shutting down."""
-    return _heard is not None
+    return _received is not None
 
 
-def end_at_once(*more_words: Callable[[], object], code: int | None = None) -> None:
+def force_exit(*callbacks: Callable[[], object], code: int | None = None) -> None:
     """Kill all descendant processes, remove temporary directories, and exit immediately.
 
     The registered forced-exit callbacks and `callbacks` run just before the exit. The exit code is
     `code`, or that of the received signal.
     """
-    _ending.acquire()
+    _exit_lock.acquire()
     started: set[int] = set()
     # Stop the processes first, so that none can start a child that would escape the kill.
     while new := _descendants(os.getpid()) - started:
@@ -268,14 +273,14 @@ def end_at_once(*more_words: Callable[[], object], code: int | None = None) -> N
         started |= new
     for process in started:
         _send(process, signal.SIGKILL)
-    for name in _removed_at_end:
+    for name in _temporary_directories:
         shutil.rmtree(name, ignore_errors=True)
     if sys.stderr.isatty():  # a progress bar may have hidden the cursor
         os.write(sys.stderr.fileno(), _SHOW_CURSOR)
-    for tell in (*_last_words, *more_words):
-        speaker = threading.Thread(target=tell, daemon=True)
-        speaker.start()
-        speaker.join(LAST_WORD_S)
+    for callback in (*_exit_callbacks, *callbacks):
+        thread = threading.Thread(target=callback, daemon=True)
+        thread.start()
+        thread.join(EXIT_CALLBACK_TIMEOUT_S)
     os._exit(exit_code() if code is None else code)
 
 
@@ -296,9 +301,9 @@ def _descendants(ancestor: int) -> set[int]:
             continue
         children[int(parent)].append(int(path.parent.name))
     found: set[int] = set()
-    open_ones = [ancestor]
-    while open_ones:
-        new = children[open_ones.pop()]
+    pending = [ancestor]
+    while pending:
+        new = children[pending.pop()]
         found.update(new)
-        open_ones += new
+        pending += new
     return found

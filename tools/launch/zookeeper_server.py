@@ -19,7 +19,7 @@ from pathlib import Path
 
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.ports import HOST, is_free
-from ringlog.tools.launch.signals import tie
+from ringlog.tools.launch.signals import child_preexec_fn
 
 DEBIAN_JARS = Path("/usr/share/java")
 HOME_VARIABLE = "ZOOKEEPER_HOME"
@@ -30,7 +30,7 @@ START_DEADLINE_S = 60.0
 STOP_DEADLINE_S = 10.0
 SHOWN_LOG_LINES = 40
 _POLL_S = 0.02
-_ANSWER_DEADLINE_S = 5.0
+_RESPONSE_DEADLINE_S = 5.0
 _PROBE_DEADLINE_S = 0.5
 
 # The manifest of Debian's zookeeper.jar lists only the jars that a server without TLS needs. TLS
@@ -54,7 +54,7 @@ class Tls:
     """CA certificates. The server verifies clients with them, and `four_letter` the server."""
     client_certificate: Path
     """The client key and certificate that `four_letter` presents."""
-    asks_clients: bool = True
+    requires_client_certificate: bool = True
 
 
 @dataclass(frozen=True)
@@ -65,11 +65,11 @@ class Settings:
     max_session_ms: int | None = None
     connections_per_host: int = 0
     """0 means unlimited, because many local brokers and tools share one IP address."""
-    words: str = "ruok,srvr,stat,mntr"
+    four_letter_commands: str = "ruok,srvr,stat,mntr"
     """The enabled four-letter commands, or `*` for all."""
     heap: str = "256m"
     tls: Tls | None = None
-    more: Mapping[str, str] = field(default_factory=dict)
+    extra: Mapping[str, str] = field(default_factory=dict)
     """Extra zoo.cfg entries, written verbatim."""
 
 
@@ -133,7 +133,7 @@ def config_text(data: Path, host: str, port: int, settings: Settings) -> str:
         "secureClientPortAddress" if secure else "clientPortAddress": host,
         "maxClientCnxns": str(settings.connections_per_host),
         "admin.enableServer": "false",
-        "4lw.commands.whitelist": settings.words,
+        "4lw.commands.whitelist": settings.four_letter_commands,
         "autopurge.snapRetainCount": "3",
         "autopurge.purgeInterval": "1",
     }
@@ -145,9 +145,9 @@ def config_text(data: Path, host: str, port: int, settings: Settings) -> str:
         values["ssl.keyStore.type"] = "PEM"
         values["ssl.trustStore.location"] = str(settings.tls.authorities)
         values["ssl.trustStore.type"] = "PEM"
-        values["ssl.clientAuth"] = "need" if settings.tls.asks_clients else "none"
+        values["ssl.clientAuth"] = "need" if settings.tls.requires_client_certificate else "none"
         values["ssl.hostnameVerification"] = "false"
-    values |= settings.more
+    values |= settings.extra
     return "".join(f"{name}={value}\n" for name, value in values.items())
 
 
@@ -215,7 +215,7 @@ class ZooKeeperServer:
                 stderr=log,
                 # Keep the terminal's Ctrl-C away from the child, so that the parent can stop it.
                 start_new_session=True,
-                preexec_fn=tie(),  # noqa: PLW1509 the function takes no locks
+                preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
             )
         deadline = time.monotonic() + deadline_s
         while time.monotonic() < deadline:
@@ -257,7 +257,7 @@ class ZooKeeperServer:
         except (OSError, ValueError):
             return False
 
-    def four_letter(self, word: str, deadline_s: float = _ANSWER_DEADLINE_S) -> str:
+    def four_letter(self, word: str, deadline_s: float = _RESPONSE_DEADLINE_S) -> str:
         """Send a four-letter command and return the response.
 
         Raises:
@@ -265,9 +265,9 @@ class ZooKeeperServer:
         """
         with socket.create_connection((self.host, self.port), deadline_s) as plain:
             if self.settings.tls is None:
-                return _ask(plain, word)
-            with _trust(self.settings.tls).wrap_socket(plain) as connection:
-                return _ask(connection, word)
+                return _send_command(plain, word)
+            with _client_tls_context(self.settings.tls).wrap_socket(plain) as connection:
+                return _send_command(connection, word)
 
     def log(self) -> str:
         """Return the last lines of the server's log."""
@@ -308,15 +308,15 @@ class ZooKeeperServer:
         return ZooKeeperFailed(message, hint=f"read {self.log_path}", log=self.log())
 
 
-def _ask(connection: socket.socket, word: str) -> str:
+def _send_command(connection: socket.socket, word: str) -> str:
     connection.sendall(word.encode())
-    answer = bytearray()
+    response = bytearray()
     while chunk := connection.recv(65_536):
-        answer += chunk
-    return answer.decode()
+        response += chunk
+    return response.decode()
 
 
-def _trust(tls: Tls) -> ssl.SSLContext:
+def _client_tls_context(tls: Tls) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=str(tls.authorities))
     context.check_hostname = False  # the server is addressed by loopback IP and port
     context.load_cert_chain(str(tls.client_certificate))

@@ -197,7 +197,7 @@ _UNITS = {
 _ARGUMENTS = {"bootstrap": "bootstrap_servers", "group": "group_id"}
 """Config field -> constructor argument, where the names differ."""
 
-_OF_CONNECTIONS = {
+_CONSUMER_ARGUMENTS = {
     "retry_backoff_ms": "reconnect_backoff_ms",
     "retry_backoff_max_ms": "reconnect_backoff_max_ms",
 }
@@ -360,8 +360,8 @@ def _choice(words: Iterable[str]) -> str:
 
 
 def _default(owner: Callable[..., object], name: str) -> str:
-    if owner is consumer.Consumer and name in _OF_CONNECTIONS:
-        name = _OF_CONNECTIONS[name]
+    if owner is consumer.Consumer and name in _CONSUMER_ARGUMENTS:
+        name = _CONSUMER_ARGUMENTS[name]
         return f"{_default(owner, name)} (`{name}`)"
     parameter = inspect.signature(owner).parameters.get(name)
     return "-" if parameter is None else _shown(parameter.default)

@@ -9,10 +9,10 @@ import sys
 import time
 from collections import Counter
 
-from ringlog.tools.simulator.raft.violation import Broken
 from ringlog.tools.simulator.raft.world import run
+from ringlog.tools.simulator.violation import Violation
 
-TELL_EVERY = 20
+REPORT_EVERY = 20
 
 
 def main(first: int, count: int, ms: int) -> int:
@@ -24,13 +24,13 @@ def main(first: int, count: int, ms: int) -> int:
     for seed in range(first, first + count):
         try:
             report = run(seed, ms)
-        except Broken as error:
+        except Violation as error:
             print(f"seed {seed}, {ms} ms: {error}", flush=True)
             return 1
         counts.update(report.counts)
         profiles[report.profile] += 1
         events, messages = events + report.events, messages + report.messages
-        if (seed - first + 1) % TELL_EVERY == 0 or seed == first + count - 1:
+        if (seed - first + 1) % REPORT_EVERY == 0 or seed == first + count - 1:
             took_s = time.process_time() - began_s
             print(
                 f"seeds {first} to {seed}: {events:,} events, {messages / events:.0%} messages, "

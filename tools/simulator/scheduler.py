@@ -57,7 +57,7 @@ class Scheduler:
         action(argument)
         return True
 
-    def run_until(self, time_ms: int) -> None:
+    def run_until_ms(self, time_ms: int) -> None:
         """Run all events that are due up to and including `time_ms`, then advance to that time."""
         time_us = time_ms * 1000
         while self._heap and self._heap[0][0] <= time_us:

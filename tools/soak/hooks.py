@@ -17,10 +17,10 @@ from typing import Self
 
 from ringlog.tools.history.journal import Journal
 
-LONGEST_S = 120.0
+COMMAND_TIMEOUT_S = 120.0
 """Seconds after which a command is killed, together with its process group."""
 
-QUIET_S = 1.0
+NOTIFY_AFTER_S = 1.0
 """Seconds to wait for a running command at the end before telling the user about the delay."""
 
 
@@ -36,16 +36,16 @@ class Hooks:
     heal_after_s: float = 0.0
 
 
-class Troubler:
+class FaultInjector:
     """Injects faults from a thread during each `with` block: wait, fault, wait, heal, repeat."""
 
-    def __init__(self, hooks: Hooks, journal: Journal, tell: Callable[[str], object]) -> None:
+    def __init__(self, hooks: Hooks, journal: Journal, notify: Callable[[str], object]) -> None:
         """Set up without running anything. `notify` receives progress messages for the user."""
         self._hooks = hooks
         self._journal = journal
-        self._tell = tell
+        self._notify = notify
         self._running = ""
-        self._turns = itertools.cycle(hooks.faults)
+        self._fault_cycle = itertools.cycle(hooks.faults)
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         self.faults = 0
@@ -70,10 +70,11 @@ class Troubler:
     ) -> None:
         self._stop.set()
         if self._thread is not None:
-            self._thread.join(QUIET_S)
+            self._thread.join(NOTIFY_AFTER_S)
             if self._thread.is_alive():
-                self._tell(
-                    f"waiting up to {LONGEST_S:.0f} s for this command to finish: {self._running}"
+                self._notify(
+                    f"waiting up to {COMMAND_TIMEOUT_S:.0f} s for this "
+                    f"command to finish: {self._running}"
                 )
             self._thread.join()
 
@@ -81,7 +82,7 @@ class Troubler:
         is_healed = True
         while not self._stop.wait(self._hooks.every_s):
             self.faults += 1
-            self.failed_faults += self._execute("fault", next(self._turns)) != 0
+            self.failed_faults += self._execute("fault", next(self._fault_cycle)) != 0
             is_healed = False
             if self._hooks.heal and not self._stop.wait(self._hooks.heal_after_s):
                 self._execute("heal", self._hooks.heal)
@@ -101,15 +102,15 @@ class Troubler:
             start_new_session=True,
         )
         try:
-            code = process.wait(LONGEST_S)
+            code = process.wait(COMMAND_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             code = process.wait()
         if code:
-            self.failures.append(f"{command}: {_ended(code)}")
-        self._journal.add("note", f"{kind} ended: {_ended(code)}")
+            self.failures.append(f"{command}: {_describe_exit(code)}")
+        self._journal.add("note", f"{kind} ended: {_describe_exit(code)}")
         return code
 
 
-def _ended(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"signal {-code}" if code < 0 else f"exit code {code}"

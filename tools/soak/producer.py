@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import DeliveryUnknown, RinglogError
-from ringlog.tools.history.journal import Sent, value_of
+from ringlog.tools.history.journal import RecordId, value_of
 from ringlog.tools.soak.load import Client
 from ringlog.tools.soak.worker import Worker
 
 TICK_S = 0.02
-OPEN_S = 5
+MAX_IN_FLIGHT_S = 5
 """Limit on unacknowledged records, in seconds of sending at the configured rate."""
 
 
@@ -49,14 +49,14 @@ def outcome_of(delivery: Delivery) -> Outcome:
 def runs_of(outcomes: Sequence[Outcome]) -> list[tuple[int, int, Outcome]]:
     """Group consecutive matching outcomes into runs of (first index, count, first outcome)."""
     runs: list[tuple[int, int, Outcome]] = []
-    for place, outcome in enumerate(outcomes):
+    for index, outcome in enumerate(outcomes):
         if runs:
             first, count, begin = runs[-1]
             expected = begin.offset + count if begin.offset >= 0 else -1
             if outcome == Outcome(begin.kind, expected):
                 runs[-1] = (first, count + 1, begin)
                 continue
-        runs.append((place, 1, outcome))
+        runs.append((index, 1, outcome))
     return runs
 
 
@@ -68,11 +68,11 @@ class VerifiableProducer(Worker):
         load = client.load
         self._rate = load.records_per_second / load.producers
         self._next = [0] * client.partitions
-        self._open: list[deque[Burst]] = [deque() for _ in range(client.partitions)]
-        self._waiting = 0
+        self._in_flight: list[deque[Burst]] = [deque() for _ in range(client.partitions)]
+        self._in_flight_records = 0
         self.acknowledged = 0
         """Number of records acknowledged so far."""
-        self.served_s = [0.0] * client.partitions
+        self.last_acked_send_s = [0.0] * client.partitions
         """Monotonic send time of the newest acknowledged record, by partition."""
         self.slowest_s = 0.0
         """Longest time in seconds from a send to its acknowledgement."""
@@ -93,11 +93,11 @@ class VerifiableProducer(Worker):
                 # Cap the backlog at one second of records, to avoid a flood after an outage.
                 due = min(due + (now_s - last_s) * self._rate, max(1.0, self._rate))
                 last_s = now_s
-                if self._waiting < max(1.0, OPEN_S * self._rate) and due >= 1:
+                if self._in_flight_records < max(1.0, MAX_IN_FLIGHT_S * self._rate) and due >= 1:
                     self._send(producer, next(partitions), int(due))
                     due -= int(due)
-                self._settle(wait=False)
-            self._settle(wait=True)
+                self._journal_completed(wait=False)
+            self._journal_completed(wait=True)
 
     def _send(self, producer: BatchProducer, partition: int, count: int) -> None:
         client = self.client
@@ -107,34 +107,34 @@ class VerifiableProducer(Worker):
         deliveries: list[Delivery] = []
         try:
             for number in range(first, first + count):
-                value = value_of(Sent(client.name, partition, number), client.load.value_bytes)
+                value = value_of(RecordId(client.name, partition, number), client.load.value_bytes)
                 deliveries.append(producer.send(client.load.topic, value, partition=partition))
         except RinglogError as error:  # the producer did not accept the record
             taken = len(deliveries)
             client.journal.add("note", f"{client.name}: {error}")
             client.journal.add("failed", client.name, partition, first + taken, count - taken)
         if deliveries:
-            self._waiting += len(deliveries)
-            self._open[partition].append(Burst(partition, first, deliveries, time.monotonic()))
+            self._in_flight_records += len(deliveries)
+            self._in_flight[partition].append(Burst(partition, first, deliveries, time.monotonic()))
 
-    def _settle(self, *, wait: bool) -> None:
+    def _journal_completed(self, *, wait: bool) -> None:
         """Journal the outcomes of completed deliveries. With `wait`, wait for all of them."""
-        for waiting in self._open:
+        for waiting in self._in_flight:
             while waiting and (wait or all(one.done() for one in waiting[0].deliveries)):
                 burst = waiting.popleft()
                 for delivery in burst.deliveries:
                     delivery.exception()
-                self._end(burst)
+                self._journal_burst(burst)
 
-    def _end(self, burst: Burst) -> None:
+    def _journal_burst(self, burst: Burst) -> None:
         name, journal = self.client.name, self.client.journal
-        self._waiting -= len(burst.deliveries)
-        for place, count, outcome in runs_of([outcome_of(each) for each in burst.deliveries]):
-            what = (name, burst.partition, burst.first + place, count)
+        self._in_flight_records -= len(burst.deliveries)
+        for index, count, outcome in runs_of([outcome_of(each) for each in burst.deliveries]):
+            what = (name, burst.partition, burst.first + index, count)
             if outcome.kind != "stored":
                 journal.add(outcome.kind, *what)
                 continue
             journal.add("stored", *what, outcome.offset)
             self.acknowledged += count
-            self.served_s[burst.partition] = burst.sent_s
+            self.last_acked_send_s[burst.partition] = burst.sent_s
             self.slowest_s = max(self.slowest_s, time.monotonic() - burst.sent_s)

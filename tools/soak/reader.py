@@ -12,7 +12,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
-from ringlog.tools.history.journal import Sent, sent_as
+from ringlog.tools.history.journal import RecordId, parse_record_id
 from ringlog.tools.soak.load import Client
 from ringlog.tools.soak.worker import Worker
 
@@ -21,9 +21,9 @@ PAUSE_S = 0.5
 BATCH = 2_000
 
 
-def row_of(record: Record) -> tuple[int, int, Sent]:
+def row_of(record: Record) -> tuple[int, int, RecordId]:
     """Convert a record to the (partition, offset, identity) row that the journal expects."""
-    return record.partition, record.offset, sent_as(record.value, record.partition)
+    return record.partition, record.offset, parse_record_id(record.value, record.partition)
 
 
 class VerifiableReader(Worker):
@@ -33,11 +33,11 @@ class VerifiableReader(Worker):
         """Set up without reading anything. `begins` holds the start offset of each partition."""
         super().__init__(client)
         self._begins = tuple(begins)
-        self._life = 1
+        self._incarnation = 1
         self.positions = list(begins)
         """Offset of the next record to read, by partition."""
 
-    def has(self, ends: Sequence[int]) -> bool:
+    def has_reached(self, ends: Sequence[int]) -> bool:
         """Return True if this reader has received every record below the offsets in `ends`."""
         return all(mine >= end for mine, end in zip(self.positions, ends, strict=True))
 
@@ -47,16 +47,20 @@ class VerifiableReader(Worker):
             try:
                 with self._consumer() as consumer:
                     while not self._stop.is_set():
-                        self._take(consumer, consumer.poll(POLL_S, BATCH))
+                        self._process(consumer, consumer.poll(POLL_S, BATCH))
             except RinglogError as error:
                 journal.add("note", f"{self._name}: {error}")
-                self._life += 1
+                self._incarnation += 1
                 self.positions[:] = self._begins
                 self._stop.wait(PAUSE_S)
 
     @property
     def _name(self) -> str:
-        return self.client.name if self._life == 1 else f"{self.client.name}.{self._life}"
+        return (
+            self.client.name
+            if self._incarnation == 1
+            else f"{self.client.name}.{self._incarnation}"
+        )
 
     def _consumer(self) -> Consumer:
         load = self.client.load
@@ -75,7 +79,7 @@ class VerifiableReader(Worker):
             raise
         return consumer
 
-    def _take(self, consumer: Consumer, records: list[Record]) -> None:
+    def _process(self, consumer: Consumer, records: list[Record]) -> None:
         del consumer
         self.client.journal.add_read("read", self._name, map(row_of, records))
         for record in records:
@@ -92,7 +96,7 @@ class VerifiableMember(VerifiableReader):
 
     def __init__(self, client: Client, begins: Sequence[int]) -> None:
         super().__init__(client, begins)
-        self.given: list[set[int]] = [set() for _ in begins]
+        self.received: list[set[int]] = [set() for _ in begins]
         """Offsets received in the current phase, by partition."""
 
     def _consumer(self) -> Consumer:
@@ -105,20 +109,20 @@ class VerifiableMember(VerifiableReader):
             dead_letter_topic=None,
         )
 
-    def _take(self, consumer: Consumer, records: list[Record]) -> None:
+    def _process(self, consumer: Consumer, records: list[Record]) -> None:
         new = [record for record in records if record.offset >= self._begins[record.partition]]
         self.client.journal.add_read("given", self._name, map(row_of, new))
         for record in new:
-            self.given[record.partition].add(record.offset)
+            self.received[record.partition].add(record.offset)
         for record in records:
             consumer.ack(record)
 
 
-def were_given(
+def group_received_all(
     members: Sequence[VerifiableMember], begins: Sequence[int], ends: Sequence[int]
 ) -> bool:
     """Return True if every offset in [begin, end) of each partition reached some member."""
     return all(
-        set(range(begin, end)) <= set().union(*(member.given[number] for member in members))
+        set(range(begin, end)) <= set().union(*(member.received[number] for member in members))
         for number, (begin, end) in enumerate(zip(begins, ends, strict=True))
     )

@@ -18,15 +18,15 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.errors import RinglogError, TopicExists
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.report import Verdict, judge_file
-from ringlog.tools.launch.signals import ASKED_TO_END, interrupted_by
-from ringlog.tools.soak.hooks import Hooks, Troubler
+from ringlog.tools.history.report import CheckResult, check_file
+from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
+from ringlog.tools.soak.hooks import FaultInjector, Hooks
 from ringlog.tools.soak.load import Load
-from ringlog.tools.soak.soak import Part, Soak
+from ringlog.tools.soak.soak import Phase, Soak
 
 BOOTSTRAP_TIMEOUT_MS = 5_000
 
-Tell = Callable[[str], object]
+Notify = Callable[[str], object]
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -49,7 +49,7 @@ class Plan(msgspec.Struct, frozen=True):
 class Report(msgspec.Struct):
     """The result of a soak run."""
 
-    verdict: Verdict | None = None
+    verdict: CheckResult | None = None
     """Result of the history check, or None if no check was requested."""
     history: str = ""
     """Path of the history file, or an empty string if it was removed."""
@@ -65,12 +65,12 @@ class Report(msgspec.Struct):
     """The error that ended the run early, if any. The history up to that point is still checked."""
 
     @property
-    def is_well(self) -> bool:
+    def succeeded(self) -> bool:
         """True if the run finished without an error and the check found no anomalies."""
         return not self.trouble and not (self.verdict and self.verdict.anomalies)
 
 
-def run(plan: Plan, tell: Tell) -> Report:
+def run(plan: Plan, notify: Notify) -> Report:
     """Create the topic, run the workload and check it. `notify` receives progress messages.
 
     Raises:
@@ -85,44 +85,44 @@ def run(plan: Plan, tell: Tell) -> Report:
         Journal(path, load.topic, _now_ms, group=load.group, keeps_ms=keeps_ms) as journal,
     ):
         try:
-            _run_parts(plan, journal, report, tell)
+            _run_phases(plan, journal, report, notify)
         except RinglogError as error:
             report.trouble = f"{error.cause}; {error.hint}" if error.hint else error.cause
         journal.flush()
         if plan.is_judged:
-            report.verdict = judge_file(path)
-    if plan.history is None and report.is_well:
+            report.verdict = check_file(path)
+    if plan.history is None and report.succeeded:
         path.unlink()
         report.history = ""
     return report
 
 
-def _run_parts(plan: Plan, journal: Journal, report: Report, tell: Tell) -> None:
+def _run_phases(plan: Plan, journal: Journal, report: Report, notify: Notify) -> None:
     soak = Soak(journal, plan.load)
-    troubler = Troubler(plan.hooks, journal, tell)
+    injector = FaultInjector(plan.hooks, journal, notify)
     end_s = time.monotonic() + plan.duration_s
     interrupted = threading.Event()
 
     def hear() -> None:
         interrupted.set()
-        tell("interrupted: waiting for records in flight; interrupt again to exit immediately")
+        notify("interrupted: waiting for records in flight; interrupt again to exit immediately")
 
     try:
-        with interrupted_by(signal.SIGINT, *ASKED_TO_END, hear=hear):
+        with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=hear):
             while not interrupted.is_set() and (left_s := end_s - time.monotonic()) > 0:
-                with soak.part() as part:
-                    with troubler:
+                with soak.phase() as phase:
+                    with injector:
                         interrupted.wait(min(left_s, plan.rest_every_s))
-                    tell(_line(part))
+                    notify(_progress_message(phase))
     finally:
         report.acknowledged = soak.acknowledged
         report.slowest_ms = round(soak.slowest_s * 1000)
-        report.faults, report.failed_commands = troubler.faults, troubler.failures
-        report.failed_faults = troubler.failed_faults
+        report.faults, report.failed_commands = injector.faults, injector.failures
+        report.failed_faults = injector.failed_faults
 
 
-def _line(part: Part) -> str:
-    return f"{part.acknowledged:,} records acknowledged; reading them back"
+def _progress_message(phase: Phase) -> str:
+    return f"{phase.acknowledged:,} records acknowledged; reading them back"
 
 
 @contextmanager
@@ -135,20 +135,24 @@ def _topic(plan: Plan, report: Report) -> Iterator[int]:
     with Admin(load.bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         try:
             admin.create_topic(load.topic, plan.partitions, plan.replication_factor)
-            is_made = True
+            created = True
         except TopicExists:
-            is_made = False
-        yield 0 if plan.may_delete else _kept_ms(admin.describe_topic(load.topic).config)
-        if not report.is_well:
+            created = False
+        yield (
+            0
+            if plan.may_delete
+            else _guaranteed_retention_ms(admin.describe_topic(load.topic).config)
+        )
+        if not report.succeeded:
             return
         with suppress(RinglogError):  # a failed cleanup does not fail the run
             if load.group:
                 admin.delete_group(load.group)
-            if is_made:
+            if created:
                 admin.delete_topic(load.topic)
 
 
-def _kept_ms(config: Mapping[str, str]) -> int:
+def _guaranteed_retention_ms(config: Mapping[str, str]) -> int:
     """Return the guaranteed retention time, which is 0 if the topic has a size limit."""
     return int(config["retention.ms"]) if int(config["retention.bytes"]) < 0 else 0
 

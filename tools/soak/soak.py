@@ -15,23 +15,23 @@ from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogErro
 from ringlog.tools.history.journal import Journal
 from ringlog.tools.soak.load import Client, Load
 from ringlog.tools.soak.producer import VerifiableProducer
-from ringlog.tools.soak.reader import VerifiableMember, VerifiableReader, were_given
-from ringlog.tools.soak.reading import Bounds, bounds_of, read_from, write_starts
+from ringlog.tools.soak.read_back import Bounds, bounds_of, read_from, write_starts
+from ringlog.tools.soak.reader import VerifiableMember, VerifiableReader, group_received_all
 
 T = TypeVar("T")
 
-LOOK_EVERY_S = 0.2
+POLL_INTERVAL_S = 0.2
 RETRY_S = 0.5
 _HINT = "`ringlog doctor` and `ringlog topic describe` say what is wrong"
 
 
-class Part:
+class Phase:
     """The producers and consumers of one phase of a soak test."""
 
     def __init__(self, journal: Journal, load: Load, number: int, begins: Sequence[int]) -> None:
 
-        def client(kind: str, place: int) -> Client:
-            name = f"{load.run}-{kind}{place + 1}-{number}"
+        def client(kind: str, index: int) -> Client:
+            name = f"{load.run}-{kind}{index + 1}-{number}"
             return Client(name, load, journal, len(begins))
 
         self.begins = tuple(begins)
@@ -49,9 +49,9 @@ class Part:
         """The longest time in seconds from a send to its acknowledgement."""
         return max((producer.slowest_s for producer in self.producers), default=0.0)
 
-    def serves_since(self, monotonic_s: float) -> bool:
+    def all_partitions_acked_since(self, monotonic_s: float) -> bool:
         """Return True if every partition has acknowledged a record sent after `monotonic_s`."""
-        rows = zip(*(producer.served_s for producer in self.producers), strict=True)
+        rows = zip(*(producer.last_acked_send_s for producer in self.producers), strict=True)
         return all(max(row) > monotonic_s for row in rows)
 
     def start(self) -> None:
@@ -61,10 +61,10 @@ class Part:
 
     def stop(self) -> None:
         """Stop all clients and wait until they have written their last journal events."""
-        everybody = (*self.producers, *self.readers, *self.members)
-        for each in everybody:
+        clients = (*self.producers, *self.readers, *self.members)
+        for each in clients:
             each.ask_to_stop()
-        for each in everybody:
+        for each in clients:
             each.stop()
 
 
@@ -88,7 +88,7 @@ class Soak:
         self._journal = journal
         self._load = load
         self._number = 0
-        found = self._patiently(lambda: bounds_of(self._load))
+        found = self._retry(lambda: bounds_of(self._load))
         write_starts(journal, found.starts)
         self._begins = found.ends
         self.acknowledged = 0
@@ -96,27 +96,27 @@ class Soak:
         self.slowest_s = 0.0
 
     @contextmanager
-    def part(self) -> Iterator[Part]:
+    def phase(self) -> Iterator[Phase]:
         """Run the clients during the block. Then stop them and read the new records back.
 
         Raises:
             DeadlineExceeded: The cluster did not recover, or a consumer did not catch up, in time.
         """
         self._number += 1
-        part = Part(self._journal, self._load, self._number, self._begins)
-        part.start()
+        phase = Phase(self._journal, self._load, self._number, self._begins)
+        phase.start()
         try:
-            yield part
-            for producer in part.producers:
+            yield phase
+            for producer in phase.producers:
                 producer.ask_to_stop()
-            for producer in part.producers:
+            for producer in phase.producers:
                 producer.stop()
-            late = self._catch_up(part)
+            late = self._catch_up(phase)
         finally:
-            part.stop()
-            self.acknowledged += part.acknowledged
-            self.slowest_s = max(self.slowest_s, part.slowest_s)
-        self._read_back(part)
+            phase.stop()
+            self.acknowledged += phase.acknowledged
+            self.slowest_s = max(self.slowest_s, phase.slowest_s)
+        self._read_back(phase)
         if late:
             raise DeadlineExceeded(
                 f"{late} did not get to the end of {self._load.topic} within "
@@ -124,30 +124,30 @@ class Soak:
                 hint=_HINT,
             )
 
-    def _catch_up(self, part: Part) -> str:
+    def _catch_up(self, phase: Phase) -> str:
         """Wait for all consumers to reach the end. Return the names of those that did not."""
-        found = self._patiently(lambda: bounds_of(self._load))
+        found = self._retry(lambda: bounds_of(self._load))
         deadline = time.monotonic() + self._load.patience_s
         tick = threading.Event()
-        while (late := _who_waits(part, found)) and time.monotonic() < deadline:
-            tick.wait(LOOK_EVERY_S)
+        while (late := _lagging_consumers(phase, found)) and time.monotonic() < deadline:
+            tick.wait(POLL_INTERVAL_S)
         return late
 
-    def _read_back(self, part: Part) -> None:
-        found = self._patiently(lambda: read_from(self._load, part.begins))
-        for number, before in enumerate(part.begins):
+    def _read_back(self, phase: Phase) -> None:
+        found = self._retry(lambda: read_from(self._load, phase.begins))
+        for number, before in enumerate(phase.begins):
             if found.ends[number] < before:
                 self._journal.add("back", "soak", number, before, found.ends[number])
         found.write(self._journal)
         self._begins = found.ends
 
-    def _patiently(self, ask: Callable[[], T]) -> T:
+    def _retry(self, request: Callable[[], T]) -> T:
         """Call `request`, retrying after errors for up to `load.patience_s`."""
         deadline = time.monotonic() + self._load.patience_s
         pause = threading.Event()
         while True:
             try:
-                return ask()
+                return request()
             except (UnknownTopic, InvalidArgument):
                 raise
             except RinglogError as error:
@@ -161,10 +161,10 @@ class Soak:
                 pause.wait(RETRY_S)
 
 
-def _who_waits(part: Part, there: Bounds) -> str:
+def _lagging_consumers(phase: Phase, bounds: Bounds) -> str:
     """Return the names of the consumers that have not yet received all records."""
-    late = [reader.client.name for reader in part.readers if not reader.has(there.ends)]
-    begins = [max(pair) for pair in zip(part.begins, there.starts, strict=True)]
-    if part.members and not were_given(part.members, begins, there.ends):
+    late = [reader.client.name for reader in phase.readers if not reader.has_reached(bounds.ends)]
+    begins = [max(pair) for pair in zip(phase.begins, bounds.starts, strict=True)]
+    if phase.members and not group_received_all(phase.members, begins, bounds.ends):
         late.append("the group")
     return " and ".join(late)

@@ -25,18 +25,18 @@ from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS
 from ringlog.client.group.offset_ranges import RangeSet, pairs
-from ringlog.client.protocol.groups import GIVEN_BACK, REJECT, Failure
+from ringlog.client.protocol.groups import REJECT, RELEASED, Failure
 
 MAX_DELAY_MS = MAX_ATTEMPT = 2**31 - 1
 GROUP_BACKOFF = -1
 """The `Failure.delay_ms` value that selects the group's backoff settings."""
-AT_ONCE_MS = 0
+IMMEDIATELY_MS = 0
 """A retry time that is in the past on every coordinator's clock."""
 _MAX_DOUBLINGS = 40
 _JITTER = 0.2
 
 
-class Judge(msgspec.Struct, frozen=True):
+class AckContext(msgspec.Struct, frozen=True):
     """The inputs to a decision other than the ledger. `now_ms` is wall-clock time."""
 
     settings: Settings
@@ -45,14 +45,14 @@ class Judge(msgspec.Struct, frozen=True):
     max_unsettled: int = MAX_UNSETTLED
 
 
-class Settlement(msgspec.Struct, frozen=True):
+class AckResult(msgspec.Struct, frozen=True):
     """The commands to apply, and whether a full ledger rejected some acknowledgements."""
 
     commands: list[AnyLedgerCommand]
     is_refused: bool = False
 
 
-def verdicts_end(acked: Sequence[int], failed: Sequence[Failure]) -> int:
+def acknowledged_end(acked: Sequence[int], failed: Sequence[Failure]) -> int:
     """Return the exclusive end of all acked and failed ranges, or 0 if there are none."""
     return max([*acked[-1:], *(failure.end for failure in failed)], default=0)
 
@@ -64,8 +64,8 @@ def settle(
     *,
     member_id: str,
     high_watermark: int,
-    judge: Judge,
-) -> Settlement:
+    ack_context: AckContext,
+) -> AckResult:
     """Return the commands for a member's acks and failures.
 
     Offsets below the committed offset, or at or above `high_watermark`, are ignored.
@@ -77,7 +77,7 @@ def settle(
     taken, is_refused = _new_acks(ledger, acked, high_watermark), False
     failures = _new_failures(ledger, taken, failed, high_watermark)
     pieces = len(taken) // 2 + sum(len(ranges) // 2 for _, ranges in failures)
-    if ledger.unsettled_ranges + pieces > 2 * judge.max_unsettled:
+    if ledger.unsettled_ranges + pieces > 2 * ack_context.max_unsettled:
         kept = _within_limit(ledger, taken, failures)
         is_refused = kept != (taken, failures)
         taken, failures = kept
@@ -85,8 +85,8 @@ def settle(
     if taken:
         commands.append(Settled(ledger.topic_uuid, ledger.partition, taken, 0, ledger.log_epoch))
     for failure, ranges in failures:
-        commands.append(_failed(ledger, failure, ranges, member_id, judge))
-    return Settlement(commands, is_refused)
+        commands.append(_failed(ledger, failure, ranges, member_id, ack_context))
+    return AckResult(commands, is_refused)
 
 
 def count_attempt(
@@ -96,8 +96,8 @@ def count_attempt(
     reason: str,
     *,
     member_id: str,
-    judge: Judge,
-    may_park: bool,
+    ack_context: AckContext,
+    may_dead_letter: bool,
 ) -> AnyLedgerCommand:
     """Return the command that charges an attempt to the in-flight records [start, end).
 
@@ -108,23 +108,23 @@ def count_attempt(
     """
     attempt = ledger.attempt_of(start)
     ranges = [start, end]
-    is_last = attempt >= judge.settings.max_attempts
-    if may_park and is_last:
-        return _counted(ledger, ranges, attempt, reason, member_id, judge)
+    is_last = attempt >= ack_context.settings.max_attempts
+    if may_dead_letter and is_last:
+        return _retry_or_dead_letter(ledger, ranges, attempt, reason, member_id, ack_context)
     following = attempt if is_last else attempt + 1
-    return Retried(ledger.topic_uuid, ledger.partition, ranges, following, AT_ONCE_MS, reason)
+    return Retried(ledger.topic_uuid, ledger.partition, ranges, following, IMMEDIATELY_MS, reason)
 
 
-def backoff_ms(attempt: int, judge: Judge) -> int:
+def backoff_ms(attempt: int, ack_context: AckContext) -> int:
     """Return the delay after a failed attempt: exponential, with 20 % jitter, and capped."""
-    settings = judge.settings
+    settings = ack_context.settings
     doubled = settings.retry_backoff_ms << min(attempt - 1, _MAX_DOUBLINGS)
     capped = min(doubled, settings.retry_backoff_max_ms)
     most = min(1 + _JITTER, settings.retry_backoff_max_ms / max(1, capped))
-    return round(capped * judge.rng.uniform(1 - _JITTER, most))
+    return round(capped * ack_context.rng.uniform(1 - _JITTER, most))
 
 
-def not_held(
+def first_unleased(
     ledger: Ledger, member_id: str, acked: Sequence[int], failed: Sequence[Failure]
 ) -> tuple[int, int] | None:
     """Return the first acknowledged range that a shared-mode member has not leased, or None.
@@ -159,7 +159,7 @@ def _unleased(ledger: Ledger, member_id: str, start: int, end: int) -> tuple[int
 
 def _checked(ledger: Ledger, acked: Sequence[int], failed: Sequence[Failure]) -> list[Failure]:
     """Validate a request against the ledger and return its failures sorted by offset."""
-    if not ledger.has_begun:
+    if not ledger.has_offset:
         raise InvalidRequest(
             "cannot acknowledge records of a partition that has no committed offset",
             hint="set the initial offset first (CommitOffsets with only_first)",
@@ -255,46 +255,62 @@ def _within_limit(
 
 
 def _failed(
-    ledger: Ledger, failure: Failure, ranges: list[int], member_id: str, judge: Judge
+    ledger: Ledger, failure: Failure, ranges: list[int], member_id: str, ack_context: AckContext
 ) -> AnyLedgerCommand:
     reason = failure.reason[:MAX_REASON_CHARACTERS]
-    if failure.kind == GIVEN_BACK:
+    if failure.kind == RELEASED:
         key = (ledger.topic_uuid, ledger.partition)
-        return Retried(*key, ranges, failure.attempt, judge.now_ms, reason)
+        return Retried(*key, ranges, failure.attempt, ack_context.now_ms, reason)
     if failure.kind != REJECT:
-        return _counted(
-            ledger, ranges, failure.attempt, reason, member_id, judge, delay_ms=failure.delay_ms
+        return _retry_or_dead_letter(
+            ledger,
+            ranges,
+            failure.attempt,
+            reason,
+            member_id,
+            ack_context,
+            delay_ms=failure.delay_ms,
         )
-    if judge.settings.dead_letters:
-        return _parking(ledger, ranges, failure.attempt, reason, member_id, judge)
+    if ack_context.settings.dead_letters:
+        return _dead_letter(ledger, ranges, failure.attempt, reason, member_id, ack_context)
     count = sum(end - start for start, end in pairs(ranges))
     return Settled(ledger.topic_uuid, ledger.partition, ranges, count, ledger.log_epoch)
 
 
-def _counted(
+def _retry_or_dead_letter(
     ledger: Ledger,
     ranges: list[int],
     attempt: int,
     reason: str,
     member_id: str,
-    judge: Judge,
+    ack_context: AckContext,
     *,
     delay_ms: int = GROUP_BACKOFF,
 ) -> AnyLedgerCommand:
     """Return the command that retries a failed delivery, or dead-letters the last attempt."""
-    is_last = attempt >= judge.settings.max_attempts
-    if is_last and judge.settings.dead_letters:
-        return _parking(ledger, ranges, attempt, reason, member_id, judge)
+    is_last = attempt >= ack_context.settings.max_attempts
+    if is_last and ack_context.settings.dead_letters:
+        return _dead_letter(ledger, ranges, attempt, reason, member_id, ack_context)
     if delay_ms == GROUP_BACKOFF:
-        delay_ms = backoff_ms(_MAX_DOUBLINGS if is_last else attempt, judge)
+        delay_ms = backoff_ms(_MAX_DOUBLINGS if is_last else attempt, ack_context)
     return Retried(
-        ledger.topic_uuid, ledger.partition, ranges, attempt + 1, judge.now_ms + delay_ms, reason
+        ledger.topic_uuid,
+        ledger.partition,
+        ranges,
+        attempt + 1,
+        ack_context.now_ms + delay_ms,
+        reason,
     )
 
 
-def _parking(
-    ledger: Ledger, ranges: list[int], attempts: int, reason: str, member_id: str, judge: Judge
+def _dead_letter(
+    ledger: Ledger,
+    ranges: list[int],
+    attempts: int,
+    reason: str,
+    member_id: str,
+    ack_context: AckContext,
 ) -> ParkingStarted:
     return ParkingStarted(
-        ledger.topic_uuid, ledger.partition, ranges, attempts, reason, member_id, judge.now_ms
+        ledger.topic_uuid, ledger.partition, ranges, attempts, reason, member_id, ack_context.now_ms
     )

@@ -39,7 +39,7 @@ MAX_CHAINS = 32
 """Maximum path searches in `balance_quickly`. Each takes up to a few milliseconds."""
 
 
-class Share(msgspec.Struct, frozen=True):
+class ClassHoldings(msgspec.Struct, frozen=True):
     """Members with the same subscription: their count, sorted topics and partitions per topic."""
 
     members: int
@@ -50,49 +50,51 @@ class Share(msgspec.Struct, frozen=True):
 Counts = dict[str, int]
 """Number of partitions, by topic."""
 
-Leveller = Callable[[Sequence[Share], Mapping[str, int]], list[Counts]]
+Balancer = Callable[[Sequence[ClassHoldings], Mapping[str, int]], list[Counts]]
 """The signature of `balance_exactly` and `balance_quickly`."""
 
 
-def exactly(shares: Sequence[Share], partitions: Mapping[str, int]) -> list[Counts]:
+def balance_exactly(shares: Sequence[ClassHoldings], partitions: Mapping[str, int]) -> list[Counts]:
     """Return each class's partition counts, with the most even loads and the fewest moves.
 
     Each topic in `partitions` must have a subscriber, and at least as many partitions as are held.
     """
     flow = _Flow(shares, partitions, counts_moves=True)
     for name in sorted(partitions):
-        flow.move(-1, name, flow.wanting[name][0], flow.free(name))
-    while flow.push_loaded():
+        flow.move(-1, name, flow.subscribers[name][0], flow.free(name))
+    while flow.augment():
         pass
     return flow.counts
 
 
-def nearly(shares: Sequence[Share], partitions: Mapping[str, int]) -> list[Counts]:
+def balance_quickly(shares: Sequence[ClassHoldings], partitions: Mapping[str, int]) -> list[Counts]:
     """Return each class's partition counts, with even loads and few, but not minimal, moves."""
     if len(shares) == 1:
         return [{name: partitions[name] for name in shares[0].topics}]
     flow = _Flow(shares, partitions, counts_moves=False)
-    for name in sorted(partitions, key=lambda name: (len(flow.wanting[name]), name)):
-        takers = [(flow.level(number, 1), number) for number in flow.wanting[name]]
+    for name in sorted(partitions, key=lambda name: (len(flow.subscribers[name]), name)):
+        takers = [(flow.level(number, 1), number) for number in flow.subscribers[name]]
         heapq.heapify(takers)
         for _ in range(flow.free(name)):
             taker = takers[0][1]
             flow.move(-1, name, taker)
             heapq.heapreplace(takers, (flow.level(taker, 1), taker))
     for _round in range(MAX_ROUNDS):
-        if not sum(_level_topic(flow, name) for name in sorted(partitions)):
+        if not sum(_balance_topic(flow, name) for name in sorted(partitions)):
             break
     for _chain in range(MAX_CHAINS):
-        if not flow.push_loaded():
+        if not flow.augment():
             break
     return flow.counts
 
 
-def _level_topic(flow: "_Flow", name: str) -> int:
+def _balance_topic(flow: "_Flow", name: str) -> int:
     """Move partitions of one topic while that evens out loads. Return the number moved."""
-    takers = [(flow.level(number, 1), number) for number in flow.wanting[name]]
+    takers = [(flow.level(number, 1), number) for number in flow.subscribers[name]]
     givers = [
-        (-flow.level(number), number) for number in flow.wanting[name] if flow.counts[number][name]
+        (-flow.level(number), number)
+        for number in flow.subscribers[name]
+        if flow.counts[number][name]
     ]
     heapq.heapify(takers)
     heapq.heapify(givers)
@@ -111,7 +113,7 @@ class _Flow:
     """The partition counts and loads of all member classes, which define the residual graph."""
 
     def __init__(
-        self, shares: Sequence[Share], partitions: Mapping[str, int], *, counts_moves: bool
+        self, shares: Sequence[ClassHoldings], partitions: Mapping[str, int], *, counts_moves: bool
     ) -> None:
         self.shares = shares
         self.partitions = partitions
@@ -120,10 +122,10 @@ class _Flow:
             {name: share.held.get(name, 0) for name in share.topics} for share in shares
         ]
         self.loads = [sum(counts.values()) for counts in self.counts]
-        self.wanting: dict[str, list[int]] = {name: [] for name in partitions}
+        self.subscribers: dict[str, list[int]] = {name: [] for name in partitions}
         for number, share in enumerate(shares):
             for name in share.topics:
-                self.wanting[name].append(number)
+                self.subscribers[name].append(number)
         self.unit = 4 * (len(shares) + len(partitions) + 1)
         """Cost of one unit of load, chosen to exceed the movement cost of any path."""
 
@@ -143,7 +145,7 @@ class _Flow:
         self.counts[taker][name] += amount
         self.loads[taker] += amount
 
-    def push_loaded(self) -> bool:
+    def augment(self) -> bool:
         """Move partitions along the cheapest path. Return False if no path lowers the cost."""
         search = _Search(self)
         for number, load in enumerate(self.loads):
@@ -216,7 +218,7 @@ class _Search:
             node = self._queue.popleft()
             if isinstance(node, str):
                 cost = self.topics[node]
-                for number in flow.wanting[node]:
+                for number in flow.subscribers[node]:
                     back = flow.counts[number][node] < flow.shares[number].held.get(node, 0)
                     self.reach_class(number, cost - move * back, node)
             else:
@@ -297,7 +299,7 @@ def sticky(
     work = sum(len(row.owned) for row in classes) * sum(partitions.values())
     is_exact = len(classes) > 1 and work <= MAX_EXACT_WORK
     if is_exact:
-        classes = _alone(classes)
+        classes = _split_classes(classes)
     target: Target = {}
     pool: dict[str, list[PartitionKey]] = {}
     home = {member_id: row for row in classes for member_id in row.owned}
@@ -310,21 +312,21 @@ def sticky(
                 row.owned[owner].append((name, key))
             else:
                 pool[name].append(key)
-    shares = [row.share() for row in classes]
-    level: Leveller = exactly if is_exact else nearly
-    wishes = level(shares, partitions)
-    for row, wanted in zip(classes, wishes, strict=True):
-        row.give_up(wanted, pool)
+    shares = [row.holdings() for row in classes]
+    level: Balancer = balance_exactly if is_exact else balance_quickly
+    counts = level(shares, partitions)
+    for row, wanted in zip(classes, counts, strict=True):
+        row.release_excess(wanted, pool)
     for keys in pool.values():
         keys.sort(reverse=True)
-    for row, wanted in zip(classes, wishes, strict=True):
+    for row, wanted in zip(classes, counts, strict=True):
         row.take(wanted, pool)
         for member_id, owned in row.owned.items():
             target.update((key, member_id) for _name, key in owned)
     return target
 
 
-class _Class:
+class _MemberClass:
     """Members with the same subscription, and the partitions assigned to them so far."""
 
     def __init__(self, topics: tuple[str, ...], members: list[str]) -> None:
@@ -333,14 +335,14 @@ class _Class:
         self.owned: dict[str, list[tuple[str, PartitionKey]]] = {name: [] for name in members}
         self._quotas: dict[str, int] = {}
 
-    def share(self) -> Share:
+    def holdings(self) -> ClassHoldings:
         """Return the class's member count, topics and partition counts."""
         held = collections.Counter(name for owned in self.owned.values() for name, _key in owned)
-        return Share(len(self.owned), self.topics, held)
+        return ClassHoldings(len(self.owned), self.topics, held)
 
-    def give_up(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
+    def release_excess(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
         """Move partitions to `pool` if they exceed a member's quota or the class's topic count."""
-        held = self.share().held
+        held = self.holdings().held
         spare = {name: max(0, held[name] - wanted[name]) for name in self.topics}
         least, more = divmod(sum(wanted.values()), len(self.owned))
         heaviest = sorted(
@@ -382,21 +384,21 @@ class _Class:
 
     def take(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
         """Deal partitions from `pool` to the members until the class has its `wanted` counts."""
-        held = self.share().held
-        hungry = collections.deque(
+        held = self.holdings().held
+        below_quota = collections.deque(
             member_id
             for member_id in self.owned
             if len(self.owned[member_id]) < self._quotas[member_id]
         )
         for name in self.topics:
             for _ in range(wanted[name] - held[name]):
-                member_id = hungry.popleft()
+                member_id = below_quota.popleft()
                 self.owned[member_id].append((name, pool[name].pop()))
                 if len(self.owned[member_id]) < self._quotas[member_id]:
-                    hungry.append(member_id)
+                    below_quota.append(member_id)
 
 
-def _classes(subscriptions: Subscriptions, names: list[str]) -> list[_Class]:
+def _classes(subscriptions: Subscriptions, names: list[str]) -> list[_MemberClass]:
     """Group the members by subscription."""
     existing = set(names)
     grouped: dict[tuple[str, ...], list[str]] = {}
@@ -404,12 +406,12 @@ def _classes(subscriptions: Subscriptions, names: list[str]) -> list[_Class]:
         wants = tuple(sorted(existing.intersection(subscriptions[member_id])))
         if wants:
             grouped.setdefault(wants, []).append(member_id)
-    return [_Class(wants, members) for wants, members in sorted(grouped.items())]
+    return [_MemberClass(wants, members) for wants, members in sorted(grouped.items())]
 
 
-def _alone(classes: list[_Class]) -> list[_Class]:
+def _split_classes(classes: list[_MemberClass]) -> list[_MemberClass]:
     """Split the classes so that each has a single member."""
-    return [_Class(row.topics, [member_id]) for row in classes for member_id in row.owned]
+    return [_MemberClass(row.topics, [member_id]) for row in classes for member_id in row.owned]
 
 
 def _interleaved(owned: list[tuple[str, PartitionKey]]) -> list[tuple[str, PartitionKey]]:

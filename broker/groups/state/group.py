@@ -40,7 +40,7 @@ _BOUND_BYTES = 10
 class Group:
     """A group's settings, members and ledgers. Only `apply` may modify the attributes."""
 
-    __slots__ = ("empty_since_ms", "ledgers", "membership", "met", "settings", "topics")
+    __slots__ = ("empty_since_ms", "first_seen", "ledgers", "membership", "settings", "topics")
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -48,7 +48,7 @@ class Group:
         self.ledgers: dict[PartitionKey, Ledger] = {}
         self.topics: dict[bytes, str] = {}
         """Names of the topics that have ledgers, by UUID."""
-        self.met: dict[str, TopicMet] = {}
+        self.first_seen: dict[str, TopicMet] = {}
         """Each topic's UUID and partition count when the group first read it, by name."""
         self.empty_since_ms: int | None = None
         """Wall-clock time at which the last member left. None if it has members or never had any.
@@ -66,21 +66,21 @@ class Group:
         """Return a partition's display name, such as `orders-0`."""
         return f"{self.topics.get(key[0], key[0].hex())}-{key[1]}"
 
-    def meet(self, name: str, shape: TopicShape) -> list[Command]:
+    def register_topic(self, name: str, shape: TopicShape) -> list[Command]:
         """Return the commands that must be logged before the first offset in a topic."""
         commands: list[Command] = []
-        if name not in self.met:
+        if name not in self.first_seen:
             commands.append(TopicMet(name, shape.topic_uuid, shape.partitions))
         if self.topics.get(shape.topic_uuid) != name:
             commands.append(TopicNamed(shape.topic_uuid, name))
         return commands
 
-    def came_later(self, name: str, key: PartitionKey) -> bool:
+    def is_added_later(self, name: str, key: PartitionKey) -> bool:
         """Return True if the partition was created after the group first read this topic name."""
-        met = self.met.get(name)
+        met = self.first_seen.get(name)
         return met is not None and (key[0] != met.topic_uuid or key[1] >= met.partitions)
 
-    def left_of(self, is_deleted: Callable[[bytes], bool]) -> list[bytes]:
+    def deleted_topics(self, is_deleted: Callable[[bytes], bool]) -> list[bytes]:
         """Return the UUIDs of deleted topics in which no member still owns a partition."""
         known = {*self.topics, *(key[0] for key in self.ledgers)}
         held = {key[0] for key in self.membership.owners}
@@ -98,7 +98,7 @@ class Group:
             case TopicNamed(topic_uuid, name):
                 self.topics[topic_uuid] = name
             case TopicMet(name):
-                self.met[name] = command
+                self.first_seen[name] = command
             case TopicForgotten(topic_uuid):
                 self.topics.pop(topic_uuid, None)
                 for key in [key for key in self.ledgers if key[0] == topic_uuid]:
@@ -120,17 +120,17 @@ class Group:
             self.empty_since_ms = None
         self.membership.apply(command)
 
-    def image(self) -> Iterator[Command]:
+    def snapshot(self) -> Iterator[Command]:
         """Yield the commands that rebuild this group."""
         yield GroupMade(self.settings)
         if self.empty_since_ms is not None:
             yield GroupEmptied(self.empty_since_ms)
         for topic_uuid, name in sorted(self.topics.items()):
             yield TopicNamed(topic_uuid, name)
-        yield from (self.met[name] for name in sorted(self.met))
-        yield from self.membership.image()
+        yield from (self.first_seen[name] for name in sorted(self.first_seen))
+        yield from self.membership.snapshot()
         for key in sorted(self.ledgers):
-            yield from self.ledgers[key].image()
+            yield from self.ledgers[key].snapshot()
 
 
 class Groups:
@@ -160,12 +160,12 @@ class Groups:
         elif isinstance(command, GroupMade):
             self._groups[group_id] = Group(command.settings)
 
-    def images(self) -> Iterator[tuple[str, Sequence[Command]]]:
+    def snapshot_parts(self) -> Iterator[tuple[str, Sequence[Command]]]:
         """Yield (group id, commands) pairs, each below 1 MiB, that rebuild all groups."""
         for group_id in self:
             part: list[Command] = []
             size_bytes = 0
-            for command in self._groups[group_id].image():
+            for command in self._groups[group_id].snapshot():
                 part.append(command)
                 size_bytes += _COMMAND_BYTES
                 size_bytes += _BOUND_BYTES * _numbers_in(command)

@@ -16,15 +16,15 @@ modes the client enforces `key`. Records that were returned unprocessed block no
 members return records all the time.
 
 Retries normally come first: they soon end, and fresh records that also fail would only delay them.
-Beyond `USUAL_ATTEMPTS`, retries are leased in sweeps over the due offsets and each one earns a
-fresh record a turn, so that records that keep failing cannot starve the rest.
+Beyond `DEFAULT_MAX_ATTEMPTS`, retries are leased in sweeps over the due offsets and each one earns
+a fresh record a turn, so that records that keep failing cannot starve the rest.
 """
 
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
 from ringlog.broker.groups.state.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.group.offset_ranges import RangeSet
-from ringlog.client.protocol.groups import USUAL_ATTEMPTS
+from ringlog.client.protocol.groups import DEFAULT_MAX_ATTEMPTS
 
 
 def acquire(
@@ -44,14 +44,14 @@ def acquire(
     `is_idle` is True if the member holds no records in any partition. `now_ms` is wall-clock time.
     For an isolation batch, `max_isolated` replaces `max_records` as the limit.
     """
-    if not ledger.has_begun or max_records < 1:
+    if not ledger.has_offset or max_records < 1:
         return []
-    careful = first_careful(ledger, high_watermark, now_ms)
-    if careful is not None and not is_idle:
+    suspect = first_suspect(ledger, high_watermark, now_ms)
+    if suspect is not None and not is_idle:
         return []
 
     def lot(start: int) -> list[Leased]:
-        end = _lot_end(ledger, start, high_watermark, most_alone)
+        end = _batch_end(ledger, start, high_watermark, most_alone)
         return [_lease(ledger, start, end, member_id, is_alone=True)]
 
     def fresh(most: int, leases: int) -> list[Leased]:
@@ -65,30 +65,30 @@ def acquire(
     if ledger.fresh_owed and (found := fresh(min(ledger.fresh_owed, max_records), 0)):
         if found[0].start < ledger.careful_until:
             found = lot(found[0].start)
-    elif careful is not None:
+    elif suspect is not None:
         # An isolation batch is expensive, so fresh records are owed a whole lease in return.
-        is_stubborn = ledger.attempt_of(careful) > USUAL_ATTEMPTS
-        found, ledger.fresh_owed = lot(careful), max_records if is_stubborn else 0
+        is_long_failing = ledger.attempt_of(suspect) > DEFAULT_MAX_ATTEMPTS
+        found, ledger.fresh_owed = lot(suspect), max_records if is_long_failing else 0
     else:
         found, left = _lease_due(ledger, member_id, max_records, now_ms)
         ledger.fresh_owed = 0
         found += fresh(left, len(found)) if left else ()
-    _count_turn(ledger, found)
+    _update_fairness(ledger, found)
     if left:
         ledger.due.end_sweep()
     return found
 
 
-def to_give(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tuple[int, int]:
+def count_available(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tuple[int, int]:
     """Return the number of due retries (counted up to `most`) and an estimate of fresh records.
 
     Records that were returned unprocessed count as fresh. Both numbers are 0 if `high_watermark` is
     negative, meaning unknown.
     """
-    if not ledger.has_begun or high_watermark < 0:
+    if not ledger.has_offset or high_watermark < 0:
         return 0, 0
     due = back = 0
-    for start, end in ledger.due.by(now_ms) if ledger.retries else ():
+    for start, end in ledger.due.due_by(now_ms) if ledger.retries else ():
         if ledger.attempt_of(start) > 1:
             due += end - start
         else:
@@ -101,7 +101,7 @@ def to_give(ledger: Ledger, high_watermark: int, now_ms: int, most: int) -> tupl
 def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[list[Leased], int]:
     """Lease due retries up to the next suspect. Also return the quota left if the sweep ends."""
     found: list[Leased] = []
-    for start, end in ledger.due.by(now_ms):
+    for start, end in ledger.due.due_by(now_ms):
         stop = min(end, start + most, _next_suspect(ledger, start, end))
         if start < stop:
             found.append(_lease(ledger, start, stop, member_id))
@@ -130,17 +130,17 @@ def _lease_fresh(
     return found
 
 
-def _count_turn(ledger: Ledger, found: list[Leased]) -> None:
+def _update_fairness(ledger: Ledger, found: list[Leased]) -> None:
     """Update the sweep position and the number of fresh records owed after a lease."""
     for each in found:
-        if each.attempt > USUAL_ATTEMPTS:
+        if each.attempt > DEFAULT_MAX_ATTEMPTS:
             ledger.due.sweep_past(each.start, each.end)
             ledger.fresh_owed += each.end - each.start
         elif each.start not in ledger.retries:
             ledger.fresh_owed = max(0, ledger.fresh_owed - (each.end - each.start))
 
 
-def hold_alone(
+def start_isolation_batch(
     ledger: Ledger, member_id: str, offset: int, *, high_watermark: int, most: int = 1
 ) -> list[AnyLedgerCommand]:
     """Return the commands that record an owner's isolation batch starting at `offset`.
@@ -151,9 +151,9 @@ def hold_alone(
     `high_watermark`.
     """
     lease = ledger.leases.get(offset)
-    is_said = lease is not None and lease.is_alone and lease.member_id == member_id
-    is_open = ledger.has_begun and any(True for _ in ledger.unsettled(offset, offset + 1))
-    if is_said or not is_open or offset >= high_watermark:
+    is_recorded = lease is not None and lease.is_alone and lease.member_id == member_id
+    is_open = ledger.has_offset and any(True for _ in ledger.unsettled(offset, offset + 1))
+    if is_recorded or not is_open or offset >= high_watermark:
         return []
     others = dict.fromkeys(lease.member_id for _, _, lease in ledger.leases)
     commands: list[AnyLedgerCommand] = [
@@ -161,7 +161,7 @@ def hold_alone(
     ]
     start, until = offset, min(ledger.careful_until, high_watermark)
     while True:
-        end = _lot_end(ledger, start, high_watermark, most)
+        end = _batch_end(ledger, start, high_watermark, most)
         commands.append(_lease(ledger, start, end, member_id, is_alone=True))
         # Continue past records that were already processed. Records that waited for their key may
         # be scattered, with no two of them adjacent.
@@ -170,19 +170,21 @@ def hold_alone(
             return commands
 
 
-def end_care(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedgerCommand]:
+def abandon_isolation(ledger: Ledger, member_id: str, *, is_shared: bool) -> list[AnyLedgerCommand]:
     """Return the commands that abandon isolation for a member that needs more records to ack."""
     commands: list[AnyLedgerCommand] = []
     if is_shared:
-        commands += (_lease(ledger, *lot, member_id) for lot in held_alone(ledger, member_id))
+        commands += (
+            _lease(ledger, *batch, member_id) for batch in isolation_batch(ledger, member_id)
+        )
     else:
-        commands += ledger.let_go(member_id)
+        commands += ledger.release_leases(member_id)
     if ledger.careful_until:
         commands.append(CareEnded(ledger.topic_uuid, ledger.partition))
     return commands
 
 
-def untold(ledger: Ledger, member_id: str, held: RangeSet) -> list[Leased]:
+def unreported_leases(ledger: Ledger, member_id: str, held: RangeSet) -> list[Leased]:
     """Return the member's leases that are missing from `held`, because a response was lost."""
     found = []
     for start, end, lease in ledger.leases:
@@ -195,7 +197,7 @@ def untold(ledger: Ledger, member_id: str, held: RangeSet) -> list[Leased]:
     return found
 
 
-def held_alone(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
+def isolation_batch(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
     """Return the unacknowledged ranges of the member's isolation batch."""
     return [
         (start, end)
@@ -204,17 +206,17 @@ def held_alone(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
     ]
 
 
-def first_careful(ledger: Ledger, high_watermark: int, now_ms: int) -> int | None:
+def first_suspect(ledger: Ledger, high_watermark: int, now_ms: int) -> int | None:
     """Return the offset of the first suspect record that can be delivered now, or None."""
     until = min(ledger.careful_until, high_watermark)
     if until <= ledger.committed:
         return None
-    due = next((start for start, _ in ledger.due.by(now_ms)), until)
+    due = next((start for start, _ in ledger.due.due_by(now_ms)), until)
     first = min(until if due in ledger.harmless else due, _first_fresh(ledger))
     return first if first < until else None
 
 
-def _lot_end(ledger: Ledger, start: int, high_watermark: int, most: int) -> int:
+def _batch_end(ledger: Ledger, start: int, high_watermark: int, most: int) -> int:
     """Return an isolation batch's exclusive end. A retry may be the poison, so it goes alone."""
     if start in ledger.retries:
         return start + 1

@@ -54,7 +54,7 @@ from ringlog.client.protocol.leader_epochs import NO_EPOCH
 _SPARE = 64
 
 
-class Waiting(msgspec.Struct, frozen=True, gc=False):
+class RetryState(msgspec.Struct, frozen=True, gc=False):
     """The state of a record that is being retried."""
 
     attempt: int
@@ -75,7 +75,7 @@ class DueRetries:
     __slots__ = ("_due", "_free", "_later", "_retries", "_sweep")
 
     def __init__(
-        self, retries: Spans[Waiting], free: Callable[[int, int], Iterator[tuple[int, int]]]
+        self, retries: Spans[RetryState], free: Callable[[int, int], Iterator[tuple[int, int]]]
     ) -> None:
         """Create the index. `free(start, end)` yields the unleased parts of a range."""
         self._retries = retries
@@ -107,12 +107,12 @@ class DueRetries:
         self._due.clear()
         self._later = None
 
-    def by(self, now_ms: int) -> Iterator[tuple[int, int]]:
+    def due_by(self, now_ms: int) -> Iterator[tuple[int, int]]:
         """Yield the due ranges of the current sweep in order, each with a single attempt number.
 
         The ledger must not change during the iteration.
         """
-        self._look(now_ms)
+        self._refresh(now_ms)
         sweep = self._sweep.start, self._sweep.stop
         for start, end in self._due.parts(*sweep) if any(self._due.parts(*sweep)) else self._due:
             for first, last, _ in self._retries.within(start, end):
@@ -128,10 +128,10 @@ class DueRetries:
 
     def next_ms(self, now_ms: int) -> int | None:
         """Return when the next retry may become due, or None if no later retry is scheduled."""
-        later = self._look(now_ms)
+        later = self._refresh(now_ms)
         return later[0][0] if later else None
 
-    def _look(self, now_ms: int) -> list[tuple[int, int, int]]:
+    def _refresh(self, now_ms: int) -> list[tuple[int, int, int]]:
         if self._later is None:
             self._later = [(each.not_before_ms, start, end) for start, end, each in self._retries]
             heapify(self._later)
@@ -144,7 +144,7 @@ class DueRetries:
         return self._later
 
 
-class Doomed(msgspec.Struct, frozen=True, gc=False):
+class DeadLetterState(msgspec.Struct, frozen=True, gc=False):
     """The state of a record that is being dead-lettered."""
 
     attempts: int
@@ -163,7 +163,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
     is_alone: bool
 
 
-class CopyNumbers(msgspec.Struct, frozen=True, gc=False):
+class CopySequence(msgspec.Struct, frozen=True, gc=False):
     """The idempotent-producer fields that let the leader deduplicate a retried dead letter."""
 
     producer_id: int
@@ -171,18 +171,18 @@ class CopyNumbers(msgspec.Struct, frozen=True, gc=False):
     sequence: int
 
 
-class Copy(msgspec.Struct, frozen=True):
+class PendingDeadLetter(msgspec.Struct, frozen=True):
     """A record to copy to the dead-letter topic. `numbers` is None until they are logged."""
 
     offset: int
-    why: Doomed
-    numbers: CopyNumbers | None
+    why: DeadLetterState
+    numbers: CopySequence | None
 
 
 MAX_UNSETTLED = 10_000
 """Number of ranges above the committed offset at which a partition pauses."""
 _MAX_OFFSET = 2**62
-_IMAGE_RANGES = 4_096
+_SNAPSHOT_RANGES = 4_096
 """Maximum finished ranges in one snapshot command, which keeps it below 80 KiB."""
 
 
@@ -232,9 +232,9 @@ class Ledger:
         self.rewound = 0
         """Total number of finished records that were lost in log truncations."""
         self.settled = RangeSet()
-        self.retries: Spans[Waiting] = Spans()
-        self.parking: Spans[Doomed] = Spans()
-        self.copies: dict[int, CopyNumbers] = {}
+        self.retries: Spans[RetryState] = Spans()
+        self.parking: Spans[DeadLetterState] = Spans()
+        self.copies: dict[int, CopySequence] = {}
         self.leases: Spans[Lease] = Spans()
         self.due = DueRetries(self.retries, self.leases.gaps)
         """Index of the retries by time. Not persisted."""
@@ -250,7 +250,7 @@ class Ledger:
     # -- Reading ---------------------------------------------------------------------------
 
     @property
-    def has_begun(self) -> bool:
+    def has_offset(self) -> bool:
         """Whether the partition has a committed offset."""
         return self.committed != NO_OFFSET
 
@@ -292,26 +292,26 @@ class Ledger:
             log_epoch=self.log_epoch,
         )
 
-    def to_copy(self, most: int) -> list[Copy]:
+    def pending_dead_letters(self, most: int) -> list[PendingDeadLetter]:
         """Return up to `most` records that are waiting to be dead-lettered.
 
         Those with a producer sequence come first, because a leader can deduplicate only recent
         batches.
         """
         numbered = (
-            Copy(offset, why, numbers)
+            PendingDeadLetter(offset, why, numbers)
             for offset, numbers in sorted(self.copies.items())
             for _start, _end, why in self.parking.within(offset, offset + 1)
         )
         others = (
-            Copy(offset, why, None)
+            PendingDeadLetter(offset, why, None)
             for start, end, why in self.parking
             for offset in range(start, end)
             if offset not in self.copies
         )
         return list(islice(chain(numbered, others), most))
 
-    def image(self) -> list[AnyLedgerCommand]:
+    def snapshot(self) -> list[AnyLedgerCommand]:
         """Return the commands that rebuild this ledger from an empty one."""
         key = (self.topic_uuid, self.partition)
         flat = self.settled.flat()
@@ -329,8 +329,8 @@ class Ledger:
                 rewound=self.rewound,
             ),
             *(
-                Settled(*key, flat[first : first + 2 * _IMAGE_RANGES], 0, self.log_epoch)
-                for first in range(0, len(flat), 2 * _IMAGE_RANGES)
+                Settled(*key, flat[first : first + 2 * _SNAPSHOT_RANGES], 0, self.log_epoch)
+                for first in range(0, len(flat), 2 * _SNAPSHOT_RANGES)
             ),
             *(
                 Retried(*key, [start, end], value.attempt, value.not_before_ms, value.reason)
@@ -361,7 +361,7 @@ class Ledger:
     ) -> list[AnyLedgerCommand]:
         """Return the command that sets the initial offset, unless one is already committed."""
         _check_offset(offset)
-        if self.has_begun:
+        if self.has_offset:
             return []
         return [Begun(self.topic_uuid, self.partition, offset, leader_epoch, log_epoch)]
 
@@ -391,22 +391,22 @@ class Ledger:
                 f"offset commit metadata is too long: {size_bytes} bytes",
                 hint=f"use at most {MAX_METADATA_BYTES} bytes",
             )
-        keeps = keeps and self.has_begun and offset >= self.committed
+        keeps = keeps and self.has_offset and offset >= self.committed
         key = (self.topic_uuid, self.partition)
         return [OffsetCommitted(*key, offset, leader_epoch, metadata, keeps, log_epoch)]
 
-    def gone(self, log_start: int) -> list[AnyLedgerCommand]:
+    def skip_expired(self, log_start: int) -> list[AnyLedgerCommand]:
         """Return the command, if any, that skips records deleted below `log_start` by retention."""
-        is_behind = self.has_begun and log_start > self.committed
+        is_behind = self.has_offset and log_start > self.committed
         if is_behind or any(True for _ in self.parking.within(0, log_start)):
             return [Gone(self.topic_uuid, self.partition, log_start)]
         return []
 
-    def number_copy(
+    def set_copy_sequence(
         self, offset: int, producer_id: int, producer_epoch: int, sequence: int
     ) -> list[AnyLedgerCommand]:
         """Return the command that sets or replaces the producer sequence of a dead-letter copy."""
-        numbers = CopyNumbers(producer_id, producer_epoch, sequence)
+        numbers = CopySequence(producer_id, producer_epoch, sequence)
         if offset not in self.parking or self.copies.get(offset) == numbers:
             return []
         return [
@@ -415,13 +415,13 @@ class Ledger:
             )
         ]
 
-    def copied(self, offset: int) -> list[AnyLedgerCommand]:
+    def finish_copy(self, offset: int) -> list[AnyLedgerCommand]:
         """Return the command that finishes a record whose dead-letter copy is stored."""
         if offset not in self.parking:
             return []
         return [Parked(self.topic_uuid, self.partition, offset)]
 
-    def let_go(self, member_id: str) -> list[AnyLedgerCommand]:
+    def release_leases(self, member_id: str) -> list[AnyLedgerCommand]:
         """Return the command that ends a member's leases without charging an attempt."""
         if any(lease.member_id == member_id for _, _, lease in self.leases):
             return [LetGo(self.topic_uuid, self.partition, member_id, careful_until=0)]
@@ -444,7 +444,7 @@ class Ledger:
                 self.leases.put(command.start, command.end, lease)
                 self.due.cut(command.start, command.end)
             case LetGo():
-                self._let_go(command)
+                self._release_leases(command)
             case ParkingStarted():
                 self._parking_started(command)
             case Parked():
@@ -458,7 +458,7 @@ class Ledger:
     ) -> None:
         match command:
             case Begun():
-                if not self.has_begun:
+                if not self.has_offset:
                     self.committed = self.search_from = command.offset
                     self.leader_epoch = command.leader_epoch
                     self.log_epoch = command.log_epoch
@@ -466,11 +466,11 @@ class Ledger:
                 self._offset_committed(command)
             case CopyNumbered():
                 if command.offset in self.parking:
-                    self.copies[command.offset] = CopyNumbers(
+                    self.copies[command.offset] = CopySequence(
                         command.producer_id, command.producer_epoch, command.sequence
                     )
             case Gone():
-                self._gone(command)
+                self._skip_expired(command)
             case CareEnded():
                 self.careful_until = 0
             case LedgerRestored():
@@ -481,7 +481,7 @@ class Ledger:
         self.metadata = command.metadata
         self.log_epoch = command.log_epoch
         if command.cut is not None:
-            self._cut(command.cut)
+            self._truncate(command.cut)
             return
         if command.keeps:
             self._settle(self.committed, command.offset)
@@ -493,18 +493,18 @@ class Ledger:
         self.leases.clear()
         self.due.clear()
 
-    def _cut(self, cut: int) -> None:
+    def _truncate(self, cut: int) -> None:
         self.rewound += max(0, self.committed - cut) + self.settled.record_count
         self.settled.subtract(cut, _MAX_OFFSET)
         self.rewound -= self.settled.record_count
-        self._end(cut, _MAX_OFFSET)
+        self._stop_delivery(cut, _MAX_OFFSET)
         self.parking.cut(cut, _MAX_OFFSET)
         self.copies = {at: numbers for at, numbers in self.copies.items() if at < cut}
         self.committed = self.search_from = min(self.committed, cut)
         self.careful_until = min(self.careful_until, cut)
 
     def _retried(self, command: Retried) -> None:
-        waiting = Waiting(command.attempt, command.not_before_ms, command.reason)
+        waiting = RetryState(command.attempt, command.not_before_ms, command.reason)
         for start, end in pairs(command.ranges):
             for first, last, lease in self.leases.within(start, end):
                 if lease.is_alone and command.attempt > lease.attempt:
@@ -514,10 +514,12 @@ class Ledger:
             self.due.put(start, end)
 
     def _parking_started(self, command: ParkingStarted) -> None:
-        why = Doomed(command.attempts, command.reason, command.member_id, command.started_ms)
+        why = DeadLetterState(
+            command.attempts, command.reason, command.member_id, command.started_ms
+        )
         for start, end in pairs(command.ranges):
             self.parking.put(start, end, why)
-            self._end(start, end)
+            self._stop_delivery(start, end)
 
     def _parked(self, command: Parked) -> None:
         offset = command.offset
@@ -527,20 +529,20 @@ class Ledger:
             self.parked += 1
             self._settle(offset, offset + 1)
 
-    def _gone(self, command: Gone) -> None:
+    def _skip_expired(self, command: Gone) -> None:
         end = command.log_start
         outlived = self.parking.within(0, min(end, self.committed))
         self.lost += sum(last - first for first, last, _ in outlived)
-        if end > self.committed and self.has_begun:
+        if end > self.committed and self.has_offset:
             gaps = self.settled.gaps(self.committed, end)  # includes pending dead letters
             self.lost += sum(last - first for first, last in gaps)
         if end > 0:
             self.parking.cut(0, end)
         self.copies = {at: numbers for at, numbers in self.copies.items() if at >= end}
-        if self.has_begun:
+        if self.has_offset:
             self._settle(self.committed, end)
 
-    def _let_go(self, command: LetGo) -> None:
+    def _release_leases(self, command: LetGo) -> None:
         held = [
             (start, end)
             for start, end, lease in self.leases
@@ -569,7 +571,7 @@ class Ledger:
         """Mark [start, end) as finished, ignoring offsets below the committed offset."""
         start = max(start, self.committed)
         if start < end:
-            self._end(start, end)
+            self._stop_delivery(start, end)
             if start == self.committed:
                 self.committed = end
                 self._advance()
@@ -584,7 +586,7 @@ class Ledger:
         if self.careful_until and self.careful_until <= self.committed:
             self.careful_until = 0
 
-    def _end(self, start: int, end: int) -> None:
+    def _stop_delivery(self, start: int, end: int) -> None:
         """Remove the retries and leases of [start, end)."""
         if self.retries:
             self.retries.cut(start, end)

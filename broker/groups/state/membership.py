@@ -65,9 +65,11 @@ class Membership:
         """Partitions that were released and not granted again. A hint that snapshots omit."""
         return self._free
 
-    def subscribed(self, *, but: str = "") -> set[str]:
+    def subscribed(self, *, excluding: str = "") -> set[str]:
         """Return the subscribed topics of all members except the one whose id is `excluding`."""
-        return {name for key, one in self._members.items() if key != but for name in one.topics}
+        return {
+            name for key, one in self._members.items() if key != excluding for name in one.topics
+        }
 
     def __contains__(self, member_id: str) -> bool:
         return member_id in self._members
@@ -152,7 +154,7 @@ class Membership:
         """Return the command that removes a member, if it is in the group."""
         return [MemberLeft(member_id, reason)] if member_id in self._members else []
 
-    def returned(
+    def release_missing(
         self, member_id: str, epoch: int, owned: Collection[PartitionKey]
     ) -> list[MembershipCommand]:
         """Return the command that frees partitions granted by `epoch` but missing from `owned`."""
@@ -197,7 +199,7 @@ class Membership:
 
     # -- Snapshots -------------------------------------------------------------------------
 
-    def image(self) -> Iterator[MembershipCommand]:
+    def snapshot(self) -> Iterator[MembershipCommand]:
         """Yield the commands that rebuild this membership, with grants in epoch order."""
         for member_id in sorted(self._members):
             member = self._members[member_id]

@@ -24,17 +24,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.broker.groups.state.acks import Judge, count_attempt
+from ringlog.broker.groups.state.acks import AckContext, count_attempt
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo
-from ringlog.broker.groups.state.lease_policy import held_alone
+from ringlog.broker.groups.state.lease_policy import isolation_batch
 from ringlog.broker.groups.state.ledger import Ledger
 
-REASON = "its consumer was lost while it had this record"
+CRASH_REASON = "its consumer was lost while it had this record"
 """The failure reason for a crash. Do not reword it: it is compared with reasons in stored logs."""
 
 
-class Held(msgspec.Struct, frozen=True):
+class HeldPartition(msgspec.Struct, frozen=True):
     """A partition that the crashed member owned or had leases in."""
 
     ledger: Ledger
@@ -45,55 +45,65 @@ class Held(msgspec.Struct, frozen=True):
     """
 
 
-def lose(held: Sequence[Held], member_id: str, judge: Judge) -> list[AnyLedgerCommand]:
+def handle_crash(
+    held: Sequence[HeldPartition], member_id: str, ack_context: AckContext
+) -> list[AnyLedgerCommand]:
     """Return the commands that charge attempts and end leases after a member crashed.
 
     Call this once per crash, with every partition that the member owned or had leases in.
     """
-    lots = [held_alone(each.ledger, member_id) for each in held]
-    alone = sum(end - start for lot in lots for start, end in lot)
+    batches = [isolation_batch(each.ledger, member_id) for each in held]
+    alone = sum(end - start for batch in batches for start, end in batch)
     commands: list[AnyLedgerCommand] = []
-    for each, lot in zip(held, lots, strict=True):
+    for each, batch in zip(held, batches, strict=True):
         ledger = each.ledger
-        if lot:
-            blamed, until = lot, lot[-1][1]
+        if batch:
+            charged, until = batch, batch[-1][1]
         elif alone:
-            commands += ledger.let_go(member_id)
+            commands += ledger.release_leases(member_id)
             continue
         else:
-            firsts, until = _suspects(each, member_id, judge.now_ms)
-            blamed = [(first, first + 1) for first in firsts if not _is_blamed(ledger, first)]
+            firsts, until = _suspects(each, member_id, ack_context.now_ms)
+            charged = [
+                (first, first + 1) for first in firsts if not _is_charged_for_crash(ledger, first)
+            ]
         # Retention may have deleted the poison record and left one healthy record of its batch.
-        is_sure = alone == 1 and (lot[0][0] in ledger.retries or not ledger.lost)
+        is_identified = alone == 1 and (batch[0][0] in ledger.retries or not ledger.lost)
         commands += (
             count_attempt(
-                ledger, start, end, REASON, member_id=member_id, judge=judge, may_park=is_sure
+                ledger,
+                start,
+                end,
+                CRASH_REASON,
+                member_id=member_id,
+                ack_context=ack_context,
+                may_dead_letter=is_identified,
             )
-            for start, end in blamed
+            for start, end in charged
         )
         if until:
             commands.append(LetGo(ledger.topic_uuid, ledger.partition, member_id, until))
     return commands
 
 
-def _is_blamed(ledger: Ledger, offset: int) -> bool:
+def _is_charged_for_crash(ledger: Ledger, offset: int) -> bool:
     """Return True if the record's latest attempt was charged for a crash."""
     waiting = ledger.retries.get(offset)
-    return waiting is not None and waiting.reason == REASON
+    return waiting is not None and waiting.reason == CRASH_REASON
 
 
-def _suspects(each: Held, member_id: str, now_ms: int) -> tuple[list[int], int]:
+def _suspects(each: HeldPartition, member_id: str, now_ms: int) -> tuple[list[int], int]:
     """Return the offsets to charge, and the exclusive end of all possibly in-flight records."""
     ledger = each.ledger
     if each.handed_end is not None:
-        first = next(_in_hand(ledger, each.handed_end, now_ms), None)
+        first = next(_in_flight_starts(ledger, each.handed_end, now_ms), None)
         return ([], 0) if first is None else ([first], each.handed_end)
     leased = [(start, end) for start, end, lease in ledger.leases if lease.member_id == member_id]
     firsts = [start for start, _ in leased if start >= ledger.careful_until]
     return firsts, max((end for _, end in leased), default=0)
 
 
-def _in_hand(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:
+def _in_flight_starts(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:
     """Yield the first offset of each range that the partition's owner may have had in flight."""
     lowest = max(ledger.committed, ledger.careful_until)
     for first, last in ledger.unsettled(lowest, handed_end):
@@ -106,27 +116,27 @@ def _in_hand(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:
             yield at
 
 
-MAX_LOT = 500
+MAX_BATCH_RECORDS = 500
 """Maximum records in an isolation batch. After a crash they are delivered one by one."""
 
-QUICK_MS = 2_000
+FAST_BATCH_MS = 2_000
 MAX_WAIVERS = 3
 
 
-class _Given(NamedTuple):
+class _Batch(NamedTuple):
     size: int
     member_id: str
     at_ms: int
-    patience_ms: int
+    grow_within_ms: int
     """The next batch is larger if this one finishes within this time."""
-    over_ms: int | None = None
+    finished_ms: int | None = None
     """The time at which the member started its next batch."""
 
     def took_ms(self, now_ms: int) -> int:
-        return (now_ms if self.over_ms is None else self.over_ms) - self.at_ms
+        return (now_ms if self.finished_ms is None else self.finished_ms) - self.at_ms
 
 
-class Lots:
+class IsolationBatchSizer:
     """Sizes the isolation batches of each partition. Times are monotonic milliseconds.
 
     Most crashes are unrelated to any record, and delivering thousands of suspects one by one would
@@ -145,7 +155,7 @@ class Lots:
     """
 
     def __init__(self) -> None:
-        self._last: dict[PartitionKey, _Given] = {}
+        self._last: dict[PartitionKey, _Batch] = {}
         self._waivers: dict[PartitionKey, tuple[int, int]] = {}
         """Per partition, a committed offset and how often isolation was abandoned at it."""
 
@@ -154,18 +164,18 @@ class Lots:
         last = self._last.get(key)
         grown = 1
         if last is not None:
-            grown = 2 * last.size if last.took_ms(now_ms) <= last.patience_ms else last.size // 2
+            grown = 2 * last.size if last.took_ms(now_ms) <= last.grow_within_ms else last.size // 2
         # Allow almost two records per handler, since some wait for their key or finish early.
-        return min(max(1, grown, 2 * handlers - 1), MAX_LOT)
+        return min(max(1, grown, 2 * handlers - 1), MAX_BATCH_RECORDS)
 
-    def given(self, key: PartitionKey, now_ms: int, member_id: str) -> None:
+    def note_delivered(self, key: PartitionKey, now_ms: int, member_id: str) -> None:
         """Record that a batch was delivered, which also ends the member's previous batch."""
-        for other, lot in self._last.items():
-            if lot.over_ms is None and lot.member_id == member_id:
-                self._last[other] = lot._replace(over_ms=now_ms)
+        for other, batch in self._last.items():
+            if batch.finished_ms is None and batch.member_id == member_id:
+                self._last[other] = batch._replace(finished_ms=now_ms)
         last = self._last.get(key)
-        patience_ms = max(QUICK_MS, 0 if last is None else last.took_ms(now_ms) * 3 // 2)
-        self._last[key] = _Given(self.size(key, now_ms), member_id, now_ms, patience_ms)
+        grow_within_ms = max(FAST_BATCH_MS, 0 if last is None else last.took_ms(now_ms) * 3 // 2)
+        self._last[key] = _Batch(self.size(key, now_ms), member_id, now_ms, grow_within_ms)
 
     def waive(self, key: PartitionKey, committed: int) -> bool:
         """Count a request to abandon isolation, and return True if it is within the limit."""

@@ -7,7 +7,7 @@ and is rejected if it requests different values.
 import msgspec
 
 from ringlog.client.errors import GroupSettingsDiffer, InvalidGroup
-from ringlog.client.protocol.groups import LIMITS, USUAL_ATTEMPTS, GroupSettings, check_limits
+from ringlog.client.protocol.groups import DEFAULT_MAX_ATTEMPTS, LIMITS, GroupSettings, check_limits
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import INTERNAL_PREFIX, check_topic_name
 
@@ -37,7 +37,7 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
 
     `sticky` moves as few partitions as possible, and `roundrobin` deals them out in rotation.
     """
-    max_attempts: int = USUAL_ATTEMPTS
+    max_attempts: int = DEFAULT_MAX_ATTEMPTS
     """Number of deliveries, including the first, before a record is dead-lettered."""
     retry_backoff_ms: int = 500
     """Delay before the first retry. It doubles for each further retry, with ±20 % jitter."""
@@ -96,26 +96,26 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
         return GroupSettings(*(getattr(self, name) for name in self.__struct_fields__))
 
 
-def wished(wish: GroupSettings | None) -> dict[str, object]:
+def requested_settings(requested: GroupSettings | None) -> dict[str, object]:
     """Return the settings that a request specifies, with aliases resolved."""
-    if wish is None:
+    if requested is None:
         return {}
-    named = {name: getattr(wish, name) for name in wish.__struct_fields__}
+    named = {name: getattr(requested, name) for name in requested.__struct_fields__}
     if named["group_mode"] in ALIASES:
         named["group_mode"] = ALIASES[named["group_mode"]]
     return {name: value for name, value in named.items() if value is not None}
 
 
-def altered(settings: Settings, wish: GroupSettings | None) -> Settings:
+def altered(settings: Settings, requested: GroupSettings | None) -> Settings:
     """Return a copy of `settings` with the requested changes. Raises InvalidGroup."""
-    named = wished(wish)
-    letters = named.get("dead_letter_topic", AUTO)
-    if letters not in {AUTO, OFF}:
-        check_letters_name(str(letters))
+    named = requested_settings(requested)
+    dead_letter_topic = named.get("dead_letter_topic", AUTO)
+    if dead_letter_topic not in {AUTO, OFF}:
+        check_dead_letter_topic_name(str(dead_letter_topic))
     return msgspec.structs.replace(settings, **named)
 
 
-def check_letters_name(name: str) -> None:
+def check_dead_letter_topic_name(name: str) -> None:
     """Raise InvalidGroup if `name` is not a valid name for a dead-letter topic."""
     try:
         check_topic_name(name)
@@ -129,7 +129,7 @@ def check_letters_name(name: str) -> None:
         )
 
 
-def refuse_other(group_id: str, settings: Settings, wish: GroupSettings | None) -> None:
+def check_same_settings(group_id: str, settings: Settings, requested: GroupSettings | None) -> None:
     """Reject a member that requests settings different from the group's.
 
     Raises:
@@ -137,14 +137,14 @@ def refuse_other(group_id: str, settings: Settings, wish: GroupSettings | None) 
             changing the group to an invalid value.
         GroupSettingsDiffer: A value differs from the group's.
     """
-    altered(settings, wish)
-    for name, value in wished(wish).items():
-        stands = getattr(settings, name)
-        if value != stands:
+    altered(settings, requested)
+    for name, value in requested_settings(requested).items():
+        current = getattr(settings, name)
+        if value != current:
             text = "off" if value == "" else value
             raise GroupSettingsDiffer(
-                f"group {group_id!r} has {name}={stands!r}, but this member requested {value!r}",
-                hint=f"omit the setting, use {stands!r}, or change the group: ringlog group "
+                f"group {group_id!r} has {name}={current!r}, but this member requested {value!r}",
+                hint=f"omit the setting, use {current!r}, or change the group: ringlog group "
                 f"alter {group_id} --config {name}={text}",
             )
 

@@ -31,36 +31,38 @@ class Links:
     def attach(self, events: PeerEvents) -> None:
         self._events = events
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         del endpoint
         self.dialled.add(broker_id)
-        self.look(broker_id)
+        self.connect_if_reachable(broker_id)
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         self.dialled.discard(broker_id)
 
-    def look(self, broker_id: int) -> None:
+    def connect_if_reachable(self, broker_id: int) -> None:
         """Report both links to a broker as up if that broker is reachable."""
-        if self._cluster.is_joined(self._broker_id, broker_id):
+        if self._cluster.is_connected(self._broker_id, broker_id):
             self._cluster.post(self._broker_id, partial(self._events.on_up, broker_id))
             self._cluster.post(self._broker_id, partial(self._events.on_bulk_up, broker_id))
 
-    def break_off(self, broker_id: int, reason: str) -> None:
+    def report_down(self, broker_id: int, reason: str) -> None:
         """Report both links to a broker as down."""
         self._cluster.post(self._broker_id, partial(self._events.on_down, broker_id, reason))
         self._cluster.post(self._broker_id, partial(self._events.on_bulk_down, broker_id))
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        return self._carry(broker_id, self._connection, frames)
+        return self._deliver(broker_id, self._connection, frames)
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
-        return self._carry(broker_id, self._connection + b" bulk", frames)
+        return self._deliver(broker_id, self._connection + b" bulk", frames)
 
-    def _carry(self, broker_id: int, connection: bytes, frames: Sequence[Buffer]) -> bool:
-        if broker_id not in self.dialled or not self._cluster.is_joined(self._broker_id, broker_id):
+    def _deliver(self, broker_id: int, connection: bytes, frames: Sequence[Buffer]) -> bool:
+        if broker_id not in self.dialled or not self._cluster.is_connected(
+            self._broker_id, broker_id
+        ):
             return False
-        mesh = self._cluster.brokers[broker_id].core.cluster.mesh
-        self._cluster.post(broker_id, partial(mesh.on_message, connection, list(frames)))
+        gossip = self._cluster.brokers[broker_id].core.cluster.gossip
+        self._cluster.post(broker_id, partial(gossip.on_message, connection, list(frames)))
         return True
 
 
@@ -83,7 +85,7 @@ class ClusterBench:
         self.cut: set[frozenset[int]] = set()
         self._rng = rng
         self._settings = settings
-        self._lives: dict[int, int] = {}
+        self._incarnations: dict[int, int] = {}
         self._wiped: dict[int, int] = {}
         self._disks = {number: SimulatedDisk() for number in range(1, count + 1)}
         for number in self._disks:
@@ -94,7 +96,7 @@ class ClusterBench:
 
     def start(self, number: int) -> None:
         """Register a broker and begin its start-up. Call `settle` to complete the start-up."""
-        life = self._lives[number] = self._lives.get(number, 0) + 1
+        life = self._incarnations[number] = self._incarnations.get(number, 0) + 1
         me = BrokerInfo(
             number,
             f"b{number}:5555",
@@ -117,10 +119,10 @@ class ClusterBench:
             **self._settings,
         )
         self.brokers[number].begin()
-        self._tell_registry()
+        self._notify_registry_clients()
         for links in self.links.values():
             if number in links.dialled:
-                links.look(number)
+                links.connect_if_reachable(number)
 
     def directory_id(self, number: int) -> str:
         """Return the id of a broker's data directory, which changes when the disk is wiped."""
@@ -137,7 +139,7 @@ class ClusterBench:
         self._crash(number, CrashMode.KILL)
         for links in self.links.values():
             if number in links.dialled:
-                links.break_off(number, "killed")
+                links.report_down(number, "killed")
         if expired:
             self.expire(number)
 
@@ -149,31 +151,31 @@ class ClusterBench:
     def expire(self, number: int) -> None:
         """Expire a broker's registry session."""
         self.shared.expire(number)
-        self._tell_registry()
+        self._notify_registry_clients()
 
     def elect(self, number: int) -> None:
         """Make the given broker the controller."""
         self.shared.elect(number)
-        self._tell_registry()
+        self._notify_registry_clients()
 
-    def part(self, one: int, other: int) -> None:
+    def cut_link(self, one: int, other: int) -> None:
         """Disconnect two brokers from each other in both directions."""
         self.cut.add(frozenset((one, other)))
         for here, there in ((one, other), (other, one)):
-            self.links[here].break_off(there, "cut")
+            self.links[here].report_down(there, "cut")
 
-    def join(self, one: int, other: int) -> None:
+    def restore_link(self, one: int, other: int) -> None:
         """Restore the links between two brokers."""
         self.cut.discard(frozenset((one, other)))
-        self.links[one].look(other)
-        self.links[other].look(one)
+        self.links[one].connect_if_reachable(other)
+        self.links[other].connect_if_reachable(one)
 
-    def is_joined(self, one: int, other: int) -> bool:
+    def is_connected(self, one: int, other: int) -> bool:
         """Return True if both brokers are running and the links between them are not cut."""
         both = one in self.brokers and other in self.brokers
         return both and frozenset((one, other)) not in self.cut
 
-    def _tell_registry(self) -> None:
+    def _notify_registry_clients(self) -> None:
         for registry in list(self.shared.clients.values()):
             if not registry.is_lazy:
                 registry.catch_up()
@@ -191,7 +193,7 @@ class ClusterBench:
 
     def step(self) -> bool:
         """Run one piece of ready work on one broker. Return False if no broker has any."""
-        ready = [bench for bench in self.brokers.values() if bench.waits]
+        ready = [bench for bench in self.brokers.values() if bench.has_ready_work]
         if not ready:
             return False
         bench = self._rng.choice(ready) if self._rng is not None else ready[0]

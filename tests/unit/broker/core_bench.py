@@ -17,7 +17,7 @@ import msgspec
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.core import BrokerCore
-from ringlog.broker.network.internal_client import Courier, NoCourier
+from ringlog.broker.network.internal_client import InternalClient, NullInternalClient
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.interface import FlushJob, J
@@ -49,9 +49,9 @@ class FakeReply:
         self.body: m.Message | None = None
         self.frames: list[bytes] = []
         self.error: BrokerError | None = None
-        self.room_bytes = 1 << 30
+        self.available_bytes = 1 << 30
         self.sender = sender
-        self.is_awaited = True
+        self.is_connected = True
 
     @property
     def done(self) -> bool:
@@ -88,16 +88,16 @@ class Bench:
         broker_id: int = 7,
         registry: Registry | None = None,
         links: Links | None = None,
-        courier: Courier | None = None,
+        courier: InternalClient | None = None,
         directory_id: str = "",
         **settings: Any,
     ) -> None:
         self.disk = disk or SimulatedDisk()
         self.settings = settings
-        self.life = life
+        self.incarnation = life
         self.wall_ms = NOW_MS
         self.clock_ms = 0
-        self.behind_since_ms: int | None = None
+        self.backlog_since_ms: int | None = None
         self.timers = TimerHeap()
         self.calls: deque[Callable[[], object]] = deque()
         self.flushes: deque[Callable[[], None]] = deque()
@@ -115,7 +115,7 @@ class Bench:
         self.marks = DurableMarks.open(directory)
         context = Context(
             config=config,
-            shell=self,
+            runtime=self,
             registry=self.registry,
             directory=directory,
             marks=self.marks,
@@ -128,7 +128,7 @@ class Bench:
             rng=random.Random(life * 1000 + broker_id),
             boot_id=f"boot-{broker_id}-{life}",
             links=links or NoPeers(),
-            courier=courier or NoCourier(self),
+            internal_client=courier or NullInternalClient(self),
         )
         self.core = BrokerCore(context)
         self.handlers = self.core.handlers()
@@ -176,9 +176,9 @@ class Bench:
     ) -> None:
         self.calls.append(partial(run_worker_job, (fn, on_done)))
 
-    def behind_ms(self) -> int:
+    def backlog_age_ms(self) -> int:
         """Return the age of the request backlog that the test simulates, or 0 if there is none."""
-        return 0 if self.behind_since_ms is None else self.monotonic_ms() - self.behind_since_ms
+        return 0 if self.backlog_since_ms is None else self.monotonic_ms() - self.backlog_since_ms
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         return self.timers.call_at(monotonic_ms, callback)
@@ -193,11 +193,11 @@ class Bench:
 
     def settle(self) -> None:
         """Run ready work, including any work that it queues, until none is left."""
-        while self.waits:
+        while self.has_ready_work:
             self.step()
 
     @property
-    def waits(self) -> bool:
+    def has_ready_work(self) -> bool:
         """Whether a timer is due or an unpaused queue has work."""
         calls = bool(self.calls) and not self.hold_calls
         return calls or self._is_due or (bool(self.flushes) and not self.hold_flushes)
@@ -250,7 +250,7 @@ class Bench:
             reply.fail(broker_error(error))
         return reply
 
-    def ask(
+    def request(
         self, key: m.ApiKey, body: m.Message, kind: type[R], frames: Sequence[Buffer] = ()
     ) -> R:
         """Send a request, run all ready work and return the response."""
@@ -269,15 +269,15 @@ class Bench:
     def restarted(self) -> "Bench":
         """Stop the broker gracefully and return the restarted broker."""
         self.stop()
-        return self.next_life(self.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
+        return self.restart_on(self.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
 
     def crashed(self, mode: CrashMode = CrashMode.LOSE_ALL, seed: int = 0) -> "Bench":
         """Crash the broker now and return the restarted broker."""
-        return self.next_life(self.disk.crash(random.Random(seed), mode))
+        return self.restart_on(self.disk.crash(random.Random(seed), mode))
 
-    def next_life(self, disk: SimulatedDisk) -> "Bench":
+    def restart_on(self, disk: SimulatedDisk) -> "Bench":
         """Start a new broker with the same settings on `disk`."""
-        return Bench(disk, life=self.life + 1, **self.settings)
+        return Bench(disk, life=self.incarnation + 1, **self.settings)
 
     # -- requests --------------------------------------------------------------------------
 
@@ -295,18 +295,18 @@ class Bench:
         body = m.CreateTopicRequest(
             name, partitions, replication_factor, settings, request_id, 10_000
         )
-        return self.ask(m.ApiKey.CREATE_TOPIC, body, m.CreateTopicResponse).topic_uuid
+        return self.request(m.ApiKey.CREATE_TOPIC, body, m.CreateTopicResponse).topic_uuid
 
     def delete(self, name: str = "t", topic_uuid: bytes = b"") -> None:
-        self.ask(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest(name, topic_uuid, 10_000), m.Done)
+        self.request(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest(name, topic_uuid, 10_000), m.Done)
 
     def alter(self, name: str = "t", **config: str | None) -> None:
         changes = {key.replace("_", "."): value for key, value in config.items()}
-        self.ask(m.ApiKey.ALTER_TOPIC, m.AlterTopicRequest(name, changes, 10_000), m.Done)
+        self.request(m.ApiKey.ALTER_TOPIC, m.AlterTopicRequest(name, changes, 10_000), m.Done)
 
     def describe(self, name: str = "t") -> m.DescribeTopicResponse:
         body = m.DescribeTopicRequest(name)
-        return self.ask(m.ApiKey.DESCRIBE_TOPIC, body, m.DescribeTopicResponse)
+        return self.request(m.ApiKey.DESCRIBE_TOPIC, body, m.DescribeTopicResponse)
 
     def send_produce(
         self,
@@ -352,11 +352,13 @@ class Bench:
     def offset_at(self, timestamp_ms: int, *, topic: str = "t", partition: int = 0) -> int:
         target = m.ListOffsetsPartition(topic, b"", partition, timestamp_ms)
         body = m.ListOffsetsRequest([target])
-        return ok(self.ask(m.ApiKey.LIST_OFFSETS, body, m.ListOffsetsResponse).results[0]).offset
+        return ok(
+            self.request(m.ApiKey.LIST_OFFSETS, body, m.ListOffsetsResponse).results[0]
+        ).offset
 
     def delete_records(self, before_offset: int, *, topic: str = "t") -> int:
         body = m.DeleteRecordsRequest(topic, b"", 0, before_offset, 10_000)
-        return self.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse).log_start
+        return self.request(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse).log_start
 
     def partition(self, topic: str = "t", number: int = 0) -> Partition:
         return self.core.partitions.find(topic, b"", number)

@@ -9,7 +9,7 @@ from tests.unit.broker.replicated import Replicated
 BALANCE_MS = 2_000
 
 
-def four() -> Replicated:
+def four_brokers() -> Replicated:
     """Return four brokers: 1 to 3 replicate a partition with two records, and 4 is empty."""
     cluster = Replicated(spare=1, leader_balance_interval_ms=BALANCE_MS)
     cluster.produce(b"a", b"b")
@@ -19,7 +19,7 @@ def four() -> Replicated:
 def plan(cluster: Replicated, kind: str, broker: int, by: int = -1) -> str:
     """Create a reassignment plan and return its id."""
     body = c.MakePlanRequest(kind, broker, by, 0, 10_000)
-    return cluster.controller.ask(m.ApiKey.MAKE_PLAN, body, c.PlanDescription).plan_id
+    return cluster.controller.request(m.ApiKey.MAKE_PLAN, body, c.PlanDescription).plan_id
 
 
 def send_apply(cluster: Replicated, plan_id: str, speed: int = 0) -> FakeReply:
@@ -47,14 +47,14 @@ def state(cluster: Replicated, plan_id: str) -> str:
     return str(found.state)
 
 
-def row(cluster: Replicated) -> Assignment:
+def current_assignment(cluster: Replicated) -> Assignment:
     """Return the partition's replica assignment from the registry."""
     return cluster.topic().partitions[0]
 
 
 def voters(cluster: Replicated) -> tuple[str, ...]:
     """Return the voters in the leader's Raft configuration."""
-    return cluster.part_of(cluster.leader).group.configuration.voters
+    return cluster.partition_on(cluster.leader).group.configuration.voters
 
 
 def held_by(cluster: Replicated) -> list[int]:

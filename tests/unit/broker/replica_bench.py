@@ -3,13 +3,13 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from ringlog.broker.peers.raft_transport import ReplicaLinks
+from ringlog.broker.peers.raft_transport import RaftTransport
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.registry.model import BrokerInfo
 from ringlog.replication.messages import BadMessage, Message, Payload
 from ringlog.storage.types import Buffer
 
-Heard = tuple[str, Message, tuple[bytes, ...]]
+ReceivedMessage = tuple[str, Message, tuple[bytes, ...]]
 """A received message as (sender, message, payload frames)."""
 
 
@@ -39,7 +39,7 @@ class RecordingReplica:
     """A `raft_transport.Replica` that records the messages and peer events it receives."""
 
     def __init__(self) -> None:
-        self.heard: list[Heard] = []
+        self.received: list[ReceivedMessage] = []
         self.peers: list[tuple[str, bool]] = []
         self.refuses = False
         self.on_any: Callable[[], None] = lambda: None
@@ -48,43 +48,43 @@ class RecordingReplica:
         self.on_any()
         if self.refuses:
             raise BadMessage("rejected by the test replica")
-        self.heard.append((sender, message, tuple(bytes(frame) for frame in payload)))
+        self.received.append((sender, message, tuple(bytes(frame) for frame in payload)))
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         self.on_any()
         self.peers.append((peer, is_up))
 
 
-class Wire:
+class FakePeerLinks:
     """A `PeerLinks` implementation that queues sent messages by destination broker."""
 
     def __init__(self) -> None:
         self.control: dict[int, deque[list[Buffer]]] = {}
         self.bulk: dict[int, deque[list[Buffer]]] = {}
-        self.control_room = 1 << 30
+        self.control_capacity = 1 << 30
         """The number of further control messages to accept before `send` returns False."""
-        self.bulk_room = 1 << 30
+        self.bulk_capacity = 1 << 30
         self.attempts = 0
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         """Do nothing. `Gossip` opens connections, and the Raft transport only uses them."""
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         """Do nothing. `Gossip` closes connections, and the Raft transport only uses them."""
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
         self.attempts += 1
-        if self.control_room <= 0:
+        if self.control_capacity <= 0:
             return False
-        self.control_room -= 1
+        self.control_capacity -= 1
         self.control.setdefault(broker_id, deque()).append(list(frames))
         return True
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
         self.attempts += 1
-        if self.bulk_room <= 0:
+        if self.bulk_capacity <= 0:
             return False
-        self.bulk_room -= 1
+        self.bulk_capacity -= 1
         self.bulk.setdefault(broker_id, deque()).append(list(frames))
         return True
 
@@ -102,8 +102,8 @@ class Side:
 
     def __init__(self, broker_id: int, clock: Clock) -> None:
         self.broker_id = broker_id
-        self.wire = Wire()
-        self.links = ReplicaLinks(broker_id, directory(broker_id), links=self.wire, shell=clock)
+        self.wire = FakePeerLinks()
+        self.links = RaftTransport(broker_id, directory(broker_id), links=self.wire, shell=clock)
 
     def up(self, *broker_ids: int) -> None:
         """Report the control and bulk links to the given brokers as up."""

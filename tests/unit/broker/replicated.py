@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol import messages as m
@@ -22,7 +22,7 @@ class Waiter:
     def __init__(self) -> None:
         self.ends: list[BrokerError | None] = []
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         self.ends.append(error)
 
 
@@ -55,7 +55,7 @@ class Replicated(ClusterBench):
         for number in list(self.brokers):
             self._crash(number, mode)
 
-    def part_of(self, number: int) -> Partition:
+    def partition_on(self, number: int) -> Partition:
         """Return a broker's replica of the partition, whether it is a leader or a follower."""
         slot = self.brokers[number].core.partitions.topics["t"].slots[0]
         assert slot.partition is not None, slot.error
@@ -95,13 +95,13 @@ class Replicated(ClusterBench):
         self.until(lambda: reply.done)
         reply.result(m.Done)
 
-    def row(self, seen_by: int, number: int) -> HoldingState:
+    def replica_status(self, seen_by: int, number: int) -> ReplicaStatus:
         """Return the status of broker `number`'s replica as known to broker `seen_by`."""
-        return self.row_of(seen_by, number).state
+        return self.replica_state(seen_by, number).state
 
-    def row_of(self, seen_by: int, number: int) -> Holding:
+    def replica_state(self, seen_by: int, number: int) -> ReplicaState:
         """Return the full state of broker `number`'s replica as known to broker `seen_by`."""
-        return self.brokers[seen_by].core.cluster.mesh.rows_of(UUID)[0][number]
+        return self.brokers[seen_by].core.cluster.gossip.states_of(UUID)[0][number]
 
     def bench(self, number: int) -> Bench:
         """Return the harness of a running broker."""

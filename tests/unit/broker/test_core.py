@@ -9,7 +9,7 @@ import pytest
 
 from ringlog.broker.core import RETENTION_SLICE
 from ringlog.broker.network.dispatch import WRITING_APIS
-from ringlog.broker.network.internal_client import NoCourier
+from ringlog.broker.network.internal_client import NullInternalClient
 from ringlog.client.errors import (
     BrokerStopping,
     DiskFull,
@@ -26,7 +26,7 @@ from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedDirectory
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch, sized
-from tests.unit.broker.groups.group_bench import PREPARE, prepared
+from tests.unit.broker.groups.fake_coordinator import PREPARE, prepared
 
 HOUR_MS = 3_600_000
 
@@ -190,7 +190,7 @@ def test_retention_pass_is_split_into_slices() -> None:
         def retain(self, now_ms: int) -> None:
             looked_at.append(bench.clock_ms)
 
-    bench.core.partitions.on_news = lambda _spy: None
+    bench.core.partitions.on_state_change = lambda _spy: None
     bench.core._open_partitions = lambda: [Spy()] * (RETENTION_SLICE + 10)  # type: ignore[method-assign, list-item]  # a spy
     bench.advance(1300)
     assert len(looked_at) == RETENTION_SLICE + 10
@@ -204,10 +204,10 @@ def test_retention_pass_is_split_into_slices() -> None:
 def test_free_space_is_measured_periodically() -> None:
     bench = Bench(disk_check_interval_ms=100)
     first = bench.core._space.free_bytes
-    bench.disk.take(1 << 20)
+    bench.disk.reserve(1 << 20)
     bench.advance(100)
     assert bench.core._space.free_bytes == first - (1 << 20)
-    bench.disk.give_back(1 << 20)
+    bench.disk.release(1 << 20)
     bench.advance(100)
     assert bench.core._space.free_bytes == first
 
@@ -219,7 +219,7 @@ def test_inodes_are_measured_reserved_and_reported() -> None:
             bench.create(partitions=2)
         bench.create(segment_bytes="16384")
         bench.produce(batch(bytes(9000)))
-        told = bench.ask(
+        told = bench.request(
             ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
         )
         assert (told.free_inodes, told.reserve_inodes) == (101, 100)
@@ -235,7 +235,7 @@ def test_failed_start_reports_its_error() -> None:
     bench.stop()
     disk = bench.disk
     disk.fail(Call.RENAME, name="raft-state", code=errno.EIO)
-    after = bench.next_life(disk)
+    after = bench.restart_on(disk)
     assert after.failure is not None
     assert not after.started
 
@@ -246,7 +246,7 @@ def test_start_fails_if_a_log_cannot_be_recovered() -> None:
     bench.produce(batch())
     disk = bench.disk.crash(random.Random(0), CrashMode.KILL)
     disk.fail(Call.SYNC, name="t-0")
-    after = bench.next_life(disk)
+    after = bench.restart_on(disk)
     assert after.failure is not None
     assert after.start_error is after.failure
 
@@ -270,7 +270,7 @@ def test_internal_client_is_closed_with_the_broker(
 ) -> None:
     bench = prepared(Bench())
     closed: list[bool] = []
-    monkeypatch.setattr(NoCourier, "close", lambda _self: closed.append(True))
+    monkeypatch.setattr(NullInternalClient, "close", lambda _self: closed.append(True))
     if ends == "stop":
         bench.stop()
     else:

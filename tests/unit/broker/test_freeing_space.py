@@ -15,7 +15,7 @@ from tests.unit.broker.replicated import Replicated, Waiter
 
 def sizes(cluster: Replicated) -> list[int]:
     cluster.advance(500)
-    return [cluster.part_of(number).log.size_bytes for number in (1, 2, 3)]
+    return [cluster.partition_on(number).log.size_bytes for number in (1, 2, 3)]
 
 
 def restart(cluster: Replicated) -> None:
@@ -27,7 +27,7 @@ def restart(cluster: Replicated) -> None:
 
 def delete(cluster: Replicated, before_offset: int) -> None:
     wait = Waiter()
-    cluster.part_of(cluster.leader).delete_records(Offset(before_offset), wait)
+    cluster.partition_on(cluster.leader).delete_records(Offset(before_offset), wait)
     cluster.until(lambda: wait.ends)
     assert wait.ends == [None]
 
@@ -53,7 +53,7 @@ def test_restart_removes_leftover_segments_of_deleted_records(is_closed: bool) -
         assert all(sizes(cluster))
     if is_closed:
         for number in (1, 2, 3):
-            cluster.part_of(number).close_segment(NOW_MS)
+            cluster.partition_on(number).close_segment(NOW_MS)
         cluster.settle()
     restart(cluster)
     assert sizes(cluster) == [0, 0, 0]
@@ -69,7 +69,7 @@ def test_log_base_never_passes_the_commit_position() -> None:
         bench.delete_records(1)
     partition = bench.partition()
     driver = partition._driver
-    driver.committed, driver._applied_own = partition.log.base, 0
+    driver.committed, driver._applied_control = partition.log.base, 0
     driver._commit(opened)
     assert partition.log.base <= driver.committed
 
@@ -80,7 +80,7 @@ def test_retention_closes_the_active_segment_when_it_reaches_retention_bytes() -
     starts = []
     for _ in range(7):
         bench.produce(sized(10_000))
-        bench.partition().retain(NOW_MS)
+        bench.partition().apply_retention(NOW_MS)
         bench.settle()
         starts.append(bench.partition().log.log_start)
     assert starts == [0, 0, 0, 0, 0, 3, 3]
@@ -94,7 +94,7 @@ def test_burst_between_retention_passes_is_split_into_deletable_segments(
     bench.create(retention_bytes="1")
     for _ in range(8):
         bench.produce(sized(10_000))
-    bench.partition().retain(NOW_MS)
+    bench.partition().apply_retention(NOW_MS)
     bench.settle()
     assert bench.partition().log.log_start == 6
 

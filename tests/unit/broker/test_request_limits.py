@@ -19,7 +19,7 @@ from ringlog.client.protocol.groups import (
     CommitPartition,
 )
 from tests.unit.broker.core_bench import Bench, batch
-from tests.unit.broker.groups.office_bench import GROUP, TOPIC, User, fill, office
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC, ScriptedMember, fill, group_broker
 
 PARTITIONS = 20
 LAST_PARTITION = 1
@@ -43,7 +43,7 @@ def partitions(number: int) -> None:
 def partitions_in_all(number: int) -> None:
     bench = Bench(max_partitions=PARTITIONS)
     bench.create("t", 1)
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", number, 1000), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", number, 1000), m.Done)
 
 
 def name(length: int) -> None:
@@ -85,7 +85,7 @@ def metadata_of_a_commit(length: int) -> None:
     bench, user, topic_uuid = member()
     row = CommitPartition(TOPIC, topic_uuid, 0, 1, -1, "m" * min(length, 10_000))
     body = CommitOffsetsRequest(GROUP, user.name, user.epoch, [row])
-    answer = bench.ask(m.ApiKey.COMMIT_OFFSETS, body, CommitOffsetsResponse)
+    answer = bench.request(m.ApiKey.COMMIT_OFFSETS, body, CommitOffsetsResponse)
     raise_error(answer.results[0].error)
 
 
@@ -93,16 +93,16 @@ def partition_of_a_reset(number: int) -> None:
     bench, _, topic_uuid = member()
     rows = [ResetPartition(number, 0)]
     body = ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
-    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
-def member() -> tuple[Bench, User, bytes]:
-    bench, _, topic_uuid = office(LAST_PARTITION + 1)
+def member() -> tuple[Bench, ScriptedMember, bytes]:
+    bench, _, topic_uuid = group_broker(LAST_PARTITION + 1)
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     return bench, user, topic_uuid
 
 

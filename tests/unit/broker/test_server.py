@@ -18,12 +18,12 @@ from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.runtime.interface import Core
 from ringlog.broker.server import Server
 from ringlog.client.errors import BrokerStopping, StorageFailed
-from ringlog.registry.errors import RegistryAway
+from ringlog.registry.errors import RegistryUnreachable
 from ringlog.storage.errors import LogDirFailed, StorageError
-from tests.unit.broker.socket_bench import PATIENCE_S, is_ended
+from tests.unit.broker.socket_bench import TIMEOUT_S, is_closed_by_peer
 
 
-class Life:
+class ServerHarness:
     """A server that runs on the test's thread and calls `then` once it is ready."""
 
     def __init__(self, folder: Path, stop_timeout_ms: int = 20_000) -> None:
@@ -56,7 +56,7 @@ def nothing_is_left() -> Iterator[None]:
     threads, before = set(threading.enumerate()), descriptors()
     yield
     for thread in set(threading.enumerate()) - threads:
-        thread.join(PATIENCE_S)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
     assert descriptors() <= before
 
@@ -67,7 +67,7 @@ def test_server_closes_files_that_the_core_left_open(tmp_path: Path) -> None:
         life.server._data.directory.open("segment", create=True)
         life.server.request_stop()
 
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.then = serving
     assert life.server.serve() == 0
     assert not any(path.is_relative_to(tmp_path) for path in descriptors())
@@ -88,7 +88,7 @@ def test_server_announces_readiness_and_stops_the_core_once(
         on_done()
 
     caplog.set_level(logging.INFO, server_module.__name__)
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.ready.write_text("of a broker that was killed")
     life.then, life.core.stop.side_effect = serving, stop
     assert (life.server.serve(), life.server.failure) == (0, None)
@@ -101,14 +101,14 @@ def test_server_announces_readiness_and_stops_the_core_once(
 
 
 def test_startup_that_finishes_during_shutdown_announces_nothing(tmp_path: Path) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.core.start.side_effect = lambda _: life.server.request_stop()
     life.core.stop.side_effect = lambda done: (life.core.start.call_args.args[0](None), done())
     assert (life.server.serve(), life.lines) == (0, [])
 
 
 def test_core_startup_error_becomes_the_server_failure(tmp_path: Path) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.core.start.side_effect = lambda on_done: on_done(KeyError("bug"))
     with pytest.raises(KeyError):
         life.server.start()
@@ -116,18 +116,18 @@ def test_core_startup_error_becomes_the_server_failure(tmp_path: Path) -> None:
 
 
 def test_data_directory_stays_locked_until_shutdown(tmp_path: Path) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.then = lambda: None
     assert life.server.start() == life.server.endpoint
     try:
         with pytest.raises(TimeoutError):
             life.server.wait(0)
         with pytest.raises(StorageError):
-            Life(tmp_path).server.start()
+            ServerHarness(tmp_path).server.start()
         assert life.ready.exists(), "the file is the first one's"
     finally:
         assert life.server.stop() == 0
-    assert Life(tmp_path).server.serve() == 0
+    assert ServerHarness(tmp_path).server.serve() == 0
 
 
 @pytest.mark.parametrize("error", [KeyError("bug"), StorageFailed("no disk", hint="get one")])
@@ -139,7 +139,7 @@ def test_first_fatal_error_fails_all_pending_requests(
         life.server.fatal(ValueError("a second"))
         life.server.request_stop()
 
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.then = fail
     assert (life.server.serve(), life.server.failure) == (1, error)
     (call,) = life.core.abandon.mock_calls
@@ -149,14 +149,14 @@ def test_first_fatal_error_fails_all_pending_requests(
 
 
 def test_server_exits_after_a_second_core_failure(tmp_path: Path) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.core.stop.side_effect, life.core.abandon.side_effect = None, KeyError("again")
     life.then = lambda: life.server.fatal(ValueError("first"))
     assert (life.server.serve(), str(life.server.failure)) == (1, "first")
 
 
 def test_hung_shutdown_is_aborted(tmp_path: Path) -> None:
-    life = Life(tmp_path, stop_timeout_ms=100)
+    life = ServerHarness(tmp_path, stop_timeout_ms=100)
     life.core.stop.side_effect = None
     assert life.server.serve() == 1
     assert "stop_timeout_ms = 100" in str(life.server.failure)
@@ -179,15 +179,15 @@ def refuse_opens(monkeypatch: pytest.MonkeyPatch, name: str, while_: Callable[[]
 def test_startup_out_of_descriptors_closes_excess_connections_and_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     monkeypatch.setattr(server_module, "connection_cap", lambda *_: 0)
-    tries = iter(range(PATIENCE_S * 1000))
+    tries = iter(range(TIMEOUT_S * 1000))
     with socket.socket() as stranger:
 
         def is_held() -> bool:
             assert life.server.endpoint is not None
             stranger.connect_ex((life.server.endpoint.host, life.server.endpoint.port))
-            return next(tries) == 0 or not is_ended(stranger)
+            return next(tries) == 0 or not is_closed_by_peer(stranger)
 
         refuse_opens(monkeypatch, name, is_held)
         assert life.server.serve() == 0
@@ -197,7 +197,7 @@ def test_startup_out_of_descriptors_closes_excess_connections_and_continues(
 def test_stop_aborts_a_startup_waiting_for_a_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     tries = iter(range(100))
     refuse_opens(monkeypatch, "durable-marks", lambda: next(tries) >= 0)
     life.server.request_stop()
@@ -208,14 +208,14 @@ def test_stop_aborts_a_startup_waiting_for_a_descriptor(
 def test_worker_waits_for_a_descriptor_until_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     tries: list[None] = []
 
     def stop_at_the_third() -> bool:
         tries.append(None)
         if len(tries) == 3:
             life.server.request_stop()
-        return len(tries) < PATIENCE_S * 1000
+        return len(tries) < TIMEOUT_S * 1000
 
     def open_one() -> None:
         directory = life.server._directory
@@ -227,7 +227,7 @@ def test_worker_waits_for_a_descriptor_until_shutdown(
     refuse_opens(monkeypatch, "wanted", stop_at_the_third)
     life.then = open_one
     assert life.server.serve() == 0
-    assert 3 <= len(tries) < PATIENCE_S * 1000
+    assert 3 <= len(tries) < TIMEOUT_S * 1000
 
 
 @pytest.fixture
@@ -237,7 +237,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     for name in (
         "os._exit", "gc.freeze", "sys.setswitchinterval", "logging.basicConfig", "threading.Timer",
         "ringlog.broker.server.limit_arenas", "faulthandler.dump_traceback_later", "signal.alarm",
-        "ringlog.broker.server.hear_signals", "ringlog.broker.runtime.stdio.divert",
+        "ringlog.broker.server.handle_signals", "ringlog.broker.runtime.stdio.install",
         "ringlog.broker.runtime.stdio.drain", "signal.getsignal",
     ):  # fmt: skip
         monkeypatch.setattr(name, getattr(stand_in, name.rpartition(".")[2]))
@@ -278,7 +278,7 @@ def test_first_signal_stops_cleanly_and_second_exits_unless_it_is_sighup(
 def test_forced_exit_is_armed_by_the_caller_not_the_reactor(
     tmp_path: Path, end: Callable[[Server], None]
 ) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.server._give_up = give_up = mock.Mock()
     end(life.server)
     armed = give_up.call_count
@@ -306,15 +306,15 @@ def test_failed_run_prints_one_error_line(
 def test_unavailable_registry_is_not_a_failure_after_a_stop_request(
     tmp_path: Path, is_stopped: bool, code: int
 ) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     if is_stopped:
         life.server.request_stop()
-    with mock.patch.object(server_module, "open_registry", side_effect=RegistryAway("away")):
+    with mock.patch.object(server_module, "open_registry", side_effect=RegistryUnreachable("away")):
         assert life.server.serve() == code
 
 
 def test_callback_exception_is_fatal_and_closes_the_registry(tmp_path: Path) -> None:
-    life = Life(tmp_path)
+    life = ServerHarness(tmp_path)
     life.core.stop.side_effect = KeyError("bug")
     with mock.patch.object(server_module, "open_registry") as open_registry:
         assert life.server.serve() == 1

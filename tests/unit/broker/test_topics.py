@@ -21,7 +21,7 @@ from ringlog.registry.standalone import FORMAT
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.state_file import write_state
-from ringlog.storage.state.offset_ceiling import LEAST_AHEAD
+from ringlog.storage.state.offset_ceiling import MIN_RESERVE
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call
 from tests.unit.broker.core_bench import Bench, batch, sized
@@ -65,7 +65,7 @@ def test_directory_of_another_topic_is_never_overwritten() -> None:
     bench.stop()
     # Simulate a restored registry: the topic is unknown, but its files exist.
     write_state(bench.disk.directory(), "registry.json", RegistryState(), format=FORMAT)
-    after = bench.next_life(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
+    after = bench.restart_on(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
     with pytest.raises(PartitionDamaged, match="holds partition 0 of topic t"):
         after.create()
     assert after.disk.directory().exists("t-0")
@@ -147,7 +147,7 @@ def test_memory_topic_loses_records_on_restart_but_continues_its_offsets() -> No
 
 
 @pytest.mark.parametrize("policy", ["majority", "os"])
-@pytest.mark.parametrize("count", [1, 2 * LEAST_AHEAD])
+@pytest.mark.parametrize("count", [1, 2 * MIN_RESERVE])
 def test_memory_topic_reuses_no_offset_after_a_power_loss(policy: str, count: int) -> None:
     bench = Bench()
     bench.create(storage="memory", flush_policy=policy)
@@ -158,7 +158,7 @@ def test_memory_topic_reuses_no_offset_after_a_power_loss(policy: str, count: in
         used = end + 1 + count
         bench = bench.crashed()
         end = bench.offset_at(m.EARLIEST)
-        assert used <= end <= used + max(1 + count, LEAST_AHEAD)
+        assert used <= end <= used + max(1 + count, MIN_RESERVE)
         bench = bench.crashed()
         assert bench.offset_at(m.LATEST) == end, "a life without records skips nothing"
 
@@ -168,7 +168,7 @@ def test_memory_topic_rarely_waits_for_the_disk() -> None:
     bench.create(storage="memory")
     before = bench.disk.flush_count
     for _ in range(14):
-        bench.produce(batch(*[b"a"] * (LEAST_AHEAD // 2)))
+        bench.produce(batch(*[b"a"] * (MIN_RESERVE // 2)))
     assert bench.disk.flush_count - before == 3
 
 
@@ -230,7 +230,7 @@ def test_non_durable_topics_log_a_warning_at_startup(caplog: pytest.LogCaptureFi
         assert text in caplog.text
     assert "topic safe" not in caplog.text
     body = m.DescribeBrokerRequest()
-    described = after.ask(m.ApiKey.DESCRIBE_BROKER, body, m.DescribeBrokerResponse)
+    described = after.request(m.ApiKey.DESCRIBE_BROKER, body, m.DescribeBrokerResponse)
     assert len(described.warnings) == 3
 
 
@@ -239,7 +239,7 @@ def test_topic_life_cycle_is_logged(caplog: pytest.LogCaptureFixture) -> None:
         caplog.set_level(logging.INFO, f"ringlog.broker.{name}")
     bench = Bench()
     bench.create(partitions=2)
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", 5, 1000), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", 5, 1000), m.Done)
     bench.alter(retention_ms="5000", flush_policy="os")
     bench.alter(retention_ms=None)
     bench.delete()

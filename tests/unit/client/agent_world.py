@@ -4,11 +4,11 @@ from typing import TypeVar, cast
 
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
-from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.fetch.requests import LeaderRequest
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.operations import Waits, run
-from ringlog.client.network.requests import Answer, AtBroker, Request
+from ringlog.client.network.operations import Operation, run
+from ringlog.client.network.requests import AtBroker, Request, Response
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import TopicPartition
@@ -17,7 +17,7 @@ from tests.unit.client.fetch_world import FetchWorld
 T = TypeVar("T")
 
 
-class QuietSession:
+class FakeSession:
     """A fake session that records requests instead of sending them."""
 
     def __init__(self, metadata: MetadataCache) -> None:
@@ -34,12 +34,12 @@ class QuietSession:
         self.refreshed += topics
 
 
-class QuietClient:
+class FakeClient:
     """A fake client whose `post` runs the harness on the calling thread."""
 
     def __init__(self, world: "AgentWorld", metadata: MetadataCache) -> None:
         self.config = ClientConfig(("a:1",), request_timeout_ms=3_000)
-        self.session = QuietSession(metadata)
+        self.session = FakeSession(metadata)
         self.world = world
 
     def post(self, _fn: object) -> None:
@@ -51,13 +51,13 @@ class AgentWorld(FetchWorld):
 
     def __init__(self, partitions: int = 1, *, reset: str = "earliest") -> None:
         super().__init__(partitions, reset=reset)
-        self.client = QuietClient(self, self.metadata)
+        self.client = FakeClient(self, self.metadata)
         self.session = self.client.session
         self.agent = FetchAgent(cast("Client", self.client), self.fetcher, max_wait_ms=500)
-        self.deaf = False
+        self.drop_requests = False
         self.closed = False
 
-    def go(self, call: Waits[T]) -> T:
+    def run_operation(self, call: Operation[T]) -> T:
         """Run an operation that may wait and invoke callbacks, but sends no requests itself."""
         return run(cast("Client", self.client), self.agent.changed, call)
 
@@ -67,29 +67,29 @@ class AgentWorld(FetchWorld):
 
     def turn(self) -> int | None:
         self.now_ms += 2_000
-        return self.agent.turn(self.now_ms)
+        return self.agent.tick(self.now_ms)
 
     def run(self, rounds: int = 3) -> None:
         for _ in range(rounds):
             self.turn()
-            if not self.deaf:
-                for request in self.asked():
+            if not self.drop_requests:
+                for request in self.take_requests():
                     self.answer(request)
 
-    def asked(self) -> list[Request]:
+    def take_requests(self) -> list[Request]:
         asked, self.session.submitted = self.session.submitted, []
         return asked
 
     def answer(self, request: Request, error: RinglogError | None = None) -> None:
         """Complete a request with `error`, or by default with a healthy leader's response."""
-        answer = Answer(error=error)
+        answer = Response(error=error)
         if error is None and isinstance(request.body, MetadataRequest):
-            answer = Answer(MetadataResponse("c", 0, [], []))  # a round-trip time probe
+            answer = Response(MetadataResponse("c", 0, [], []))  # a round-trip time probe
         elif error is None:
             assert isinstance(request.route, AtBroker)
-            outgoing = Outgoing(request.route.broker_id, request.body, [], [])  # type: ignore[arg-type]  # Fetch or ListOffsets
+            outgoing = LeaderRequest(request.route.broker_id, request.body, [], [])  # type: ignore[arg-type]  # Fetch or ListOffsets
             answer = self.leader.answer(outgoing)
         request.on_done(answer, self.now_ms)
 
-    def place(self, number: int = 0) -> TopicPartition:
+    def topic_partition(self, number: int = 0) -> TopicPartition:
         return TopicPartition("t", number)

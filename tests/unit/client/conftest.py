@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.client.group.calls_world import World
+from tests.unit.client.group.consumer_world import World
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import random
 from collections.abc import Sequence
 
 from ringlog.client.consumer.config import Deserializer
-from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -17,10 +17,10 @@ from ringlog.client.errors import (
     RinglogError,
 )
 from ringlog.client.fetch.fetcher import Fetcher
-from ringlog.client.fetch.partition_state import Slot
-from ringlog.client.fetch.requests import FetchLimits, Outgoing
+from ringlog.client.fetch.partition_state import FetchState
+from ringlog.client.fetch.requests import FetchLimits, LeaderRequest
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
@@ -58,9 +58,9 @@ class Leader:
         self.end = [0] * partitions
         self.keys = 0
         """The number of distinct record keys. With 0, records have no key."""
-        self.led = [[(number % 2, 1)] for number in range(partitions)]
+        self.leader_history = [[(number % 2, 1)] for number in range(partitions)]
         """Each partition's history of (leader id, epoch), with the current leader last."""
-        self.away: set[int] = set()
+        self.unavailable: set[int] = set()
         """Partitions whose fetches fail with Busy."""
         self.damaged: set[tuple[int, int]] = set()
         """The (partition, base offset) of batches whose fetches fail with PartitionDamaged."""
@@ -70,7 +70,7 @@ class Leader:
         offsets = range(base, base + count)
         values = [b"%d:%d" % (partition, offset) + b"." * padding for offset in offsets]
         times = [1_000 * offset for offset in offsets]
-        epoch = self.led[partition][-1][1]
+        epoch = self.leader_history[partition][-1][1]
         keys = [b"%d" % (offset % self.keys) for offset in offsets] if self.keys else None
         batch = encode_batch(
             values, keys=keys, timestamps=times, base_offset=base, leader_epoch=epoch
@@ -83,14 +83,22 @@ class Leader:
         self.start[partition] = max(self.start[partition], min(before, self.end[partition]))
 
     def move(self, partition: int, broker_id: int) -> None:
-        self.led[partition].append((broker_id, self.led[partition][-1][1] + 1))
+        self.leader_history[partition].append(
+            (broker_id, self.leader_history[partition][-1][1] + 1)
+        )
 
-    def refusal(self, partition: int, broker_id: int, trouble: random.Random | None) -> ErrorInfo:
+    def not_leader_error(
+        self, partition: int, broker_id: int, fault_rng: random.Random | None
+    ) -> ErrorInfo:
         """Return a non-leader's NotLeader error. With `fault_rng`, it may name the wrong leader."""
-        leader, epoch = self.led[partition][-1]
-        match 0 if trouble is None else trouble.randrange(6):
+        leader, epoch = self.leader_history[partition][-1]
+        match 0 if fault_rng is None else fault_rng.randrange(6):
             case 3:
-                leader, epoch = trouble.choice(self.led[partition]) if trouble else (leader, epoch)
+                leader, epoch = (
+                    fault_rng.choice(self.leader_history[partition])
+                    if fault_rng
+                    else (leader, epoch)
+                )
             case 4:
                 leader = broker_id
             case 5:
@@ -108,13 +116,13 @@ class Leader:
         may exceed both limits.
         """
         at, start, end = row.partition, self.start[row.partition], self.end[row.partition]
-        if at in self.away:
+        if at in self.unavailable:
             return FetchResult(-1, -1, -1, Busy("it is away").info())
         if row.leader_epoch >= 0:
             assert row.leader_epoch == self.epochs[at][row.offset - 1], "wrong leader epoch"
         if not start <= row.offset <= end:
             return FetchResult(end, start, -1, OffsetOutOfRange("gone").info())
-        room = min(row.max_bytes, left)
+        limit = min(row.max_bytes, left)
         data = b""
         for base, count, batch in self.batches[at]:
             if base + count <= row.offset:
@@ -123,7 +131,7 @@ class Leader:
                 if data:
                     break
                 return FetchResult(end, start, -1, PartitionDamaged("it is lost").info())
-            if (data or frames) and len(data) + len(batch) > (room if data else left):
+            if (data or frames) and len(data) + len(batch) > (limit if data else left):
                 break
             data += batch
         if not data:
@@ -131,7 +139,7 @@ class Leader:
         frames.append(data)
         return FetchResult(end, start, len(frames) - 1)
 
-    def look(self, row: ListOffsetsPartition) -> ListOffsetsResult:
+    def list_offset(self, row: ListOffsetsPartition) -> ListOffsetsResult:
         start, end = self.start[row.partition], self.end[row.partition]
         if row.timestamp_ms == EARLIEST:
             return ListOffsetsResult(start, -1)
@@ -140,33 +148,33 @@ class Leader:
         offset = max(start, -(-row.timestamp_ms // 1_000))
         return ListOffsetsResult(offset if offset < end else -1, -1)
 
-    def answer(self, request: Outgoing, trouble: random.Random | None = None) -> Answer:
+    def answer(self, request: LeaderRequest, trouble: random.Random | None = None) -> Response:
         """Return the broker's response to a request, with random faults if `fault_rng` is given."""
         if trouble is not None and trouble.random() < 0.15:
-            return Answer(error=NoBrokerReachable("cut"), lost=True)
+            return Response(error=NoBrokerReachable("cut"), lost=True)
         if not isinstance(request.body, FetchRequest):
             rows = [
-                self.look(row)
-                if self.led[row.partition][-1][0] == request.broker_id
+                self.list_offset(row)
+                if self.leader_history[row.partition][-1][0] == request.broker_id
                 else ListOffsetsResult(
-                    -1, -1, self.refusal(row.partition, request.broker_id, trouble)
+                    -1, -1, self.not_leader_error(row.partition, request.broker_id, trouble)
                 )
                 for row in request.body.partitions
             ]
-            return Answer(ListOffsetsResponse(rows))
+            return Response(ListOffsetsResponse(rows))
         frames: list[bytes] = []
         results = []
         for row in request.body.partitions:
             if trouble is not None and trouble.random() < 0.1:
                 error: BrokerError = trouble.choice((NotLeader("moved"), Busy("full")))
                 results.append(FetchResult(-1, -1, -1, error.info()))
-            elif self.led[row.partition][-1][0] != request.broker_id:
-                info = self.refusal(row.partition, request.broker_id, trouble)
+            elif self.leader_history[row.partition][-1][0] != request.broker_id:
+                info = self.not_leader_error(row.partition, request.broker_id, trouble)
                 results.append(FetchResult(-1, -1, -1, info))
             else:
                 left = request.body.max_bytes - sum(map(len, frames))
                 results.append(self.fetch(row, frames, left))
-        return Answer(FetchResponse(results), frames)
+        return Response(FetchResponse(results), frames)
 
 
 def topic_metadata(partitions: int, topic: str = "t", uuid: bytes = UUID) -> TopicMetadata:
@@ -196,48 +204,48 @@ class FetchWorld:
         self.leader = Leader(partitions)
         self.metadata = metadata_of(partitions)
         self.fetcher = Fetcher(limits, reset=reset, backoff=Backoff(), rng=random.Random(1))
-        self.hand_out = HandOut(self.fetcher, contextlib.nullcontext(), key, value)
+        self.decoder = RecordDecoder(self.fetcher, contextlib.nullcontext(), key, value)
         self.now_ms = 0
 
     def assign(self, *numbers: int, target_ms: int = EARLIEST) -> None:
         self.fetcher.assign([TopicPartition("t", number) for number in numbers], target_ms)
 
-    def slot(self, number: int = 0) -> Slot:
-        return self.fetcher.slots[TopicPartition("t", number)]
+    def partition_state(self, number: int = 0) -> FetchState:
+        return self.fetcher.states[TopicPartition("t", number)]
 
-    def ask(self) -> list[Outgoing]:
+    def due_requests(self) -> list[LeaderRequest]:
         """Advance the clock past the longest backoff, and return the requests that are due."""
         self.now_ms += 2_000
-        return self.fetcher.turn(self.now_ms, self.metadata)
+        return self.fetcher.build_requests(self.now_ms, self.metadata)
 
-    def one(self) -> Outgoing:
-        (request,) = self.ask()
+    def only_request(self) -> LeaderRequest:
+        (request,) = self.due_requests()
         return request
 
-    def reply(self, request: Outgoing, answer: Answer | None = None) -> None:
+    def reply(self, request: LeaderRequest, answer: Response | None = None) -> None:
         """Deliver the given response, or by default a healthy leader's response."""
-        self.fetcher.on_answer(request, answer or self.leader.answer(request), self.now_ms)
+        self.fetcher.on_response(request, answer or self.leader.answer(request), self.now_ms)
 
-    def refuse(self, request: Outgoing, error: RinglogError) -> None:
-        self.reply(request, Answer(error=error))
+    def refuse(self, request: LeaderRequest, error: RinglogError) -> None:
+        self.reply(request, Response(error=error))
 
-    def go_on(self, rounds: int = 2) -> None:
+    def exchange(self, rounds: int = 2) -> None:
         """Exchange requests and responses. Two rounds look up a position and fetch from it."""
         for _ in range(rounds):
-            for request in self.ask():
+            for request in self.due_requests():
                 self.reply(request)
 
     def take(self, most: int = 1_000) -> list[Record]:
         records: list[Record] = []
-        assert self.hand_out.take(most, records.extend) == len(records)
+        assert self.decoder.take(most, records.extend) == len(records)
         return records
 
     def offsets(self, most: int = 1_000) -> list[int]:
         return [record.offset for record in self.take(most)]
 
 
-def fetched(*results: FetchResult, frames: Sequence[bytes] = ()) -> Answer:
-    return Answer(FetchResponse(list(results)), list(frames), address="b:1")
+def fetched(*results: FetchResult, frames: Sequence[bytes] = ()) -> Response:
+    return Response(FetchResponse(list(results)), list(frames), address="b:1")
 
 
 def ready(records: int = 10, **settings: str) -> FetchWorld:
@@ -245,7 +253,7 @@ def ready(records: int = 10, **settings: str) -> FetchWorld:
     world = FetchWorld(1, **settings)  # type: ignore[arg-type]  # kwargs
     world.leader.append(0, records)
     world.assign(0)
-    world.go_on(1)
+    world.exchange(1)
     return world
 
 

@@ -17,8 +17,16 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from _typeshed import TraceFunction
 
-PATIENCE_S = 30
-_PLACES = ("CALL", "RESUME", "JUMP_BACKWARD", "POP_JUMP_BACKWARD", "BUILD", "MAKE", "GET_ITER")
+TIMEOUT_S = 30
+_INTERRUPTIBLE_OPCODES = (
+    "CALL",
+    "RESUME",
+    "JUMP_BACKWARD",
+    "POP_JUMP_BACKWARD",
+    "BUILD",
+    "MAKE",
+    "GET_ITER",
+)
 
 
 def interrupt_everywhere(
@@ -41,10 +49,10 @@ def interrupt_everywhere(
         # Prevent thread switches inside the trace function, where the untraced code would have
         # none.
         interval_s = sys.getswitchinterval()
-        sys.setswitchinterval(PATIENCE_S)
+        sys.setswitchinterval(TIMEOUT_S)
         try:
             thread.start()
-            thread.join(PATIENCE_S)
+            thread.join(TIMEOUT_S)
         finally:
             sys.setswitchinterval(interval_s)
         assert not thread.is_alive(), f"the call hangs when interrupted {one.where}"
@@ -63,7 +71,7 @@ class _Interruption:
         self.error: BaseException | None = None
         self.raised: BaseException | None = None
         self._call, self._handler, self._left = call, handler, place
-        self._behind: dict[types.FrameType, str] = {}
+        self._previous_opcode: dict[types.FrameType, str] = {}
 
     def run(self) -> None:
         try:
@@ -80,13 +88,13 @@ class _Interruption:
         frame.f_trace = self._trace  # Python 3.13+ needs this to report opcodes
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         if event == "opcode" and not self.where:
-            behind = self._behind.get(frame, "")
-            self._behind[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            if behind.startswith(_PLACES):
+            previous = self._previous_opcode.get(frame, "")
+            self._previous_opcode[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+            if previous.startswith(_INTERRUPTIBLE_OPCODES):
                 self._left -= 1
             if self._left < 0:
                 self.where = f"in {frame.f_code.co_qualname}, line {frame.f_lineno}"
-                self._behind.clear()
+                self._previous_opcode.clear()
                 sys.settrace(None)  # interrupt only once, then run at full speed
                 self._interrupt()
         return self._trace

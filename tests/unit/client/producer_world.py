@@ -4,18 +4,18 @@ import random
 
 from ringlog.client.errors import BrokerError, NoBrokerReachable, RinglogError
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.requests import ANY_BROKER, Answer, Request
+from ringlog.client.network.requests import ANY_BROKER, Request, Response
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import (
-    Closed,
-    Ended,
+    Completed,
+    Encoded,
     Produce,
     WantMetadata,
     WantProducerId,
     Withdraw,
 )
-from ringlog.client.producer.sender import ProducerCore
+from ringlog.client.producer.sender import Sender
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,
@@ -39,15 +39,15 @@ class World:
         self.wall_ms = 1_000_000
         self.metadata = MetadataCache()
         self.sent: list[Produce] = []
-        self.ended: list[Ended] = []
-        self.closed: list[Closed] = []
+        self.ended: list[Completed] = []
+        self.closed: list[Encoded] = []
         self.withdrawn: list[Request] = []
         self.wants_metadata = 0
         self.asked_about: set[str] = set()
         self.wants_id = 0
         self.lead(1, 1)
         values = {"batch_size": 4, "delivery_timeout_ms": 10_000, "linger_ms": 100, **settings}
-        self.core = ProducerCore(
+        self.core = Sender(
             ProducerConfig(**values),  # type: ignore[arg-type]  # kwargs
             self.metadata,
             random.Random(3),
@@ -90,7 +90,7 @@ class World:
         due_ms = self.core.next_deadline_ms()
         if due_ms is not None and due_ms <= self.now_ms:
             self.core.on_deadline(self.now_ms)
-        self.core.turn(self.now_ms, self.wall_ms)
+        self.core.run_once(self.now_ms, self.wall_ms)
         for effect in self.core.take_effects():
             match effect:
                 case Produce():
@@ -102,12 +102,12 @@ class World:
                     )
                     carrier.sent = True
                     for batch in effect.batches:
-                        batch.carrier = carrier
+                        batch.request = carrier
                     self.sent.append(effect)
-                case Ended():
+                case Completed():
                     self.ended.append(effect)
                     effect.batch.finish(effect.base_offset, effect.error)
-                case Closed():
+                case Encoded():
                     self.closed.append(effect)
                 case WantProducerId():
                     self.wants_id += 1
@@ -138,14 +138,14 @@ class World:
             ProduceResult(one, 0) if isinstance(one, int) else ProduceResult(-1, 0, info(one))
             for one in results
         ]
-        self.core.on_produced(produce, Answer(ProduceResponse(rows)), self.now_ms)
+        self.core.on_produced(produce, Response(ProduceResponse(rows)), self.now_ms)
         self.turn()
 
     def fail(self, produce: Produce, error: RinglogError, *, sent: bool = True) -> None:
-        self.core.on_produced(produce, Answer(error=error, sent=sent, lost=sent), self.now_ms)
+        self.core.on_produced(produce, Response(error=error, sent=sent, lost=sent), self.now_ms)
         self.turn()
 
-    def proven(self) -> None:
+    def ack_first_batch(self) -> None:
         """Get a first batch acknowledged, after which several batches may be in flight."""
         self.open()
         self.give_id()

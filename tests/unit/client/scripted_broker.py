@@ -181,7 +181,7 @@ class ScriptedBroker:
                 return self._fetch(body)
             case ApiKey.LIST_OFFSETS:
                 assert isinstance(body, ListOffsetsRequest)
-                return ListOffsetsResponse([self._look(row) for row in body.partitions])
+                return ListOffsetsResponse([self._list_offset(row) for row in body.partitions])
             case ApiKey.CREATE_TOPIC:
                 return CreateTopicResponse(b"u" * 16, 2, ("fragile",))
             case _:
@@ -229,7 +229,7 @@ class ScriptedBroker:
             return None
         return FetchResponse(results), frames
 
-    def _look(self, row: ListOffsetsPartition) -> ListOffsetsResult:
+    def _list_offset(self, row: ListOffsetsPartition) -> ListOffsetsResult:
         log = self.logs.get((row.topic, row.partition), [])
         start = self.log_starts.get((row.topic, row.partition), 0)
         if row.timestamp_ms in {EARLIEST, LATEST}:

@@ -22,8 +22,8 @@ class ScriptedCluster:
 
     def __init__(self) -> None:
         self.brokers = {number: ScriptedBroker({}, broker_id=number) for number in (1, 2, 3)}
-        self.led = {0: 1, 1: 2, 2: 3, 3: 2}
-        self.seen_led = {number: dict(self.led) for number in self.brokers}
+        self.leaders = {0: 1, 1: 2, 2: 3, 3: 2}
+        self.leaders_seen_by = {number: dict(self.leaders) for number in self.brokers}
         """Each broker's own view of the partition leaders."""
         self.answers: dict[tuple[int, ApiKey], object] = {}
         for number, broker in self.brokers.items():
@@ -42,14 +42,14 @@ class ScriptedCluster:
             return self.answers[number, api]
         if api is ApiKey.METADATA:
             endpoints = [BrokerEndpoint(one, b.address) for one, b in self.brokers.items()]
-            rows = [PartitionMetadata(p, leader, 1, [leader]) for p, leader in self.led.items()]
+            rows = [PartitionMetadata(p, leader, 1, [leader]) for p, leader in self.leaders.items()]
             return MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
         if api is ApiKey.DESCRIBE_TOPIC:
             described = [
                 PartitionDescription(p, leader, 1, [leader], 5, 7, 8, 100 * number)
                 if leader == number
                 else PartitionDescription(p, leader, 1, [leader], -1, -1, -1, -1)
-                for p, leader in self.seen_led[number].items()
+                for p, leader in self.leaders_seen_by[number].items()
             ]
             return DescribeTopicResponse("t", UUID, "online", 1, {}, [], described)
         return None

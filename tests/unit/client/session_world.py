@@ -5,10 +5,10 @@ import random
 import msgspec
 
 from ringlog.client.errors import BrokerError, ErrorInfo
-from ringlog.client.network.network_client import Session
-from ringlog.client.network.pool import Answered, Close, Open, Send
-from ringlog.client.network.requests import ANY_BROKER, PATIENCE_MS, Answer, Request, Route
-from ringlog.client.network.traffic import Transit
+from ringlog.client.network.network_client import NetworkClient
+from ringlog.client.network.pool import Close, Completed, Open, Send
+from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS, Request, Response, Route
+from ringlog.client.network.traffic import TransferState
 from ringlog.client.protocol import framing
 from ringlog.client.protocol.messages import (
     APIS,
@@ -44,9 +44,9 @@ class SessionWorld:
     def __init__(self, *bootstrap: str, **settings: int) -> None:
         self.now_ms = 0
         self.config = ClientConfig(bootstrap or ("a:1",), **settings)  # type: ignore[arg-type]  # kwargs
-        self.transit = Transit()
+        self.transit = TransferState()
         """The transport statistics that are reported for every connection."""
-        self.session = Session(
+        self.session = NetworkClient(
             self.config, random.Random(1), client_version="0.1.0", transit=lambda *_: self.transit
         )
         self.brokers = {"a:1": 1, "b:2": 2, "c:3": 3}
@@ -60,7 +60,7 @@ class SessionWorld:
         self.opening: list[str] = []
         self.closed: list[str] = []
         self.inbox: list[Sent] = []
-        self.answers: list[tuple[Request, Answer]] = []
+        self.answers: list[tuple[Request, Response]] = []
 
     def ask(
         self,
@@ -69,7 +69,7 @@ class SessionWorld:
         *,
         timeout_ms: int = 5_000,
         retry: bool = True,
-        look_ms: int = PATIENCE_MS,
+        look_ms: int = LEADER_CHECK_MS,
         follows_rows: bool = False,
     ) -> Request:
         request = Request(
@@ -78,19 +78,19 @@ class SessionWorld:
             timeout_ms=timeout_ms,
             on_done=lambda _a, _n: None,
             retry=retry,
-            look_ms=look_ms,
-            follows_rows=follows_rows,
+            leader_check_ms=look_ms,
+            retry_partition_errors=follows_rows,
         )
         self.session.submit(request, self.now_ms)
-        self.act()
+        self.apply_effects()
         return request
 
-    def answer_of(self, request: Request) -> Answer | None:
+    def answer_of(self, request: Request) -> Response | None:
         found = [answer for one, answer in self.answers if one is request]
         assert len(found) <= 1, "answered twice"
         return found[0] if found else None
 
-    def act(self) -> None:
+    def apply_effects(self) -> None:
         """Process the pending effects, queueing those that need a broker's response."""
         while effects := self.session.take_effects():
             for effect in effects:
@@ -101,7 +101,7 @@ class SessionWorld:
                         self.closed.append(address)
                     case Send(address, frames):
                         self.inbox.append(Sent(address, frames))
-                    case Answered(request, answer):
+                    case Completed(request, answer):
                         self.answers.append((request, answer))
                         request.on_done(answer, self.now_ms)
 
@@ -111,17 +111,17 @@ class SessionWorld:
         while (due_ms := self.session.next_deadline_ms()) is not None and due_ms <= until_ms:
             self.now_ms = max(self.now_ms, due_ms)
             self.session.on_deadline(self.now_ms)
-            self.act()
+            self.apply_effects()
         self.now_ms = until_ms
 
     def open(self, address: str) -> None:
         """Complete a pending connection attempt and its version handshake."""
         self.opening.remove(address)
         self.session.on_opened(address)
-        self.act()
-        self.reply(self.take(ApiKey.VERSIONS), self.greeting(self.brokers[address]))
+        self.apply_effects()
+        self.reply(self.take(ApiKey.VERSIONS), self.versions_response(self.brokers[address]))
 
-    def greeting(self, broker_id: int) -> VersionsResponse:
+    def versions_response(self, broker_id: int) -> VersionsResponse:
         rows = [ApiVersions(key, *versions) for key, versions in self.versions.items()]
         return VersionsResponse("cluster", broker_id, "9.9.9", rows, 1000 * broker_id, 16, 0)
 
@@ -132,7 +132,7 @@ class SessionWorld:
     def lose(self, address: str, reason: str = "the connection was closed") -> None:
         self.inbox = [sent for sent in self.inbox if sent.address != address]
         self.session.on_closed(address, reason, self.now_ms)
-        self.act()
+        self.apply_effects()
 
     def take(self, api: ApiKey) -> Sent:
         for sent in self.inbox:
@@ -152,12 +152,12 @@ class SessionWorld:
             content = body
         header = framing.encode_response(sent.correlation_id, error, content)
         self.session.on_message(sent.address, [header, *frames], self.now_ms)
-        self.act()
+        self.apply_effects()
 
     def refresh(self, *topics: str) -> None:
         """Trigger a metadata refresh and respond to it."""
         self.session.refresh(topics, self.now_ms)
-        self.act()
+        self.apply_effects()
         self.wait(100)
         self.reply_metadata()
 

@@ -17,7 +17,7 @@ from tests.unit.client.group.group_world import joined
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
-def is_cut(place: int, call: Callable[[], object]) -> bool:
+def interrupt_at(place: int, call: Callable[[], object]) -> bool:
     """Interrupt `call` at its `place`-th function entry or built-in return.
 
     Return False if the call finished before reaching that point.
@@ -47,10 +47,10 @@ def is_cut(place: int, call: Callable[[], object]) -> bool:
 def test_interrupted_delivery_of_records_is_atomic(mode: str, most: int) -> None:
     for place in itertools.count():
         world, client = joined(4, group_mode=mode)
-        client.attend()
+        client.handle_events()
         got: list[Record] = []
         source = client.sources[mode == "ordered"]
-        if not is_cut(place, partial(source.take, most, got.extend)):
+        if not interrupt_at(place, partial(source.take, most, got.extend)):
             break
         got += client.take()
         assert [one.offset for one in got] == [0, 1, 2, 3], place
@@ -65,7 +65,7 @@ def test_record_sent_after_an_interrupted_send_is_delivered_without_a_flush() ->
     with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address, linger_ms=1) as producer:
         for place in itertools.count():
             producer.send("t", b"before").result(20)
-            if not is_cut(place, partial(producer.send, "t", b"cut")):
+            if not interrupt_at(place, partial(producer.send, "t", b"cut")):
                 break
             done = threading.Event()
             producer.send("t", b"behind").add_done_callback(
@@ -83,7 +83,7 @@ def test_io_thread_still_wakes_after_an_interrupted_post() -> None:
             assert done.acquire(timeout=5), place
             while not client._asleep:
                 time.sleep(0.001)
-            if not is_cut(place, partial(client.post, lambda _: None)):
+            if not interrupt_at(place, partial(client.post, lambda _: None)):
                 break
 
 

@@ -2,13 +2,13 @@
 
 from ringlog.client.errors import Busy, ClientClosed, PartitionDamaged, RinglogError
 from ringlog.client.fetch.health import health_of
-from ringlog.client.fetch.partition_state import Slot
+from ringlog.client.fetch.partition_state import FetchState
 from ringlog.client.health import Health
 from ringlog.storage.types import TopicPartition
 
 
-def slot(number: int, *, waits: bool = False, error: RinglogError | None = None) -> Slot:
-    one = Slot(TopicPartition("t", number))
+def slot(number: int, *, waits: bool = False, error: RinglogError | None = None) -> FetchState:
+    one = FetchState(TopicPartition("t", number))
     one.start_at(0)
     if waits:
         one.back_off(Busy("full", hint="later"), 50)

@@ -23,11 +23,11 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.batch import check_batch
 from tests.unit.client.scripted_broker import ScriptedBroker
-from tests.unit.client.test_ctrl_c_anywhere import is_cut
+from tests.unit.client.test_ctrl_c_anywhere import interrupt_at
 
 STEP = 29
 """Test only every n-th point, since each opens connections. Use 1 after changing the I/O loop."""
-PATIENCE_S = 10
+TIMEOUT_S = 10
 
 # A socket or coroutine that is interrupted during creation is left to the garbage collector.
 pytestmark = pytest.mark.filterwarnings(
@@ -66,10 +66,10 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 
 def finish(loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]) -> None:
-    loop.run_until_complete(asyncio.wait_for(call, PATIENCE_S))
+    loop.run_until_complete(asyncio.wait_for(call, TIMEOUT_S))
 
 
-def is_struck(
+def interrupt_task_at(
     place: int, loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]
 ) -> bool:
     """Run `call` as a task, interrupt the loop at `place`, and let the task finish.
@@ -78,9 +78,9 @@ def is_struck(
     """
     task = loop.create_task(call)
     task.add_done_callback(lambda _: loop.stop())
-    was_cut = is_cut(place, loop.run_forever)
+    was_cut = interrupt_at(place, loop.run_forever)
     if was_cut:
-        timer = loop.call_later(PATIENCE_S, loop.stop)
+        timer = loop.call_later(TIMEOUT_S, loop.stop)
         loop.run_forever()
         timer.cancel()
     assert task.done(), place
@@ -106,7 +106,7 @@ def test_producer_stores_every_record_once_and_in_order(
             sent: dict[bytes, AsyncDelivery] = {}
             if is_warm:
                 finish(loop, send(producer, sent))
-            was_cut = is_struck(place, loop, send(producer, sent))
+            was_cut = interrupt_task_at(place, loop, send(producer, sent))
             finish(loop, send(producer, sent))
             finish(loop, producer.close())
             values = broker.values("t")
@@ -137,15 +137,15 @@ def test_consumer_continues_or_reports_why_it_closed(
                 auto_offset_reset="earliest",
                 connect_timeout_ms=300,
             )
-            was_cut = is_struck(place, loop, read(consumer))
-            assert not consumer._word.is_mine, place
+            was_cut = interrupt_task_at(place, loop, read(consumer))
+            assert not consumer._condition.is_owned, place
             finish(loop, consumer.close())
             if not was_cut:
                 break
     assert "add_signal_handler" in caplog.text
 
 
-def cut(_now_ms: int = 0) -> None:
+def raise_exit(_now_ms: int = 0) -> None:
     raise SystemExit
 
 
@@ -156,12 +156,12 @@ def test_closing_right_after_an_interrupt_fails_half_completed_deliveries(
         producer = AsyncBatchProducer(broker.address)
         sent: dict[bytes, AsyncDelivery] = {}
         # Exit after the core has completed the batch but before its deliveries are notified.
-        monkeypatch.setattr(producer._agent, "_note", lambda *_: cut())
+        monkeypatch.setattr(producer._agent, "_record_result", lambda *_: raise_exit())
         task = loop.create_task(send(producer, sent))
         with pytest.raises(SystemExit):
             loop.run_until_complete(task)
         producer._client.end(ClientClosed("closed"))
-        loop.run_until_complete(asyncio.wait([task], timeout=PATIENCE_S))
+        loop.run_until_complete(asyncio.wait([task], timeout=TIMEOUT_S))
         assert {type(one.batch.error) for one in sent.values()} == {DeliveryUnknown}
         finish(loop, producer.close())
 
@@ -176,7 +176,7 @@ def test_unanswered_batch_is_not_resent_without_idempotence(
         delivery = loop.run_until_complete(producer.send("t", b"once"))
         while delivery.batch.sent_ms < 0:
             finish(loop, asyncio.sleep(0))
-        producer._client.post(cut)
+        producer._client.post(raise_exit)
         with pytest.raises(SystemExit):
             loop.run_forever()
         with pytest.raises(DeliveryUnknown, match="signal handler"):
@@ -189,10 +189,10 @@ def test_call_being_submitted_at_the_interrupt_fails_with_client_closed(
 ) -> None:
     with ScriptedBroker({}) as broker:
         client = AsyncClient(ClientConfig((broker.address,)))
-        monkeypatch.setattr(client.session, "submit", lambda *_: cut())
+        monkeypatch.setattr(client.network, "submit", lambda *_: raise_exit())
         task = loop.create_task(client.call(ANY_BROKER, InitProducerIdRequest()))
         with pytest.raises(SystemExit):
             loop.run_until_complete(task)
-        loop.run_until_complete(asyncio.wait([task], timeout=PATIENCE_S))
+        loop.run_until_complete(asyncio.wait([task], timeout=TIMEOUT_S))
         assert isinstance(task.result().error, ClientClosed)
         finish(loop, client.close())

@@ -10,8 +10,8 @@ from ringlog.registry.errors import (
     BadPartitionCount,
     BadTopicName,
     RegistryError,
+    TopicBeingDeleted,
     TopicExists,
-    TopicGoing,
     TopicMissing,
     TopicReplaced,
 )
@@ -57,7 +57,7 @@ TABLE = {
     "absent":   ("creating",   MISSING,    MISSING,    MISSING,    MISSING,       "absent"),
     "creating": ("creating",   "online",   "creating", "creating", "deleting",    "absent"),
     "online":   ("online",     "online",   "online",   "online",   "deleting",    "absent"),
-    "deleting": (TopicGoing,   MISSING,    MISSING,    MISSING,    "deleting",    "absent"),
+    "deleting": (TopicBeingDeleted,   MISSING,    MISSING,    MISSING,    "deleting",    "absent"),
 }  # fmt: skip
 
 LIFE = [

@@ -178,7 +178,7 @@ def test_concurrent_changes_are_serialized(
 ) -> None:
     registry = opened(disk)
     second = threading.Thread(target=registry.create_topic, args=(topic("second"),))
-    keep = registry._keep
+    keep = registry._save
 
     def keep_while_another_tries(state: RegistryState) -> None:
         monkeypatch.undo()
@@ -186,7 +186,7 @@ def test_concurrent_changes_are_serialized(
         second.join(0.1)  # blocked until the first change returns
         keep(state)
 
-    monkeypatch.setattr(registry, "_keep", keep_while_another_tries)
+    monkeypatch.setattr(registry, "_save", keep_while_another_tries)
     registry.create_topic(topic("first"))
     second.join()
     assert set(registry.view().topics) == {"first", "second"}

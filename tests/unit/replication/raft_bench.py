@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from ringlog.replication.driver import Driver
-from ringlog.replication.entry_cache import TailBudget
+from ringlog.replication.entry_cache import CacheBudget
 from ringlog.replication.messages import Message, Payload
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RaftSettings
@@ -66,7 +66,7 @@ class Replica:
         self.hold = False
         self.hold_log = False
         self.held: list[Callable[[], None]] = []
-        self.cuts: list[Position] = []
+        self.truncations: list[Position] = []
         self.damage: list[Exception] = []
         self.confirmed: list[tuple[int, bool]] = []
         self.deadlines: list[int | None] = []
@@ -85,7 +85,7 @@ class Replica:
             me=self.name,
             rng=random.Random(self.name),
             settings=SETTINGS,
-            budget=TailBudget(self.bench.tail_bytes),
+            budget=CacheBudget(self.bench.tail_bytes),
             is_new=self.is_new,
         )
         self.is_new = False
@@ -107,9 +107,9 @@ class Replica:
         self.driver.append(batch, read_header(batch), 0)
         self.driver.pump()
 
-    def append_own_entry(self) -> None:
+    def append_control_entry(self) -> None:
         """Append a control entry directly to the log, even if this replica is not the leader."""
-        self.raft.view.append_own(EntryKind.TERM_OPENING, LeaderEpoch(1), b"")
+        self.raft.view.append_control(EntryKind.TERM_OPENING, LeaderEpoch(1), b"")
         self.driver.pump()
 
     def receive(self, sent: Sent) -> None:
@@ -179,13 +179,13 @@ class Replica:
     # -- Group and Owner
 
     def send(self, to: str, message: Message, payload: Payload) -> None:
-        self.bench.wires.append(Sent(self.name, to, message, payload))
+        self.bench.network.append(Sent(self.name, to, message, payload))
 
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
-        self.bench.news.append((self.name, leader, term))
+        self.bench.leader_changes.append((self.name, leader, term))
 
-    def on_cut(self, end: Position) -> None:
-        self.cuts.append(end)
+    def on_truncated(self, end: Position) -> None:
+        self.truncations.append(end)
 
     def on_damaged(self, error: Exception) -> None:
         self.damage.append(error)
@@ -199,7 +199,7 @@ class Replica:
     def on_released(self, size_bytes: int) -> None:
         pass
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_batch_received(self, size_bytes: int) -> None:
         pass
 
     def on_stored(self, position: Position) -> None:
@@ -239,8 +239,8 @@ class Bench:
         self.reads = self.fills = 0
         self.segment_bytes = segment_bytes
         self.tail_bytes = tail_bytes
-        self.wires: list[Sent] = []
-        self.news: list[tuple[str, str | None, int]] = []
+        self.network: list[Sent] = []
+        self.leader_changes: list[tuple[str, str | None, int]] = []
         self.disk_work: list[Replica] = []
         self.cut_off: set[str] = set()
         self.cut_links: set[frozenset[str]] = set()
@@ -257,8 +257,8 @@ class Bench:
         for _ in range(10_000):
             if self.disk_work:
                 self.disk_work.pop(0).flush(1)
-            elif self.wires:
-                self.deliver(self.wires[0])
+            elif self.network:
+                self.deliver(self.network[0])
             else:
                 return
         raise AssertionError("the group never became idle")
@@ -270,20 +270,20 @@ class Bench:
 
     def deliver(self, sent: Sent) -> None:
         """Deliver one message, or drop it if its sender and recipient are disconnected."""
-        self.wires.remove(sent)
+        self.network.remove(sent)
         ends = frozenset((sent.sender, sent.to))
         if sent.to in self.all and not ends & self.cut_off and ends not in self.cut_links:
             self.all[sent.to].receive(sent)
 
     def round(self) -> None:
         """Deliver the messages now in transit, then run the resulting disk operations."""
-        for sent in list(self.wires):
+        for sent in list(self.network):
             self.deliver(sent)
         self.work_disks()
 
     def sent(self, kind: type[Message], to: str | None = None) -> list[Sent]:
         """Return the messages of the given type that are in transit."""
-        return [s for s in self.wires if isinstance(s.message, kind) and to in {None, s.to}]
+        return [s for s in self.network if isinstance(s.message, kind) and to in {None, s.to}]
 
     def pass_time(self, ms: int) -> None:
         """Advance the clock by `ms`, firing timers in order and settling after each one."""

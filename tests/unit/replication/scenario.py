@@ -40,7 +40,7 @@ def entries_shown(replica: Replica) -> str:
     """Format a replica's log as one line."""
     view, position = replica.raft.view, replica.log.base
     shown = "<" if position > at(0, 0) else ""
-    numbers = {e.n: e for e in view.own_entries()}
+    numbers = {e.n: e for e in view.control_entries()}
     while True:
         if position == replica.raft.committed:
             shown += "|"
@@ -90,7 +90,7 @@ class Scenario:
         for own, batch in re.findall(r"\[(\d)\]|(\d)", log):
             term = LeaderEpoch(int(own or batch))
             if own:
-                one.raft.view.append_own(EntryKind.TERM_OPENING, term, b"")
+                one.raft.view.append_control(EntryKind.TERM_OPENING, term, b"")
             else:
                 data = encode_batch([b"%d" % term])
                 one.raft.view.append_batch(data, read_header(data), term)

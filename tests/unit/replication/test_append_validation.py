@@ -4,8 +4,8 @@ import pytest
 
 from ringlog.replication.configuration import Configuration
 from ringlog.replication.entries import encode_log_start
-from ringlog.replication.follower import Batch, Own, entries_of
-from ringlog.replication.messages import Append, BadMessage, OwnRow
+from ringlog.replication.follower import ReceivedBatch, ReceivedControlEntry, parse_entries
+from ringlog.replication.messages import Append, BadMessage, ControlRow
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Offset, Position
@@ -17,19 +17,19 @@ def at(offset: int, own: int) -> Position:
     return Position(Offset(offset), own)
 
 
-def row(offset: int, term: int = 3, kind: EntryKind = EntryKind.TERM_OPENING) -> OwnRow:
-    return OwnRow(offset, term, kind, b"")
+def row(offset: int, term: int = 3, kind: EntryKind = EntryKind.TERM_OPENING) -> ControlRow:
+    return ControlRow(offset, term, kind, b"")
 
 
 def append(
-    *own: OwnRow, end: tuple[int, int], previous: tuple[int, int] = (10, 4), term: int = 3
+    *own: ControlRow, end: tuple[int, int], previous: tuple[int, int] = (10, 4), term: int = 3
 ) -> Append:
     return Append(term, at(*previous), 2, at(*end), at(0, 0), own)
 
 
 def test_control_entries_precede_the_batch_at_their_offset() -> None:
     message = append(row(10), row(12), row(12), row(13), end=(13, 8))
-    entries = entries_of(message, (TWO, ONE))
+    entries = parse_entries(message, (TWO, ONE))
     assert [(entry.begin, entry.end, entry.term) for entry in entries] == [
         (at(10, 4), at(10, 5), 3),
         (at(10, 5), at(12, 5), 3),
@@ -42,20 +42,24 @@ def test_control_entries_precede_the_batch_at_their_offset() -> None:
 
 def test_batch_has_the_term_of_the_preceding_control_entry() -> None:
     message = append(row(12), end=(13, 5))
-    first, opening, second = entries_of(message, (TWO, ONE))
+    first, opening, second = parse_entries(message, (TWO, ONE))
     assert (first.term, opening.term, second.term) == (2, 3, 3)
 
 
 def test_frame_with_several_batches_is_split_without_changing_them() -> None:
-    entries = entries_of(append(end=(14, 4)), (TWO + ONE, ONE))
-    assert [bytes(entry.data) for entry in entries if isinstance(entry, Batch)] == [TWO, ONE, ONE]
+    entries = parse_entries(append(end=(14, 4)), (TWO + ONE, ONE))
+    assert [bytes(entry.data) for entry in entries if isinstance(entry, ReceivedBatch)] == [
+        TWO,
+        ONE,
+        ONE,
+    ]
 
 
 def test_configuration_entry_is_decoded() -> None:
     configuration = Configuration(("a",), ("b",))
-    sent = OwnRow(10, 3, EntryKind.CONFIGURATION, configuration.encode())
-    (entry,) = entries_of(append(sent, end=(10, 5)), ())
-    assert isinstance(entry, Own)
+    sent = ControlRow(10, 3, EntryKind.CONFIGURATION, configuration.encode())
+    (entry,) = parse_entries(append(sent, end=(10, 5)), ())
+    assert isinstance(entry, ReceivedControlEntry)
     assert entry.configuration == configuration
 
 
@@ -83,11 +87,11 @@ def test_inconsistent_entries_reject_the_whole_append(
     message: Append, payload: tuple[bytes, ...]
 ) -> None:
     with pytest.raises(BadMessage):
-        entries_of(message, payload)
+        parse_entries(message, payload)
 
 
 def test_log_start_entry_is_accepted() -> None:
-    sent = OwnRow(10, 3, EntryKind.LOG_START, encode_log_start(Offset(4)))
-    (entry,) = entries_of(append(sent, end=(10, 5)), ())
-    assert isinstance(entry, Own)
+    sent = ControlRow(10, 3, EntryKind.LOG_START, encode_log_start(Offset(4)))
+    (entry,) = parse_entries(append(sent, end=(10, 5)), ())
+    assert isinstance(entry, ReceivedControlEntry)
     assert entry.row is sent

@@ -24,7 +24,7 @@ def ask(
     candidate: str = "c",
 ) -> VoteAnswer | None:
     """Send a vote request to one replica and return its response, or None if it sends none."""
-    bench.wires.clear()
+    bench.network.clear()
     vote = Vote(term, last_term, at(*end), is_trial=trial, by_transfer=transfer)
     bench[voter].receive(Sent(candidate, voter, vote, ()))
     bench.work_disks()
@@ -92,7 +92,7 @@ def test_section_5_2_election_starts_after_a_random_timeout() -> None:
     for _ in range(40):
         one.receive(Sent("a", "b", Heartbeat(1, at(2, 1)), ()))
         heard_ms = bench.now_ms
-        bench.wires.clear()
+        bench.network.clear()
         while one.role == "follower":
             assert bench.sent(Vote) == []
             one.time_out()
@@ -122,7 +122,7 @@ def test_vote_is_sent_only_after_it_is_durable() -> None:
     one = bench["a"]
     one.hold = True
     one.receive(Sent("b", "a", Vote(5, 0, at(0, 0), is_trial=False, by_transfer=False), ()))
-    assert bench.wires == []
+    assert bench.network == []
     one.flush()
     (sent,) = bench.sent(VoteAnswer, "b")
     state = load_raft_state(one.directory, seed=IDENTITY.checksum_seed)
@@ -138,7 +138,7 @@ def test_candidate_counts_its_own_vote_only_after_it_is_durable() -> None:
     one.driver.perform(one.raft.on_deadline(bench.now_ms))
     bench.settle()
     assert one.role == "candidate"
-    assert bench.wires == [], "votes were requested before the term was saved"
+    assert bench.network == [], "votes were requested before the term was saved"
     one.receive(Sent("b", "a", VoteAnswer(1, is_trial=False, granted=True), ()))
     assert one.role == "candidate"
     one.hold = False
@@ -358,7 +358,7 @@ def test_another_replica_is_elected_if_the_preferred_leader_is_down() -> None:
 def test_no_election_starts_while_replicas_are_being_created() -> None:
     bench = quiet()
     one = bench["a"]
-    one.raft.call_no_election()
+    one.raft.suspend_elections()
     assert one.raft.next_deadline_ms() is None
     begin(one, is_first=False)
     due_ms = one.raft.next_deadline_ms()
@@ -414,4 +414,4 @@ def test_vote_that_hit_a_full_disk_is_not_sent_after_a_later_save() -> None:
     one.driver.retry()
     one.driver.perform([Send("c", vote)])
     one.flush()
-    assert [sent.to for sent in bench.wires] == ["c"]
+    assert [sent.to for sent in bench.network] == ["c"]

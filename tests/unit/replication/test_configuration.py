@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.replication.configuration import ChangeRefused, Configuration, History
+from ringlog.replication.configuration import ChangeRefused, Configuration, ConfigurationHistory
 from ringlog.storage.state.start_state import StartState
 
 THREE = Configuration(("a", "b", "c"))
@@ -46,7 +46,7 @@ def test_configuration_round_trips() -> None:
 
 
 def test_configuration_applies_on_append_and_rolls_back_on_truncation() -> None:
-    history = History(THREE)
+    history = ConfigurationHistory(THREE)
     added = THREE.with_learner("d")
     history.append(4, added)
     assert (history.current, history.is_pending) == (added, True)
@@ -57,7 +57,7 @@ def test_configuration_applies_on_append_and_rolls_back_on_truncation() -> None:
 
 
 def test_commit_drops_earlier_configurations() -> None:
-    history = History(THREE)
+    history = ConfigurationHistory(THREE)
     history.append(4, THREE.with_learner("d"))
     history.commit(4)
     kept = [history.is_pending]
@@ -69,7 +69,7 @@ def test_commit_drops_earlier_configurations() -> None:
 
 
 def test_voter_may_campaign_while_its_removal_is_uncommitted() -> None:
-    history = History(THREE)
+    history = ConfigurationHistory(THREE)
     history.append(4, THREE.without("a"))
     assert history.may_campaign("a")
     history.commit(5)
@@ -78,7 +78,7 @@ def test_voter_may_campaign_while_its_removal_is_uncommitted() -> None:
 
 
 def test_learner_may_campaign_only_once_its_promotion_is_appended() -> None:
-    history = History(THREE.with_learner("d"))
+    history = ConfigurationHistory(THREE.with_learner("d"))
     assert not history.may_campaign("d")
     history.append(4, history.current.promoted("d"))
     assert history.may_campaign("d")

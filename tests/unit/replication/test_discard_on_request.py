@@ -16,7 +16,7 @@ def give_up(bench: Bench, name: str) -> None:
     """Have the leader order a discard, then discard the replica's log as its broker would."""
     asked_ms = bench.now_ms
     beat(bench)
-    effects = bench["a"].raft.give_up(name, bench.now_ms, asked_ms=asked_ms)
+    effects = bench["a"].raft.order_discard(name, bench.now_ms, asked_ms=asked_ms)
     bench["a"].driver.perform(effects)
     with pytest.raises(DamagedState, match="on request"):
         bench.settle()
@@ -27,9 +27,9 @@ def test_log_is_discarded_on_request_and_re_replicated() -> None:
     bench = filled()
     give_up(bench, "b")
     assert bench["b"].log.is_blank
-    assert bench["a"].raft.is_given_up("b")
+    assert bench["a"].raft.is_discarding("b")
     beat(bench)
-    assert not bench["a"].raft.is_given_up("b")
+    assert not bench["a"].raft.is_discarding("b")
     assert may_vote(bench, "b")
     assert bench["b"].log.end == bench["a"].log.end
 
@@ -67,7 +67,7 @@ def test_second_discard_is_rejected_until_the_first_replica_catches_up() -> None
 def test_follower_silent_since_the_request_is_not_counted() -> None:
     bench = filled()
     with pytest.raises(ChangeRefused, match="no majority"):
-        bench["a"].raft.give_up("b", bench.now_ms, asked_ms=bench.now_ms)
+        bench["a"].raft.order_discard("b", bench.now_ms, asked_ms=bench.now_ms)
 
 
 def test_discard_order_is_repeated_and_applies_only_to_its_incarnation() -> None:
@@ -75,10 +75,12 @@ def test_discard_order_is_repeated_and_applies_only_to_its_incarnation() -> None
     asked_ms = bench.now_ms
     beat(bench)
     raft = bench["a"].raft
-    bench["a"].driver.perform(raft.give_up("b", bench.now_ms, asked_ms=asked_ms))
+    bench["a"].driver.perform(raft.order_discard("b", bench.now_ms, asked_ms=asked_ms))
     assert [sent.message for sent in bench.sent(GiveUp, "b")] == [GiveUp(1, 0)]
-    bench.wires.clear()
-    assert raft.give_up("b", bench.now_ms, asked_ms=asked_ms) == [], "the discard is in progress"
+    bench.network.clear()
+    assert raft.order_discard("b", bench.now_ms, asked_ms=asked_ms) == [], (
+        "the discard is in progress"
+    )
     with pytest.raises(DamagedState, match="on request"):
         beat(bench)
     lose(bench, "b")
@@ -101,9 +103,9 @@ def test_discard_needs_a_stable_leader_and_another_voter_as_target() -> None:
     bench.settle()
     for name in "adx":
         with pytest.raises(ChangeRefused, match="not one of the other voters"):
-            bench["a"].raft.give_up(name, bench.now_ms, asked_ms=0)
+            bench["a"].raft.order_discard(name, bench.now_ms, asked_ms=0)
     with pytest.raises(ChangeRefused, match="is not the leader"):
-        bench["b"].raft.give_up("c", bench.now_ms, asked_ms=0)
+        bench["b"].raft.order_discard("c", bench.now_ms, asked_ms=0)
     bench["a"].driver.perform(bench["a"].raft.transfer("b", bench.now_ms))
     with pytest.raises(ChangeRefused, match="transfer is in progress"):
-        bench["a"].raft.give_up("c", bench.now_ms, asked_ms=0)
+        bench["a"].raft.order_discard("c", bench.now_ms, asked_ms=0)

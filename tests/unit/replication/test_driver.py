@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from ringlog.replication.driver import Driver
-from ringlog.replication.effects import Cut, Read, SaveState, Send
+from ringlog.replication.effects import Read, SaveState, Send, Truncated
 from ringlog.replication.messages import Message, Payload, VoteAnswer
 from ringlog.replication.raft import Raft
 from ringlog.storage.errors import DamagedLog, DiskFull, LogDirFailed
@@ -80,7 +80,7 @@ class World:
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
         pass
 
-    def on_cut(self, end: Position) -> None:
+    def on_truncated(self, end: Position) -> None:
         raise AssertionError("nothing of a sole voter is cut")
 
     def on_damaged(self, error: Exception) -> None:
@@ -94,7 +94,7 @@ class World:
 
     # -- Owner
 
-    def on_taken(self, size_bytes: int) -> None:
+    def on_batch_received(self, size_bytes: int) -> None:
         self.told.append(("taken", size_bytes))
 
     def on_stored(self, position: Position) -> None:
@@ -423,14 +423,14 @@ def test_message_waits_for_all_earlier_state_saves() -> None:
     vote = VoteAnswer(1, is_trial=False, granted=True)
     first, second = RaftState(term=LeaderEpoch(1)), RaftState(term=LeaderEpoch(2))
     one.driver.perform([Send("b", vote)])
-    assert len(bench.wires) == 1, "no state save is in flight"
+    assert len(bench.network) == 1, "no state save is in flight"
     one.driver.perform([SaveState(first), Send("b", vote), SaveState(second), Send("c", vote)])
     one.driver.perform([Send("d", vote)])
-    assert len(bench.wires) == 1
+    assert len(bench.network) == 1
     one.flush(1)
-    assert [sent.to for sent in bench.wires] == ["b", "b"]
+    assert [sent.to for sent in bench.network] == ["b", "b"]
     one.flush(1)
-    assert [sent.to for sent in bench.wires] == ["b", "b", "c", "d"]
+    assert [sent.to for sent in bench.network] == ["b", "b", "c", "d"]
 
 
 def test_state_saves_requested_during_a_save_are_coalesced() -> None:
@@ -449,7 +449,7 @@ def test_job_started_before_a_reset_does_not_report_a_stored_position() -> None:
     bench = Bench("abc")
     one = bench["a"]
     one.hold = True
-    one.append_own_entry()
+    one.append_control_entry()
     start = StartState(base_offset=Offset(5), base_own=2, configuration=("a",), log_start=Offset(5))
     one.raft.view.reset(start)
     told: list[Position] = []
@@ -472,7 +472,7 @@ def test_log_start_from_a_reset_is_reported_with_by_reset() -> None:
     one.on_log_start = spy  # type: ignore[method-assign]  # a spy
     start = StartState(base_offset=Offset(5), base_own=2, configuration=("a",), log_start=Offset(5))
     one.raft.view.reset(start)
-    one.driver.perform([Cut(start.base, is_reset=True)])
+    one.driver.perform([Truncated(start.base, is_reset=True)])
     assert told == []
     one.flush()
     assert told == [(5, True)]

@@ -2,19 +2,19 @@
 
 import pytest
 
-from ringlog.replication.entry_cache import Tail, TailBudget
+from ringlog.replication.entry_cache import CacheBudget, EntryCache
 from ringlog.storage.types import Offset
 
 
-def tail(*sizes: int) -> Tail:
+def tail(*sizes: int) -> EntryCache:
     """Return a cache with batches of the given sizes and ten offsets each, from offset 100."""
-    kept = Tail(TailBudget())
+    kept = EntryCache(CacheBudget())
     for i, size in enumerate(sizes):
         kept.add(Offset(100 + 10 * i), Offset(110 + 10 * i), bytes([i]) * size)
     return kept
 
 
-def ends(kept: Tail, begin: int, limit: int = 1_000, max_bytes: int = 1_000) -> object:
+def ends(kept: EntryCache, begin: int, limit: int = 1_000, max_bytes: int = 1_000) -> object:
     found = kept.batches(Offset(begin), Offset(limit), max_bytes)
     return found and (found[0], [batch[0] for batch in found[1]])
 
@@ -37,20 +37,20 @@ def test_read_stops_at_the_offset_limit() -> None:
 
 def test_read_before_the_cached_range_returns_none() -> None:
     assert ends(tail(5), 90) is None
-    assert ends(Tail(TailBudget()), 100) is None
+    assert ends(EntryCache(CacheBudget()), 100) is None
 
 
 def test_truncate_drops_the_newest_batches() -> None:
     kept = tail(5, 5, 5)
-    kept.cut(Offset(110))
+    kept.truncate(Offset(110))
     assert ends(kept, 100) == (110, [0])
     assert kept.size_bytes == 5
     kept.add(Offset(110), Offset(111), b"\x09")
     assert ends(kept, 100) == (111, [0, 9])
 
 
-def forget(kept: Tail, keep_from: int, written: int, cap_bytes: int = 1_000) -> list[int]:
-    kept.forget(Offset(keep_from), written=Offset(written), cap_bytes=cap_bytes)
+def forget(kept: EntryCache, keep_from: int, written: int, cap_bytes: int = 1_000) -> list[int]:
+    kept.trim(Offset(keep_from), written=Offset(written), cap_bytes=cap_bytes)
     begin = next((b for b in (100, 110, 120, 130) if ends(kept, b) is not None), 130)
     found = ends(kept, begin)
     assert isinstance(found, tuple | None)

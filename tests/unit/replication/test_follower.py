@@ -6,10 +6,10 @@ from ringlog.replication.configuration import Configuration
 from ringlog.replication.messages import (
     Accepted,
     BadMessage,
+    ControlRow,
     Heartbeat,
     HeartbeatAnswer,
     LifeKnown,
-    OwnRow,
     Refused,
     Reset,
     TimeoutNow,
@@ -20,51 +20,51 @@ from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LeaderEpoch, Offset
-from tests.unit.replication.follower_bench import ONE, TWO, Following, Place, filled, opening
+from tests.unit.replication.follower_bench import ONE, TWO, FollowerBench, Place, filled, term_start
 from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, Sent, at
 
 
 def test_section_5_3_entries_are_appended_and_acked_once_durable() -> None:
-    one = Following()
-    one.one.hold = True
-    one.append((0, 0), 0, (1, 1), opening(0, 3), payload=(ONE,))
-    assert one.bench.wires == []
-    one.one.flush()
+    one = FollowerBench()
+    one.replica.hold = True
+    one.append((0, 0), 0, (1, 1), term_start(0, 3), payload=(ONE,))
+    assert one.bench.network == []
+    one.replica.flush()
     assert one.answer() == Accepted(3, at(1, 1), 0)
 
 
 def test_no_response_is_sent_until_the_new_term_is_durable() -> None:
-    one = Following()
-    one.one.hold = True
+    one = FollowerBench()
+    one.replica.hold = True
     one.append((0, 0), 0, (0, 0))
-    assert one.bench.wires == []
-    one.one.flush(1)
+    assert one.bench.network == []
+    one.replica.flush(1)
     assert one.answer() == Accepted(3, at(0, 0), 0)
 
 
 def test_section_5_3_conflicting_term_truncates_the_log() -> None:
     one = filled()
-    one.append((2, 1), 1, (3, 2), opening(2, 3), payload=(ONE,))
+    one.append((2, 1), 1, (3, 2), term_start(2, 3), payload=(ONE,))
     assert one.log == "[1]11[3]3"
     assert one.stored() == (3, 2)
-    assert one.one.cuts == [at(2, 1)]
+    assert one.replica.truncations == [at(2, 1)]
 
 
 def test_truncation_between_control_entries_at_the_same_offset() -> None:
     one = filled()
-    one.append((2, 2), 2, (2, 3), opening(2, 3))
+    one.append((2, 2), 2, (2, 3), term_start(2, 3))
     assert one.log == "[1]11[2][3]"
 
 
 def test_late_shorter_append_truncates_nothing() -> None:
     one = filled()
-    one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE))
+    one.append((0, 0), 0, (2, 1), term_start(0, 1), payload=(ONE, ONE))
     assert one.log == "[1]11[2][2]2"
 
 
 def test_ack_reports_the_verified_position_not_the_log_end() -> None:
     one = filled()
-    one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE))
+    one.append((0, 0), 0, (2, 1), term_start(0, 1), payload=(ONE, ONE))
     assert one.stored() == (2, 1)
     one.append((2, 1), 1, (2, 1))
     assert one.stored() == (2, 1)
@@ -81,25 +81,25 @@ def test_verified_position_is_reset_in_a_new_term() -> None:
 def test_commit_never_passes_the_verified_position() -> None:
     one = filled()
     one.append((2, 1), 1, (2, 1), commit=(9, 9))
-    assert one.one.raft.committed == at(2, 1)
-    one.hear(Heartbeat(3, at(9, 9)))
-    assert one.one.raft.committed == at(2, 1)
-    one.hear(Heartbeat(4, at(9, 9)))
-    assert one.one.raft.committed == at(2, 1)
+    assert one.replica.raft.committed == at(2, 1)
+    one.deliver(Heartbeat(3, at(9, 9)))
+    assert one.replica.raft.committed == at(2, 1)
+    one.deliver(Heartbeat(4, at(9, 9)))
+    assert one.replica.raft.committed == at(2, 1)
 
 
 def test_flush_of_truncated_entries_does_not_ack_their_replacements() -> None:
-    one = Following()
-    one.append((0, 0), 0, (0, 1), opening(0, 1), term=1)
-    one.one.hold = True
+    one = FollowerBench()
+    one.append((0, 0), 0, (0, 1), term_start(0, 1), term=1)
+    one.replica.hold = True
     one.append((0, 1), 1, (3, 1), payload=(ONE, ONE, ONE), term=1)
-    one.append((0, 1), 1, (3, 2), opening(0, 2), payload=(ONE, ONE, ONE), term=2)
-    one.bench.wires.clear()
-    one.one.flush(1)
-    one.one.flush(1)
-    acked = [s.message.stored for s in one.bench.wires if isinstance(s.message, Accepted)]
+    one.append((0, 1), 1, (3, 2), term_start(0, 2), payload=(ONE, ONE, ONE), term=2)
+    one.bench.network.clear()
+    one.replica.flush(1)
+    one.replica.flush(1)
+    acked = [s.message.stored for s in one.bench.network if isinstance(s.message, Accepted)]
     assert all(stored <= at(0, 1) for stored in acked)
-    one.one.flush()
+    one.replica.flush()
     assert one.stored() == (3, 2)
 
 
@@ -146,21 +146,21 @@ def test_committed_entry_is_never_truncated() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), commit=(3, 3))
     with pytest.raises(BadMessage, match="contradicts"):
-        one.append((2, 1), 1, (2, 2), opening(2, 4), term=4)
+        one.append((2, 1), 1, (2, 2), term_start(2, 4), term=4)
     assert one.log == "[1]11[2][2]2"
 
 
 def test_only_the_leader_of_the_current_term_can_truncate() -> None:
     one = filled()
     # The stale leader's entry conflicts with a local entry of term 2.
-    one.append((2, 1), 1, (2, 2), opening(2, 1), term=1)
-    assert (one.log, one.one.raft.term) == ("[1]11[2][2]2", 2)
-    one.one.hold = True
-    one.append((2, 1), 1, (2, 2), opening(2, 3), term=3)
+    one.append((2, 1), 1, (2, 2), term_start(2, 1), term=1)
+    assert (one.log, one.replica.raft.term) == ("[1]11[2][2]2", 2)
+    one.replica.hold = True
+    one.append((2, 1), 1, (2, 2), term_start(2, 3), term=3)
     assert one.log == "[1]11[3]"
-    assert one.bench.wires == [], "nothing is sent before the term is durable"
-    one.one.flush()
-    assert {sent.message.term for sent in one.bench.wires} == {3}
+    assert one.bench.network == [], "nothing is sent before the term is durable"
+    one.replica.flush()
+    assert {sent.message.term for sent in one.bench.network} == {3}
 
 
 def test_section_5_5_duplicate_append_is_acked_again_and_changes_nothing() -> None:
@@ -174,7 +174,7 @@ def test_second_leader_in_a_term_is_a_protocol_violation() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3))
     with pytest.raises(BadMessage, match="second leader"):
-        one.hear(Heartbeat(3, at(0, 0)), sender="c")
+        one.deliver(Heartbeat(3, at(0, 0)), sender="c")
 
 
 def test_section_5_1_stale_leader_is_sent_the_current_term() -> None:
@@ -183,15 +183,15 @@ def test_section_5_1_stale_leader_is_sent_the_current_term() -> None:
     answer = one.answer()
     assert isinstance(answer, Refused)
     assert answer.term == 2
-    one.hear(Heartbeat(1, at(0, 0)))
+    one.deliver(Heartbeat(1, at(0, 0)))
     assert one.answer().term == 2
 
 
 def test_heartbeat_response_reports_the_stored_position() -> None:
     one = filled()
-    one.hear(Heartbeat(2, at(2, 1)))
+    one.deliver(Heartbeat(2, at(2, 1)))
     assert one.answer() == HeartbeatAnswer(2, at(3, 3), 0)
-    assert one.one.raft.committed == at(2, 1)
+    assert one.replica.raft.committed == at(2, 1)
 
 
 def test_heartbeat_response_tracks_the_stored_position_and_round() -> None:
@@ -199,7 +199,7 @@ def test_heartbeat_response_tracks_the_stored_position_and_round() -> None:
     said = []
 
     def beat(number: int = 0) -> None:
-        one.hear(Heartbeat(2, at(3, 3), number))
+        one.deliver(Heartbeat(2, at(3, 3), number))
         answer = one.answer()
         assert isinstance(answer, HeartbeatAnswer)
         said.append((tuple(answer.stored), answer.round))
@@ -207,42 +207,42 @@ def test_heartbeat_response_tracks_the_stored_position_and_round() -> None:
     beat()
     beat()
     beat(1)
-    one.one.hold = True
+    one.replica.hold = True
     one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2)
     beat(1)
-    one.one.flush()
+    one.replica.flush()
     beat(1)
     assert said == [((3, 3), 0), ((3, 3), 0), ((3, 3), 1), ((3, 3), 1), ((4, 3), 1)]
 
 
 def test_batch_committed_before_it_is_written_is_evicted_later() -> None:
     one = filled()
-    tail = one.one.raft.view._tail
-    one.one.hold = True
+    tail = one.replica.raft.view._cache
+    one.replica.hold = True
     one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2, commit=(3, 3))
-    one.hear(Heartbeat(2, at(4, 3)))
-    assert (one.one.raft.committed, tail.size_bytes) == (at(4, 3), len(ONE))
-    one.one.flush()
+    one.deliver(Heartbeat(2, at(4, 3)))
+    assert (one.replica.raft.committed, tail.size_bytes) == (at(4, 3), len(ONE))
+    one.replica.flush()
     assert tail.size_bytes == 0
 
 
 def test_heartbeat_commits_entries_of_an_append_that_it_overtook() -> None:
     one = filled()
-    one.hear(Heartbeat(2, at(4, 3)))
-    assert one.one.raft.committed == at(3, 3)
+    one.deliver(Heartbeat(2, at(4, 3)))
+    assert one.replica.raft.committed == at(3, 3)
     one.append((3, 3), 2, (4, 3), payload=(ONE,), term=2, commit=(2, 1))
-    one.hear(Heartbeat(2, at(4, 3)))
-    assert one.one.raft.committed == at(4, 3)
+    one.deliver(Heartbeat(2, at(4, 3)))
+    assert one.replica.raft.committed == at(4, 3)
 
 
 def test_configuration_applies_on_append_and_rolls_back_on_truncation() -> None:
     one = filled()
     added = Configuration(("a", "b", "c"), ("d",))
-    sent = OwnRow(3, 2, EntryKind.CONFIGURATION, added.encode())
+    sent = ControlRow(3, 2, EntryKind.CONFIGURATION, added.encode())
     one.append((3, 3), 2, (3, 4), sent, term=2)
-    assert one.one.raft.configuration == added
-    one.append((3, 3), 2, (3, 4), opening(3, 3), term=3)
-    assert one.one.raft.configuration == Configuration(("a", "b", "c"))
+    assert one.replica.raft.configuration == added
+    one.append((3, 3), 2, (3, 4), term_start(3, 3), term=3)
+    assert one.replica.raft.configuration == Configuration(("a", "b", "c"))
 
 
 START = StartState(
@@ -256,36 +256,36 @@ START = StartState(
 
 
 def test_blank_replica_requests_a_reset_and_becomes_a_learner() -> None:
-    one = Following(blank=True)
-    one.append((0, 0), 0, (0, 1), opening(0, 3))
+    one = FollowerBench(blank=True)
+    one.append((0, 0), 0, (0, 1), term_start(0, 3))
     answer = one.answer()
     assert isinstance(answer, Refused)
     assert answer.is_blank
-    one.hear(Reset(3), encode_start(START))
+    one.deliver(Reset(3), encode_start(START))
     assert one.stored() == (5, 2)
-    assert one.one.raft.configuration == Configuration(("a", "c"), ("b",))
-    assert one.one.raft.committed == at(5, 2)
-    one.append((5, 2), 2, (6, 3), opening(5, 3), payload=(ONE,))
+    assert one.replica.raft.configuration == Configuration(("a", "c"), ("b",))
+    assert one.replica.raft.committed == at(5, 2)
+    one.append((5, 2), 2, (6, 3), term_start(5, 3), payload=(ONE,))
     assert one.stored() == (6, 3)
 
 
 def test_reset_is_acked_only_after_it_is_durable() -> None:
-    one = Following(blank=True)
+    one = FollowerBench(blank=True)
     one.append((0, 0), 0, (0, 0))
-    one.one.hold = True
-    one.hear(Reset(3), encode_start(START))
-    assert one.bench.wires == []
-    one.append((5, 2), 2, (6, 3), opening(5, 3), payload=(ONE,))
-    assert one.bench.wires == []
-    one.one.flush()
+    one.replica.hold = True
+    one.deliver(Reset(3), encode_start(START))
+    assert one.bench.network == []
+    one.append((5, 2), 2, (6, 3), term_start(5, 3), payload=(ONE,))
+    assert one.bench.network == []
+    one.replica.flush()
     assert one.stored() == (6, 3)
 
 
 def test_reset_drops_a_log_that_ends_below_the_new_base() -> None:
     one = filled()
-    one.hear(Reset(3), encode_start(START))
-    assert one.one.log.base == one.one.log.end == at(5, 2)
-    assert one.one.log.log_start == 6
+    one.deliver(Reset(3), encode_start(START))
+    assert one.replica.log.base == one.replica.log.end == at(5, 2)
+    assert one.replica.log.log_start == 6
     assert one.stored() == (5, 2)
 
 
@@ -304,7 +304,7 @@ def test_reset_to_a_matching_position_keeps_the_log(
         configuration=("a", "b", "c"),
         log_start=Offset(base),
     )
-    one.hear(Reset(3), encode_start(start))
+    one.deliver(Reset(3), encode_start(start))
     assert (one.log == "[1]11[2][2]2") is is_kept
     assert one.stored() == (base, own)
 
@@ -313,15 +313,15 @@ def test_late_reset_below_the_commit_position_keeps_the_log() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), commit=(3, 3))
     start = StartState(base_offset=Offset(1), base_own=9, configuration=("a",), log_start=Offset(1))
-    one.hear(Reset(3), encode_start(start))
+    one.deliver(Reset(3), encode_start(start))
     assert one.log == "[1]11[2][2]2"
     assert isinstance(one.answer(), Accepted)
 
 
 def test_entries_below_the_base_are_skipped() -> None:
-    one = Following(blank=True)
-    one.hear(Reset(3), encode_start(START))
-    one.append((4, 2), 2, (6, 3), opening(5, 3), payload=(ONE, ONE))
+    one = FollowerBench(blank=True)
+    one.deliver(Reset(3), encode_start(START))
+    one.append((4, 2), 2, (6, 3), term_start(5, 3), payload=(ONE, ONE))
     assert one.stored() == (6, 3)
     one.append((3, 1), 1, (4, 1), payload=(ONE,))
     assert one.stored() == (6, 3)
@@ -330,71 +330,71 @@ def test_entries_below_the_base_are_skipped() -> None:
 
 
 def test_previous_with_fewer_control_entries_than_the_base_does_not_match() -> None:
-    one = Following(blank=True)
-    one.hear(Reset(3), encode_start(START))
-    one.append((5, 2), 2, (7, 3), opening(5, 3), payload=(ONE, ONE))
+    one = FollowerBench(blank=True)
+    one.deliver(Reset(3), encode_start(START))
+    one.append((5, 2), 2, (7, 3), term_start(5, 3), payload=(ONE, ONE))
     one.append((6, 1), 2, (6, 1))
     answer = one.answer()
     assert isinstance(answer, Refused)
     assert (answer.hint, answer.hint_term) == (at(5, 2), 2)
 
 
-def quarantined() -> Following:
+def quarantined() -> FollowerBench:
     """Return follower `b` after it has lost its log in term 2."""
     one = filled()
-    marks = DurableMarks.open(one.one.root)
-    quarantine_partition(one.one.directory, marks, IDENTITY)
-    one.one.open()
+    marks = DurableMarks.open(one.replica.root)
+    quarantine_partition(one.replica.directory, marks, IDENTITY)
+    one.replica.open()
     one.bench.work_disks()
     return one
 
 
 def test_restriction_lasts_until_the_current_incarnation_reaches_the_commit() -> None:
     one = quarantined()
-    raft = one.one.raft
+    raft = one.replica.raft
     assert (raft.state.life, raft.state.no_vote_up_to) == (1, 2)
     start = StartState(configuration=("a", "b", "c"))
-    one.hear(Reset(3), encode_start(start))
-    one.append((0, 0), 0, (2, 1), opening(0, 1), payload=(ONE, ONE), term=3, commit=(2, 1))
-    one.hear(LifeKnown(3, at(2, 1), 1))
+    one.deliver(Reset(3), encode_start(start))
+    one.append((0, 0), 0, (2, 1), term_start(0, 1), payload=(ONE, ONE), term=3, commit=(2, 1))
+    one.deliver(LifeKnown(3, at(2, 1), 1))
     assert raft.state.no_vote_up_to == 2, "the term-start entry is not committed"
-    one.append((2, 1), 1, (2, 2), opening(2, 3), term=3, commit=(2, 2))
+    one.append((2, 1), 1, (2, 2), term_start(2, 3), term=3, commit=(2, 2))
     assert raft.state.no_vote_up_to == 2, "no LifeKnown has arrived"
-    one.hear(LifeKnown(3, at(2, 2), 0))
+    one.deliver(LifeKnown(3, at(2, 2), 0))
     assert raft.state.no_vote_up_to == 2, "LifeKnown named an earlier incarnation"
-    one.hear(LifeKnown(3, at(3, 2), 1))
+    one.deliver(LifeKnown(3, at(3, 2), 1))
     assert raft.state.no_vote_up_to == 2, "the follower has not reached the commit position"
     one.append((2, 2), 3, (3, 2), payload=(ONE,))
     assert raft.state.no_vote_up_to == -1
     assert one.stored() == (3, 2)
-    acks = [s.message for s in one.bench.wires if isinstance(s.message, Accepted)]
+    acks = [s.message for s in one.bench.network if isinstance(s.message, Accepted)]
     assert {(ack.life, ack.may_vote) for ack in acks} == {(1, False)}
 
 
 def test_unflushed_entries_do_not_end_the_restriction() -> None:
     one = quarantined()
-    one.hear(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
-    one.one.hold = True
-    one.append((0, 0), 0, (2, 1), opening(0, 3), payload=(ONE, ONE), term=3, commit=(2, 1))
-    one.hear(LifeKnown(3, at(2, 1), 1))
-    assert one.one.raft.committed == at(2, 1)
-    assert one.one.raft.state.no_vote_up_to == 2
-    one.one.flush()
-    assert one.one.raft.state.no_vote_up_to == -1
+    one.deliver(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
+    one.replica.hold = True
+    one.append((0, 0), 0, (2, 1), term_start(0, 3), payload=(ONE, ONE), term=3, commit=(2, 1))
+    one.deliver(LifeKnown(3, at(2, 1), 1))
+    assert one.replica.raft.committed == at(2, 1)
+    assert one.replica.raft.state.no_vote_up_to == 2
+    one.replica.flush()
+    assert one.replica.raft.state.no_vote_up_to == -1
 
 
 def test_first_catch_up_target_is_kept_when_the_commit_moves_on() -> None:
     one = quarantined()
-    one.hear(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
-    one.append((0, 0), 0, (0, 1), opening(0, 3))
-    one.one.hold = True
+    one.deliver(Reset(3), encode_start(StartState(configuration=("a", "b", "c"))))
+    one.append((0, 0), 0, (0, 1), term_start(0, 3))
+    one.replica.hold = True
     one.append((0, 1), 3, (1, 1), payload=(ONE,), commit=(1, 1))
-    one.hear(LifeKnown(3, at(1, 1), 1))
+    one.deliver(LifeKnown(3, at(1, 1), 1))
     one.append((1, 1), 3, (2, 1), payload=(ONE,), commit=(2, 1))
-    one.hear(LifeKnown(3, at(2, 1), 1))
-    one.one.flush(1)
-    assert one.one.log.durable == at(1, 1)
-    assert one.one.raft.state.no_vote_up_to == -1
+    one.deliver(LifeKnown(3, at(2, 1), 1))
+    one.replica.flush(1)
+    assert one.replica.log.durable == at(1, 1)
+    assert one.replica.raft.state.no_vote_up_to == -1
 
 
 def test_leader_failure_starts_staggered_elections() -> None:
@@ -429,11 +429,11 @@ def test_leader_that_returns_before_the_election_is_kept() -> None:
 
 def test_thesis_3_10_timeout_now_starts_an_election_immediately() -> None:
     one = filled()
-    one.hear(TimeoutNow(2))
-    assert one.one.role == "candidate by transfer"
+    one.deliver(TimeoutNow(2))
+    assert one.replica.role == "candidate by transfer"
 
 
 def test_restricted_follower_does_not_campaign_on_timeout_now() -> None:
     one = quarantined()
-    one.hear(TimeoutNow(2))
-    assert one.one.role == "follower"
+    one.deliver(TimeoutNow(2))
+    assert one.replica.role == "follower"

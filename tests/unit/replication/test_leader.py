@@ -88,8 +88,8 @@ def test_section_5_4_2_earlier_terms_commit_only_with_the_term_start_entry() -> 
         if bench.disk_work:
             bench.work_disks()
         else:
-            bench.deliver(bench.wires[0])
-    bench.wires.clear()
+            bench.deliver(bench.network[0])
+    bench.network.clear()
     bench["a"].receive(Sent("b", "a", Accepted(2, at(3, 1), 0), ()))
     bench.work_disks()
     assert bench["a"].raft.committed == at(0, 0), "a majority holds (3, 1), of term 1"
@@ -115,7 +115,7 @@ def test_new_leader_knows_the_commit_only_after_its_term_start_entry_commits() -
 
 def test_section_8_leader_appends_a_term_start_entry() -> None:
     bench = led()
-    entries = bench["b"].raft.view.own_entries()
+    entries = bench["b"].raft.view.control_entries()
     assert [(e.kind, e.term, e.offset) for e in entries] == [(EntryKind.TERM_OPENING, 1, 0)]
 
 
@@ -161,7 +161,7 @@ def test_batches_stay_cached_until_the_last_follower_has_them() -> None:
     for _ in range(5):
         bench["a"].append()
     bench.settle()
-    tail = bench["a"].raft.view._tail
+    tail = bench["a"].raft.view._cache
     assert (bench["a"].raft.committed, tail.size_bytes > 0) == (at(5, 1), True)
     bench["a"].peer("c", is_up=False)
     bench["a"].peer("c", is_up=True)
@@ -190,7 +190,7 @@ def test_lost_append_is_detected_at_the_next_heartbeat() -> None:
     bench["a"].append()
     bench.work_disks()
     for sent in bench.sent(Append, "b"):
-        bench.wires.remove(sent)
+        bench.network.remove(sent)
     bench.settle()
     assert bench["b"].log.end == at(0, 1)
     bench.pass_time(3 * SETTINGS.heartbeat_ms)
@@ -201,7 +201,7 @@ def test_follower_is_probed_with_one_append_at_a_time_after_a_rejection() -> Non
     bench = led()
     for _ in range(5):
         bench["a"].append()
-    bench.wires.clear()
+    bench.network.clear()
     refusal = Refused(1, at(3, 1), at(1, 1), 1, 0, is_blank=False, may_vote=True)
     for _ in range(3):
         bench["a"].receive(Sent("b", "a", refusal, ()))
@@ -251,7 +251,7 @@ def test_lagging_follower_is_served_from_disk() -> None:
     for _ in range(20):
         bench["a"].append()
         bench.settle()
-    bench["a"].raft.view._tail.cut(Offset(0))
+    bench["a"].raft.view._cache.truncate(Offset(0))
     bench.cut_off = set()
     bench["a"].peer("c", is_up=True)
     bench.settle()
@@ -264,7 +264,7 @@ def test_reads_for_a_learner_have_low_priority() -> None:
     for _ in range(3):
         bench["a"].append()
         bench.settle()
-    bench["a"].raft.view._tail.cut(Offset(0))
+    bench["a"].raft.view._cache.truncate(Offset(0))
     change(bench, "add", "c")
     bench.settle()
     assert bench["c"].log.end == bench["a"].log.end
@@ -273,7 +273,7 @@ def test_reads_for_a_learner_have_low_priority() -> None:
     bench["a"].append()
     change(bench, "promote", "c")
     bench.settle()
-    bench["a"].raft.view._tail.cut(Offset(0))
+    bench["a"].raft.view._cache.truncate(Offset(0))
     bench.cut_off = set()
     bench["a"].peer("b", is_up=True)
     bench.settle()
@@ -287,7 +287,7 @@ def test_empty_read_is_retried() -> None:
     for _ in range(3):
         bench["a"].append()
         bench.settle()
-    bench["a"].raft.view._tail.cut(Offset(0))
+    bench["a"].raft.view._cache.truncate(Offset(0))
     bench.cut_off = set()
     bench["a"].hold = True
     bench["a"].peer("c", is_up=True)
@@ -344,7 +344,7 @@ def test_follower_is_reset_if_segments_are_deleted_during_its_read() -> None:
     for _ in range(20):
         one.append()
         bench.settle()
-    one.raft.view._tail.cut(Offset(0))
+    one.raft.view._cache.truncate(Offset(0))
     bench.cut_off = set()
     one.hold = True
     one.peer("c", is_up=True)
@@ -367,8 +367,8 @@ def test_lost_reset_is_resent() -> None:
         if bench.disk_work:
             bench.work_disks()
         else:
-            bench.deliver(bench.wires[0])
-    bench.wires.clear()
+            bench.deliver(bench.network[0])
+    bench.network.clear()
     bench.settle()
     assert bench["c"].log.base == at(0, 0)
     bench.pass_time(2 * SETTINGS.election_min_ms)
@@ -393,7 +393,7 @@ def test_leader_rechecks_its_quorum_after_a_stall() -> None:
     known.append(leader.raft.knows_commit)
     assert leader.role == "leader", "the quorum timeout restarts after a stall"
     bench.cut_off = {"c"}
-    bench.wires.clear()
+    bench.network.clear()
     bench.pass_time(SETTINGS.heartbeat_ms)
     known.append(leader.raft.knows_commit)
     assert known == [True, False, True]

@@ -24,9 +24,9 @@ def test_response_to_an_earlier_heartbeat_confirms_nothing() -> None:
     bench = Bench("abc")
     one = bench.elect("a")
     bench.settle()
-    bench.wires.clear()
+    bench.network.clear()
     ask(one, 1)
-    bench.wires.clear()  # the heartbeats are lost
+    bench.network.clear()  # the heartbeats are lost
     one.receive(Sent("b", "a", HeartbeatAnswer(one.raft.term, at(0, 1), 0, 0), ()))
     assert one.confirmed == []
     bench.pass_time(400)  # the next heartbeat repeats the round
@@ -63,7 +63,7 @@ def test_pending_confirmations_fail_when_the_leader_steps_down() -> None:
     one = bench.elect("a")
     bench.settle()
     ask(one, 1)
-    bench.wires.clear()
+    bench.network.clear()
     one.receive(Sent("b", "a", Heartbeat(one.raft.term + 1, at(0, 0)), ()))
     assert one.confirmed == [(1, False)]
     ask(one, 2)

@@ -14,7 +14,7 @@ def warm(voters: str) -> Bench:
     bench["a"].append()
     bench.settle()
     bench.pass_time(SETTINGS.heartbeat_ms)
-    assert all(bench[name].raft._replica.is_sticky for name in voters if name != "a")
+    assert all(bench[name].raft._replica.has_recent_leader for name in voters if name != "a")
     return bench
 
 
@@ -72,7 +72,7 @@ def test_lost_timeout_now_is_resent_at_the_next_heartbeat() -> None:
     bench = warm("abc")
     one = bench["a"]
     one.driver.perform(one.raft.transfer("b", bench.now_ms))
-    bench.wires.clear()
+    bench.network.clear()
     bench.pass_time(SETTINGS.heartbeat_ms)
     assert bench["b"].raft.leads
 

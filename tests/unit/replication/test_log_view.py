@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.replication.log_view import MAX_SLICE_OWN
+from ringlog.replication.log_view import MAX_SLICE_CONTROL_ENTRIES
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.state.raft_log import EntryKind
@@ -15,7 +15,7 @@ ONE, TWO = encode_batch([b"v"]), encode_batch([b"v", b"w"])
 
 
 def own(replica: Replica, term: int) -> None:
-    replica.raft.view.append_own(OPENING, LeaderEpoch(term), b"")
+    replica.raft.view.append_control(OPENING, LeaderEpoch(term), b"")
 
 
 @pytest.fixture
@@ -74,10 +74,10 @@ def test_boundary_is_the_hint_if_terms_match_else_a_control_entry(
     replica: Replica,
 ) -> None:
     view = replica.raft.view
-    assert view.edge_at_or_below(at(4, 3), LeaderEpoch(4)) == at(4, 3)
-    assert view.edge_at_or_below(at(5, 3), LeaderEpoch(3)) == at(3, 2)
-    assert view.edge_at_or_below(at(9, 9), LeaderEpoch(6)) == at(6, 3)
-    assert view.edge_at_or_below(at(2, 2), LeaderEpoch(9)) == at(0, 1)
+    assert view.boundary_at_or_below(at(4, 3), LeaderEpoch(4)) == at(4, 3)
+    assert view.boundary_at_or_below(at(5, 3), LeaderEpoch(3)) == at(3, 2)
+    assert view.boundary_at_or_below(at(9, 9), LeaderEpoch(6)) == at(6, 3)
+    assert view.boundary_at_or_below(at(2, 2), LeaderEpoch(9)) == at(0, 1)
 
 
 def test_slice_holds_whole_entries_in_order(replica: Replica) -> None:
@@ -95,12 +95,12 @@ def test_slice_holds_whole_entries_in_order(replica: Replica) -> None:
 
 def test_evicted_batches_must_be_read_from_disk(replica: Replica) -> None:
     view = replica.raft.view
-    view.forget(at(6, 4).offset)
+    view.trim_cache(at(6, 4).offset)
     assert view.slice(at(0, 0), 1_000) is not None, "unwritten batches stay cached"
     replica.hold = False
     replica.driver.pump()
     replica.flush()
-    view.forget(at(6, 4).offset)
+    view.trim_cache(at(6, 4).offset)
     assert view.slice(at(0, 0), 1_000) is None
     assert view.read_limit(at(0, 0)) == 6
     result = replica.log.read(at(0, 0).offset, 1_000, end=at(3, 0).offset, from_base=True)
@@ -111,11 +111,11 @@ def test_evicted_batches_must_be_read_from_disk(replica: Replica) -> None:
 
 def test_control_entry_limit_bounds_a_slice(replica: Replica) -> None:
     view = replica.raft.view
-    for _ in range(MAX_SLICE_OWN):
+    for _ in range(MAX_SLICE_CONTROL_ENTRIES):
         own(replica, 6)
     piece = view.slice(at(6, 3), 1_000)
     assert piece is not None
-    assert piece.end == at(6, 3 + MAX_SLICE_OWN)
+    assert piece.end == at(6, 3 + MAX_SLICE_CONTROL_ENTRIES)
 
 
 def test_truncation_between_control_entries_at_one_offset_keeps_the_first(replica: Replica) -> None:

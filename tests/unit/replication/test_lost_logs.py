@@ -38,13 +38,13 @@ def lose(bench: Bench, name: str, *, was_open: bool = False) -> None:
     """Discard a replica's damaged log, either at startup or while the log is open."""
     replica = bench[name]
     end = replica.log.end if was_open else None
-    bench.wires = [sent for sent in bench.wires if sent.to != name]
+    bench.network = [sent for sent in bench.network if sent.to != name]
     quarantine_partition(replica.directory, DurableMarks.open(replica.root), IDENTITY, end)
     replica.open()
 
 
 def restart(bench: Bench, name: str) -> None:
-    bench.wires.clear()
+    bench.network.clear()
     bench[name].open()
 
 
@@ -70,31 +70,31 @@ def lost(voters: str = "abc", blank: str = "") -> Bench:
     """Return a `filled` group in which `b` has just discarded its log, unknown to the others."""
     bench = filled(voters, blank)
     lose(bench, "b")
-    bench.wires.clear()
+    bench.network.clear()
     return bench
 
 
-def tell(bench: Bench, message: Message) -> None:
+def deliver_to_b(bench: Bench, message: Message) -> None:
     """Deliver a message from the leader to `b` and drop the response."""
     bench["b"].receive(Sent("a", "b", message, ()))
     bench.work_disks()
-    bench.wires.clear()
+    bench.network.clear()
 
 
 def fetched(bench: Bench, *, hold: bool = False) -> None:
     """Re-replicate the log to `b` without delivering the message that ends its restriction."""
     bench["b"].hold_log = hold
     for _ in range(400):
-        bench.wires = [s for s in bench.wires if not isinstance(s.message, LifeKnown)]
+        bench.network = [s for s in bench.network if not isinstance(s.message, LifeKnown)]
         if bench.disk_work:
             bench.work_disks()
-        elif bench.wires:
-            bench.deliver(bench.wires[0])
+        elif bench.network:
+            bench.deliver(bench.network[0])
         elif bench["b"].log.end == bench["a"].log.end:
             break
         else:
             bench["a"].time_out()
-    bench.wires.clear()
+    bench.network.clear()
     assert bench["b"].log.end == bench["a"].log.end
     assert not may_vote(bench, "b")
 
@@ -176,7 +176,7 @@ def test_restricted_replica_votes_only_for_candidates_that_cover_its_lost_log() 
 def emptied() -> Bench:
     """Return a `lost` group in which the batches for `b` have yet to be read from disk."""
     bench = lost()
-    bench["a"].raft.view._tail.cut(Offset(0))
+    bench["a"].raft.view._cache.truncate(Offset(0))
     return bench
 
 
@@ -216,25 +216,25 @@ def test_life_known_for_an_earlier_incarnation_does_not_end_the_restriction() ->
     bench = lost()
     fetched(bench)
     commit = bench["a"].raft.committed
-    tell(bench, LifeKnown(1, commit, 0))
+    deliver_to_b(bench, LifeKnown(1, commit, 0))
     assert not may_vote(bench, "b")
-    tell(bench, LifeKnown(1, commit, 1))
+    deliver_to_b(bench, LifeKnown(1, commit, 1))
     assert may_vote(bench, "b")
 
 
 def test_restriction_lasts_until_the_term_start_entry_is_committed() -> None:
     bench = lost()
     fetched(bench)
-    tell(bench, LifeKnown(1, at(0, 0), 1))
+    deliver_to_b(bench, LifeKnown(1, at(0, 0), 1))
     assert not may_vote(bench, "b")
-    tell(bench, LifeKnown(1, at(0, 1), 1))
+    deliver_to_b(bench, LifeKnown(1, at(0, 1), 1))
     assert may_vote(bench, "b"), "the term-start entry is the first entry"
 
 
 def test_restriction_lasts_until_the_committed_entries_are_flushed() -> None:
     bench = lost()
     fetched(bench, hold=True)
-    tell(bench, LifeKnown(1, at(3, 1), 1))
+    deliver_to_b(bench, LifeKnown(1, at(3, 1), 1))
     assert not may_vote(bench, "b")
     bench["b"].hold_log = False
     bench["b"].flush()
@@ -249,14 +249,14 @@ def test_catch_up_target_below_the_base_counts_as_reached() -> None:
         bench.settle()
     beat(bench)
     lose(bench, "b")
-    bench.wires.clear()
+    bench.network.clear()
     for offset in (1, 15):
         bench["a"].driver.propose_log_start(Offset(offset))
         bench["a"].driver.pump()
         bench["a"].append()
     fetched(bench)
     assert bench["b"].log.base > at(10, 1)
-    tell(bench, LifeKnown(1, at(0, 0), 1))
+    deliver_to_b(bench, LifeKnown(1, at(0, 0), 1))
     assert may_vote(bench, "b")
 
 
@@ -265,7 +265,7 @@ def test_stale_leader_cannot_end_the_restriction() -> None:
     fetched(bench)
     bench["b"].raft._replica.adopt(2)
     bench.work_disks()
-    tell(bench, LifeKnown(1, at(3, 1), 1))
+    deliver_to_b(bench, LifeKnown(1, at(3, 1), 1))
     assert not may_vote(bench, "b")
 
 
@@ -291,8 +291,8 @@ def test_life_known_is_sent_only_to_restricted_followers() -> None:
         told += [sent for sent in bench.sent(LifeKnown) if sent not in told]
         if bench.disk_work:
             bench.work_disks()
-        elif bench.wires:
-            bench.deliver(bench.wires[0])
+        elif bench.network:
+            bench.deliver(bench.network[0])
     assert [(sent.to, sent.message) for sent in told] == [("b", LifeKnown(1, at(3, 1), 1))]
     beat(bench)
     bench["a"].time_out()
@@ -313,7 +313,7 @@ def test_ack_from_an_earlier_incarnation_is_ignored_after_removal_and_re_adding(
     change(bench, "remove", "b")
     bench.settle()
     change(bench, "add", "b")
-    bench.wires.clear()
+    bench.network.clear()
     role = bench["a"].raft._replica.role
     assert isinstance(role, Leader)
     bench["a"].receive(Sent("b", "a", Accepted(1, at(3, 1), 0), ()))
@@ -326,21 +326,21 @@ def may_not_vote(bench: Bench, name: str = "b") -> None:
     """Make the leader believe that an up-to-date replica is restricted."""
     end = bench["a"].log.end
     bench["a"].receive(Sent(name, "a", HeartbeatAnswer(1, end, 1, 0, may_vote=False), ()))
-    bench.wires.clear()
+    bench.network.clear()
 
 
 def test_leadership_is_not_transferred_to_a_restricted_replica() -> None:
     bench = filled()
     raft = bench["a"].raft
-    assert raft.heir_match("b") == at(3, 1)
+    assert raft.successor_match("b") == at(3, 1)
     may_not_vote(bench)
-    assert raft.heir_match("b") is None
-    assert raft.heir_match("c") == at(3, 1)
+    assert raft.successor_match("b") is None
+    assert raft.successor_match("c") == at(3, 1)
     with pytest.raises(MayNotVote, match="has lost its log"):
         raft.transfer("b", bench.now_ms)
     assert raft.leads
     bench["a"].receive(Sent("b", "a", HeartbeatAnswer(1, at(3, 1), 1, 0), ()))
-    assert raft.heir_match("b") == at(3, 1)
+    assert raft.successor_match("b") == at(3, 1)
 
 
 def test_only_another_voter_can_be_a_successor() -> None:
@@ -349,8 +349,8 @@ def test_only_another_voter_can_be_a_successor() -> None:
     bench.settle()
     beat(bench)
     raft = bench["a"].raft
-    assert [raft.heir_match(name) for name in "adx"] == [None] * 3
-    assert bench["b"].raft.heir_match("c") is None, "not the leader"
+    assert [raft.successor_match(name) for name in "adx"] == [None] * 3
+    assert bench["b"].raft.successor_match("c") is None, "not the leader"
 
 
 def test_transfer_is_aborted_when_the_target_reports_a_restriction() -> None:
@@ -368,7 +368,7 @@ def test_restricted_replica_reports_its_restriction_on_timeout_now() -> None:
     bench = lost()
     bench["b"].receive(Sent("a", "b", TimeoutNow(1), ()))
     assert bench["b"].role == "follower"
-    (sent,) = bench.wires
+    (sent,) = bench.network
     assert (sent.to, sent.message) == ("a", HeartbeatAnswer(1, at(0, 0), 1, 0, may_vote=False))
 
 
@@ -387,7 +387,7 @@ def test_removed_leader_transfers_to_an_unrestricted_voter() -> None:
     change(bench, "remove", "a")
     end = bench["a"].log.end
     bench.work_disks()
-    bench.wires.clear()
+    bench.network.clear()
     bench["a"].receive(Sent("c", "a", Accepted(1, end, 0), ()))
     bench["a"].receive(Sent("b", "a", Accepted(1, end, 1, may_vote=False), ()))
     assert [sent.to for sent in bench.sent(TimeoutNow)] == ["c"]
@@ -398,7 +398,7 @@ def test_late_response_from_the_same_incarnation_does_not_restrict_again() -> No
     beat(bench)
     beat(bench)
     bench["a"].receive(Sent("b", "a", Accepted(1, at(1, 1), 1, may_vote=False), ()))
-    assert bench["a"].raft.heir_match("b") == at(3, 1)
+    assert bench["a"].raft.successor_match("b") == at(3, 1)
 
 
 # -- losing the leader ---------------------------------------------------------------------------
@@ -413,7 +413,7 @@ def test_restricted_replica_forgets_a_silent_leader() -> None:
     bench.pass_time(SETTINGS.election_max_ms)
     assert leader_of(bench, "b") is None
     assert bench["b"].role == "follower"
-    assert bench.news[-1] == ("b", None, 1)
+    assert bench.leader_changes[-1] == ("b", None, 1)
     bench.cut_off = set()
     beat(bench)
     assert leader_of(bench, "b") == "a"
@@ -428,7 +428,7 @@ def test_learner_forgets_a_silent_leader() -> None:
     bench.cut_off = {"a", "b"}
     bench.pass_time(SETTINGS.election_max_ms)
     assert leader_of(bench, "d") is None
-    assert not [sent for sent in bench.wires if not isinstance(sent.message, Append)]
+    assert not [sent for sent in bench.network if not isinstance(sent.message, Append)]
 
 
 def test_leader_is_forgotten_when_its_broker_goes_down() -> None:

@@ -3,28 +3,30 @@
 import pytest
 
 from ringlog.replication.messages import Append, Heartbeat, Refused
-from ringlog.replication.state import TERMS_AHEAD
+from ringlog.replication.state import RECOVERY_TERM_JUMP
 from ringlog.storage.errors import DamagedState
-from tests.unit.replication.follower_bench import ONE, Following, Place, filled, opening
+from tests.unit.replication.follower_bench import ONE, FollowerBench, Place, filled, term_start
 from tests.unit.replication.raft_bench import at
 
 
-def without_room() -> Following:
+def without_room() -> FollowerBench:
     one = filled()
-    one.one.raft._replica.has_room = lambda: False
+    one.replica.raft._replica.has_space = lambda: False
     return one
 
 
-def ask(one: Following, place: Place, term_before: int, *, commit: Place, log_start: int) -> None:
-    one.hear(Append(3, at(*place), term_before, at(*place), at(*commit), log_start=log_start))
+def ask(
+    one: FollowerBench, place: Place, term_before: int, *, commit: Place, log_start: int
+) -> None:
+    one.deliver(Append(3, at(*place), term_before, at(*place), at(*commit), log_start=log_start))
 
 
 def test_entries_before_the_first_new_batch_are_appended_and_acked() -> None:
     one = without_room()
-    one.append((1, 1), 1, (4, 2), opening(2, 3), payload=(ONE, ONE, ONE), commit=(4, 2))
+    one.append((1, 1), 1, (4, 2), term_start(2, 3), payload=(ONE, ONE, ONE), commit=(4, 2))
     assert one.log == "[1]11[3]"
     assert one.stored() == (2, 2)
-    assert one.one.raft.committed == at(2, 2)
+    assert one.replica.raft.committed == at(2, 2)
 
 
 def test_dropped_batches_are_requested_only_when_space_is_available() -> None:
@@ -34,8 +36,8 @@ def test_dropped_batches_are_requested_only_when_space_is_available() -> None:
     one.append((3, 3), 2, (4, 3), payload=(ONE,))
     one.append((3, 3), 2, (3, 3))  # a late probe
     one.append((9, 3), 2, (9, 3))
-    assert not one.bench.wires
-    one.one.raft._replica.has_room = lambda: True
+    assert not one.bench.network
+    one.replica.raft._replica.has_space = lambda: True
     one.append((9, 3), 2, (9, 3))
     assert isinstance(one.answer(), Refused)
 
@@ -46,21 +48,21 @@ def test_log_start_follows_the_leader_up_to_the_commit_position(
 ) -> None:
     one = without_room()
     ask(one, (3, 3), 2, commit=commit, log_start=told)
-    assert one.one.log.log_start == log_start
+    assert one.replica.log.log_start == log_start
 
 
 def test_log_start_does_not_pass_the_verified_position() -> None:
     one = without_room()
     one.append((3, 3), 2, (3, 3), term=2, commit=(3, 3))
     ask(one, (9, 4), 3, commit=(9, 4), log_start=9)
-    assert one.one.log.log_start == 0
+    assert one.replica.log.log_start == 0
 
 
 def test_log_start_taken_from_a_probe_is_not_kept_after_an_unsafe_recovery() -> None:
     """The recovered leader may never have received that log start offset."""
     one = without_room()
     ask(one, (3, 3), 2, commit=(3, 3), log_start=2)
-    one.hear(Heartbeat(TERMS_AHEAD, at(0, 0)))
-    one.one.open()
+    one.deliver(Heartbeat(RECOVERY_TERM_JUMP, at(0, 0)))
+    one.replica.open()
     with pytest.raises(DamagedState, match="unsafe recovery"):
-        one.append((3, 3), 2, (3, 3), term=TERMS_AHEAD)
+        one.append((3, 3), 2, (3, 3), term=RECOVERY_TERM_JUMP)

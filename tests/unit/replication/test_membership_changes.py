@@ -37,7 +37,7 @@ def test_no_change_before_the_term_start_entry_is_committed() -> None:
     bench.cut_off = {"b", "c"}
     role = bench["a"].raft._replica.role
     assert isinstance(role, Leader)
-    role.opening_end = at(9, 9)
+    role.term_start_end = at(9, 9)
     with pytest.raises(ChangeRefused, match="not yet committed an entry in its term"):
         change(bench, "add", "d")
 
@@ -74,12 +74,12 @@ def test_learner_of_an_idle_log_can_be_promoted_after_a_reconnection(
     change(bench, "add", "d")
     for _ in range(broken):
         bench.round()
-    bench.wires.clear()
+    bench.network.clear()
     bench["a"].peer("d", is_up=False)
     bench["a"].peer("d", is_up=True)
     for _ in range(lost):
         bench.round()
-    bench.wires.clear()
+    bench.network.clear()
     bench.pass_time(3 * SETTINGS.election_max_ms)
     assert bench["a"].raft.may_promote("d", bench.now_ms)
 

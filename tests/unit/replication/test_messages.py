@@ -13,13 +13,13 @@ from ringlog.replication.messages import (
     Addressed,
     Append,
     BadMessage,
+    ControlRow,
     GiveUp,
     Heartbeat,
     HeartbeatAnswer,
     Held,
     LifeKnown,
     Message,
-    OwnRow,
     Refused,
     Reset,
     TimeoutNow,
@@ -30,7 +30,7 @@ from ringlog.replication.messages import (
     decode_start,
     encode,
     encode_start,
-    sealed,
+    with_checksum,
 )
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.start_state import StartState
@@ -43,7 +43,7 @@ def at(offset: int, own: int = 1) -> Position:
     return Position(Offset(offset), own)
 
 
-ROW = OwnRow(7, 3, EntryKind.CONFIGURATION, b"body")
+ROW = ControlRow(7, 3, EntryKind.CONFIGURATION, b"body")
 MESSAGES: list[Message] = [
     Append(3, at(7), 2, at(9, 2), at(5), (ROW,)),
     Accepted(3, at(9, 2), 1),
@@ -83,17 +83,17 @@ def test_messages_share_a_frame_and_keep_their_payloads() -> None:
     [
         [],
         [b""],
-        sealed(b"\xc1"),
-        sealed(msgspec.msgpack.encode([FORMAT])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [99, 1]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, -1]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, MAX_NUMBER + 1]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID[1:], 0, 0, [7, 1]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [3, 1, [-1, 0]]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [3, 1, [0, 2**63]]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [9, 1, [0, -1], 1]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 1, [7, 1]]]])),
-        sealed(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, 1]]]]), [b"left over"]),
+        with_checksum(b"\xc1"),
+        with_checksum(msgspec.msgpack.encode([FORMAT])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [99, 1]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, -1]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, MAX_NUMBER + 1]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID[1:], 0, 0, [7, 1]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [3, 1, [-1, 0]]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [3, 1, [0, 2**63]]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [9, 1, [0, -1], 1]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 1, [7, 1]]]])),
+        with_checksum(msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, 1]]]]), [b"left over"]),
     ],
 )
 def test_malformed_message_is_rejected(frames: list[Buffer]) -> None:
@@ -103,11 +103,11 @@ def test_malformed_message_is_rejected(frames: list[Buffer]) -> None:
 
 def test_newer_format_is_named_in_the_error() -> None:
     with pytest.raises(BadMessage, match=f"format {FORMAT + 1}"):
-        decode(sealed(msgspec.msgpack.encode([FORMAT + 1, "anything"])))
+        decode(with_checksum(msgspec.msgpack.encode([FORMAT + 1, "anything"])))
 
 
 def test_oversized_control_entry_is_rejected() -> None:
-    row = OwnRow(7, 3, EntryKind.CONFIGURATION, bytes(MAX_BODY_BYTES + 1))
+    row = ControlRow(7, 3, EntryKind.CONFIGURATION, bytes(MAX_BODY_BYTES + 1))
     message = Append(3, at(7), 2, at(7, 2), at(5), (row,))
     with pytest.raises(BadMessage):
         decode(encode([Addressed(UUID, 0, message)]))
@@ -115,7 +115,7 @@ def test_oversized_control_entry_is_rejected() -> None:
 
 def test_trailing_fields_from_a_newer_version_are_ignored() -> None:
     frame = msgspec.msgpack.encode([FORMAT, [[UUID, 0, 0, [7, 1, "new"], "new"]]])
-    assert decode(sealed(frame)) == [Addressed(UUID, 0, TimeoutNow(1))]
+    assert decode(with_checksum(frame)) == [Addressed(UUID, 0, TimeoutNow(1))]
 
 
 def test_flipped_bit_in_any_frame_is_detected() -> None:
@@ -137,7 +137,7 @@ def test_corrupt_input_decodes_or_raises_only_bad_message() -> None:
         for _ in range(rng.randint(1, 4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         with contextlib.suppress(BadMessage):
-            decode(sealed(data[: rng.randint(0, len(data))] if rng.random() < 0.3 else data))
+            decode(with_checksum(data[: rng.randint(0, len(data))] if rng.random() < 0.3 else data))
 
 
 def test_start_state_round_trips() -> None:
@@ -180,5 +180,5 @@ def test_format_3_encoding_is_stable() -> None:
         [11, 3, 7, 9, True],
         [12, 3, 7],
     ]
-    frames = sealed(msgspec.msgpack.encode([3, [[UUID, 0, 0, row] for row in said]]))
+    frames = with_checksum(msgspec.msgpack.encode([3, [[UUID, 0, 0, row] for row in said]]))
     assert [one.message for one in decode(frames)] == MESSAGES

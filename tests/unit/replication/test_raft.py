@@ -51,7 +51,7 @@ def test_section_5_1_messages_of_earlier_terms_change_nothing() -> None:
     bench = led()
     bench["c"].receive(Sent("b", "c", LATER[0], ()))
     bench.work_disks()
-    bench.wires.clear()
+    bench.network.clear()
     before = bench["c"].raft.state, bench["c"].raft.leader, bench["c"].log.end
     early: list[Message] = [
         Append(1, at(0, 0), 0, at(0, 0), at(0, 0)),
@@ -64,7 +64,7 @@ def test_section_5_1_messages_of_earlier_terms_change_nothing() -> None:
     for message in early:
         bench["c"].receive(Sent("a", "c", message, ()))
     assert (bench["c"].raft.state, bench["c"].raft.leader, bench["c"].log.end) == before
-    assert [s.message.term for s in bench.wires] == [9, 9, 9], (
+    assert [s.message.term for s in bench.network] == [9, 9, 9], (
         "stale leaders are sent the current term"
     )
 
@@ -72,7 +72,7 @@ def test_section_5_1_messages_of_earlier_terms_change_nothing() -> None:
 def test_leader_change_is_reported_once() -> None:
     bench = led()
     bench.pass_time(2_000)
-    told = [news for news in bench.news if news[0] == "b"]
+    told = [news for news in bench.leader_changes if news[0] == "b"]
     assert told == [("b", "a", 1)]
 
 

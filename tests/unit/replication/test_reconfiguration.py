@@ -6,7 +6,7 @@ from collections.abc import Collection
 import pytest
 
 from ringlog.replication.configuration import Configuration
-from ringlog.replication.reconfiguration import Deed, Step, next_step
+from ringlog.replication.reconfiguration import Step, StepAction, next_step
 
 
 class Leader:
@@ -16,7 +16,7 @@ class Leader:
         self, me: str = "a", down: Collection[str] = (), full: Collection[str] = ()
     ) -> None:
         self.me = me
-        self.is_lonely = False
+        self.is_isolated = False
         self._down, self._full = down, full
 
     def is_up(self, member: str) -> bool:
@@ -34,20 +34,20 @@ def of(voters: str, learners: str = "") -> Configuration:
     ("now", "wanted", "leader", "step"),
     [
         (of("abc"), "abc", Leader(), None),
-        (of("abc", "x"), "abc", Leader(), (Deed.REMOVE, "x")),
-        (of("abc"), "abd", Leader(), (Deed.ADD, "d")),
+        (of("abc", "x"), "abc", Leader(), (StepAction.REMOVE, "x")),
+        (of("abc"), "abd", Leader(), (StepAction.ADD, "d")),
         (of("abc"), "abd", Leader(down="d"), None),
         (of("abc", "d"), "abd", Leader(), None),
-        (of("abc", "d"), "abd", Leader(full="d"), (Deed.PROMOTE, "d")),
+        (of("abc", "d"), "abd", Leader(full="d"), (StepAction.PROMOTE, "d")),
         (of("abc", "d"), "abd", Leader(down="c"), None),
-        (of("abc", "d"), "abd", Leader(down="c", full="d"), (Deed.REMOVE, "c")),
-        (of("abcd"), "abd", Leader(), (Deed.REMOVE, "c")),
-        (of("abcd"), "bcd", Leader(), (Deed.HAND_OVER, "a")),
-        (of("abcd"), "bcd", Leader("b"), (Deed.REMOVE, "a")),
+        (of("abc", "d"), "abd", Leader(down="c", full="d"), (StepAction.REMOVE, "c")),
+        (of("abcd"), "abd", Leader(), (StepAction.REMOVE, "c")),
+        (of("abcd"), "bcd", Leader(), (StepAction.TRANSFER_LEADERSHIP, "a")),
+        (of("abcd"), "bcd", Leader("b"), (StepAction.REMOVE, "a")),
     ],
 )
 def test_first_matching_rule_decides(
-    now: Configuration, wanted: str, leader: Leader, step: tuple[Deed, str] | None
+    now: Configuration, wanted: str, leader: Leader, step: tuple[StepAction, str] | None
 ) -> None:
     assert next_step(now, wanted, leader) == (step and Step(*step))
 
@@ -55,8 +55,8 @@ def test_first_matching_rule_decides(
 def test_isolated_leader_of_two_removes_the_unreachable_voter() -> None:
     leader = Leader(down="b")
     assert next_step(of("ab", "c"), "ac", leader) is None, "the learner has not caught up"
-    leader.is_lonely = True
-    assert next_step(of("ab", "c"), "ac", leader) == Step(Deed.REMOVE, "b")
+    leader.is_isolated = True
+    assert next_step(of("ab", "c"), "ac", leader) == Step(StepAction.REMOVE, "b")
     assert next_step(of("ab"), "ab", leader) is None, "a wanted member is kept"
 
 
@@ -69,7 +69,7 @@ def test_reconfiguration_terminates_and_never_reduces_complete_copies(count: int
             step = next_step(now, wanted, Leader(me, full=names))
             if step is None:
                 break
-            if step.deed is Deed.HAND_OVER:
+            if step.action is StepAction.TRANSFER_LEADERSHIP:
                 me = next(voter for voter in now.voters if voter in wanted)
             else:
                 now = step.apply(now)

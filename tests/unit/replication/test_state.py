@@ -45,12 +45,12 @@ def test_section_5_1_term_never_decreases() -> None:
 
 def test_contact_with_the_leader_postpones_the_election() -> None:
     one = replica()
-    one.hear_leader("b")
+    one.record_leader_contact("b")
     due_ms = one.deadline_ms
     assert due_ms is not None
     assert 51_000 <= due_ms <= 52_000
     one.now_ms = due_ms - 1
-    one.hear_leader("b")
+    one.record_leader_contact("b")
     one.now_ms = due_ms
     assert not one.election_is_due()
     assert one.deadline_ms is not None
@@ -66,17 +66,17 @@ def test_contact_with_the_leader_postpones_the_election() -> None:
 
 def test_leader_counts_as_live_for_an_election_timeout() -> None:
     one = replica()
-    seen = [one.is_sticky]
-    one.hear_leader("b")
+    seen = [one.has_recent_leader]
+    one.record_leader_contact("b")
     for ms in (999, 1):
         one.now_ms += ms
-        seen.append(one.is_sticky)
+        seen.append(one.has_recent_leader)
     assert seen == [False, True, False]
 
 
 def test_commit_position_never_decreases() -> None:
     one = replica()
-    one.view.append_own(EntryKind.TERM_OPENING, LeaderEpoch(4), b"")
+    one.view.append_control(EntryKind.TERM_OPENING, LeaderEpoch(4), b"")
     one.commit_to(at(0, 1))
     one.commit_to(at(0, 0))
     assert one.commit == at(0, 1)

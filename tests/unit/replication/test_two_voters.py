@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.replication.configuration import ChangeRefused, Configuration, History
+from ringlog.replication.configuration import ChangeRefused, Configuration, ConfigurationHistory
 from tests.unit.replication.raft_bench import SETTINGS, Bench, Replica, change, led
 
 LONG_MS = 5 * SETTINGS.election_max_ms
@@ -29,7 +29,7 @@ def test_isolated_leader_stays_leader_and_knows_the_commit() -> None:
     raft = alone()["a"].raft
     assert (raft.role.value, raft.term, raft.knows_commit) == ("leader", 1, True)
     assert not raft.leads, "an isolated leader must not accept batches"
-    assert not raft.is_handing_over
+    assert not raft.is_transferring
 
 
 def test_isolated_leader_confirms_leadership_without_a_response() -> None:
@@ -139,12 +139,12 @@ def test_leader_of_more_than_two_voters_needs_a_majority(voters: str) -> None:
 def test_is_one_of_two_voters(
     pending: Callable[[Configuration], Configuration], *, is_needed: bool
 ) -> None:
-    history = History(Configuration(("a", "b")))
+    history = ConfigurationHistory(Configuration(("a", "b")))
     history.append(3, pending(history.current))
-    assert history.is_one_of_two("a") is is_needed
-    assert not history.is_one_of_two("x")
-    three = History(Configuration(("a", "b", "c")))
+    assert history.is_one_of_two_voters("a") is is_needed
+    assert not history.is_one_of_two_voters("x")
+    three = ConfigurationHistory(Configuration(("a", "b", "c")))
     three.append(4, three.current.without("c"))
-    assert not three.is_one_of_two("a"), "the change is not committed yet"
+    assert not three.is_one_of_two_voters("a"), "the change is not committed yet"
     three.commit(5)
-    assert three.is_one_of_two("a")
+    assert three.is_one_of_two_voters("a")

@@ -4,19 +4,19 @@ import pytest
 
 from ringlog.replication.configuration import ChangeRefused
 from ringlog.replication.messages import Heartbeat, Payload, Reset, encode_start
-from ringlog.replication.state import TERMS_AHEAD
+from ringlog.replication.state import RECOVERY_TERM_JUMP
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.state.raft_state import MAY_VOTE, RaftState, save_raft_state
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LeaderEpoch, Offset
-from tests.unit.replication.follower_bench import Following, filled
+from tests.unit.replication.follower_bench import FollowerBench, filled
 from tests.unit.replication.raft_bench import IDENTITY, SETTINGS, Bench, at, change, led
 
 
 def force(bench: Bench, name: str) -> None:
     """Disconnect the other replicas and run an unsafe recovery on `name`."""
     bench.cut_off |= set(bench.all) - {name}
-    bench.wires.clear()
+    bench.network.clear()
     bench.pass_time(3 * SETTINGS.election_max_ms)
     assert bench[name].role != "leader"
     replica = bench[name]
@@ -38,7 +38,7 @@ def test_recovered_replica_leads_alone_in_a_much_higher_term_and_commits() -> No
     force(bench, "b")
     b = bench["b"]
     assert (b.role, b.raft.configuration.voters) == ("leader", ("b",))
-    assert b.raft.term > TERMS_AHEAD
+    assert b.raft.term > RECOVERY_TERM_JUMP
     b.append()
     bench.settle()
     assert b.raft.committed == b.log.end
@@ -122,7 +122,7 @@ def test_returning_replicas_discard_logs_that_conflict_with_the_recovery() -> No
         change(bench, "add", name)
         with pytest.raises(DamagedState, match="unsafe recovery"):
             bench.settle()
-        bench.wires.clear()
+        bench.network.clear()
         bench.settle()
     bench.cut_off = {"a"}
     bench.pass_time(5 * SETTINGS.election_max_ms)
@@ -146,7 +146,7 @@ def test_separate_recoveries_choose_different_terms() -> None:
     force_alone(bench, "b")
     one, other = bench["a"], bench["b"]
     assert (one.role, other.role) == ("leader", "leader")
-    assert one.raft.term - other.raft.term >= TERMS_AHEAD // 2, (
+    assert one.raft.term - other.raft.term >= RECOVERY_TERM_JUMP // 2, (
         "determined by the replicas' random seeds"
     )
     other.append()
@@ -173,14 +173,16 @@ def test_reset_below_a_pre_recovery_commit_is_not_assumed_to_match() -> None:
     one = filled()
     one.append((3, 3), 2, (3, 3), commit=(3, 3))
     with pytest.raises(DamagedState, match="unsafe recovery"):
-        one.hear(Reset(2 * TERMS_AHEAD), begins_at(2, term_before=TERMS_AHEAD, log_start=2))
+        one.deliver(
+            Reset(2 * RECOVERY_TERM_JUMP), begins_at(2, term_before=RECOVERY_TERM_JUMP, log_start=2)
+        )
 
 
 def test_log_start_from_a_pre_recovery_reset_is_not_kept() -> None:
     """Keeping it would hide the records that the recovered leader writes at those offsets."""
-    one = Following(blank=True)
-    one.hear(Reset(3), begins_at(2, term_before=1, log_start=9))
-    one.hear(Heartbeat(TERMS_AHEAD, at(2, 1)))
-    one.one.open()
+    one = FollowerBench(blank=True)
+    one.deliver(Reset(3), begins_at(2, term_before=1, log_start=9))
+    one.deliver(Heartbeat(RECOVERY_TERM_JUMP, at(2, 1)))
+    one.replica.open()
     with pytest.raises(DamagedState, match="unsafe recovery"):
-        one.append((2, 1), 1, (2, 1), term=TERMS_AHEAD)
+        one.append((2, 1), 1, (2, 1), term=RECOVERY_TERM_JUMP)

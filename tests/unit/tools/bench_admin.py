@@ -46,7 +46,7 @@ class BenchAdmin:
     def describe_topic(self, name: str) -> TopicInfo:
         bench = self.alone or next(iter(self.brokers.brokers.values()))
         body = m.DescribeTopicRequest(name)
-        return TopicInfo.of(bench.ask(m.ApiKey.DESCRIBE_TOPIC, body, m.DescribeTopicResponse))
+        return TopicInfo.of(bench.request(m.ApiKey.DESCRIBE_TOPIC, body, m.DescribeTopicResponse))
 
     def digest_replica(
         self,
@@ -62,7 +62,7 @@ class BenchAdmin:
         if bench is None:
             raise DeadlineExceeded("it does not answer")
         body = DigestReplicaRequest(topic, b"", partition, offset, end_offset, max_bytes)
-        return bench.ask(m.ApiKey.DIGEST_REPLICA, body, DigestReplicaResponse)
+        return bench.request(m.ApiKey.DIGEST_REPLICA, body, DigestReplicaResponse)
 
     def refetch_replica(self, topic: str, partition: int, broker: int) -> None:
         assert (topic, partition) == ("t", 0)

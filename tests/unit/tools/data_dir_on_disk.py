@@ -8,7 +8,7 @@ import msgspec
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME, FORMAT
 from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
-from ringlog.registry.zookeeper.local_cache import KeptRegistry
+from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.state_file import read_state, write_state
 from ringlog.storage.log.config import LogConfig
@@ -44,12 +44,12 @@ def join_cluster(data_dir: Path, *replicas: tuple[int, ...]) -> None:
     root = RealDirectory(data_dir)
     state = read_state(root, FILE_NAME, RegistryState, format=FORMAT)
     opened = open_data_directory(root, cluster_id=None, broker_id=BrokerId(0), rng=random.Random(1))
-    opened.become("c", BrokerId(7))
+    opened.join_cluster("c", BrokerId(7))
     opened.close()
     (data_dir / FILE_NAME).unlink()
     partitions = tuple(map(Assignment, replicas))
     topic = msgspec.structs.replace(state.topics["orders"], partitions=partitions)
-    kept = KeptRegistry("c", RegistryState(2, {"orders": topic}))
+    kept = CachedRegistry("c", RegistryState(2, {"orders": topic}))
     write_state(root, "cluster.json", kept, format=KEPT_FORMAT)
 
 

@@ -23,21 +23,21 @@ from ringlog.registry.model import BrokerInfo
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId, Buffer
 from ringlog.tools.simulator.clock import Clock
-from ringlog.tools.simulator.cluster.client_network import ClientNet
+from ringlog.tools.simulator.cluster.client_network import ClientNetwork
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import EventLoop, Kind
-from ringlog.tools.simulator.cluster.internal_client import SimulatedCourier
+from ringlog.tools.simulator.cluster.internal_client import SimulatedInternalClient
 from ringlog.tools.simulator.cluster.model_registry import ModelRegistry
 from ringlog.tools.simulator.cluster.network import Frames
-from ringlog.tools.simulator.cluster.peer_network import BrokerNet, BrokerWires
+from ringlog.tools.simulator.cluster.peer_network import PeerNetwork, SimulatedPeerLinks
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
-from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed, VirtualShell
+from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed, VirtualRuntime
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
 from ringlog.tools.simulator.scheduler import Action
 
-LAST_WORDS_US = 3_000
+EXIT_DELAY_US = 3_000
 """The time from a fatal error, or from the end of a graceful stop, until the process exits."""
 
 CAPACITY_BYTES = 64 << 20
@@ -45,7 +45,7 @@ RESERVE_BYTES = 1 << 20
 SWEEP_US = 5_000
 
 
-class Watcher(Protocol):
+class BrokerObserver(Protocol):
     """Receives broker events in order to check invariants and restart dead brokers."""
 
     def on_opened(self, broker: "BrokerProcess") -> None:
@@ -54,7 +54,7 @@ class Watcher(Protocol):
     def on_event(self, broker: "BrokerProcess") -> None:
         """Check the broker after it has processed an event."""
 
-    def on_ended(self, broker: "BrokerProcess", mode: CrashMode) -> None:
+    def on_exit(self, broker: "BrokerProcess", mode: CrashMode) -> None:
         """Handle the exit of a broker process."""
 
     def on_bug(self, broker: "BrokerProcess", error: BaseException) -> None:
@@ -79,10 +79,10 @@ class BrokerProcess(Process):
         events: EventLoop,
         clock: Clock,
         *,
-        peers: BrokerNet,
-        clients: ClientNet,
+        peers: PeerNetwork,
+        clients: ClientNetwork,
         service: RegistryService,
-        watcher: Watcher,
+        observer: BrokerObserver,
         rng: random.Random,
         speed: DiskSpeed,
     ) -> None:
@@ -98,18 +98,18 @@ class BrokerProcess(Process):
         self.failure: Exception | None = None
         self._peers = peers
         self._clients = clients
-        self._service = service
-        self._watcher = watcher
+        self._registry_service = service
+        self._observer = observer
         self._rng = rng
         self._is_running = False
         self._starts = 0
         self._wipes = 0
-        self._shell: VirtualShell | None = None
+        self._runtime: VirtualRuntime | None = None
         self._dispatcher: Dispatcher | None = None
         self._sessions: Sessions | None = None
-        self._sweeps = False
-        self._courier: SimulatedCourier | None = None
-        self._courier_seed = str(clock.monotonic_ms())
+        self._sweep_scheduled = False
+        self._internal_client: SimulatedInternalClient | None = None
+        self._internal_client_seed = str(clock.monotonic_ms())
         peers.listeners[number] = self
         clients.brokers[f"b{number}:5555"] = self
 
@@ -136,10 +136,10 @@ class BrokerProcess(Process):
     def start(self) -> None:
         """Start the broker process."""
         assert not self.is_up
-        self.end_life()
+        self.next_generation()
         self._starts += 1
         self.failure = None
-        self.is_stopping = self._sweeps = False
+        self.is_stopping = self._sweep_scheduled = False
         self._is_running = True
         self.deliver(Kind.CALL, self._begin)
 
@@ -155,49 +155,49 @@ class BrokerProcess(Process):
         if not self._is_running:
             return
         self.disk = self.disk.crash(self._rng, mode)
-        self._service.leave(self, at_once=self.is_stopping and self.failure is None)
+        self._registry_service.leave(self, at_once=self.is_stopping and self.failure is None)
         self._is_running = False
-        self.core = self.peer_events = self._dispatcher = self._shell = None
+        self.core = self.peer_events = self._dispatcher = self._runtime = None
         self.is_serving = False
-        if self._courier is not None:
-            self._courier.close()
-            self._courier = None
-        self.end_life()
+        if self._internal_client is not None:
+            self._internal_client.close()
+            self._internal_client = None
+        self.next_generation()
         is_silent = mode is not CrashMode.KILL
-        self._peers.lose(self.place, is_silent=is_silent)
-        self._clients.lose(self.place, is_silent=is_silent)
-        self._watcher.on_ended(self, mode)
+        self._peers.on_broker_exit(self.name, is_silent=is_silent)
+        self._clients.on_broker_exit(self.name, is_silent=is_silent)
+        self._observer.on_exit(self, mode)
 
     def pause(self) -> None:
         """Pause the broker and its internal client, as SIGSTOP does."""
         super().pause()
-        if self._courier is not None:
-            self._courier.pause()
+        if self._internal_client is not None:
+            self._internal_client.pause()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the broker and its internal client."""
-        super().go_on()
-        if self._courier is not None:
-            self._courier.go_on()
+        super().resume()
+        if self._internal_client is not None:
+            self._internal_client.resume()
 
-    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+    def run_event(self, kind: Kind, action: Action, argument: object) -> None:
         """Run one event in the broker, then have the observer check the invariants."""
-        shell = self._shell
-        if shell is not None and action == shell.turn and not shell.is_due(argument):
+        runtime = self._runtime
+        if runtime is not None and action == runtime.run_iteration and not runtime.is_due(argument):
             return
-        self.events.note(kind, self.place)
+        self.events.record_event(kind, self.name)
         try:
             action(argument)
         except SimulatedCrash:
             self.crash(CrashMode.POWER_CUT)
             return
         except Exception as error:  # noqa: BLE001  any other exception is a bug in the broker
-            self._watcher.on_bug(self, error)
+            self._observer.on_bug(self, error)
             return
-        if self._shell is not None:
+        if self._runtime is not None:
             if self.core is not None:
-                self._watcher.on_event(self)
-            self._shell.arm()
+                self._observer.on_event(self)
+            self._runtime.arm()
 
     def _begin(self, _: object) -> None:
         directory = self.disk.directory()
@@ -209,17 +209,17 @@ class BrokerProcess(Process):
             boot_id=f"boot-{self.number}-{self._starts}",
             directory_id=self.directory_id,
         )
-        shell = self._shell = VirtualShell(self, self.speed, self._fatal)
-        self.registry = self._service.join(self, me)
+        runtime = self._runtime = VirtualRuntime(self, self.speed, self._fatal)
+        self.registry = self._registry_service.join(self, me)
         marks = DurableMarks.open(directory)
-        shell.attach(marks)
-        links = BrokerWires(self._peers, self)
+        runtime.attach(marks)
+        links = SimulatedPeerLinks(self._peers, self)
         rng = random.Random(f"{self._rng.random()}")  # noqa: S311  must be repeatable
-        courier = self._courier = SimulatedCourier(
+        internal_client = self._internal_client = SimulatedInternalClient(
             self,
             self._clients,
-            random.Random(f"courier {me.boot_id} {self._courier_seed}"),  # noqa: S311  must be repeatable
-            self._watcher,
+            random.Random(f"courier {me.boot_id} {self._internal_client_seed}"),  # noqa: S311  must be repeatable
+            self._observer,
         )
         context = Context(
             config=BrokerConfig(
@@ -230,7 +230,7 @@ class BrokerProcess(Process):
                 digest_interval_ms=2_000,
                 leader_balance_interval_ms=3_000,
             ),
-            shell=shell,
+            runtime=runtime,
             registry=self.registry,
             directory=directory,
             marks=marks,
@@ -239,11 +239,11 @@ class BrokerProcess(Process):
             directory_id=self.directory_id,
             listen=me.endpoint,
             advertise=me.endpoint,
-            started_ms=shell.now_ms(),
+            started_ms=runtime.now_ms(),
             rng=rng,
             boot_id=me.boot_id,
             links=links,
-            courier=courier,
+            internal_client=internal_client,
         )
         core = self.core = BrokerCore(context)
         self.peer_events = links.events
@@ -251,7 +251,7 @@ class BrokerProcess(Process):
         handlers[ApiKey.VERSIONS] = versions_handler(context, {*handlers, ApiKey.VERSIONS})
         sessions = self._sessions = Sessions(context.config, self._transmit)
         self._dispatcher = Dispatcher(
-            handlers, sessions, now_ms=shell.now_ms, monotonic_ms=shell.monotonic_ms
+            handlers, sessions, now_ms=runtime.now_ms, monotonic_ms=runtime.monotonic_ms
         )
         assert type(core) is BrokerCore
         core.start(self._started)
@@ -261,7 +261,7 @@ class BrokerProcess(Process):
             self._fatal(error)
             return
         self.is_serving = self.failure is None
-        self._watcher.on_opened(self)
+        self._observer.on_opened(self)
 
     def _stop(self, _: object) -> None:
         assert self.core is not None
@@ -270,17 +270,17 @@ class BrokerProcess(Process):
         self.core.stop(self._stopped)
 
     def _stopped(self) -> None:
-        self.later(LAST_WORDS_US, Kind.CALL, self._leave)
+        self.later(EXIT_DELAY_US, Kind.CALL, self._exit)
 
-    def _leave(self, _: object) -> None:
-        assert self._shell is not None
-        self._shell.flush_marks()
+    def _exit(self, _: object) -> None:
+        assert self._runtime is not None
+        self._runtime.flush_marks()
         self.crash(CrashMode.KILL)
 
     def _fatal(self, error: Exception) -> None:
         """Shut the broker down after a fatal error, as `broker.server` does."""
         if not is_known(error):
-            self._watcher.on_bug(self, error)
+            self._observer.on_bug(self, error)
         if self.failure is not None:
             return
         self.failure = error
@@ -292,7 +292,7 @@ class BrokerProcess(Process):
                 self.core.abandon(StorageFailed(f"the broker stops: {error}"))
 
         self.later(0, Kind.CALL, abandon)
-        self.later(LAST_WORDS_US, Kind.CALL, lambda _: self.crash(CrashMode.KILL))
+        self.later(EXIT_DELAY_US, Kind.CALL, lambda _: self.crash(CrashMode.KILL))
 
     # -- clients -----------------------------------------------------------------------------
 
@@ -304,20 +304,24 @@ class BrokerProcess(Process):
         assert isinstance(first, bytes)
         self._dispatcher.on_message(peer, first, [memoryview(frame) for frame in frames[1:]])
         if self._dispatcher.internal_errors:
-            self._watcher.on_bug(self, AssertionError("a handler failed: see the broker's log"))
+            self._observer.on_bug(self, AssertionError("a handler failed: see the broker's log"))
         self._sweep_soon()
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
         self._clients.reply(peer, [bytes(frame) for frame in frames])
-        self.events.effect(bytes(frames[0]), "reply")
+        self.events.record_output(bytes(frames[0]), "reply")
 
     def _sweep_soon(self) -> None:
-        if self._sessions is not None and self._sessions.unsettled and not self._sweeps:
-            self._sweeps = True
+        if (
+            self._sessions is not None
+            and self._sessions.has_unsent_replies
+            and not self._sweep_scheduled
+        ):
+            self._sweep_scheduled = True
             self.later(SWEEP_US, Kind.TIMER, self._sweep)
 
     def _sweep(self, _: object) -> None:
-        self._sweeps = False
+        self._sweep_scheduled = False
         if self._sessions is not None:
             self._sessions.sweep()
             self._sweep_soon()

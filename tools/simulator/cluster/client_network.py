@@ -11,22 +11,22 @@ from typing import Protocol
 from ringlog.broker.network.flow_control import PeerBlocked, PeerGone
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
+from ringlog.tools.simulator.cluster.network import Frames, Network, Pipe
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 
-SILENCE_US = (1_500_000, 4_000_000)
+IDLE_TIMEOUT_US = (1_500_000, 4_000_000)
 """The range of times after which a client closes a silent connection."""
 
-REPLIES_AT_ONCE = 8 + 8
+MAX_UNREAD_REPLIES = 8 + 8
 """The number of unread replies that ZeroMQ and the kernel buffer for a connection."""
 
 
-class Served(Protocol):
+class ClientListener(Protocol):
     """The interface of a broker that clients connect to."""
 
-    place: str
-    life: int
+    name: str
+    generation: int
     paused_us: int
 
     @property
@@ -43,46 +43,48 @@ class Served(Protocol):
 class Connection:
     """An established connection, with one pipe for each direction."""
 
-    __slots__ = ("broker", "client", "life", "peer", "to_broker", "to_client")
+    __slots__ = ("broker", "client", "generation", "peer", "to_broker", "to_client")
 
     def __init__(
         self,
-        net: "ClientNet",
+        net: "ClientNetwork",
         client: Process,
-        broker: Served,
+        broker: ClientListener,
         peer: bytes,
         read: Callable[[Frames], None],
     ) -> None:
         self.client = client
         self.broker = broker
-        self.life = broker.life
+        self.generation = broker.generation
         self.peer = peer
-        self.to_broker = Pipe(net.weather, (client.place, broker.place), self._asked)
-        self.to_client = Pipe(net.weather, (broker.place, client.place), self._answered(read))
+        self.to_broker = Pipe(net.network, (client.name, broker.name), self._on_request_arrived)
+        self.to_client = Pipe(
+            net.network, (broker.name, client.name), self._response_receiver(read)
+        )
 
-    def _asked(self, frames: Frames) -> None:
-        if self.broker.life == self.life:
+    def _on_request_arrived(self, frames: Frames) -> None:
+        if self.broker.generation == self.generation:
             self.broker.deliver(Kind.MESSAGE, self._read, frames)
 
     def _read(self, frames: Frames) -> None:
-        self.to_broker.taken()
+        self.to_broker.mark_read()
         self.broker.on_request(self.peer, frames)
 
-    def _answered(self, read: Callable[[Frames], None]) -> Callable[[Frames], None]:
+    def _response_receiver(self, read: Callable[[Frames], None]) -> Callable[[Frames], None]:
         def happen(frames: Frames) -> None:
-            self.to_client.taken()
+            self.to_client.mark_read()
             read(frames)
 
         return lambda frames: self.client.deliver(Kind.MESSAGE, happen, frames)
 
 
-class ClientNet:
+class ClientNetwork:
     """All connections between clients and brokers."""
 
-    def __init__(self, weather: Weather, rng: random.Random) -> None:
-        self.weather = weather
+    def __init__(self, network: Network, rng: random.Random) -> None:
+        self.network = network
         self.rng = rng
-        self.brokers: dict[str, Served] = {}
+        self.brokers: dict[str, ClientListener] = {}
         """The brokers by listen address."""
         self._connections: dict[bytes, tuple[Connection, Callable[[str], None]]] = {}
         self._count = 0
@@ -101,10 +103,10 @@ class ClientNet:
         `on_close` on failure. Neither is called if the broker is paused or unreachable.
         """
         broker = self.brokers[address]
-        way = (client.place, broker.place)
+        direction = (client.name, broker.name)
 
         def arrive(_: object) -> None:
-            if self.weather.is_cut(*way) or broker.paused_us >= 0:
+            if self.network.is_cut(*direction) or broker.paused_us >= 0:
                 return  # no response, so the client's connect timeout ends the attempt
             if not broker.is_serving:
                 on_close("connection refused")
@@ -115,58 +117,58 @@ class ClientNet:
             self._connections[peer] = (connection, on_close)
             on_open(connection)
 
-        client.later(3 * self.weather.delay_us(way), Kind.LINK, arrive)
+        client.later(3 * self.network.delay_us(direction), Kind.LINK, arrive)
 
     def reply(self, peer: bytes, frames: Sequence[Buffer]) -> None:
         """Send a broker's reply. Implements `broker.network.flow_control.Transmit`."""
         found = self._connections.get(peer)
         if found is None:
             raise PeerGone
-        if found[0].to_client.in_flight >= REPLIES_AT_ONCE:
+        if found[0].to_client.in_flight >= MAX_UNREAD_REPLIES:
             raise PeerBlocked
         found[0].to_client.send(frames)
 
-    def hang_up(self, connection: Connection) -> None:
+    def close(self, connection: Connection) -> None:
         """Close a connection from the client side."""
         if self._connections.pop(connection.peer, None) is not None:
-            connection.to_broker.die(0)
-            connection.to_client.die(0)
+            connection.to_broker.close(0)
+            connection.to_client.close(0)
 
-    def leave(self, client: Process) -> None:
+    def on_client_exit(self, client: Process) -> None:
         """Close all connections of a client process that has exited."""
         for connection, _ in list(self._connections.values()):
             if connection.client is client:
                 del self._connections[connection.peer]
                 # The client's last requests may still reach the broker.
-                connection.to_broker.die(self.rng.randrange(1 + self.weather.latency_us * 2))
-                connection.to_client.die(0)
+                connection.to_broker.close(self.rng.randrange(1 + self.network.latency_us * 2))
+                connection.to_client.close(0)
 
-    def lose(self, place: str, *, is_silent: bool) -> None:
+    def on_broker_exit(self, name: str, *, is_silent: bool) -> None:
         """End all connections to a broker that has died.
 
         If `is_silent` is true, the machine died too, and clients notice only after a timeout.
         """
         for connection, _ in list(self._connections.values()):
-            if connection.broker.place == place:
-                wait_us = self.rng.randrange(*SILENCE_US) if is_silent else None
+            if connection.broker.name == name:
+                wait_us = self.rng.randrange(*IDLE_TIMEOUT_US) if is_silent else None
                 self._end(connection, wait_us, "the broker died")
 
-    def watch(self, place: str) -> None:
+    def start_timeouts(self, name: str) -> None:
         """Start timeouts on the connections of a process that is paused or cut off.
 
         A connection is closed if the fault still lasts when its timeout expires.
         """
         for connection, _ in list(self._connections.values()):
-            if place in {connection.broker.place, connection.client.place}:
-                wait_us = self.rng.randrange(*SILENCE_US)
-                self.weather.events.after(wait_us, self._look, (connection, wait_us))
+            if name in {connection.broker.name, connection.client.name}:
+                wait_us = self.rng.randrange(*IDLE_TIMEOUT_US)
+                self.network.events.after(wait_us, self._check_timeout, (connection, wait_us))
 
-    def _look(self, watched: tuple[Connection, int]) -> None:
+    def _check_timeout(self, watched: tuple[Connection, int]) -> None:
         connection, wait_us = watched
         if connection.peer not in self._connections:
             return
-        now_us = self.weather.events.now_us
-        since = self.weather.cut_since_us(connection.client.place, connection.broker.place)
+        now_us = self.network.events.now_us
+        since = self.network.cut_since_us(connection.client.name, connection.broker.name)
         if since < 0:
             since = connection.broker.paused_us
         if 0 <= since <= now_us - wait_us:
@@ -176,9 +178,9 @@ class ClientNet:
         found = self._connections.pop(connection.peer, None)
         if found is None:
             return
-        tail_us = self.rng.randrange(self.weather.latency_us * 2)
-        connection.to_broker.die(tail_us)
-        connection.to_client.die(tail_us)
+        tail_us = self.rng.randrange(self.network.latency_us * 2)
+        connection.to_broker.close(tail_us)
+        connection.to_client.close(tail_us)
         if wait_us is None:
             wait_us = tail_us + 1
         connection.client.later(wait_us, Kind.LINK, found[1], reason)

@@ -11,13 +11,13 @@ from typing import Protocol, cast
 
 from ringlog import __version__
 from ringlog.client.network.io_thread import Agent, Client
-from ringlog.client.network.network_client import Session
-from ringlog.client.network.pool import Answered, Close, Effect, Open, Send
+from ringlog.client.network.network_client import NetworkClient
+from ringlog.client.network.pool import Close, Completed, Effect, Open, Send
 from ringlog.client.network.requests import Request
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.clock import Clock
-from ringlog.tools.simulator.cluster.client_network import ClientNet, Connection
+from ringlog.tools.simulator.cluster.client_network import ClientNetwork, Connection
 from ringlog.tools.simulator.cluster.events import EventLoop, Kind
 from ringlog.tools.simulator.cluster.network import Frames
 from ringlog.tools.simulator.cluster.process import Process
@@ -26,7 +26,7 @@ from ringlog.tools.simulator.scheduler import Action
 REQUEST_TIMEOUT_MS = 6_000
 
 
-class BugWatcher(Protocol):
+class ClientObserver(Protocol):
     """Receives unexpected exceptions from simulated clients."""
 
     def on_client_bug(self, client: "ClientProcess", error: Exception) -> None:
@@ -38,25 +38,25 @@ class ClientProcess(Process):
 
     def __init__(
         self,
-        place: str,
+        name: str,
         events: EventLoop,
         clock: Clock,
         *,
-        net: ClientNet,
+        net: ClientNetwork,
         rng: random.Random,
-        watcher: BugWatcher,
+        observer: ClientObserver,
     ) -> None:
-        super().__init__(place, events, clock)
+        super().__init__(name, events, clock)
         self.rng = rng
         self.config = ClientConfig(
-            tuple(net.brokers), client_id=place, request_timeout_ms=REQUEST_TIMEOUT_MS
+            tuple(net.brokers), client_id=name, request_timeout_ms=REQUEST_TIMEOUT_MS
         )
-        self.session = Session(self.config, rng, client_version=__version__)
+        self.network = NetworkClient(self.config, rng, client_version=__version__)
         self.forked = False
-        self.after_turn: Callable[[], bool] = lambda: False
+        self.on_idle: Callable[[], bool] = lambda: False
         """Application hook, called when the I/O loop is idle. Returning True reruns the loop."""
         self._net = net
-        self._watcher = watcher
+        self._observer = observer
         self._agents: list[Agent] = []
         self._inbox: deque[Callable[[int], None]] = deque()
         self._connections: dict[str, Connection] = {}
@@ -78,36 +78,36 @@ class ClientProcess(Process):
         """Queue a callback for the next iteration of the I/O loop."""
         self._inbox.append(call)
 
-    def refuse_io_thread(self, what: str) -> None:
+    def check_not_io_thread(self, what: str) -> None:
         """Do nothing, because a simulated client has no separate I/O thread."""
 
     def submit(self, request: Request) -> None:
         """Queue a request for sending."""
-        self.post(lambda now_ms: self.session.submit(request, now_ms))
+        self.post(lambda now_ms: self.network.submit(request, now_ms))
 
     def call(self, action: Callable[[], None]) -> None:
         """Run application code as an event of this client."""
         self.deliver(Kind.CALL, lambda _: action())
 
-    def vanish(self) -> None:
+    def kill(self) -> None:
         """Exit abruptly. The operating system closes the client's connections."""
-        self._net.leave(self)
-        self.end_life()
+        self._net.on_client_exit(self)
+        self.next_generation()
 
     # -- events ------------------------------------------------------------------------------
 
-    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+    def run_event(self, kind: Kind, action: Action, argument: object) -> None:
         """Run one event, then all the work that becomes due, and set the next timer."""
         if action == self._wake and argument != self._wake_us:
             return
-        self.events.note(kind, self.place)
+        self.events.record_event(kind, self.name)
         try:
             action(argument)
-            due_ms = self._settle()
-            while self.after_turn():
-                due_ms = self._settle()
+            due_ms = self._run_until_idle()
+            while self.on_idle():
+                due_ms = self._run_until_idle()
         except Exception as error:  # noqa: BLE001  any exception is a bug in the client
-            self._watcher.on_client_bug(self, error)
+            self._observer.on_client_bug(self, error)
             return
         if due_ms is not None:
             due_us = self.clock.due_us(due_ms)
@@ -118,15 +118,15 @@ class ClientProcess(Process):
     def _wake(self, _: object) -> None:
         self._wake_us = -1
 
-    def _settle(self) -> int | None:
-        session, now_ms = self.session, self.clock.monotonic_ms()
+    def _run_until_idle(self) -> int | None:
+        session, now_ms = self.network, self.clock.monotonic_ms()
         while True:
             while self._inbox:
                 self._inbox.popleft()(now_ms)
             due_ms = session.next_deadline_ms()
             if due_ms is not None and due_ms <= now_ms:
                 session.on_deadline(now_ms)
-            deadlines = [agent.turn(now_ms) for agent in self._agents]
+            deadlines = [agent.tick(now_ms) for agent in self._agents]
             effects = session.take_effects()
             if not effects and not self._inbox:
                 deadlines.append(session.next_deadline_ms())
@@ -138,7 +138,7 @@ class ClientProcess(Process):
         match effect:
             case Send(address, frames):
                 self._send(address, frames)
-            case Answered(request, answer):
+            case Completed(request, answer):
                 request.on_done(answer, now_ms)
             case Open(address):
                 self._open(address)
@@ -150,7 +150,7 @@ class ClientProcess(Process):
     def _send(self, address: str, frames: Sequence[Buffer]) -> None:
         connection = self._connections.get(address)
         if connection is not None:
-            self.events.effect(bytes(frames[0]), f"-> {address}")
+            self.events.record_output(bytes(frames[0]), f"-> {address}")
             connection.to_broker.send([bytes(frame) for frame in frames])
 
     def _open(self, address: str) -> None:
@@ -158,19 +158,19 @@ class ClientProcess(Process):
 
         def on_open(connection: Connection) -> None:
             if self._attempts[address] != attempt:
-                self._net.hang_up(connection)
+                self._net.close(connection)
                 return
             self._connections[address] = connection
-            self.session.on_opened(address)
+            self.network.on_opened(address)
 
         def on_close(reason: str) -> None:
             if self._attempts[address] == attempt:
                 self._connections.pop(address, None)
-                self.session.on_closed(address, reason, self.clock.monotonic_ms())
+                self.network.on_closed(address, reason, self.clock.monotonic_ms())
 
         def read(frames: Frames) -> None:
             if self._attempts[address] == attempt:
-                self.session.on_message(address, frames, self.clock.monotonic_ms())
+                self.network.on_message(address, frames, self.clock.monotonic_ms())
 
         self._net.connect(self, address, read, on_open, on_close)
 
@@ -178,4 +178,4 @@ class ClientProcess(Process):
         self._attempts[address] = self._attempts.get(address, 0) + 1
         connection = self._connections.pop(address, None)
         if connection is not None:
-            self._net.hang_up(connection)
+            self._net.close(connection)

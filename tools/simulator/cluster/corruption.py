@@ -33,7 +33,7 @@ def flip(disk: SimulatedDisk, partition: str, rng: random.Random) -> str:
         partition
     ):
         return ""
-    places = _places(directory, mark)
+    places = _targets(directory, mark)
     if not places:
         return ""
     name, size_bytes = rng.choice(places)
@@ -45,7 +45,7 @@ def flip(disk: SimulatedDisk, partition: str, rng: random.Random) -> str:
     return name
 
 
-def _places(directory: SimulatedDirectoryNode, mark: Mark) -> list[tuple[str, int]]:
+def _targets(directory: SimulatedDirectoryNode, mark: Mark) -> list[tuple[str, int]]:
     """Return the files that may be corrupted, each with the length of its eligible prefix."""
     places: list[tuple[str, int]] = []
     for name, node in sorted(directory.durable.items()):

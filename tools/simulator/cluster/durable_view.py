@@ -27,9 +27,9 @@ class _Envelope(msgspec.Struct):
     body: RaftState
 
 
-class _Known(NamedTuple):
+class _SegmentIndex(NamedTuple):
     file: SimulatedFileNode
-    places: dict[int, int]
+    positions: dict[int, int]
     """The file position of each batch, by base offset."""
 
 
@@ -40,13 +40,13 @@ class DurableView:
     """Finds durable batches on the disks of a run, and caches their file positions."""
 
     def __init__(self) -> None:
-        self._known: dict[int, _Known] = {}
+        self._indexes: dict[int, _SegmentIndex] = {}
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Clear the cache, because a crash has replaced a disk with its crash image."""
-        self._known.clear()
+        self._indexes.clear()
 
-    def holds_batch(self, disk: SimulatedDisk, partition: str, offset: int, content: bytes) -> bool:
+    def has_batch(self, disk: SimulatedDisk, partition: str, offset: int, content: bytes) -> bool:
         """Return True if a batch with this base offset and content is durable on the disk."""
         directory = _directory(disk, partition)
         if directory is None:
@@ -54,17 +54,17 @@ class DurableView:
         found = _segment_of(directory, offset)
         if found is None:
             return False
-        known = self._known.get(id(found))
+        known = self._indexes.get(id(found))
         if known is None or known.file is not found:
-            known = self._known[id(found)] = _Known(found, {})
+            known = self._indexes[id(found)] = _SegmentIndex(found, {})
         if self._is_at(known, offset, content):
             return True
         _scan(known)
         return self._is_at(known, offset, content)
 
     @staticmethod
-    def _is_at(known: _Known, offset: int, content: bytes) -> bool:
-        position = known.places.get(offset)
+    def _is_at(known: _SegmentIndex, offset: int, content: bytes) -> bool:
+        position = known.positions.get(offset)
         durable = known.file.durable
         if position is None or position + _FRAME_BYTES > len(durable):
             return False
@@ -73,7 +73,7 @@ class DurableView:
         return bool(found == offset and durable[position + _SKIPPED_BYTES : end] == content)
 
 
-def holds_own(disk: SimulatedDisk, partition: str, record: bytes) -> bool:
+def has_control_entry(disk: SimulatedDisk, partition: str, record: bytes) -> bool:
     """Return True if the encoded control entry `record` is durable in `raft-log`."""
     directory = _directory(disk, partition)
     node = directory.durable.get(RAFT_LOG_NAME) if directory is not None else None
@@ -107,9 +107,9 @@ def _segment_of(directory: SimulatedDirectoryNode, offset: int) -> SimulatedFile
     return None
 
 
-def _scan(known: _Known) -> None:
+def _scan(known: _SegmentIndex) -> None:
     """Rebuild the cached positions from the complete batches in the file."""
-    durable, places, position = known.file.durable, known.places, 0
+    durable, places, position = known.file.durable, known.positions, 0
     places.clear()
     while position + _FRAME_BYTES <= len(durable):
         offset, size_bytes = _PREFIX.unpack_from(durable, position)

@@ -34,24 +34,24 @@ class EventLoop(Scheduler):
         trace: An optional callback that receives one line for each event and each output.
     """
 
-    __slots__ = ("crc", "kinds", "ran", "trace")
+    __slots__ = ("crc", "event_count", "kinds", "trace")
 
     def __init__(self, rng: random.Random, trace: Callable[[str], None] | None = None) -> None:
         super().__init__(rng)
-        self.ran = 0
+        self.event_count = 0
         self.crc = 0
         self.kinds: Counter[Kind] = Counter()
         self.trace = trace
 
-    def note(self, kind: Kind, place: str, what: str = "") -> None:
-        """Record that the process named `place` starts to handle an event."""
-        self.ran += 1
+    def record_event(self, kind: Kind, name: str, what: str = "") -> None:
+        """Record that the process named `name` starts to handle an event."""
+        self.event_count += 1
         self.kinds[kind] += 1
-        self.crc = crc32(b"%d %d %b" % (self.now_us, kind, place.encode()), self.crc)
+        self.crc = crc32(b"%d %d %b" % (self.now_us, kind, name.encode()), self.crc)
         if self.trace is not None:
-            self.trace(f"{self.now_us / 1000:12.3f} {place:4} {kind.name.lower()} {what}")
+            self.trace(f"{self.now_us / 1000:12.3f} {name:4} {kind.name.lower()} {what}")
 
-    def effect(self, data: bytes | bytearray | memoryview, what: str = "") -> None:
+    def record_output(self, data: bytes | bytearray | memoryview, what: str = "") -> None:
         """Record an output of the current event, such as the bytes of a sent message."""
         self.crc = crc32(data, self.crc)
         if self.trace is not None and what:

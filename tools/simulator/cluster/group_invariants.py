@@ -25,32 +25,39 @@ from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.types import LOG_BEGIN, Position
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
-from ringlog.tools.simulator.cluster.group_model import Key, Ledger, Twin, flat, is_end, settings_of
+from ringlog.tools.simulator.cluster.group_model import (
+    GroupModel,
+    Key,
+    PartitionModel,
+    deletes_group,
+    settings_of,
+    to_ranges,
+)
 from ringlog.tools.simulator.cluster.introspection import coordinators_of
-from ringlog.tools.simulator.cluster.invariants import Golden, batch_of
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.cluster.invariants import CommittedLog, batch_of
+from ringlog.tools.simulator.violation import Violation
 
 
-class Place(Protocol):
+class ClusterView(Protocol):
     """The cluster state that the group checker reads."""
 
     @property
     def topics(self) -> Mapping[str, TopicInfo]:
         """All topics by name."""
 
-    def golden_at(self, key: Key) -> Golden | None:
+    def committed_log_at(self, key: Key) -> CommittedLog | None:
         """Return the committed log of a partition, or None if it has no replica yet."""
 
     def log_start_at(self, key: Key) -> int:
         """Return the highest log start offset that the partition has ever committed."""
 
 
-class GroupJudge:
+class GroupChecker:
     """Checks the consumer groups of one run. Implements `group_model.MemberHistory`."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
-        self.twins: dict[str, Twin] = {}
+    def __init__(self, place: ClusterView) -> None:
+        self._cluster = place
+        self.models: dict[str, GroupModel] = {}
         self.counts: Counter[str] = Counter()
         self._topic_uuid = b""
         self._read_to: dict[int, Position] = {}
@@ -59,7 +66,7 @@ class GroupJudge:
         self._acked: dict[tuple[Key, int], set[str]] = defaultdict(set)
         self._rejected: dict[tuple[Key, int], set[str]] = defaultdict(set)
         self._failed: dict[tuple[Key, int], set[str]] = defaultdict(set)
-        self._given_back: dict[tuple[Key, int], set[str]] = defaultdict(set)
+        self._returned: dict[tuple[Key, int], set[str]] = defaultdict(set)
 
     # -- reports from members ----------------------------------------------------------------
 
@@ -75,20 +82,20 @@ class GroupJudge:
         """Record that a member nacked a record or let its ack timeout expire."""
         self._failed[key, offset].add(member_id)
 
-    def note_given_back(self, key: Key, offset: int, member_id: str) -> None:
+    def note_returned(self, key: Key, offset: int, member_id: str) -> None:
         """Record that a member returned a record because another in the poll took too long."""
-        self._given_back[key, offset].add(member_id)
+        self._returned[key, offset].add(member_id)
 
-    def note_told(self, group_id: str, key: Key, committed: int) -> None:
+    def check_committed_offset(self, group_id: str, key: Key, committed: int) -> None:
         """Check a committed offset that a member received from the coordinator (GR8)."""
-        twin = self.twins.get(group_id)
-        ledger = twin.ledger(key) if twin is not None else Ledger()
-        stands = max(ledger.committed, ledger.highest)
-        if committed > stands:
-            raise Broken(
+        model = self.models.get(group_id)
+        state = model.partition(key) if model is not None else PartitionModel()
+        current = max(state.committed, state.highest)
+        if committed > current:
+            raise Violation(
                 "GR8",
                 f"group {group_id} reported committed offset {committed} for partition "
-                f"{key[1]}, but its log only reached {stands}",
+                f"{key[1]}, but its log only reached {current}",
             )
 
     # -- queries from the group models -------------------------------------------------------
@@ -105,53 +112,55 @@ class GroupJudge:
         """Return the ids of the members that nacked the record or let it time out."""
         return self._failed.get((key, offset), set())
 
-    def given_back(self, key: Key, offset: int) -> set[str]:
+    def returned(self, key: Key, offset: int) -> set[str]:
         """Return the ids of the members that returned the record unprocessed."""
-        return self._given_back.get((key, offset), set())
+        return self._returned.get((key, offset), set())
 
-    def is_reset(self, key: Key, offset: int) -> None:
+    def on_reset(self, key: Key, offset: int) -> None:
         """Forget all acknowledgements from `offset` on, after an offset reset."""
-        for told in (self._acked, self._rejected, self._failed, self._given_back):
-            for place in [one for one in told if one[0] == key and one[1] >= offset]:
-                del told[place]
+        for members_by_record in (self._acked, self._rejected, self._failed, self._returned):
+            for place in [one for one in members_by_record if one[0] == key and one[1] >= offset]:
+                del members_by_record[place]
 
     def log_start(self, key: Key) -> int:
         """Return the highest log start offset that the partition has ever committed."""
-        return self._place.log_start_at(key)
+        return self._cluster.log_start_at(key)
 
     # -- broker events -----------------------------------------------------------------------
 
     def on_event(self, broker: BrokerProcess) -> None:
         """Apply newly committed commands to the models and check the broker's coordinators."""
-        topic = self._place.topics.get(GROUPS_TOPIC)
+        topic = self._cluster.topics.get(GROUPS_TOPIC)
         if topic is None:
             return
         if topic.topic_uuid != self._topic_uuid:
             # An earlier attempt to create the topic, if any, was rolled back.
-            assert not self.twins, "the groups topic was replaced while groups existed"
+            assert not self.models, "the groups topic was replaced while groups existed"
             self._topic_uuid = topic.topic_uuid
             self._read_to.clear()
         for number in range(len(topic.partitions)):
-            golden = self._place.golden_at((topic.topic_uuid, number))
-            if golden is not None and golden.end != self._read_to.get(number, LOG_BEGIN):
-                self._follow(number, golden)
+            committed_log = self._cluster.committed_log_at((topic.topic_uuid, number))
+            if committed_log is not None and committed_log.end != self._read_to.get(
+                number, LOG_BEGIN
+            ):
+                self._follow(number, committed_log)
         assert broker.core is not None
         for number, (end, groups) in coordinators_of(broker.core).items():
             read_to = self._read_to.get(number)
-            if end == read_to and self._compared.get((broker.place, number)) != end:
-                self._compared[broker.place, number] = end
-                self._compare(f"coordinator {broker.place}", groups, number)
+            if end == read_to and self._compared.get((broker.name, number)) != end:
+                self._compared[broker.name, number] = end
+                self._compare(f"coordinator {broker.name}", groups, number)
 
-    def on_ended(self, broker: BrokerProcess) -> None:
+    def on_exit(self, broker: BrokerProcess) -> None:
         """Forget a dead broker's comparisons, so that they are repeated after its restart."""
-        self._compared = {k: end for k, end in self._compared.items() if k[0] != broker.place}
+        self._compared = {k: end for k, end in self._compared.items() if k[0] != broker.name}
 
     # -- the group log -----------------------------------------------------------------------
 
-    def _follow(self, number: int, golden: Golden) -> None:
+    def _follow(self, number: int, committed_log: CommittedLog) -> None:
         position = self._read_to.get(number, LOG_BEGIN)
-        while position != golden.end:
-            entry = golden.committed[position]
+        while position != committed_log.end:
+            entry = committed_log.committed[position]
             if entry.kind is None:
                 batch = batch_of(position, entry)
                 for at, header in iter_batches(batch):
@@ -169,7 +178,7 @@ class GroupJudge:
                 parts.append(entry)
         elif entry.mark == END:
             if parts is not None:
-                self._compare("a snapshot", _made_of(parts), number)
+                self._compare("a snapshot", _restore_snapshot(parts), number)
                 self.counts["group snapshots"] += 1
             self._parts[number] = None
         else:
@@ -177,92 +186,96 @@ class GroupJudge:
             self._apply(entry.group_id, entry.commands, number)
 
     def _apply(self, group_id: str, commands: Sequence[Command], number: int) -> None:
-        twin = self.twins.get(group_id)
-        if twin is None:
+        model = self.models.get(group_id)
+        if model is None:
             settings = settings_of(commands)
             if settings is None:
-                raise Broken("GR7", f"group {group_id} has commands but was never created")
-            twin = self.twins[group_id] = Twin(group_id, settings, self, number)
+                raise Violation("GR7", f"group {group_id} has commands but was never created")
+            model = self.models[group_id] = GroupModel(group_id, settings, self, number)
             commands = commands[1:]
-        if any(is_end(command) for command in commands):
-            del self.twins[group_id]
+        if any(deletes_group(command) for command in commands):
+            del self.models[group_id]
             return
         for command in commands:
             self.counts[type(command).__name__] += 1
-        twin.read(commands)
+        model.apply(commands)
 
-    def _compare(self, who: str, groups: Groups, number: int) -> None:
+    def _compare(self, source: str, groups: Groups, number: int) -> None:
         self.counts["group states compared"] += 1
-        wanted = {name for name, twin in self.twins.items() if twin.number == number}
+        wanted = {name for name, model in self.models.items() if model.number == number}
         if set(groups) != wanted:
-            raise Broken("GR7", f"{who} has groups {list(groups)}, expected {sorted(wanted)}")
+            raise Violation("GR7", f"{source} has groups {list(groups)}, expected {sorted(wanted)}")
         for group_id in groups:
             group = groups.get(group_id)
             assert group is not None
-            for name, has, should in _differences(group, self.twins[group_id]):
+            for name, has, should in _differences(group, self.models[group_id]):
                 if has != should:
-                    raise Broken(
-                        "GR7", f"{who}, group {group_id}: {name} is {has}, expected {should}"
+                    raise Violation(
+                        "GR7", f"{source}, group {group_id}: {name} is {has}, expected {should}"
                     )
 
     # -- final accounting --------------------------------------------------------------------
 
-    def judge_end(self, group_id: str, topics: Iterable[str]) -> None:
+    def check_final_state(self, group_id: str, topics: Iterable[str]) -> None:
         """Check that every record of the topics is accounted for (GR9)."""
-        twin = self.twins[group_id]
+        model = self.models[group_id]
         for name in topics:
-            topic = self._place.topics[name]
-            letters = self._place.topics.get(f"{name}.{group_id}.dlq")
+            topic = self._cluster.topics[name]
+            dead_letters = self._cluster.topics.get(f"{name}.{group_id}.dlq")
             for number in range(len(topic.partitions)):
                 key = (topic.topic_uuid, number)
-                copies = self._letters(letters, number)
-                self._judge_partition(twin, key, self._records(key), copies)
+                copies = self._dead_letters(dead_letters, number)
+                self._check_partition(model, key, self._records(key), copies)
 
-    def _letters(self, topic: TopicInfo | None, number: int) -> list[Record]:
+    def _dead_letters(self, topic: TopicInfo | None, number: int) -> list[Record]:
         return [] if topic is None else list(self._records((topic.topic_uuid, number)).values())
 
-    def _judge_partition(
-        self, twin: Twin, key: Key, records: Mapping[int, Record], copies: Sequence[Record]
+    def _check_partition(
+        self, model: GroupModel, key: Key, records: Mapping[int, Record], copies: Sequence[Record]
     ) -> None:
-        ledger = twin.ledger(key)
+        state = model.partition(key)
         found: Counter[int] = Counter()
         for copy in copies:
             headers = dict(copy.headers)
             offset = int(headers[f"{PREFIX}offset"] or b"-1")
             record = records.get(offset)
             # Retention may remove a record while it is being copied. It then counts as lost.
-            is_due = found[offset] < ledger.parked[offset] + (offset in ledger.lost)
+            is_due = found[offset] < state.dead_lettered[offset] + (offset in state.lost)
             if record is None or not is_due:
-                raise twin.broken(
+                raise model.violation(
                     "GR9", f"unexpected or duplicate dead letter for {key[1]}@{offset}: {record}"
                 )
             found[offset] += 1
             same = (copy.key, copy.value) == (record.key, record.value)
             if not same or list(copy.headers[: len(record.headers)]) != list(record.headers):
-                raise twin.broken("GR9", f"dead letter {copy} differs from its original {record}")
+                raise model.violation(
+                    "GR9", f"dead letter {copy} differs from its original {record}"
+                )
         self.counts["dead letters"] += found.total()
-        if not found >= ledger.parked:
-            raise twin.broken("GR9", f"dead letters are missing: {ledger.parked - found}")
-        start = self._place.log_start_at(key)
+        if not found >= state.dead_lettered:
+            raise model.violation("GR9", f"dead letters are missing: {state.dead_lettered - found}")
+        start = self._cluster.log_start_at(key)
         for offset in records:
-            fate = self.acked(key, offset) or offset in found
-            fate = fate or offset in ledger.lost or offset in ledger.passed
-            dropped = not twin.settings.dead_letters and self.rejected(key, offset)
-            if offset >= start and not (fate or dropped):
-                raise twin.broken("GR9", f"record {key[1]}@{offset} was never acked")
+            is_accounted_for = self.acked(key, offset) or offset in found
+            is_accounted_for = is_accounted_for or offset in state.lost or offset in state.skipped
+            dropped = not model.settings.dead_letters and self.rejected(key, offset)
+            if offset >= start and not (is_accounted_for or dropped):
+                raise model.violation("GR9", f"record {key[1]}@{offset} was never acked")
             self.counts["group records"] += 1
 
     def _records(self, key: Key) -> dict[int, Record]:
-        golden = self._place.golden_at(key)
+        committed_log = self._cluster.committed_log_at(key)
         found: dict[int, Record] = {}
-        for position, entry in (golden.committed if golden is not None else {}).items():
+        for position, entry in (
+            committed_log.committed if committed_log is not None else {}
+        ).items():
             if entry.kind is None:
                 for record in decode_records(batch_of(position, entry)):
                     found[record.offset] = record
         return found
 
 
-def _made_of(parts: Iterable[Entry]) -> Groups:
+def _restore_snapshot(parts: Iterable[Entry]) -> Groups:
     groups = Groups()
     for entry in parts:
         for command in entry.commands:
@@ -270,20 +283,20 @@ def _made_of(parts: Iterable[Entry]) -> Groups:
     return groups
 
 
-def _differences(group: Group, twin: Twin) -> Iterable[tuple[str, object, object]]:
+def _differences(group: Group, model: GroupModel) -> Iterable[tuple[str, object, object]]:
     members = {name: one.epoch for name, one in group.membership.members.items()}
-    yield "members", members, {name: one.epoch for name, one in twin.members.items()}
-    yield "owners", dict(group.membership.owners), twin.owners
-    for key, ledger in group.ledgers.items():
-        other, name = twin.ledger(key), f"partition {key[1]}"
-        yield f"{name} committed", ledger.committed, other.committed
-        yield f"{name} finished records", ledger.settled.flat(), flat(other.settled)
-        yield f"{name} pending dead letters", ledger.parking.flat(), flat(other.parking)
+    yield "members", members, {name: one.epoch for name, one in model.members.items()}
+    yield "owners", dict(group.membership.owners), model.owners
+    for key, state in group.ledgers.items():
+        other, name = model.partition(key), f"partition {key[1]}"
+        yield f"{name} committed", state.committed, other.committed
+        yield f"{name} finished records", state.settled.flat(), to_ranges(other.finished)
+        yield f"{name} pending dead letters", state.parking.flat(), to_ranges(other.dead_lettering)
         waiting = {
-            offset: one.attempt for low, high, one in ledger.retries for offset in range(low, high)
+            offset: one.attempt for low, high, one in state.retries for offset in range(low, high)
         }
         yield f"{name} retries", waiting, dict(sorted(other.attempts.items()))
-        copies = {at: (one.producer_id, one.sequence) for at, one in ledger.copies.items()}
-        yield f"{name} dead-letter sequence numbers", copies, other.numbered
-        leases = {at: one.member_id for low, high, one in ledger.leases for at in range(low, high)}
+        copies = {at: (one.producer_id, one.sequence) for at, one in state.copies.items()}
+        yield f"{name} dead-letter sequence numbers", copies, other.sequences
+        leases = {at: one.member_id for low, high, one in state.leases for at in range(low, high)}
         yield f"{name} leases", leases, dict(sorted(other.leases.items()))

@@ -11,31 +11,31 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
 from ringlog.client.consumer.config import ConsumerConfig
-from ringlog.client.consumer.core import Reader
+from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group
-from ringlog.client.consumer.record_decoder import HandOut
-from ringlog.client.fetch.fetcher import BehindEnd, Fetcher
+from ringlog.client.consumer.record_decoder import RecordDecoder
+from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
-from ringlog.client.fetch.prefetch import Ahead
+from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member, MemberState
-from ringlog.client.group.poll_timeout import Listing
-from ringlog.client.protocol.groups import ACK_TIMEOUT, GIVEN_BACK
+from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
 from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
+from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
 from ringlog.tools.simulator.cluster.group_model import Key
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
-GOODBYE_US = 6_000_000
+CLOSE_TIMEOUT_US = 6_000_000
 POLL_RECORDS = 20
 
 
-class Fate(Enum):
+class Outcome(Enum):
     """The application's reaction to a record. `SILENCE` means that it never acknowledges."""
 
     ACK = auto()
@@ -45,7 +45,7 @@ class Fate(Enum):
     DEATH = auto()
 
 
-class Habits(Enum):
+class ConsumeStyle(Enum):
     """Whether the application polls or iterates, and in which order it processes a poll."""
 
     POLL = auto()
@@ -53,7 +53,7 @@ class Habits(Enum):
     ITERATE = auto()
 
 
-class _Consumer(Reader):
+class _Consumer(ConsumerCore):
     """The production acknowledgement methods, wired to a simulated client."""
 
     def __init__(self, client: ClientProcess, config: ConsumerConfig, rng: random.Random) -> None:
@@ -66,11 +66,11 @@ class _Consumer(Reader):
             client.as_client, self._fetcher, max_wait_ms=config.fetch_max_wait_ms
         )
         ranges = config.ranges_fetcher(client.config, rng)
-        self._ahead = Ahead()
+        self._prefetched = PrefetchQueue()
         self._known_topics, self._topic_uuids = {}, {}
         member = Member(
             group.group_id,
-            client.place,
+            client.name,
             group.settings,
             new_id=lambda: rng.randbytes(16).hex(),
             backoff=Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms),
@@ -83,16 +83,18 @@ class _Consumer(Reader):
             reset_ms=EARLIEST,
             request_timeout_ms=client.config.request_timeout_ms,
         )
-        self._marks = self.core.held
+        self._in_flight = self.core.in_flight
         self._agent.finders.append(ranges)
-        self._group = Group(client.as_client, self._agent, self.core, self._ahead, self._check_open)
+        self._group = Group(
+            client.as_client, self._agent, self.core, self._prefetched, self._check_open
+        )
         client.attach(self._group.driver)
         client.attach(self._agent)
-        self.sources: Sequence[tuple[Fetcher, HandOut]] = [
-            (fetcher, HandOut(fetcher, self._agent.changed, None, None))
+        self.sources: Sequence[tuple[Fetcher, RecordDecoder]] = [
+            (fetcher, RecordDecoder(fetcher, self._agent.changed, None, None))
             for fetcher in (ranges, self._fetcher)
         ]
-        self.ahead = self.core.stock.ahead = self._ahead
+        self.ahead = self.core.backlog.prefetched = self._prefetched
 
     def _check_open(self) -> None:
         """Skip the check for a closed consumer, which the simulation does not need."""
@@ -100,7 +102,7 @@ class _Consumer(Reader):
     def nudge(self) -> None:
         """Wake the group agent, as the polling thread of a real consumer does."""
         assert self._group is not None, "the consumer must have a group"
-        self._group.driver.nudge()
+        self._group.driver.note_request()
 
 
 class GroupMember:
@@ -115,78 +117,80 @@ class GroupMember:
         self,
         client: ClientProcess,
         config: ConsumerConfig,
-        judge: GroupJudge,
+        checker: GroupChecker,
         rng: random.Random,
         *,
         topics: dict[str, tuple[bytes, int]],
-        habits: Habits,
-        fate: Callable[[Record], Fate],
+        style: ConsumeStyle,
+        outcome_of: Callable[[Record], Outcome],
         busy_us: int,
-        on_gone: Callable[["GroupMember"], None],
+        on_exit: Callable[["GroupMember"], None],
     ) -> None:
         """Create the member and start joining the group.
 
         Args:
             client: A process for this member alone.
             config: The consumer settings, which must include a group.
-            judge: The checker that receives the member's acknowledgements.
+            checker: The checker that receives the member's acknowledgements.
             rng: A random generator for this member alone.
             topics: The UUID and partition count of each subscribed topic, by name.
-            habits: How the application takes records.
-            fate: Decides the outcome of each record.
+            style: How the application takes records.
+            outcome_of: Decides the outcome of each record.
             busy_us: The mean processing time of a record.
-            on_gone: Called once, when the process exits.
+            on_exit: Called once, when the process exits.
         """
         self.client = client
-        self.is_gone = False
-        self._judge = judge
+        self.has_exited = False
+        self._checker = checker
         self._rng = rng
         self._topics = topics
-        self._habits = habits
-        self._fate = fate
+        self._style = style
+        self._outcome_of = outcome_of
         self._busy_us = busy_us
-        self._on_gone = on_gone
+        self._on_exit = on_exit
         self._consumer = _Consumer(client, config, rng)
         self.core = self._consumer.core
         self._work: deque[Record] = deque()
         self._is_busy = False
-        self._closes = False
+        self._is_closing = False
         self._flushing: dict[TopicPartition, int] = {}
-        self._seen: dict[tuple[str, int, int], int] = {}
+        self._delivered_ms: dict[tuple[str, int, int], int] = {}
         """The time of each record's last delivery, by (topic, partition, offset)."""
         assert config.group is not None, "the consumer must have a group"
         self._group_id = config.group.group_id
         self.core.join(sorted(topics), dict(topics.values()))
-        client.after_turn = self._turn
+        client.on_idle = self._run_application
         client.call(lambda: None)
 
     # -- shutdown ----------------------------------------------------------------------------
 
     @property
-    def is_in(self) -> bool:
+    def has_joined(self) -> bool:
         """Whether the member has joined the group and is not leaving."""
-        return not (self.is_gone or self._closes) and self.core.member.state is MemberState.IN
+        return (
+            not (self.has_exited or self._is_closing) and self.core.member.state is MemberState.IN
+        )
 
     def crash(self) -> None:
         """Exit without sending a leave request."""
-        if not self.is_gone:
-            self.is_gone = True
-            self.client.after_turn = lambda: False
-            self.client.vanish()
-            self._on_gone(self)
+        if not self.has_exited:
+            self.has_exited = True
+            self.client.on_idle = lambda: False
+            self.client.kill()
+            self._on_exit(self)
 
     def close(self) -> None:
         """Flush the acknowledgements and leave the group, as `Consumer.close` does."""
-        if self._closes or self.is_gone:
+        if self._is_closing or self.has_exited:
             return
-        self._closes = True
+        self._is_closing = True
         self._work.clear()
         self.core.stop()
         self._flushing = self.core.flush(self.client.clock.monotonic_ms())
-        self.client.later(GOODBYE_US, Kind.CALL, lambda _: self.crash())
+        self.client.later(CLOSE_TIMEOUT_US, Kind.CALL, lambda _: self.crash())
         self.client.call(lambda: None)
 
-    def _go_on_closing(self) -> bool:
+    def _continue_closing(self) -> bool:
         member = self.core.member
         if member.state is MemberState.OUT:
             self.crash()
@@ -198,65 +202,65 @@ class GroupMember:
 
     # -- the application ---------------------------------------------------------------------
 
-    def _turn(self) -> bool:
+    def _run_application(self) -> bool:
         """Run the application while the I/O loop is idle. Return True to rerun the loop."""
-        self._tell_judge()
-        if self._closes:
-            return self._go_on_closing()
+        self._report_to_checker()
+        if self._is_closing:
+            return self._continue_closing()
         if self.core.member.failure is not None:
             self.crash()
             return False
         if self._is_busy:
             return False
-        if self.core.attention and (not self._work or self._habits is Habits.ITERATE):
-            self._attend()
+        if self.core.has_events and (not self._work or self._style is ConsumeStyle.ITERATE):
+            self._handle_rebalance()
             return True
         if not self._work and not self._take():
             return False
         self._next()
         return False
 
-    def _attend(self) -> None:
+    def _handle_rebalance(self) -> None:
         notice = self.core.take_notice(self._consumer.ahead)
         if notice is None:
             return
         for holding in notice.revoked:
-            holding.is_reported = True
-        self.core.held.hurried = True
+            holding.is_revocation_reported = True
+        self.core.in_flight.is_urgent = True
 
     def _take(self) -> bool:
-        consumer, held = self._consumer, self.core.held
+        consumer, held = self._consumer, self.core.in_flight
         taken: list[Record] = []
-        if self._habits is Habits.ITERATE:
+        if self._style is ConsumeStyle.ITERATE:
             if not consumer.ahead:
-                for _, hand_out in consumer.sources:
-                    hand_out.take(POLL_RECORDS, consumer.ahead.extend)
+                for _, decoder in consumer.sources:
+                    decoder.take(POLL_RECORDS, consumer.ahead.extend)
             taken = consumer.ahead.take(1)
         else:
-            self.core.stock.list_size = POLL_RECORDS
-            listing = held.listing = Listing(self._now_ms())
-            for _, hand_out in consumer.sources:
-                hand_out.take(POLL_RECORDS - len(taken), taken.extend)
-            held.listing = None
+            self.core.backlog.poll_size = POLL_RECORDS
+            listing = held.poll_batch = PollBatch(self._now_ms())
+            for _, decoder in consumer.sources:
+                decoder.take(POLL_RECORDS - len(taken), taken.extend)
+            held.poll_batch = None
             listing.since_ms = self._now_ms()
         for fetcher, _ in consumer.sources:
-            self._look_at(fetcher)
+            self._check_fetcher(fetcher)
         if not taken:
             consumer.nudge()
             return False
         held.current = taken[-1]
         for record in taken:
-            self._seen[record.topic, record.partition, record.offset] = self._now_ms()
-        if self._habits is Habits.POLL_SHUFFLED:
+            self._delivered_ms[record.topic, record.partition, record.offset] = self._now_ms()
+        if self._style is ConsumeStyle.POLL_SHUFFLED:
             self._rng.shuffle(taken)
         self._work.extend(taken)
         return True
 
-    def _look_at(self, fetcher: Fetcher) -> None:
+    def _check_fetcher(self, fetcher: Fetcher) -> None:
         lost, fetcher.lost = fetcher.lost, []
         for event in lost:
-            if isinstance(event, BehindEnd):
-                raise Broken("GR8", f"{self.client.place} was past the end of the log: {event}")
+            if isinstance(event, BeyondEnd):
+                raise Violation("GR8", f"{self.client.name} was past the end of the log: {event}")
         if fetcher.take_error() is not None:
             # React to a fetch error as an operator would, by restarting the consumer.
             self.client.later(200_000, Kind.CALL, lambda _: self.close())
@@ -268,23 +272,23 @@ class GroupMember:
 
     def _finish(self, record: Record) -> None:
         self._is_busy = False
-        if self._closes:
+        if self._is_closing:
             return
         key, member_id = self._key(record), self.core.member.member_id
-        consumer, judge = self._consumer, self._judge
-        match self._fate(record):
-            case Fate.ACK:
+        consumer, checker = self._consumer, self._checker
+        match self._outcome_of(record):
+            case Outcome.ACK:
                 if consumer.ack(record):
-                    judge.note_acked(key, record.offset, member_id)
-            case Fate.NACK:
+                    checker.note_acked(key, record.offset, member_id)
+            case Outcome.NACK:
                 if consumer.nack(record, reason="it was not to be"):
-                    judge.note_failed(key, record.offset, member_id)
-            case Fate.REJECT:
+                    checker.note_failed(key, record.offset, member_id)
+            case Outcome.REJECT:
                 if consumer.reject(record, reason="never"):
-                    judge.note_rejected(key, record.offset, member_id)
-            case Fate.DEATH:
+                    checker.note_rejected(key, record.offset, member_id)
+            case Outcome.DEATH:
                 self.crash()
-            case Fate.SILENCE:
+            case Outcome.SILENCE:
                 pass
 
     def _key(self, record: Record) -> Key:
@@ -295,24 +299,29 @@ class GroupMember:
 
     # -- reports to the checker --------------------------------------------------------------
 
-    def _tell_judge(self) -> None:
+    def _report_to_checker(self) -> None:
         """Report committed offsets, ack timeouts and returned records to the checker."""
-        for holding in self.core.holdings.values():
-            self._judge.note_told(self._group_id, holding.key, holding.committed)
-            failures = [*holding.handed.failures, *(holding.sent.failed if holding.sent else ())]
+        for holding in self.core.partitions.values():
+            self._checker.check_committed_offset(self._group_id, holding.key, holding.committed)
+            failures = [
+                *holding.deliveries.failures,
+                *(holding.sending.failed if holding.sending else ()),
+            ]
             for failure in failures:
                 if failure.kind == ACK_TIMEOUT:
-                    self._check_late(holding.partition, holding.key, failure.start, failure.end)
-                elif failure.kind == GIVEN_BACK:
+                    self._check_ack_timeout(
+                        holding.partition, holding.key, failure.start, failure.end
+                    )
+                elif failure.kind == RELEASED:
                     for offset in range(failure.start, failure.end):
-                        self._judge.note_given_back(holding.key, offset, self.core.member.member_id)
+                        self._checker.note_returned(holding.key, offset, self.core.member.member_id)
 
-    def _check_late(self, partition: TopicPartition, key: Key, start: int, end: int) -> None:
+    def _check_ack_timeout(self, partition: TopicPartition, key: Key, start: int, end: int) -> None:
         timeout_ms = self.core.ack_timeout_ms
         for offset in range(start, end):
-            seen_ms = self._seen.get((*partition, offset))
+            seen_ms = self._delivered_ms.get((*partition, offset))
             if seen_ms is None or self._now_ms() < seen_ms + timeout_ms:
-                raise Broken(
+                raise Violation(
                     "GR3", f"{partition}@{offset} timed out too early (delivery time: {seen_ms})"
                 )
-            self._judge.note_failed(key, offset, self.core.member.member_id)
+            self._checker.note_failed(key, offset, self.core.member.member_id)

@@ -49,13 +49,13 @@ from ringlog.broker.groups.state.commands import (
     TopicNamed,
 )
 from ringlog.broker.groups.state.settings import Settings
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 Key = tuple[bytes, int]
 """A partition, identified by topic UUID and partition number."""
 
 
-class Told(Protocol):
+class MemberHistory(Protocol):
     """The members' acknowledgements and the log start offsets, as the model needs them."""
 
     def acked(self, key: Key, offset: int) -> set[str]:
@@ -67,51 +67,51 @@ class Told(Protocol):
     def failed(self, key: Key, offset: int) -> set[str]:
         """Return the ids of the members that nacked the record or let it time out."""
 
-    def given_back(self, key: Key, offset: int) -> set[str]:
+    def returned(self, key: Key, offset: int) -> set[str]:
         """Return the ids of the members that returned the record unprocessed."""
 
-    def is_reset(self, key: Key, offset: int) -> None:
+    def on_reset(self, key: Key, offset: int) -> None:
         """Forget all acknowledgements from `offset` on, after an offset reset."""
 
     def log_start(self, key: Key) -> int:
         """Return the highest log start offset that any broker can have seen."""
 
 
-class Ledger:
+class PartitionModel:
     """A group's progress on one partition, tracked record by record."""
 
     def __init__(self) -> None:
         self.committed = -1
         self.highest = -1
         """The highest committed offset before the last offset reset."""
-        self.settled: set[int] = set()
+        self.finished: set[int] = set()
         self.attempts: dict[int, int] = {}
         """The next attempt number of each failed record, by offset."""
-        self.parking: dict[int, int] = {}
+        self.dead_lettering: dict[int, int] = {}
         """The attempt count of each record that is being dead-lettered, by offset."""
-        self.numbered: dict[int, tuple[int, int]] = {}
+        self.sequences: dict[int, tuple[int, int]] = {}
         """The (producer id, sequence) of each pending dead letter, by offset."""
         self.leases: dict[int, str] = {}
-        self.parked: Counter[int] = Counter()
+        self.dead_lettered: Counter[int] = Counter()
         """The number of times that each record was dead-lettered, by offset."""
         self.lost: set[int] = set()
-        self.passed: set[int] = set()
+        self.skipped: set[int] = set()
         """The offsets that an offset reset skipped."""
 
-    def is_settled(self, offset: int) -> bool:
+    def is_finished(self, offset: int) -> bool:
         """Return True if the record is finished and needs no further delivery."""
-        return offset < self.committed or offset in self.settled
+        return offset < self.committed or offset in self.finished
 
-    def settle(self, offset: int) -> None:
+    def finish(self, offset: int) -> None:
         """Mark a record as finished and advance the committed offset if possible."""
         self.attempts.pop(offset, None)
-        self.parking.pop(offset, None)
-        self.numbered.pop(offset, None)
+        self.dead_lettering.pop(offset, None)
+        self.sequences.pop(offset, None)
         self.leases.pop(offset, None)
         if offset >= self.committed:
-            self.settled.add(offset)
-        while self.committed in self.settled:
-            self.settled.discard(self.committed)
+            self.finished.add(offset)
+        while self.committed in self.finished:
+            self.finished.discard(self.committed)
             self.committed += 1
 
 
@@ -122,24 +122,26 @@ class Member(NamedTuple):
     owned: dict[Key, int]
 
 
-class Twin:
+class GroupModel:
     """The reference model of one group.
 
     Attributes:
         moves: The number of commands that granted or released partitions.
     """
 
-    def __init__(self, group_id: str, settings: Settings, told: Told, number: int) -> None:
+    def __init__(
+        self, group_id: str, settings: Settings, history: MemberHistory, number: int
+    ) -> None:
         """Create the model of a new group that is stored in partition `number` of `__groups`."""
         self.group_id = group_id
         self.number = number
         self.settings = settings
         self.members: dict[str, Member] = {}
         self.owners: dict[Key, str] = {}
-        self.ledgers: dict[Key, Ledger] = {}
+        self.partitions: dict[Key, PartitionModel] = {}
         self.moves = 0
-        self._told = told
-        self._lost: set[str] = set()
+        self._history = history
+        self._expired: set[str] = set()
         """The members that expire in the list of commands that is being applied."""
         self._rules: dict[type, Callable[..., None]] = {
             MemberJoined: self._joined,
@@ -151,12 +153,12 @@ class Twin:
             OffsetCommitted: self._offset_committed,
             Settled: self._settled,
             Retried: self._retried,
-            ParkingStarted: self._parking,
-            CopyNumbered: self._numbered,
-            Parked: self._parked,
-            Gone: self._gone,
+            ParkingStarted: self._dead_letter_started,
+            CopyNumbered: self._sequence_assigned,
+            Parked: self._dead_letter_stored,
+            Gone: self._removed_by_retention,
             Leased: self._leased,
-            LetGo: self._let_go,
+            LetGo: self._leases_released,
             GroupAltered: self._altered,
             GroupEmptied: lambda _command: None,
             TopicMet: lambda _command: None,
@@ -168,29 +170,29 @@ class Twin:
         """Whether the group is in `shared` mode, where members lease records."""
         return self.settings.group_mode == "shared"
 
-    def ledger(self, key: Key) -> Ledger:
+    def partition(self, key: Key) -> PartitionModel:
         """Return the group's state for a partition, creating it if needed."""
-        return self.ledgers.setdefault(key, Ledger())
+        return self.partitions.setdefault(key, PartitionModel())
 
-    def read(self, commands: Sequence[Command]) -> None:
+    def apply(self, commands: Sequence[Command]) -> None:
         """Apply commands that were logged together. Raise `Violation` if one breaks a rule."""
-        self._lost = {
+        self._expired = {
             row.member_id for row in commands if isinstance(row, MemberLeft) and row.reason != LEFT
         }
         for command in commands:
             self._rules[type(command)](command)
 
-    def broken(self, rule: str, text: str) -> Broken:
+    def violation(self, rule: str, text: str) -> Violation:
         """Return a `Violation` whose message names this group."""
-        return Broken(rule, f"group {self.group_id}: {text}")
+        return Violation(rule, f"group {self.group_id}: {text}")
 
     # -- members -----------------------------------------------------------------------------
 
     def _joined(self, command: MemberJoined) -> None:
         if command.member_id in self.members:
-            raise self.broken("GR1", f"{command.member_id} joined twice")
+            raise self.violation("GR1", f"{command.member_id} joined twice")
         if self.members and self.settings.group_mode == "exclusive":
-            raise self.broken(
+            raise self.violation(
                 "GR1", f"{command.member_id} joined an exclusive group with {list(self.members)}"
             )
         self.members[command.member_id] = Member(1, {})
@@ -198,29 +200,31 @@ class Twin:
     def _left(self, command: MemberLeft) -> None:
         member = self.members.pop(command.member_id, None)
         if member is None:
-            raise self.broken("GR1", f"{command.member_id} left but was not a member")
+            raise self.violation("GR1", f"{command.member_id} left but was not a member")
         for key in member.owned:
             del self.owners[key]
 
     def _granted(self, command: PartitionsGranted) -> None:
         member = self.members.get(command.member_id)
         if member is None or command.epoch <= member.epoch:
-            raise self.broken("GR1", f"{command} has an unknown member or a stale epoch: {member}")
+            raise self.violation(
+                "GR1", f"{command} has an unknown member or a stale epoch: {member}"
+            )
         self.members[command.member_id] = Member(command.epoch, member.owned)
         self.moves += 1
         if self.is_shared and command.topics:
-            raise self.broken("GR1", f"{command} grants partitions in shared mode")
+            raise self.violation("GR1", f"{command} grants partitions in shared mode")
         for key in _keys(command.topics):
             owner = self.owners.setdefault(key, command.member_id)
             if key in member.owned or owner != command.member_id:
-                raise self.broken("GR1", f"{command} grants a partition that {owner} owns")
+                raise self.violation("GR1", f"{command} grants a partition that {owner} owns")
             member.owned[key] = command.epoch
 
     def _released(self, command: PartitionsReleased) -> None:
         self.moves += 1
         for key in _keys(command.topics):
             if self.owners.pop(key, None) != command.member_id:
-                raise self.broken("GR1", f"{command} releases a partition it does not own")
+                raise self.violation("GR1", f"{command} releases a partition it does not own")
             del self.members[command.member_id].owned[key]
 
     def _altered(self, command: GroupAltered) -> None:
@@ -229,164 +233,166 @@ class Twin:
     # -- acknowledgements --------------------------------------------------------------------
 
     def _begun(self, command: Begun) -> None:
-        ledger = self.ledger(_key(command))
-        if ledger.committed >= 0:
-            raise self.broken(
-                "GR6", f"{command}, but offset {ledger.committed} is already committed"
+        state = self.partition(_key(command))
+        if state.committed >= 0:
+            raise self.violation(
+                "GR6", f"{command}, but offset {state.committed} is already committed"
             )
-        if command.offset > self._told.log_start(_key(command)):
-            raise self.broken("GR6", f"{command} starts after the log start offset")
-        ledger.committed = command.offset
+        if command.offset > self._history.log_start(_key(command)):
+            raise self.violation("GR6", f"{command} starts after the log start offset")
+        state.committed = command.offset
 
     def _offset_committed(self, command: OffsetCommitted) -> None:
-        key, ledger = _key(command), self.ledger(_key(command))
+        key, state = _key(command), self.partition(_key(command))
         assert not command.keeps, "simulated applications never commit explicit offsets"
         if command.cut is not None:
-            raise self.broken("GR6", f"{command} rewinds, but the log lost no records")
-        ledger.highest = max(ledger.highest, ledger.committed)
+            raise self.violation("GR6", f"{command} rewinds, but the log lost no records")
+        state.highest = max(state.highest, state.committed)
         if not self.is_shared:
             # In shared mode, no epoch separates in-flight acknowledgements from later ones.
-            self._told.is_reset(key, command.offset)
-        for offset in range(max(0, ledger.committed), command.offset):
-            if not ledger.is_settled(offset):
-                ledger.passed.add(offset)
-        ledger.committed = command.offset
-        ledger.settled.clear()
-        ledger.attempts.clear()
-        ledger.leases.clear()
+            self._history.on_reset(key, command.offset)
+        for offset in range(max(0, state.committed), command.offset):
+            if not state.is_finished(offset):
+                state.skipped.add(offset)
+        state.committed = command.offset
+        state.finished.clear()
+        state.attempts.clear()
+        state.leases.clear()
 
     def _settled(self, command: Settled) -> None:
-        key, ledger = _key(command), self._begun_ledger(command)
+        key, state = _key(command), self._started_partition(command)
         for offset in _offsets(command.ranges):
-            if ledger.is_settled(offset):
+            if state.is_finished(offset):
                 continue
             holder = self._holder(key, offset)
-            by = self._told.rejected(key, offset) if command.rejected else set()
+            by = self._history.rejected(key, offset) if command.rejected else set()
             if command.rejected and self.settings.dead_letters:
-                raise self.broken("GR2", f"{command} drops a record that needs a dead letter")
-            if holder not in by | (set() if command.rejected else self._told.acked(key, offset)):
-                raise self.broken("GR2", f"{holder} never acked {key[1]}@{offset}: {command}")
-            if offset in ledger.parking:
-                raise self.broken(
+                raise self.violation("GR2", f"{command} drops a record that needs a dead letter")
+            if holder not in by | (set() if command.rejected else self._history.acked(key, offset)):
+                raise self.violation("GR2", f"{holder} never acked {key[1]}@{offset}: {command}")
+            if offset in state.dead_lettering:
+                raise self.violation(
                     "GR2", f"{command} finishes {offset} while it is being dead-lettered"
                 )
-            ledger.settle(offset)
+            state.finish(offset)
 
     def _retried(self, command: Retried) -> None:
-        key, ledger = _key(command), self._begun_ledger(command)
+        key, state = _key(command), self._started_partition(command)
         for offset in _offsets(command.ranges):
-            now = ledger.attempts.get(offset, 1)
-            most = self.settings.max_attempts
-            self._check_failed(key, ledger, offset, command)
-            is_spared = (now >= most and self._lost) or self._is_given_back(key, offset)
+            now = state.attempts.get(offset, 1)
+            maximum = self.settings.max_attempts
+            self._check_failed(key, state, offset, command)
+            is_spared = (now >= maximum and self._expired) or self._was_returned(key, offset)
             if command.attempt != now + 1 and not (is_spared and command.attempt == now):
-                raise self.broken(
+                raise self.violation(
                     "GR3", f"{command} cannot follow attempt {now} of offset {offset}"
                 )
-            if self.settings.dead_letters and command.attempt > most:
-                raise self.broken("GR3", f"{command} exceeds max_attempts of {most}")
-            ledger.attempts[offset] = command.attempt
-            ledger.leases.pop(offset, None)
+            if self.settings.dead_letters and command.attempt > maximum:
+                raise self.violation("GR3", f"{command} exceeds max_attempts of {maximum}")
+            state.attempts[offset] = command.attempt
+            state.leases.pop(offset, None)
 
-    def _parking(self, command: ParkingStarted) -> None:
-        key, ledger = _key(command), self._begun_ledger(command)
+    def _dead_letter_started(self, command: ParkingStarted) -> None:
+        key, state = _key(command), self._started_partition(command)
         for offset in _offsets(command.ranges):
-            now = ledger.attempts.get(offset, 1)
+            now = state.attempts.get(offset, 1)
             if not self.settings.dead_letters:
-                raise self.broken("GR4", f"{command}, but the group has no dead-letter topic")
-            if not self._told.rejected(key, offset):
-                self._check_failed(key, ledger, offset, command)
+                raise self.violation("GR4", f"{command}, but the group has no dead-letter topic")
+            if not self._history.rejected(key, offset):
+                self._check_failed(key, state, offset, command)
                 if now < self.settings.max_attempts:
-                    raise self.broken("GR4", f"{command} after only {now} attempts")
+                    raise self.violation("GR4", f"{command} after only {now} attempts")
             if command.attempts != now:
-                raise self.broken("GR4", f"{command}, but the record had {now} attempts")
-            ledger.parking[offset] = command.attempts
-            ledger.attempts.pop(offset, None)
-            ledger.leases.pop(offset, None)
+                raise self.violation("GR4", f"{command}, but the record had {now} attempts")
+            state.dead_lettering[offset] = command.attempts
+            state.attempts.pop(offset, None)
+            state.leases.pop(offset, None)
 
     def _check_failed(
-        self, key: Key, ledger: Ledger, offset: int, command: Retried | ParkingStarted
+        self, key: Key, state: PartitionModel, offset: int, command: Retried | ParkingStarted
     ) -> None:
-        if ledger.is_settled(offset) or offset in ledger.parking:
-            raise self.broken(
+        if state.is_finished(offset) or offset in state.dead_lettering:
+            raise self.violation(
                 "GR3", f"{command} fails {offset}, which is finished or being dead-lettered"
             )
         holder = self._holder(key, offset)
-        failed = self._told.failed(key, offset) | self._told.rejected(key, offset)
-        is_told = holder in failed or self._is_given_back(key, offset)
-        if not (self._lost or is_told):
-            raise self.broken(
+        failed = self._history.failed(key, offset) | self._history.rejected(key, offset)
+        is_reported = holder in failed or self._was_returned(key, offset)
+        if not (self._expired or is_reported):
+            raise self.violation(
                 "GR3", f"{holder} reported no failure of {key[1]}@{offset}: {command}"
             )
 
-    def _is_given_back(self, key: Key, offset: int) -> bool:
-        return self._holder(key, offset) in self._told.given_back(key, offset)
+    def _was_returned(self, key: Key, offset: int) -> bool:
+        return self._holder(key, offset) in self._history.returned(key, offset)
 
     def _holder(self, key: Key, offset: int) -> str:
         if self.is_shared:
-            return self.ledger(key).leases.get(offset, "nobody")
+            return self.partition(key).leases.get(offset, "nobody")
         return self.owners.get(key, "nobody")
 
     # -- dead letters ------------------------------------------------------------------------
 
-    def _numbered(self, command: CopyNumbered) -> None:
-        ledger = self.ledger(_key(command))
+    def _sequence_assigned(self, command: CopyNumbered) -> None:
+        state = self.partition(_key(command))
         numbers = (command.producer_id, command.sequence)
-        if command.offset not in ledger.parking or command.offset in ledger.numbered:
-            raise self.broken("GR4", f"{command} for a record that needs no sequence number")
-        if numbers in ledger.numbered.values():
-            raise self.broken("GR4", f"{command} reuses a sequence number")
-        ledger.numbered[command.offset] = numbers
+        if command.offset not in state.dead_lettering or command.offset in state.sequences:
+            raise self.violation("GR4", f"{command} for a record that needs no sequence number")
+        if numbers in state.sequences.values():
+            raise self.violation("GR4", f"{command} reuses a sequence number")
+        state.sequences[command.offset] = numbers
 
-    def _parked(self, command: Parked) -> None:
-        ledger = self.ledger(_key(command))
-        if command.offset not in ledger.numbered:
-            raise self.broken("GR4", f"{command} before the copy had a sequence number")
-        ledger.parked[command.offset] += 1
-        ledger.settle(command.offset)
+    def _dead_letter_stored(self, command: Parked) -> None:
+        state = self.partition(_key(command))
+        if command.offset not in state.sequences:
+            raise self.violation("GR4", f"{command} before the copy had a sequence number")
+        state.dead_lettered[command.offset] += 1
+        state.finish(command.offset)
 
     # -- retention and leases ----------------------------------------------------------------
 
-    def _gone(self, command: Gone) -> None:
-        key, ledger = _key(command), self.ledger(_key(command))
-        if command.log_start > self._told.log_start(key):
-            raise self.broken(
-                "GR6", f"{command}, but the log starts at {self._told.log_start(key)}"
+    def _removed_by_retention(self, command: Gone) -> None:
+        key, state = _key(command), self.partition(_key(command))
+        if command.log_start > self._history.log_start(key):
+            raise self.violation(
+                "GR6", f"{command}, but the log starts at {self._history.log_start(key)}"
             )
-        for offset in range(max(0, ledger.committed), command.log_start):
-            if not ledger.is_settled(offset):
-                ledger.lost.add(offset)
-                ledger.settle(offset)
-        for offset in [at for at in ledger.parking if at < command.log_start]:
-            ledger.settle(offset)
+        for offset in range(max(0, state.committed), command.log_start):
+            if not state.is_finished(offset):
+                state.lost.add(offset)
+                state.finish(offset)
+        for offset in [at for at in state.dead_lettering if at < command.log_start]:
+            state.finish(offset)
 
     def _leased(self, command: Leased) -> None:
-        ledger = self._begun_ledger(command)
+        state = self._started_partition(command)
         if command.member_id not in self.members:
-            raise self.broken("GR5", f"{command} leases to an unknown member")
+            raise self.violation("GR5", f"{command} leases to an unknown member")
         for offset in range(command.start, command.end):
-            free = self.is_shared and offset not in ledger.leases
+            free = self.is_shared and offset not in state.leases
             if not self.is_shared:
                 free = self.owners.get(_key(command)) == command.member_id
-            if not free or ledger.is_settled(offset) or offset in ledger.parking:
-                raise self.broken("GR5", f"{command}: offset {offset} cannot be leased")
-            if command.attempt != ledger.attempts.get(offset, 1):
-                raise self.broken("GR5", f"{command}: wrong attempt number for offset {offset}")
-            ledger.leases[offset] = command.member_id
+            if not free or state.is_finished(offset) or offset in state.dead_lettering:
+                raise self.violation("GR5", f"{command}: offset {offset} cannot be leased")
+            if command.attempt != state.attempts.get(offset, 1):
+                raise self.violation("GR5", f"{command}: wrong attempt number for offset {offset}")
+            state.leases[offset] = command.member_id
 
-    def _let_go(self, command: LetGo) -> None:
-        ledger = self.ledger(_key(command))
-        for offset in [at for at, who in ledger.leases.items() if who == command.member_id]:
-            del ledger.leases[offset]
+    def _leases_released(self, command: LetGo) -> None:
+        state = self.partition(_key(command))
+        for offset in [at for at, who in state.leases.items() if who == command.member_id]:
+            del state.leases[offset]
 
-    def _begun_ledger(self, command: Settled | Retried | ParkingStarted | Leased) -> Ledger:
-        ledger = self.ledger(_key(command))
-        if ledger.committed < 0:
-            raise self.broken("GR6", f"{command} before the partition has a committed offset")
-        return ledger
+    def _started_partition(
+        self, command: Settled | Retried | ParkingStarted | Leased
+    ) -> PartitionModel:
+        state = self.partition(_key(command))
+        if state.committed < 0:
+            raise self.violation("GR6", f"{command} before the partition has a committed offset")
+        return state
 
 
-def flat(offsets: Iterable[int]) -> list[int]:
+def to_ranges(offsets: Iterable[int]) -> list[int]:
     """Return the offsets as half-open ranges in one flat list: [start, end, start, end, ...]."""
     found: list[int] = []
     for offset in sorted(offsets):
@@ -397,7 +403,7 @@ def flat(offsets: Iterable[int]) -> list[int]:
     return found
 
 
-def is_end(command: Command) -> bool:
+def deletes_group(command: Command) -> bool:
     """Return True if the command deletes its group."""
     return isinstance(command, GroupDeleted)
 

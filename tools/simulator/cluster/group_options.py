@@ -7,7 +7,7 @@ import random
 
 import msgspec
 
-SHARE = 0.25
+GROUP_SHARE = 0.25
 """The fraction of seeds that have a consumer group."""
 
 
@@ -46,7 +46,7 @@ class GroupPlan(msgspec.Struct, frozen=True, kw_only=True):
 def draw_group(seed: int, *, always: bool = False) -> GroupPlan | None:
     """Return the group parameters for a seed, or None if the seed has no group."""
     rng = random.Random(f"group {seed}")  # noqa: S311  a simulation must be repeatable
-    if rng.random() >= SHARE and not always:
+    if rng.random() >= GROUP_SHARE and not always:
         return None
     fails = rng.random() < 0.7
     return GroupPlan(

@@ -15,7 +15,7 @@ from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.group.config import GroupConfig
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
-from ringlog.tools.simulator.cluster.group_member import Fate, GroupMember, Habits
+from ringlog.tools.simulator.cluster.group_member import ConsumeStyle, GroupMember, Outcome
 from ringlog.tools.simulator.cluster.group_options import GroupPlan
 from ringlog.tools.simulator.cluster.introspection import is_connecting, is_reconciling
 
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 GROUP_ID = "g"
 MAX_PROCESSING_MS = 10_000
-COME_BACK_US = (10_000, 1_500_000)
-CALM_COME_BACK_US = (10_000, 300_000)
+RESTART_US = (10_000, 1_500_000)
+RECOVERY_RESTART_US = (10_000, 300_000)
 
 
-class Fleet:
+class GroupWorkload:
     """Keeps the planned number of members running, and crashes, closes and pauses them."""
 
     def __init__(self, world: "ClusterWorld", plan: GroupPlan) -> None:
@@ -60,12 +60,12 @@ class Fleet:
             buffer_memory=256 << 10,
         )
         for _ in range(plan.members):
-            self._come(self._rng.randrange(*COME_BACK_US))
+            self._schedule_start(self._rng.randrange(*RESTART_US))
         self._reset_later()
 
     # -- starting and stopping members -------------------------------------------------------
 
-    def _come(self, in_us: int) -> None:
+    def _schedule_start(self, in_us: int) -> None:
         self._world.events.after(in_us, self._start, None)
 
     def _start(self, _: object) -> None:
@@ -83,51 +83,51 @@ class Fleet:
         member = GroupMember(
             world.client(place),
             self._config,
-            world.group_judge,
+            world.group_checker,
             rng,
             topics=topics,
-            habits=rng.choice(list(Habits)),
-            fate=self._fate,
+            style=rng.choice(list(ConsumeStyle)),
+            outcome_of=self._outcome_of,
             busy_us=self.plan.busy_us,
-            on_gone=self._on_gone,
+            on_exit=self._on_exit,
         )
         self.members.append(member)
-        if not world.is_calm:
-            self._plan_end(member, rng)
+        if not world.faults_ended:
+            self._schedule_fault(member, rng)
 
-    def _on_gone(self, member: GroupMember) -> None:
+    def _on_exit(self, member: GroupMember) -> None:
         self.members.remove(member)
-        del self._world.processes[member.client.place]
-        self._world.group_judge.counts["members gone"] += 1
-        span = CALM_COME_BACK_US if self._world.is_calm else COME_BACK_US
-        self._come(self._rng.randrange(*span))
+        del self._world.processes[member.client.name]
+        self._world.group_checker.counts["members gone"] += 1
+        span = RECOVERY_RESTART_US if self._world.faults_ended else RESTART_US
+        self._schedule_start(self._rng.randrange(*span))
 
-    def _plan_end(self, member: GroupMember, rng: random.Random) -> None:
+    def _schedule_fault(self, member: GroupMember, rng: random.Random) -> None:
         kind = rng.choices(("crash", "close", "pause", "stay"), self.plan.ends)[0]
         if kind != "stay":
             delay_us = 1 + int(rng.expovariate(1.0) * self.plan.life_ms * 1000)
-            self._world.events.after(delay_us, partial(self._end, member, rng), kind)
+            self._world.events.after(delay_us, partial(self._inject_fault, member, rng), kind)
 
-    def _end(self, member: GroupMember, rng: random.Random, kind: str) -> None:
-        if member.is_gone or self._world.is_calm:
+    def _inject_fault(self, member: GroupMember, rng: random.Random, kind: str) -> None:
+        if member.has_exited or self._world.faults_ended:
             return
-        self._world.group_judge.counts[f"member {kind}"] += 1
+        self._world.group_checker.counts[f"member {kind}"] += 1
         if kind == "crash":
             member.crash()
         elif kind == "close":
             member.client.call(member.close)
         else:
             member.client.pause()
-            life = member.client.life
+            generation = member.client.generation
             longest_us = 3 * self.plan.session_ms * 1000
             self._world.events.after(
-                rng.randrange(1000, longest_us), partial(self._go_on, member), life
+                rng.randrange(1000, longest_us), partial(self._resume, member), generation
             )
-            self._plan_end(member, rng)
+            self._schedule_fault(member, rng)
 
-    def _go_on(self, member: GroupMember, life: int) -> None:
-        if member.client.life == life:
-            member.client.go_on()
+    def _resume(self, member: GroupMember, generation: int) -> None:
+        if member.client.generation == generation:
+            member.client.resume()
 
     def close_all(self) -> None:
         """Close all members gracefully and stop replacing them."""
@@ -141,13 +141,13 @@ class Fleet:
         """Rewind the group to random earlier offsets in a random topic."""
         topic = self._rng.choice(self._world.options.topics)
         uuid = self._world.topics[topic.name].topic_uuid
-        twin = self._world.group_judge.twins.get(GROUP_ID)
-        stands = {
-            number: twin.ledger((uuid, number)).committed if twin is not None else 0
+        model = self._world.group_checker.models.get(GROUP_ID)
+        current = {
+            number: model.partition((uuid, number)).committed if model is not None else 0
             for number in range(topic.partitions)
         }
         offsets = {
-            number: self._rng.randrange(offset) for number, offset in stands.items() if offset > 0
+            number: self._rng.randrange(offset) for number, offset in current.items() if offset > 0
         }
         if offsets:
             self._world.admin.reset_group(GROUP_ID, topic.name, uuid, offsets)
@@ -158,69 +158,69 @@ class Fleet:
             self._world.events.after(delay_us, self._reset, None)
 
     def _reset(self, _: object) -> None:
-        if not self._world.is_calm:
+        if not self._world.faults_ended:
             self.reset()
             self._reset_later()
 
     # -- record outcomes ---------------------------------------------------------------------
 
-    def _fate(self, record: Record) -> Fate:
-        plan, is_calm = self.plan, self._world.is_calm
+    def _outcome_of(self, record: Record) -> Outcome:
+        plan, faults_ended = self.plan, self._world.faults_ended
         draw = crc32(bytes(record.value).rstrip(b"x")) % 1_000
-        can_fail = plan.dead_letters or not is_calm
-        for fate, share in (
-            (Fate.NACK, plan.poison),
-            (Fate.REJECT, plan.reject),
-            (Fate.DEATH, plan.killer),
+        can_fail = plan.dead_letters or not faults_ended
+        for outcome, share in (
+            (Outcome.NACK, plan.poison),
+            (Outcome.REJECT, plan.reject),
+            (Outcome.DEATH, plan.killer),
         ):
             if draw < share:
-                return fate if can_fail or fate is Fate.REJECT else Fate.ACK
+                return outcome if can_fail or outcome is Outcome.REJECT else Outcome.ACK
             draw -= share
-        if record.attempt == 1 and not is_calm:
+        if record.attempt == 1 and not faults_ended:
             if draw < plan.flaky:
-                return Fate.NACK
+                return Outcome.NACK
             if draw < plan.flaky + plan.silent:
-                return Fate.SILENCE
-        return Fate.ACK
+                return Outcome.SILENCE
+        return Outcome.ACK
 
     # -- liveness ----------------------------------------------------------------------------
 
     @property
-    def settled(self) -> int:
+    def progress(self) -> int:
         """The sum of the committed offsets, which changes while the group makes progress.
 
         An offset reset lowers the sum.
         """
-        twin = self._world.group_judge.twins.get(GROUP_ID)
-        if twin is None:
+        model = self._world.group_checker.models.get(GROUP_ID)
+        if model is None:
             return 0
         topics = [self._world.topics[topic.name] for topic in self._world.options.topics]
         return sum(
-            max(0, twin.ledger((topic.topic_uuid, number)).committed)
+            max(0, model.partition((topic.topic_uuid, number)).committed)
             for topic in topics
             for number in range(len(topic.partitions))
         )
 
-    def reasons(self) -> Sequence[str]:
+    def pending_work(self) -> Sequence[str]:
         """Return the reasons why the group is not quiescent yet."""
         world = self._world
-        twin = world.group_judge.twins.get(GROUP_ID)
-        if twin is None:
+        model = world.group_checker.models.get(GROUP_ID)
+        if model is None:
             return ["the group does not exist"]
         found = []
         wanted = 1 if self.plan.mode == "exclusive" else self.plan.members
-        present = sum(member.is_in for member in self.members)
+        present = sum(member.has_joined for member in self.members)
         if self.is_closing:
             wanted = 0
             found += [f"{len(self.members)} members have not left"] if self.members else []
-        if present != wanted or len(twin.members) != wanted:
+        if present != wanted or len(model.members) != wanted:
             found.append(
-                f"{present} members have joined, the group log has {len(twin.members)}, "
+                f"{present} members have joined, the group log has {len(model.members)}, "
                 f"expected {wanted}"
             )
         # A connection attempt that began during a network cut lasts until its timeout, which may be
         # longer than the session timeout.
-        if any(is_connecting(member.client.session) for member in self.members):
+        if any(is_connecting(member.client.network) for member in self.members):
             found.append("a member is still connecting")
         cores = [broker.core for broker in world.brokers.values() if broker.core is not None]
         if any(is_reconciling(core, GROUP_ID) for core in cores):
@@ -229,13 +229,13 @@ class Fleet:
             uuid = world.topics[topic.name].topic_uuid
             for number in range(topic.partitions):
                 key = (uuid, number)
-                golden, ledger = world.golden_at(key), twin.ledger(key)
-                end = golden.end.offset if golden is not None else 0
-                if ledger.committed != end or ledger.parking:
+                committed_log, state = world.committed_log_at(key), model.partition(key)
+                end = committed_log.end.offset if committed_log is not None else 0
+                if state.committed != end or state.dead_lettering:
                     found.append(
-                        f"{topic.name}-{number} is committed up to {ledger.committed} of "
-                        f"{end}, with {len(ledger.parking)} pending dead letters"
+                        f"{topic.name}-{number} is committed up to {state.committed} of "
+                        f"{end}, with {len(state.dead_lettering)} pending dead letters"
                     )
-                if not (twin.is_shared or self.is_closing) and key not in twin.owners:
+                if not (model.is_shared or self.is_closing) and key not in model.owners:
                     found.append(f"{topic.name}-{number} has no owner")
         return found

@@ -9,65 +9,67 @@ import random
 from collections.abc import Sequence
 from functools import partial
 
-from ringlog.broker.network.internal_client import OnAnswer
-from ringlog.client.network.requests import Answer, Request, Route
+from ringlog.broker.network.internal_client import OnResponse
+from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
-from ringlog.tools.simulator.cluster.client_network import ClientNet
-from ringlog.tools.simulator.cluster.client_process import BugWatcher, ClientProcess
+from ringlog.tools.simulator.cluster.client_network import ClientNetwork
+from ringlog.tools.simulator.cluster.client_process import ClientObserver, ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.process import Process
 
-HAND_OVER_US = 20
+THREAD_HANDOFF_US = 20
 """The time to pass a call from one thread of a broker to another."""
 
 
-class SimulatedCourier:
+class SimulatedInternalClient:
     """Implements the broker's `InternalClient` interface on a simulated client process."""
 
     def __init__(
-        self, broker: Process, net: ClientNet, rng: random.Random, watcher: BugWatcher
+        self, broker: Process, net: ClientNetwork, rng: random.Random, observer: ClientObserver
     ) -> None:
         self._broker = broker
         self._net = net
         self._rng = rng
-        self._watcher = watcher
+        self._observer = observer
         self._client: ClientProcess | None = None
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         """Send a request and call `on_done` with the response, as an event of the broker."""
-        client, broker, life = self._started(), self._broker, self._broker.life
+        client, broker, generation = self._ensure_client(), self._broker, self._broker.generation
 
-        def answered(answer: Answer, now_ms: int) -> None:
+        def answered(answer: Response, now_ms: int) -> None:
             del now_ms
-            if broker.life == life:
-                broker.later(HAND_OVER_US, Kind.CALL, partial(_tell, on_done), answer)
+            if broker.generation == generation:
+                broker.later(
+                    THREAD_HANDOFF_US, Kind.CALL, partial(_deliver_response, on_done), answer
+                )
 
         request = Request(route, body, frames, timeout_ms=timeout_ms, on_done=answered)
-        client.later(HAND_OVER_US, Kind.CALL, lambda _: client.submit(request))
+        client.later(THREAD_HANDOFF_US, Kind.CALL, lambda _: client.submit(request))
 
     def refresh(self, topics: Sequence[str]) -> None:
         """Refresh the client's metadata for these topics."""
         client = self._client
         if client is not None:
             client.later(
-                HAND_OVER_US,
+                THREAD_HANDOFF_US,
                 Kind.CALL,
-                lambda _: client.post(lambda now_ms: client.session.refresh(topics, now_ms)),
+                lambda _: client.post(lambda now_ms: client.network.refresh(topics, now_ms)),
             )
 
     def close(self) -> None:
         """Close the client and drop its pending requests."""
         if self._client is not None:
-            self._client.vanish()
+            self._client.kill()
             self._client = None
 
     def pause(self) -> None:
@@ -75,23 +77,23 @@ class SimulatedCourier:
         if self._client is not None:
             self._client.pause()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the client together with its broker."""
         if self._client is not None:
-            self._client.go_on()
+            self._client.resume()
 
-    def _started(self) -> ClientProcess:
+    def _ensure_client(self) -> ClientProcess:
         if self._client is None:
             self._client = ClientProcess(
-                self._broker.place,
+                self._broker.name,
                 self._broker.events,
                 self._broker.clock,
                 net=self._net,
                 rng=random.Random(self._rng.random()),  # noqa: S311  must be repeatable
-                watcher=self._watcher,
+                observer=self._observer,
             )
         return self._client
 
 
-def _tell(on_done: OnAnswer, answer: Answer) -> None:
+def _deliver_response(on_done: OnResponse, answer: Response) -> None:
     on_done(answer)

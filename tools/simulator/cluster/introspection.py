@@ -10,9 +10,9 @@ from ringlog.broker.core import BrokerCore
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.state.group import Groups
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.replicas.raft_group import ReplicaGroup
-from ringlog.client.network.connection import LinkState
-from ringlog.client.network.network_client import Session
+from ringlog.broker.replicas.raft_group import RaftGroup
+from ringlog.client.network.connection import ConnectionState
+from ringlog.client.network.network_client import NetworkClient
 from ringlog.replication.raft import Raft
 from ringlog.storage.types import Position
 
@@ -20,46 +20,46 @@ Key = tuple[bytes, int]
 """A partition, identified by topic UUID and partition number."""
 
 
-def groups_of(core: BrokerCore) -> Mapping[Key, ReplicaGroup]:
+def groups_of(core: BrokerCore) -> Mapping[Key, RaftGroup]:
     """Return the broker's active replicas, including those of topics still being created."""
     links = core.cluster._replica_links  # noqa: SLF001
-    return cast("Mapping[Key, ReplicaGroup]", links._replicas)  # noqa: SLF001
+    return cast("Mapping[Key, RaftGroup]", links._replicas)  # noqa: SLF001
 
 
-def partition_of(group: ReplicaGroup) -> Partition:
+def partition_of(group: RaftGroup) -> Partition:
     """Return the partition that a replica belongs to."""
-    return cast("Partition", group._member)  # noqa: SLF001
+    return cast("Partition", group._listener)  # noqa: SLF001
 
 
-def raft_of(group: ReplicaGroup) -> Raft:
+def raft_of(group: RaftGroup) -> Raft:
     """Return the Raft state machine of a replica."""
     return group._raft  # noqa: SLF001
 
 
 def seed_of(partition: Partition) -> int:
     """Return the initial value of the checksums in the partition's files."""
-    return partition.log._disk.place.seed  # noqa: SLF001
+    return partition.log._disk.files.seed  # noqa: SLF001
 
 
 def coordinators_of(core: BrokerCore) -> Mapping[int, tuple[Position, Groups]]:
     """Return the log end and groups of each coordinator, by partition of `__groups`."""
     found = {}
-    for number, coordinator in core._groups._host.coordinators().items():  # noqa: SLF001
+    for number, coordinator in core._groups._shards.coordinators().items():  # noqa: SLF001
         assert type(coordinator) is GroupCoordinator
-        found[number] = (coordinator.desk.log.end, coordinator.desk.groups)
+        found[number] = (coordinator.context.log.end, coordinator.context.groups)
     return found
 
 
 def is_reconciling(core: BrokerCore, group_id: str) -> bool:
     """Return True if a coordinator on this broker is still rebalancing the group."""
-    for coordinator in core._groups._host.coordinators().values():  # noqa: SLF001
-        attendance = cast("GroupCoordinator", coordinator)._attendance(group_id)  # noqa: SLF001
+    for coordinator in core._groups._shards.coordinators().values():  # noqa: SLF001
+        attendance = cast("GroupCoordinator", coordinator)._heartbeats_of(group_id)  # noqa: SLF001
         if attendance is not None and attendance.reconciler.state == "reconciling":
             return True
     return False
 
 
-def is_connecting(session: Session) -> bool:
+def is_connecting(session: NetworkClient) -> bool:
     """Return True if the session is connecting to a broker or is in the handshake."""
-    links = session._pool.links  # noqa: SLF001
-    return any(link.state in {LinkState.OPENING, LinkState.GREETING} for link in links)
+    links = session._pool.connections  # noqa: SLF001
+    return any(link.state in {ConnectionState.OPENING, ConnectionState.GREETING} for link in links)

@@ -4,21 +4,21 @@ from operator import eq
 from typing import TYPE_CHECKING
 
 from ringlog.broker.replicas.partition import Partition
-from ringlog.registry.plan import UNDER_WAY
+from ringlog.registry.plan import IN_PROGRESS
 from ringlog.storage.types import TopicPartition
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster.world import ClusterWorld
 
 
-def is_settled(world: "ClusterWorld") -> bool:
+def is_quiescent(world: "ClusterWorld") -> bool:
     """Return True if all client calls are complete and all replicas are equal and durable."""
-    return next(iter(_reasons(world)), None) is None
+    return next(iter(_pending_work(world)), None) is None
 
 
-def unsettled(world: "ClusterWorld") -> str:
+def describe_pending(world: "ClusterWorld") -> str:
     """Return a one-line description of the work that is still pending."""
-    return "not quiescent: " + "; ".join(_reasons(world)[:6])
+    return "not quiescent: " + "; ".join(_pending_work(world)[:6])
 
 
 def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partition]:
@@ -34,27 +34,27 @@ def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partit
     return found
 
 
-def _reasons(world: "ClusterWorld") -> list[str]:
-    reasons = [f"{b.place} is not serving" for b in world.brokers.values() if not b.is_serving]
+def _pending_work(world: "ClusterWorld") -> list[str]:
+    reasons = [f"{b.name} is not serving" for b in world.brokers.values() if not b.is_serving]
     if world.history.open:
         reasons.append(f"{world.history.open} writes are pending")
     if world.admin.waiting:
         reasons.append(f"{world.admin.waiting} admin requests are pending")
-    if world.looker is not None and world.looker.waiting:
-        reasons.append(f"{world.looker.waiting} end offset requests are pending")
-    if world.fleet is not None:
-        reasons += world.fleet.reasons()
-    reasons += _moves(world)
+    if world.end_offset_poller is not None and world.end_offset_poller.waiting:
+        reasons.append(f"{world.end_offset_poller.waiting} end offset requests are pending")
+    if world.group_workload is not None:
+        reasons += world.group_workload.pending_work()
+    reasons += _pending_reassignments(world)
     for topic in world.options.topics:
         for number in range(topic.partitions):
             place = TopicPartition(topic.name, number)
-            why = _partition_reason(world, place, topic.replication_factor)
+            why = _partition_problem(world, place, topic.replication_factor)
             if why:
                 reasons.append(f"{place} {why}")
     return reasons
 
 
-def _moves(world: "ClusterWorld") -> list[str]:
+def _pending_reassignments(world: "ClusterWorld") -> list[str]:
     """Describe the unfinished plans and the partitions that still have to be reassigned."""
     reasons, is_lost = [], False
     for topic in world.topics.values():
@@ -68,16 +68,16 @@ def _moves(world: "ClusterWorld") -> list[str]:
                 is_lost = True
             elif row.moving is not None or left < len(named):
                 reasons.append(f"{place} has the assignment {row}")
-    plans = () if is_lost else world.service.shared.plans
+    plans = () if is_lost else world.registry_service.shared.plans
     return [
-        *(f"plan {plan.plan_id} is {plan.state}" for plan in plans if plan.state in UNDER_WAY),
+        *(f"plan {plan.plan_id} is {plan.state}" for plan in plans if plan.state in IN_PROGRESS),
         *reasons,
     ]
 
 
-def _partition_reason(world: "ClusterWorld", place: TopicPartition, factor: int) -> str:
-    golden = world.golden(place)
-    if golden is None:
+def _partition_problem(world: "ClusterWorld", place: TopicPartition, factor: int) -> str:
+    committed_log = world.committed_log(place)
+    if committed_log is None:
         return "has committed nothing"
     replicas = replicas_of(world, place)
     if len(replicas) != factor:
@@ -91,9 +91,9 @@ def _partition_reason(world: "ClusterWorld", place: TopicPartition, factor: int)
     for replica in replicas:
         log = replica.log
         ends = (replica.high_watermark, log.end.offset, log.durable.offset)
-        if set(ends) != {golden.end.offset} or log.end != golden.end:
+        if set(ends) != {committed_log.end.offset} or log.end != committed_log.end:
             return (
                 f"on {replica.group.me} ends at {ends} {log.end}, but the committed log "
-                f"ends at {golden.end}"
+                f"ends at {committed_log.end}"
             )
     return ""

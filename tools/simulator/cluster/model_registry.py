@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ringlog.registry.errors import ChangeUnknown, NotController, RegistryAway
-from ringlog.registry.interface import NOBODY, Membership
+from ringlog.registry.errors import ChangeUnknown, NotController, RegistryUnreachable
+from ringlog.registry.interface import NO_BROKER, Membership
 from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.plan import Plan, unknown_plan
 from ringlog.registry.topic_changes import Change, TopicChanges
@@ -22,11 +22,11 @@ class SharedRegistry:
     def __init__(self) -> None:
         self.state = RegistryState()
         self.brokers: dict[int, BrokerInfo] = {}
-        self.controller_id = NOBODY
+        self.controller_id = NO_BROKER
         self.controller_epoch = 0
         self.plans: list[Plan] = []
         self.clients: dict[int, ModelRegistry] = {}
-        self.on_change: Callable[[], None] = _pass_over
+        self.on_change: Callable[[], None] = _ignore
         """Called after each change to the topics, the brokers or the controller."""
 
     def register(self, broker: BrokerInfo) -> None:
@@ -39,13 +39,13 @@ class SharedRegistry:
         """Expire a broker's session, and elect a new controller if needed."""
         self.brokers.pop(broker_id, None)
         if self.controller_id == broker_id:
-            self.controller_id = NOBODY
+            self.controller_id = NO_BROKER
         self.elect()
         self.on_change()
 
     def elect(self, broker_id: int | None = None) -> None:
         """Make `broker_id` the controller. By default, fill a vacancy with the lowest live id."""
-        if broker_id is not None or (self.controller_id == NOBODY and self.brokers):
+        if broker_id is not None or (self.controller_id == NO_BROKER and self.brokers):
             self.controller_id = min(self.brokers) if broker_id is None else broker_id
             self.controller_epoch += 1
 
@@ -59,9 +59,9 @@ class ModelRegistry(TopicChanges):
         self._view = shared.state
         self._members = Membership(())
         self._subscribers: list[Callable[[], None]] = []
-        self.away = False
-        self.broken: Exception | None = None
-        self.troubles: list[str] = []
+        self.is_disconnected = False
+        self.fatal_error: Exception | None = None
+        self.faults: list[str] = []
         """The faults for the next changes, in order: `away` fails before the change is made,
         `unknown` fails after it is made, and `none` succeeds.
         """
@@ -73,7 +73,7 @@ class ModelRegistry(TopicChanges):
     def catch_up(self) -> None:
         """Update this broker's view from the shared state and notify the subscribers."""
         shared = self._shared
-        if self.away:
+        if self.is_disconnected:
             self._members = msgspec.structs.replace(
                 self._members, connected=False, trouble="ZooKeeper is away", hint="wait"
             )
@@ -95,10 +95,10 @@ class ModelRegistry(TopicChanges):
         """Return the live brokers and the controller as this broker last saw them."""
         return self._members
 
-    def look_at_brokers(self) -> None:
-        """Refresh the list of live brokers. Raise `RegistryAway` while disconnected."""
-        if self.away:
-            raise RegistryAway("ZooKeeper is away")
+    def refresh_brokers(self) -> None:
+        """Refresh the list of live brokers. Raise `RegistryUnreachable` while disconnected."""
+        if self.is_disconnected:
+            raise RegistryUnreachable("ZooKeeper is away")
         self.catch_up()
 
     def subscribe(self, on_change: Callable[[], None]) -> None:
@@ -121,44 +121,44 @@ class ModelRegistry(TopicChanges):
 
     def plans(self) -> Sequence[Plan]:
         """Return the stored plans, newest first."""
-        if self.away:
-            raise RegistryAway("ZooKeeper is away")
+        if self.is_disconnected:
+            raise RegistryUnreachable("ZooKeeper is away")
         return tuple(self._shared.plans)
 
     def republish(self) -> None:
-        """Raise `RegistryAway`, because the model does not support republishing."""
-        raise RegistryAway("the model registry does not support republishing")
+        """Raise `RegistryUnreachable`, because the model does not support republishing."""
+        raise RegistryUnreachable("the model registry does not support republishing")
 
     def failure(self) -> Exception | None:
         """Return the fatal error that a test has injected, if any."""
-        return self.broken
+        return self.fatal_error
 
     def close(self) -> None:
         """Stop receiving changes. The session stays until `SharedRegistry.expire` is called."""
         self._shared.clients.pop(self._broker_id, None)
 
     def _check_controller(self) -> None:
-        if self.away:
-            raise RegistryAway("ZooKeeper is away")
+        if self.is_disconnected:
+            raise RegistryUnreachable("ZooKeeper is away")
         if self._shared.controller_id != self._broker_id:
             raise NotController(f"broker {self._shared.controller_id} is the controller")
 
     def _change(self, change: Change) -> RegistryState:
         shared = self._shared
         self._check_controller()
-        trouble = self.troubles.pop(0) if self.troubles else "none"
-        if trouble == "away":
-            raise RegistryAway("ZooKeeper is away for this call")
+        fault = self.faults.pop(0) if self.faults else "none"
+        if fault == "away":
+            raise RegistryUnreachable("ZooKeeper is away for this call")
         shared.state = change(shared.state)
         self.catch_up()
         for client in list(shared.clients.values()):
             if client is not self and not client.is_lazy:
                 client.catch_up()
         shared.on_change()
-        if trouble == "unknown":
+        if fault == "unknown":
             raise ChangeUnknown("the response was lost")
         return shared.state
 
 
-def _pass_over() -> None:
+def _ignore() -> None:
     """Do nothing. This is the default `on_change` callback."""

@@ -13,7 +13,7 @@ import msgspec
 
 from ringlog.tools.simulator.cluster.group_options import GroupPlan, draw_group
 
-TROUBLES: Final = (
+FAULT_KINDS: Final = (
     "kill", "power-cut", "blackout", "crash-inside", "stop", "pause", "cut", "one-way", "clog",
     "drop", "slow-disk", "failed-flush", "full-disk", "flip", "wipe", "wall-clock",
     "registry-lag", "registry-away", "session-loss", "transfer", "client-cut", "delete-records",
@@ -72,7 +72,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
     topics = tuple(_topic(rng, number, brokers) for number in range(rng.choice((1, 1, 2))))
     is_hostile = rng.random() < 0.9
     troubles = {}
-    for kind in TROUBLES[:-1]:
+    for kind in FAULT_KINDS[:-1]:
         is_on, mean_ms = rng.random() < 0.4, rng.choice((700, 2_000, 5_000, 12_000))
         if is_on and is_hostile:
             troubles[kind] = mean_ms
@@ -106,8 +106,8 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
 
 
 def _topic(rng: random.Random, number: int, brokers: int) -> Topic:
-    most = min(3, brokers)
-    factor = most if rng.random() < 0.75 else rng.randint(1, most)
+    maximum = min(3, brokers)
+    factor = maximum if rng.random() < 0.75 else rng.randint(1, maximum)
     partitions = rng.choice((1, 1, 2, 4))
     config = {"segment.bytes": str(rng.choice((200, 700, 4_096))), "retention.ms": "-1"}
     if rng.random() < 0.25:

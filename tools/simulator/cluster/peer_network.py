@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from ringlog.broker.peers.link import FIRST_PAUSE_MS, LONGEST_PAUSE_MS
+from ringlog.broker.peers.link import INITIAL_BACKOFF_MS, MAX_BACKOFF_MS
 from ringlog.broker.peers.transport import BULK_SEND_QUEUE, SEND_QUEUE
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
+from ringlog.tools.simulator.cluster.network import Frames, Network, Pipe
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 
-HEARTBEATS_US = (1_000_000, 1_500_000)
+HEARTBEAT_TIMEOUT_US = (1_000_000, 1_500_000)
 """The range of times after which a silent connection between brokers is considered dead."""
 
 KERNEL_MESSAGES = 8
@@ -28,7 +28,7 @@ KERNEL_MESSAGES = 8
 class Listener(Protocol):
     """The interface of a broker that other brokers connect to."""
 
-    place: str
+    name: str
     peer_events: PeerEvents | None
     """The receiver of incoming messages, or None if the broker is not listening."""
     paused_us: int
@@ -37,14 +37,14 @@ class Listener(Protocol):
         """Run `action(argument)` as an event of the broker process."""
 
 
-class BrokerNet:
+class PeerNetwork:
     """All connections between the brokers of a cluster."""
 
-    def __init__(self, weather: Weather, rng: random.Random) -> None:
-        self.weather = weather
+    def __init__(self, network: Network, rng: random.Random) -> None:
+        self.network = network
         self.rng = rng
         self.listeners: dict[int, Process] = {}
-        self.links: list[DialledLink] = []
+        self.links: list[OutboundLink] = []
         self._connections = 0
         self.on_sent: Callable[[Process, int, Sequence[Buffer]], None] = lambda *_: None
         """Called with the sender, receiver id and frames of each message that a broker sends."""
@@ -54,180 +54,191 @@ class BrokerNet:
         self._connections += 1
         return self._connections.to_bytes(5, "big")
 
-    def lose(self, place: str, *, is_silent: bool) -> None:
+    def on_broker_exit(self, name: str, *, is_silent: bool) -> None:
         """End all connections to and from a broker that has died.
 
         If `is_silent` is true, the machine died too, and peers notice only after a timeout.
         """
         for link in list(self.links):
-            if link.owner.place == place:
-                link.forget(self.rng.randrange(self.weather.latency_us * 2))
-            elif link.to_place == place:
-                wait = self.rng.randrange(*HEARTBEATS_US) if is_silent else None
-                link.break_off(wait, "the broker died")
+            if link.owner.name == name:
+                link.close(self.rng.randrange(self.network.latency_us * 2))
+            elif link.to_name == name:
+                wait = self.rng.randrange(*HEARTBEAT_TIMEOUT_US) if is_silent else None
+                link.disconnect(wait, "the broker died")
 
-    def watch(self, place: str) -> None:
+    def start_timeouts(self, name: str) -> None:
         """Start heartbeat timeouts on the connections of a broker that is paused or cut off."""
         for link in list(self.links):
-            if place in {link.owner.place, link.to_place}:
-                link.watch()
+            if name in {link.owner.name, link.to_name}:
+                link.start_timeout()
 
-    def drop(self, place: str) -> None:
+    def drop(self, name: str) -> None:
         """Reset one random connection of a broker."""
-        links = [ln for ln in self.links if ln.pipe and place in {ln.owner.place, ln.to_place}]
+        links = [ln for ln in self.links if ln.pipe and name in {ln.owner.name, ln.to_name}]
         if links:
-            self.rng.choice(links).break_off(None, "reset")
+            self.rng.choice(links).disconnect(None, "reset")
 
 
-class DialledLink:
+class OutboundLink:
     """An outgoing socket from one broker to another, which reconnects automatically."""
 
-    __slots__ = ("_attempts", "_heard", "_lost", "_net", "_room", "closed", "owner", "pipe", "to",
-                 "to_place", "waiting")  # fmt: skip
+    __slots__ = (
+        "_attempts",
+        "_net",
+        "_on_down",
+        "_on_up",
+        "_queue_limit",
+        "closed",
+        "owner",
+        "pipe",
+        "to",
+        "to_name",
+        "token",
+    )  # fmt: skip
 
     def __init__(
         self,
-        net: BrokerNet,
+        net: PeerNetwork,
         owner: Process,
         to: int,
-        room: int,
-        heard: Callable[[], None],
-        lost: Callable[[str], None],
+        queue_limit: int,
+        on_up: Callable[[], None],
+        on_down: Callable[[str], None],
     ) -> None:
         self._net = net
-        self._room = room
-        self._heard = heard
-        self._lost = lost
+        self._queue_limit = queue_limit
+        self._on_up = on_up
+        self._on_down = on_down
         self._attempts = 0
         self.owner = owner
         self.to = to
-        self.to_place = f"b{to}"
+        self.to_name = f"b{to}"
         self.pipe: Pipe | None = None
         self.closed = False
-        self.waiting = 0
+        self.token = 0
         """A token for the pending connect or disconnect event. Other tokens are stale."""
         net.links.append(self)
 
-    def dial(self) -> None:
+    def connect(self) -> None:
         """Start a connection attempt."""
-        weather = self._net.weather
-        delay_us = 3 * weather.delay_us((self.owner.place, self.to_place))
-        self.owner.later(delay_us, Kind.LINK, self._try, self.waiting)
+        network = self._net.network
+        delay_us = 3 * network.delay_us((self.owner.name, self.to_name))
+        self.owner.later(delay_us, Kind.LINK, self._try_connect, self.token)
 
     def send(self, frames: Sequence[Buffer]) -> bool:
         """Send one message. Return False if the link is down or its queue is full."""
         pipe = self.pipe
-        if pipe is None or pipe.in_flight >= self._room + KERNEL_MESSAGES:
+        if pipe is None or pipe.in_flight >= self._queue_limit + KERNEL_MESSAGES:
             return False
         pipe.send(frames)
         return True
 
-    def break_off(self, wait_us: int | None, reason: str) -> None:
+    def disconnect(self, wait_us: int | None, reason: str) -> None:
         """Break the connection, and notify the owner after `wait_us`.
 
         If `wait_us` is None, the owner is notified after one network delay.
         """
         pipe = self.pipe
-        if pipe is None or pipe.dead_us >= 0:
+        if pipe is None or pipe.closed_us >= 0:
             return
-        pipe.die(self._net.rng.randrange(self._net.weather.latency_us * 2))
+        pipe.close(self._net.rng.randrange(self._net.network.latency_us * 2))
         if wait_us is None:
-            wait_us = self._net.weather.delay_us((self.to_place, self.owner.place))
-        self.waiting += 1
-        self.owner.later(wait_us, Kind.LINK, partial(self._ended, reason), self.waiting)
+            wait_us = self._net.network.delay_us((self.to_name, self.owner.name))
+        self.token += 1
+        self.owner.later(wait_us, Kind.LINK, partial(self._ended, reason), self.token)
 
-    def forget(self, in_us: int) -> None:
+    def close(self, in_us: int) -> None:
         """Close the link for good. Messages in flight may arrive for another `in_us`."""
         self.closed = True
-        self.waiting += 1
+        self.token += 1
         if self in self._net.links:
             self._net.links.remove(self)
         if self.pipe is not None:
-            self.pipe.die(in_us)
+            self.pipe.close(in_us)
             self.pipe = None
 
-    def watch(self) -> None:
+    def start_timeout(self) -> None:
         """Schedule a check that breaks the connection if heartbeats have timed out."""
         if self.pipe is not None:
-            wait_us = self._net.rng.randrange(*HEARTBEATS_US)
-            self._net.weather.events.after(wait_us, self._look, (self.pipe, wait_us))
+            wait_us = self._net.rng.randrange(*HEARTBEAT_TIMEOUT_US)
+            self._net.network.events.after(wait_us, self._check_timeout, (self.pipe, wait_us))
 
-    def _look(self, watched: tuple[Pipe, int]) -> None:
+    def _check_timeout(self, watched: tuple[Pipe, int]) -> None:
         pipe, wait_us = watched
         if pipe is not self.pipe or self.closed:
             return
-        weather, there = self._net.weather, self._net.listeners[self.to]
-        since = weather.cut_since_us(self.owner.place, self.to_place)
-        pauses = [p.paused_us for p in (there, self.owner) if p.paused_us >= 0]
+        network, peer = self._net.network, self._net.listeners[self.to]
+        since = network.cut_since_us(self.owner.name, self.to_name)
+        pauses = [p.paused_us for p in (peer, self.owner) if p.paused_us >= 0]
         since = min([since, *pauses] if since >= 0 else pauses, default=-1)
-        if 0 <= since <= weather.events.now_us - wait_us:
-            self.break_off(1, "connection timed out")
+        if 0 <= since <= network.events.now_us - wait_us:
+            self.disconnect(1, "connection timed out")
 
     def _ended(self, reason: str, token: int) -> None:
-        if token != self.waiting or self.closed:
+        if token != self.token or self.closed:
             return
         self.pipe = None
         self._fail(reason)
 
-    def _try(self, token: int) -> None:
-        if token != self.waiting or self.closed or self.pipe is not None:
+    def _try_connect(self, token: int) -> None:
+        if token != self.token or self.closed or self.pipe is not None:
             return
-        net, there = self._net, self._net.listeners[self.to]
-        is_cut = net.weather.is_cut(self.owner.place, self.to_place)
-        if is_cut or there.paused_us >= 0:
-            self.waiting += 1
+        net, peer = self._net, self._net.listeners[self.to]
+        is_cut = net.network.is_cut(self.owner.name, self.to_name)
+        if is_cut or peer.paused_us >= 0:
+            self.token += 1
             wait_us = net.rng.randrange(200_000, 3_000_000)
             self.owner.later(
-                wait_us, Kind.LINK, partial(self._ended, "connect timed out"), self.waiting
+                wait_us, Kind.LINK, partial(self._ended, "connect timed out"), self.token
             )
             return
-        events: PeerEvents | None = getattr(there, "peer_events", None)
+        events: PeerEvents | None = getattr(peer, "peer_events", None)
         if events is None:
             self._fail("connection refused")
             return
         connection = net.new_connection()
-        life = there.life
+        generation = peer.generation
 
         def arrived(frames: Frames) -> None:
-            if there.life == life:
-                there.deliver(Kind.MESSAGE, read, frames)
+            if peer.generation == generation:
+                peer.deliver(Kind.MESSAGE, read, frames)
 
         def read(frames: Frames) -> None:
-            pipe.taken()
+            pipe.mark_read()
             events.on_message(connection, frames)
 
-        pipe = self.pipe = Pipe(net.weather, (self.owner.place, self.to_place), arrived)
+        pipe = self.pipe = Pipe(net.network, (self.owner.name, self.to_name), arrived)
         self._attempts = 0
-        self._heard()
+        self._on_up()
 
     def _fail(self, reason: str) -> None:
-        pause_ms = min(LONGEST_PAUSE_MS, FIRST_PAUSE_MS << min(self._attempts, 8))
+        pause_ms = min(MAX_BACKOFF_MS, INITIAL_BACKOFF_MS << min(self._attempts, 8))
         self._attempts += 1
-        self.waiting += 1
-        self.owner.later(pause_ms * 1000, Kind.LINK, self._try, self.waiting)
-        self._lost(reason)
+        self.token += 1
+        self.owner.later(pause_ms * 1000, Kind.LINK, self._try_connect, self.token)
+        self._on_down(reason)
 
 
-class BrokerWires:
+class SimulatedPeerLinks:
     """The peer connections of one broker process. Implements `broker.runtime.links.Links`."""
 
-    def __init__(self, net: BrokerNet, owner: Process) -> None:
+    def __init__(self, net: PeerNetwork, owner: Process) -> None:
         self._net = net
         self._owner = owner
-        self._control: dict[int, DialledLink] = {}
-        self._bulk: dict[int, DialledLink] = {}
+        self._control: dict[int, OutboundLink] = {}
+        self._bulk: dict[int, OutboundLink] = {}
         self.events: PeerEvents | None = None
 
     def attach(self, events: PeerEvents) -> None:
         """Set the receiver of connection events and incoming messages."""
         self.events = events
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         """Open a control connection and a bulk connection to a broker."""
         assert endpoint == f"b{broker_id}:5556", endpoint
         events = self.events
         assert events is not None
-        control = DialledLink(
+        control = OutboundLink(
             self._net,
             self._owner,
             broker_id,
@@ -235,7 +246,7 @@ class BrokerWires:
             partial(events.on_up, broker_id),
             partial(events.on_down, broker_id),
         )
-        bulk = DialledLink(
+        bulk = OutboundLink(
             self._net,
             self._owner,
             broker_id,
@@ -244,15 +255,15 @@ class BrokerWires:
             lambda _: events.on_bulk_down(broker_id),
         )
         self._control[broker_id], self._bulk[broker_id] = control, bulk
-        control.dial()
-        bulk.dial()
+        control.connect()
+        bulk.connect()
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         """Close both connections to a broker."""
         for links in (self._control, self._bulk):
             link = links.pop(broker_id, None)
             if link is not None:
-                link.forget(0)
+                link.close(0)
 
     def send(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
         """Send on the control connection. Return False if it is down or full."""
@@ -263,11 +274,11 @@ class BrokerWires:
         return self._send(self._bulk, broker_id, frames)
 
     def _send(
-        self, links: dict[int, DialledLink], broker_id: int, frames: Sequence[Buffer]
+        self, links: dict[int, OutboundLink], broker_id: int, frames: Sequence[Buffer]
     ) -> bool:
         link = links.get(broker_id)
         if link is None or not link.send(frames):
             return False
-        self._owner.events.effect(frames[0], f"-> b{broker_id} {len(frames)} frames")
+        self._owner.events.record_output(frames[0], f"-> b{broker_id} {len(frames)} frames")
         self._net.on_sent(self._owner, broker_id, frames)
         return True

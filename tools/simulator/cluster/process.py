@@ -14,7 +14,7 @@ from ringlog.tools.simulator.scheduler import Action
 
 
 class _Entry(NamedTuple):
-    life: int
+    generation: int
     kind: Kind
     action: Action
     argument: Any
@@ -29,38 +29,38 @@ class Process(ABC):
         paused_us: The time at which the process was paused, or -1 if it is not paused.
     """
 
-    def __init__(self, place: str, events: EventLoop, clock: Clock) -> None:
-        self.place = place
+    def __init__(self, name: str, events: EventLoop, clock: Clock) -> None:
+        self.name = name
         self.events = events
         self.clock = clock
-        self.life = 0
+        self.generation = 0
         self.paused_us = -1
         self._backlog: list[_Entry] = []
 
     def later(self, delay_us: int, kind: Kind, action: Action, argument: object = None) -> None:
         """Schedule `action(argument)` as an event of this process, after `delay_us`."""
-        entry = _Entry(self.life, kind, action, argument)
+        entry = _Entry(self.generation, kind, action, argument)
         self.events.after(delay_us, self.receive, entry)
 
     def later_at(self, time_us: int, kind: Kind, action: Action, argument: object = None) -> None:
         """Schedule `action(argument)` as an event of this process, at `time_us`."""
-        self.events.at(time_us, self.receive, _Entry(self.life, kind, action, argument))
+        self.events.at(time_us, self.receive, _Entry(self.generation, kind, action, argument))
 
     def deliver(self, kind: Kind, action: Action, argument: object = None) -> None:
         """Run `action(argument)` as an event of this process now, or when it resumes."""
-        self.receive(_Entry(self.life, kind, action, argument))
+        self.receive(_Entry(self.generation, kind, action, argument))
 
     def receive(self, entry: _Entry) -> None:
         """Run a due event, queue it if the process is paused, or drop it if it is stale."""
-        if entry.life != self.life:
+        if entry.generation != self.generation:
             return
         if self.paused_us >= 0:
             self._backlog.append(entry)
             return
-        self.happen(entry.kind, entry.action, entry.argument)
+        self.run_event(entry.kind, entry.action, entry.argument)
 
     @abstractmethod
-    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+    def run_event(self, kind: Kind, action: Action, argument: object) -> None:
         """Run one event in this process."""
 
     def pause(self) -> None:
@@ -68,7 +68,7 @@ class Process(ABC):
         if self.paused_us < 0:
             self.paused_us = self.events.now_us
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the process and run all queued events."""
         if self.paused_us < 0:
             return
@@ -77,9 +77,9 @@ class Process(ABC):
         for entry in backlog:
             self.receive(entry)
 
-    def end_life(self) -> None:
+    def next_generation(self) -> None:
         """Start a new generation, which discards all pending events of this process."""
-        self.life += 1
+        self.generation += 1
         self.paused_us = -1
         self._backlog.clear()
 

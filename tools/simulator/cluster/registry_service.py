@@ -22,7 +22,7 @@ class _Member:
     process: Process
     info: BrokerInfo
     registry: ModelRegistry
-    life: int
+    generation: int
 
 
 class RegistryService:
@@ -45,7 +45,7 @@ class RegistryService:
         """Return a registry client for a starting broker, and register the broker shortly."""
         registry = ModelRegistry(self.shared, info.broker_id)
         registry.is_lazy = True
-        self._members[info.broker_id] = _Member(process, info, registry, process.life)
+        self._members[info.broker_id] = _Member(process, info, registry, process.generation)
         self._register_later(info.broker_id, self._rng.randrange(1_000, 30_000))
         return registry
 
@@ -56,50 +56,50 @@ class RegistryService:
                 member.registry.close()
                 del self._members[number]
                 wait_us = 1_000 if at_once else self._rng.randrange(SESSION_US // 3, SESSION_US)
-                self._events.after(wait_us, self._run_out, member.info)
+                self._events.after(wait_us, self._expire, member.info)
 
     def lose_session(self, number: int) -> None:
         """Expire the session of a running broker, which registers again after a delay."""
         self.shared.expire(number)
         self._register_later(number, self._rng.randrange(50_000, 3_000_000))
 
-    def set_away(self, number: int, *, is_away: bool) -> None:
+    def set_disconnected(self, number: int, *, is_disconnected: bool) -> None:
         """Disconnect a broker from the registry, or reconnect it."""
         member = self._members.get(number)
-        if member is not None and member.registry.away != is_away:
-            member.registry.away = is_away
+        if member is not None and member.registry.is_disconnected != is_disconnected:
+            member.registry.is_disconnected = is_disconnected
             member.process.deliver(Kind.LINK, _catch_up, member.registry)
-            if not is_away:
+            if not is_disconnected:
                 # The current registration may belong to the previous process and still expire.
                 self._register_later(number, 1_000)
 
-    def calm_down(self) -> None:
+    def heal(self) -> None:
         """Reconnect all brokers and restore the normal notification delay."""
         self.lag_us = 20_000
         for number in list(self._members):
-            self.set_away(number, is_away=False)
+            self.set_disconnected(number, is_disconnected=False)
 
     def _register_later(self, number: int, wait_us: int) -> None:
         self._events.after(wait_us, self._register, number)
 
     def _register(self, number: int) -> None:
         member = self._members.get(number)
-        if member is None or member.registry.away:
+        if member is None or member.registry.is_disconnected:
             return
         if self.shared.brokers.get(number) != member.info:
             self.shared.register(member.info)
 
-    def _run_out(self, info: BrokerInfo) -> None:
+    def _expire(self, info: BrokerInfo) -> None:
         if self.shared.brokers.get(info.broker_id) == info:
             self.shared.expire(info.broker_id)
 
     def _changed(self) -> None:
         for member in self._members.values():
             delay_us = self._rng.randrange(200, self.lag_us)
-            self._events.after(delay_us, partial(self._tell, member), None)
+            self._events.after(delay_us, partial(self._notify, member), None)
 
-    def _tell(self, member: _Member, _: object) -> None:
-        if not member.registry.away and member.process.life == member.life:
+    def _notify(self, member: _Member, _: object) -> None:
+        if not member.registry.is_disconnected and member.process.generation == member.generation:
             member.process.deliver(Kind.LINK, _catch_up, member.registry)
 
 

@@ -11,7 +11,7 @@ import msgspec
 
 from ringlog.tools.simulator.cluster.options import Options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,9 +57,9 @@ def run_seed(
     gc.disable()
     try:
         world.run(steps)
-    except Broken as broken:
-        failure = str(broken)
-        details = "".join(traceback.format_exception(broken.__cause__ or broken)[-8:])
+    except Violation as violation:
+        failure = str(violation)
+        details = "".join(traceback.format_exception(violation.__cause__ or violation)[-8:])
     # Any other exception also fails the run.
     except Exception as error:  # noqa: BLE001
         failure = f"SIMULATOR {error!r}"
@@ -72,7 +72,7 @@ def run_seed(
         steps=steps,
         without=left_out,
         options=world.options,
-        events=world.events.ran,
+        events=world.events.event_count,
         simulated_ms=world.events.now_us // 1000,
         crc=world.events.crc,
         counts=world.summary(),
@@ -81,7 +81,7 @@ def run_seed(
     )
 
 
-def shrink(result: Result, tell: Callable[[str], None]) -> Result:
+def shrink(result: Result, log: Callable[[str], None]) -> Result:
     """Return a run with fewer fault kinds and steps that violates the same invariant."""
     best = result
 
@@ -89,7 +89,7 @@ def shrink(result: Result, tell: Callable[[str], None]) -> Result:
         nonlocal best
         again = run_seed(best.seed, steps, without)
         fails = again.invariant == result.invariant
-        tell(f"{'fails' if fails else 'passes'}: {again.command}")
+        log(f"{'fails' if fails else 'passes'}: {again.command}")
         if fails:
             best = again
         return fails

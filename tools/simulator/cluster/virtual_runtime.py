@@ -25,7 +25,7 @@ from ringlog.tools.simulator.cluster.process import Process
 
 T = TypeVar("T")
 
-_ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
+_PER_JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 """Errors that fail only their own job and not the whole round, as in the real flusher."""
 
 WRITE_US = 60
@@ -69,7 +69,7 @@ class _Job(NamedTuple):
     sync: bool
 
 
-class VirtualShell:
+class VirtualRuntime:
     """The runtime of one broker process, from its start to its exit.
 
     Attributes:
@@ -87,9 +87,9 @@ class VirtualShell:
         self._posts: deque[Callable[[], None]] = deque()
         self._wake_us = -1
         self._waiting: list[_Job] = []
-        self._round_runs = False
+        self._is_flushing = False
         self._flush_failure: Exception | None = None
-        self._marks_put = False
+        self._marks_dirty = False
         self.failure: Exception | None = None
         self.now_ms = process.clock.wall_ms
         self.monotonic_ms = process.clock.monotonic_ms
@@ -100,7 +100,7 @@ class VirtualShell:
 
     # -- the reactor -------------------------------------------------------------------------
 
-    def behind_ms(self) -> int:
+    def backlog_age_ms(self) -> int:
         """Return 0, because simulated requests take no time and the reactor never lags."""
         return 0
 
@@ -130,13 +130,13 @@ class VirtualShell:
             due_us = process.clock.due_us(due_ms)
         if self._wake_us < 0 or due_us < self._wake_us:
             self._wake_us = due_us
-            process.later_at(due_us, Kind.TIMER, self.turn, due_us)
+            process.later_at(due_us, Kind.TIMER, self.run_iteration, due_us)
 
     def is_due(self, wake_us: object) -> bool:
         """Return True if the wake-up for `wake_us` has not been superseded."""
         return wake_us == self._wake_us
 
-    def turn(self, _wake_us: int) -> None:
+    def run_iteration(self, _wake_us: int) -> None:
         """Run one event-loop iteration: the posted callbacks, then the timers that are due."""
         self._wake_us = -1
         for _ in range(len(self._posts)):
@@ -165,8 +165,8 @@ class VirtualShell:
         """Add a job to the next flush round, and start a round if none is running."""
         del partition
         self._waiting.append(_Job(job, on_done, sync))
-        if not self._round_runs:
-            self._round_runs = True
+        if not self._is_flushing:
+            self._is_flushing = True
             self._process.later(self._speed.write_us(), Kind.DISK, self._write)
 
     def _write(self, _: object) -> None:
@@ -177,7 +177,7 @@ class VirtualShell:
                 for place, entry in enumerate(jobs):
                     try:
                         entry.job.write()
-                    except _ALONE as error:
+                    except _PER_JOB_ERRORS as error:
                         refused[place] = error
             except StorageError as error:
                 self._fail(error)
@@ -198,7 +198,7 @@ class VirtualShell:
             # The next round flushes the marks of this one.
             self._process.later(self._speed.write_us(), Kind.DISK, self._write)
             return
-        self._round_runs = False
+        self._is_flushing = False
         self.flush_marks()
 
     def _sync_and_mark(self, jobs: list[_Job], refused: dict[int, Exception]) -> None:
@@ -213,13 +213,13 @@ class VirtualShell:
             except DiskFull as error:
                 refused[place] = error
             else:
-                self._marks_put = True
+                self._marks_dirty = True
 
     def flush_marks(self) -> None:
         """Flush the updated durable marks. A failure is fatal, like any failed flush."""
-        if not self._marks_put or self._flush_failure is not None:
+        if not self._marks_dirty or self._flush_failure is not None:
             return
-        self._marks_put = False
+        self._marks_dirty = False
         assert self._marks is not None
         try:
             self._marks.flush()

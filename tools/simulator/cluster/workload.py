@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Literal
 
-from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import DeliveryUnknown, RinglogError
-from ringlog.client.fetch.fetcher import BehindEnd, Fetcher
+from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.requests import FetchLimits
 from ringlog.client.health import Health
-from ringlog.client.network.requests import Answer, AtLeader, Request
+from ringlog.client.network.requests import AtLeader, Request, Response
 from ringlog.client.producer.accumulator import Accumulator, Record, Topic
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
@@ -37,8 +37,8 @@ from ringlog.tools.simulator.cluster.events import Kind
 ACKS: dict[int, Literal[0, 1, "all"]] = {0: 0, 1: 1, -1: "all"}
 DELIVERY_MS = 20_000
 POLL_RECORDS = 500
-LOOK_US = 150_000
-LOOK_TIMEOUT_MS = 5_000
+END_OFFSET_INTERVAL_US = 150_000
+END_OFFSET_TIMEOUT_MS = 5_000
 LIMITS = FetchLimits(1, 500, 1 << 20, 64 << 10, 4 << 20)
 
 
@@ -85,8 +85,8 @@ class Producer:
         )
         self._accumulator = agent.accumulator = Accumulator(
             owner=agent,
-            on_opened=agent.opened,
-            on_short=agent.short,
+            on_opened=agent.on_opened,
+            on_buffer_full=agent.on_buffer_full,
             is_io_thread=lambda: False,
             health=lambda: Health("ok", 0, "", ""),
             clock=client.clock.monotonic_ms,
@@ -106,9 +106,9 @@ class Producer:
         for _ in range(self._rng.choice((1, 1, 3))):
             place = self._rng.choice(self._partitions)
             self._count += 1
-            value = b"%s.%d." % (self._client.place.encode(), self._count)
+            value = b"%s.%d." % (self._client.name.encode(), self._count)
             value += b"x" * self._rng.randint(0, self._value_bytes)
-            self._history.invoke(value, self._client.place, self._count, place)
+            self._history.invoke(value, self._client.name, self._count, place)
             record = self._record(value)
             delivery = self._accumulator.add(self._topics[place.topic], place.partition, record)
             delivery.add_done_callback(partial(self._ended, value))
@@ -129,7 +129,7 @@ class Producer:
             self._history.failed(value, is_known=not isinstance(error, DeliveryUnknown))
 
 
-class Looker:
+class EndOffsetPoller:
     """Requests the end offsets of random partitions until `is_stopped` is set.
 
     Attributes:
@@ -152,26 +152,29 @@ class Looker:
         self._next()
 
     def _next(self) -> None:
-        delay_us = 1 + int(self._rng.expovariate(1.0) * LOOK_US)
-        self._client.later(delay_us, Kind.CALL, self._ask)
+        delay_us = 1 + int(self._rng.expovariate(1.0) * END_OFFSET_INTERVAL_US)
+        self._client.later(delay_us, Kind.CALL, self._poll)
 
-    def _ask(self, _: object) -> None:
+    def _poll(self, _: object) -> None:
         if self.is_stopped:
             return
         place = self._rng.choice(self._partitions)
         known = self._history.end(place)
         row = ListOffsetsPartition(place.topic, b"", place.partition, LATEST)
 
-        def done(answer: Answer, now_ms: int) -> None:
+        def done(answer: Response, now_ms: int) -> None:
             del now_ms
             self.waiting -= 1
             body = answer.body
             if isinstance(body, ListOffsetsResponse) and body.results[0].error is None:
-                self._history.told_end(place, known, body.results[0].offset)
+                self._history.observed_end(place, known, body.results[0].offset)
 
         self.waiting += 1
         request = Request(
-            AtLeader(*place), ListOffsetsRequest([row]), timeout_ms=LOOK_TIMEOUT_MS, on_done=done
+            AtLeader(*place),
+            ListOffsetsRequest([row]),
+            timeout_ms=END_OFFSET_TIMEOUT_MS,
+            on_done=done,
         )
         self._client.submit(request)
         self._next()
@@ -196,46 +199,46 @@ class Reader:
         backoff = Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms)
         self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=backoff, rng=rng)
         self._agent = FetchAgent(client.as_client, self.fetcher, max_wait_ms=LIMITS.max_wait_ms)
-        self._hand_out = HandOut(self.fetcher, self._agent.changed, None, None)
+        self._decoder = RecordDecoder(self.fetcher, self._agent.changed, None, None)
         self.records: dict[TopicPartition, dict[int, bytes]] = {p: {} for p in partitions}
         self.errors: list[RinglogError] = []
         self.fetcher.assign(partitions, EARLIEST)
         client.attach(self._agent)
-        client.after_turn = self._take
+        client.on_idle = self._take
         client.call(lambda: None)
 
     def position(self, partition: TopicPartition) -> int:
         """Return the offset of the next record, or a negative number if it is not known yet."""
-        return self.fetcher.slots[partition].position
+        return self.fetcher.states[partition].position
 
     def _take(self) -> bool:
         self._report()
         count = 0
         if self.fetcher.has_records:
-            count = self._hand_out.take(POLL_RECORDS, self._read)
+            count = self._decoder.take(POLL_RECORDS, self._read)
         error = self.fetcher.take_error()
         if error is not None:
             # React to a fetch error as an operator would: note it and start over.
             self.errors.append(error)
-            partitions = list(self.fetcher.slots)
-            self._client.later(200_000, Kind.CALL, partial(self._again, partitions))
+            partitions = list(self.fetcher.states)
+            self._client.later(200_000, Kind.CALL, partial(self._restart, partitions))
         return count > 0
 
-    def _again(self, partitions: list[TopicPartition], _: object) -> None:
+    def _restart(self, partitions: list[TopicPartition], _: object) -> None:
         self.fetcher.assign(partitions, EARLIEST)
 
     def _report(self) -> None:
         lost, self.fetcher.lost = self.fetcher.lost, []
         for event in lost:
-            if isinstance(event, BehindEnd):
-                self._history.sent_back(
-                    self._client.place, event.partition, event.offset, event.end
+            if isinstance(event, BeyondEnd):
+                self._history.log_ended_before(
+                    self._client.name, event.partition, event.offset, event.end
                 )
             else:
-                self._history.deleted(self._client.place, *event)
+                self._history.deleted(self._client.name, *event)
 
     def _read(self, records: list[ReadRecord]) -> None:
         for record in records:
             place = TopicPartition(record.topic, record.partition)
             self.records[place][record.offset] = record.value
-            self._history.read(self._client.place, place, record.offset, record.value)
+            self._history.read(self._client.name, place, record.offset, record.value)

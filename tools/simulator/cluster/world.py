@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from ringlog.broker.config.topic import SETTINGS
 from ringlog.broker.groups.log import Limits
-from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.groups.shards import CoordinatorShards
 from ringlog.broker.replicas.directories import DELETED_SUFFIX
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.replication.entries import decode_log_start
@@ -36,42 +36,42 @@ from ringlog.tools.history.checker import NO_LIMIT, Final, History
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.admin_workload import Administrator
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
-from ringlog.tools.simulator.cluster.client_network import ClientNet
+from ringlog.tools.simulator.cluster.client_network import ClientNetwork
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import EventLoop
-from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
+from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
 from ringlog.tools.simulator.cluster.group_model import Key
-from ringlog.tools.simulator.cluster.group_workload import GROUP_ID, Fleet
-from ringlog.tools.simulator.cluster.invariants import DAMAGE_MET, Golden, Judge
-from ringlog.tools.simulator.cluster.liveness import is_settled, unsettled
-from ringlog.tools.simulator.cluster.network import Weather
+from ringlog.tools.simulator.cluster.group_workload import GROUP_ID, GroupWorkload
+from ringlog.tools.simulator.cluster.invariants import UNREADABLE_LOG, ClusterChecker, CommittedLog
+from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent
+from ringlog.tools.simulator.cluster.network import Network
 from ringlog.tools.simulator.cluster.options import Options, draw_options
-from ringlog.tools.simulator.cluster.peer_network import BrokerNet
+from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
 from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed
-from ringlog.tools.simulator.cluster.workload import Looker, Producer, Reader
+from ringlog.tools.simulator.cluster.workload import EndOffsetPoller, Producer, Reader
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 if TYPE_CHECKING:
-    from ringlog.tools.simulator.cluster.faults import Troubles
+    from ringlog.tools.simulator.cluster.faults import FaultInjector
 
 BOOT_US = 20_000_000
 """The time limit for starting the brokers, and again for creating the topics."""
 
-CALM_US = 90_000_000
+RECOVERY_TIMEOUT_US = 90_000_000
 """The time limit for becoming quiescent after the faults end.
 
 It restarts whenever the group commits an offset, because an expired member's records may be
 redelivered one at a time.
 """
 
-STILL_US = 5_000_000
+STABLE_US = 5_000_000
 """How long a quiescent group is watched for needless rebalances."""
 
-LOOK_US = 200_000
+CHECK_INTERVAL_US = 200_000
 RESTART_US = (20_000, 2_500_000)
 
 
@@ -93,29 +93,29 @@ class ClusterWorld:
         self.seed = seed
         self.options = options = options or draw_options(seed, without)
         self.events = EventLoop(self.stream("schedule"), trace)
-        self.weather = Weather(self.events, self.stream("network"), options.latency_us)
-        self.peers = BrokerNet(self.weather, self.stream("links"))
+        self.network = Network(self.events, self.stream("network"), options.latency_us)
+        self.peers = PeerNetwork(self.network, self.stream("links"))
         self.peers.on_sent = self._sent
-        self.clients = ClientNet(self.weather, self.stream("connections"))
-        self.service = RegistryService(self.events, self.stream("registry"))
-        self.judge = Judge(self.disk_of, self._is_kept)
+        self.clients = ClientNetwork(self.network, self.stream("connections"))
+        self.registry_service = RegistryService(self.events, self.stream("registry"))
+        self.checker = ClusterChecker(self.disk_of, self._is_kept)
         self.lost_disks: dict[str, SimulatedDisk] = {}
         """The wiped disks by directory id. Acks that were sent from them may still arrive."""
         self.history = History()
         self.history.committed_end = self._committed_end
-        self.is_calm = False
-        self.troubles: Troubles | None = None
+        self.faults_ended = False
+        self.faults: FaultInjector | None = None
         self.brokers = {
             number: self._broker(number, rate)
             for number, rate in enumerate(options.clock_rates, start=1)
         }
-        self.processes: dict[str, Process] = {b.place: b for b in self.brokers.values()}
+        self.processes: dict[str, Process] = {b.name: b for b in self.brokers.values()}
         self.admin = Administrator(self.client("c0"))
         self.producers: list[Producer] = []
         self.readers: list[Reader] = []
-        self.looker: Looker | None = None
-        self.group_judge = GroupJudge(self)
-        self.fleet: Fleet | None = None
+        self.end_offset_poller: EndOffsetPoller | None = None
+        self.group_checker = GroupChecker(self)
+        self.group_workload: GroupWorkload | None = None
         self._log_starts: dict[Key, tuple[int, int]] = {}
         """For each partition, the number of entries scanned and the highest log start in them."""
         self._restarts = self.stream("restarts")
@@ -149,34 +149,34 @@ class ClusterWorld:
         )
 
     def _committed_end(self, partition: TopicPartition) -> int:
-        golden = self.golden(partition)
-        if golden is None or self.judge.counts[DAMAGE_MET]:
+        committed_log = self.committed_log(partition)
+        if committed_log is None or self.checker.counts[UNREADABLE_LOG]:
             return 1 << 62  # a corrupted leader may have committed more than the checker could read
-        return golden.end.offset
+        return committed_log.end.offset
 
-    def golden(self, partition: TopicPartition) -> Golden | None:
+    def committed_log(self, partition: TopicPartition) -> CommittedLog | None:
         """Return the committed log of a partition of the current topic with that name."""
-        topic = self.service.shared.state.topics.get(partition.topic)
+        topic = self.registry_service.shared.state.topics.get(partition.topic)
         if topic is None:
             return None
-        return self.judge.goldens.get((topic.topic_uuid, partition.partition))
+        return self.checker.committed_logs.get((topic.topic_uuid, partition.partition))
 
     @property
     def topics(self) -> Mapping[str, TopicInfo]:
         """All topics in the registry, by name."""
-        return self.service.shared.state.topics
+        return self.registry_service.shared.state.topics
 
-    def golden_at(self, key: Key) -> Golden | None:
+    def committed_log_at(self, key: Key) -> CommittedLog | None:
         """Return the committed log of a partition that is identified by topic UUID."""
-        return self.judge.goldens.get(key)
+        return self.checker.committed_logs.get(key)
 
     def log_start_at(self, key: Key) -> int:
         """Return the highest log start offset that the partition has ever committed."""
-        golden = self.golden_at(key)
-        if golden is None:
+        committed_log = self.committed_log_at(key)
+        if committed_log is None:
             return 0
         looked, highest = self._log_starts.get(key, (0, 0))
-        entries = golden.committed.values()
+        entries = committed_log.committed.values()
         for entry in islice(entries, looked, None):
             if entry.kind is EntryKind.LOG_START:
                 highest = max(highest, decode_log_start(entry.content))
@@ -192,23 +192,23 @@ class ClusterWorld:
             clock,
             peers=self.peers,
             clients=self.clients,
-            service=self.service,
-            watcher=self,
+            service=self.registry_service,
+            observer=self,
             rng=rng,
             speed=DiskSpeed(self.stream(f"disk {number}"), self.options.sync_us),
         )
 
-    def client(self, place: str) -> ClientProcess:
+    def client(self, name: str) -> ClientProcess:
         """Create a client process that has the addresses of all brokers."""
         client = ClientProcess(
-            place,
+            name,
             self.events,
             Clock(self.events, 1_000, 0),
             net=self.clients,
-            rng=self.stream(f"client {place}"),
-            watcher=self,
+            rng=self.stream(f"client {name}"),
+            observer=self,
         )
-        self.processes[place] = client
+        self.processes[name] = client
         return client
 
     # -- process events ----------------------------------------------------------------------
@@ -218,17 +218,17 @@ class ClusterWorld:
 
     def on_event(self, broker: BrokerProcess) -> None:
         """Check the invariants after a broker has processed an event."""
-        self.judge.on_event(broker)
+        self.checker.on_event(broker)
         if self.options.group is not None:
-            self.group_judge.on_event(broker)
+            self.group_checker.on_event(broker)
 
-    def on_ended(self, broker: BrokerProcess, mode: CrashMode) -> None:
+    def on_exit(self, broker: BrokerProcess, mode: CrashMode) -> None:
         """Count a broker's exit and schedule its restart."""
-        self.judge.on_ended(broker)
-        self.group_judge.on_ended(broker)
-        self.judge.counts[f"end by {mode.value}"] += 1
+        self.checker.on_exit(broker)
+        self.group_checker.on_exit(broker)
+        self.checker.counts[f"end by {mode.value}"] += 1
         if broker.failure is not None:
-            self.judge.counts["fatal"] += 1
+            self.checker.counts["fatal"] += 1
         delay_us = self._restarts.randrange(*RESTART_US)
         self.events.after(delay_us, self.restart, broker)
 
@@ -239,17 +239,17 @@ class ClusterWorld:
 
     def on_bug(self, broker: BrokerProcess, error: BaseException) -> None:
         """Fail the run because of an unexpected exception in a broker."""
-        if isinstance(error, Broken):
+        if isinstance(error, Violation):
             raise error
-        raise Broken("BP3", f"{broker.place}: {error!r}") from error
+        raise Violation("BP3", f"{broker.name}: {error!r}") from error
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
         """Fail the run because of an unexpected exception in a client."""
-        raise Broken("CP", f"{client.place}: {error!r}") from error
+        raise Violation("CP", f"{client.name}: {error!r}") from error
 
     def _sent(self, sender: Process, to: int, frames: Sequence[Buffer]) -> None:
         assert isinstance(sender, BrokerProcess)
-        self.judge.on_sent(sender, self.brokers[to].place, list(frames))
+        self.checker.on_sent(sender, self.brokers[to].name, list(frames))
 
     # -- phases of a run ---------------------------------------------------------------------
 
@@ -259,32 +259,38 @@ class ClusterWorld:
         Raises:
             Violation: An invariant does not hold.
         """
-        with lowered_limits(), silence():
+        with lowered_limits(), logging_disabled():
             self._begin()
-            while self.events.ran < steps and self.events.step():
+            while self.events.event_count < steps and self.events.step():
                 pass
-            self._calm_down()
-            self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
-            if self.fleet is not None:
-                self.fleet.reset()
-                self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
-            self._stand_still()
+            self._end_faults()
+            self._until(
+                lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self)
+            )
+            if self.group_workload is not None:
+                self.group_workload.reset()
+                self._until(
+                    lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self)
+                )
+            self._check_group_is_stable()
             if self.options.ends_dark:
                 self._blackout()
-            self._take_leave()
+            self._close_group()
             self._check_files()
             self._read_all()
-            if self.fleet is not None:
-                self.group_judge.judge_end(GROUP_ID, [one.name for one in self.options.topics])
+            if self.group_workload is not None:
+                self.group_checker.check_final_state(
+                    GROUP_ID, [one.name for one in self.options.topics]
+                )
 
     def _begin(self) -> None:
-        from ringlog.tools.simulator.cluster.faults import Troubles
+        from ringlog.tools.simulator.cluster.faults import FaultInjector
 
         for broker in self.brokers.values():
             broker.start()
         self._until(
             lambda: (
-                len(self.service.shared.brokers) == len(self.brokers)
+                len(self.registry_service.shared.brokers) == len(self.brokers)
                 and all(broker.is_serving for broker in self.brokers.values())
             ),
             BOOT_US,
@@ -300,10 +306,10 @@ class ClusterWorld:
                     self.history.may_delete(TopicPartition(topic.name, number), NO_LIMIT)
         self._until(self._topics_exist, BOOT_US, lambda: "not all topics exist", "BOOT")
         self._begin_load()
-        self.troubles = Troubles(self)
+        self.faults = FaultInjector(self)
 
     def _topics_exist(self) -> bool:
-        topics = self.service.shared.state.topics
+        topics = self.registry_service.shared.state.topics
         return all(
             topic.name in topics and topics[topic.name].state is TopicState.ONLINE
             for topic in self.options.topics
@@ -325,7 +331,7 @@ class ClusterWorld:
                     has_keys=options.group is not None,
                 )
             )
-        self.looker = Looker(
+        self.end_offset_poller = EndOffsetPoller(
             self.client("l1"), self.history, self.stream("looker"), self.partitions
         )
         for number in range(options.consumers):
@@ -333,20 +339,20 @@ class ClusterWorld:
             rng = self.stream(f"reader {number}")
             self.readers.append(Reader(client, self.history, rng, self.partitions))
         if options.group is not None:
-            self.fleet = Fleet(self, options.group)
+            self.group_workload = GroupWorkload(self, options.group)
 
-    def _calm_down(self) -> None:
-        self.is_calm = True
-        assert self.troubles is not None
-        self.troubles.end()
+    def _end_faults(self) -> None:
+        self.faults_ended = True
+        assert self.faults is not None
+        self.faults.end()
         for producer in self.producers:
             producer.is_stopped = True
-        if self.looker is not None:
-            self.looker.is_stopped = True
-        self.weather.mend_all()
-        self.service.calm_down()
+        if self.end_offset_poller is not None:
+            self.end_offset_poller.is_stopped = True
+        self.network.heal_all()
+        self.registry_service.heal()
         for process in list(self.processes.values()):
-            process.go_on()
+            process.resume()
         for broker in self.brokers.values():
             self.restart(broker)
 
@@ -354,52 +360,58 @@ class ClusterWorld:
         """Cut the power of all brokers at once, to check that acked records survive."""
         for broker in self.brokers.values():
             broker.crash(CrashMode.LOSE_ALL)
-        self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
+        self._until(lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self))
 
-    def _stand_still(self) -> None:
+    def _check_group_is_stable(self) -> None:
         """Check that a quiescent group keeps its members and its assignment (GR10)."""
-        if self.fleet is None:
+        if self.group_workload is None:
             return
-        twin = self.group_judge.twins[GROUP_ID]
-        moves, members = twin.moves, set(twin.members)
-        end_us = self.events.now_us + STILL_US
+        model = self.group_checker.models[GROUP_ID]
+        moves, members = model.moves, set(model.members)
+        end_us = self.events.now_us + STABLE_US
         while self.events.now_us < end_us and self.events.step():
             pass
-        if (moves, members) != (twin.moves, set(twin.members)):
-            raise Broken(
+        if (moves, members) != (model.moves, set(model.members)):
+            raise Violation(
                 "GR10",
                 f"a quiescent group rebalanced: from {moves} moves and {members} to "
-                f"{twin.moves} moves and {set(twin.members)}",
+                f"{model.moves} moves and {set(model.members)}",
             )
 
-    def _take_leave(self) -> None:
+    def _close_group(self) -> None:
         """Close all group members gracefully and wait until they have left."""
-        if self.fleet is not None:
-            self.fleet.close_all()
-            self._until(lambda: is_settled(self), CALM_US, lambda: unsettled(self))
+        if self.group_workload is not None:
+            self.group_workload.close_all()
+            self._until(
+                lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self)
+            )
 
     def _check_files(self) -> None:
         """Run the production verifier on the durable files of every broker."""
-        assert self.troubles is not None
-        flipped = self.troubles.flipped
+        assert self.faults is not None
+        flipped = self.faults.flipped
         for broker in self.brokers.values():
             image = broker.disk.image(self.stream("image"), CrashMode.LOSE_ALL)
-            for verdict in verify_data_directory(image.directory()):
-                name = verdict.path.rsplit("/", 1)[-1]
-                if name.endswith(DELETED_SUFFIX) or (broker.place, name) in flipped:
+            for report in verify_data_directory(image.directory()):
+                name = report.path.rsplit("/", 1)[-1]
+                if name.endswith(DELETED_SUFFIX) or (broker.name, name) in flipped:
                     continue  # partly deleted, or corrupted on purpose and perhaps not repaired yet
-                for finding in verdict.findings:
+                for finding in report.findings:
                     if finding.severity is Severity.DAMAGE:
-                        raise Broken("FILES", f"{broker.place} {verdict.path}: {finding}")
+                        raise Violation("FILES", f"{broker.name} {report.path}: {finding}")
 
     def _read_all(self) -> None:
         """Read all partitions with a new client and check the client history against them."""
         partitions = self.partitions
-        ends = {p: golden.end.offset for p in partitions if (golden := self.golden(p))}
+        ends = {
+            p: committed_log.end.offset
+            for p in partitions
+            if (committed_log := self.committed_log(p))
+        }
         reader = Reader(self.client("last"), self.history, self.stream("last"), partitions)
         self._until(
             lambda: all(reader.position(p) >= end for p, end in ends.items()),
-            CALM_US,
+            RECOVERY_TIMEOUT_US,
             lambda: (
                 f"the final read stopped at {[reader.position(p) for p in partitions]} "
                 f"of {list(ends.values())}: {reader.errors[-1:]}"
@@ -407,10 +419,10 @@ class ClusterWorld:
         )
         final = {p: Final(self.log_start(p), ends.get(p, 0), reader.records[p]) for p in partitions}
         for partition, found in final.items():
-            self.history.told_start(partition, found.log_start)
-        anomalies = self.history.judge(final)
+            self.history.observed_start(partition, found.log_start)
+        anomalies = self.history.check(final)
         if anomalies:
-            raise Broken("HISTORY", f"{anomalies[0]} (and {len(anomalies) - 1} more)")
+            raise Violation("HISTORY", f"{anomalies[0]} (and {len(anomalies) - 1} more)")
 
     def log_start(self, partition: TopicPartition) -> int:
         """Return the highest log start offset among the partition's replicas."""
@@ -429,32 +441,32 @@ class ClusterWorld:
     ) -> None:
         """Run until `holds()` is true. Raise a `Violation` if that takes more than `wait_us`."""
         end_us = self.events.now_us + wait_us
-        look_us = self.events.now_us
+        check_us = self.events.now_us
         settled = 0
         while True:
-            if self.events.now_us >= look_us:
+            if self.events.now_us >= check_us:
                 if holds():
                     return
-                look_us = self.events.now_us + LOOK_US
-                if self.fleet is not None and self.fleet.settled != settled:
-                    settled = self.fleet.settled
+                check_us = self.events.now_us + CHECK_INTERVAL_US
+                if self.group_workload is not None and self.group_workload.progress != settled:
+                    settled = self.group_workload.progress
                     end_us = self.events.now_us + wait_us
             if self.events.now_us >= end_us:
-                raise Broken(rule, why())
+                raise Violation(rule, why())
             if not self.events.step():
-                raise Broken("LIVE", f"no events are left: {why()}")
+                raise Violation("LIVE", f"no events are left: {why()}")
 
     def summary(self) -> dict[str, int]:
         """Return counters that show what the run exercised: events, faults, writes and reads."""
         counts = {kind.name.lower(): count for kind, count in sorted(self.events.kinds.items())}
-        counts |= dict(sorted(self.judge.counts.items()))
+        counts |= dict(sorted(self.checker.counts.items()))
         states: dict[str, int] = {}
         for write in self.history.writes.values():
             states[f"write {write.state}"] = states.get(f"write {write.state}", 0) + 1
-        admin = {"admin answered": self.admin.answered, "admin refused": self.admin.refused}
-        groups = dict(sorted(self.group_judge.counts.items()))
+        admin = {"admin answered": self.admin.succeeded, "admin refused": self.admin.failed}
+        groups = dict(sorted(self.group_checker.counts.items()))
         plans: dict[str, int] = {}
-        for plan in self.service.shared.plans:
+        for plan in self.registry_service.shared.plans:
             plans[f"plan {plan.state}"] = plans.get(f"plan {plan.state}", 0) + 1
         return counts | states | admin | groups | plans | {"reads": self.history.reads}
 
@@ -465,17 +477,17 @@ def lowered_limits() -> Iterator[None]:
     kept = SETTINGS["segment.bytes"]
     assert kept.limits is not None
     SETTINGS["segment.bytes"] = dataclasses.replace(kept, limits=(1, kept.limits[1]))
-    defaults = GroupHost.__init__.__defaults__
-    GroupHost.__init__.__defaults__ = (Limits(snapshot_bytes=6_000, snapshot_commands=60),)
+    defaults = CoordinatorShards.__init__.__defaults__
+    CoordinatorShards.__init__.__defaults__ = (Limits(snapshot_bytes=6_000, snapshot_commands=60),)
     try:
         yield
     finally:
-        GroupHost.__init__.__defaults__ = defaults
+        CoordinatorShards.__init__.__defaults__ = defaults
         SETTINGS["segment.bytes"] = kept
 
 
 @contextmanager
-def silence() -> Iterator[None]:
+def logging_disabled() -> Iterator[None]:
     """Temporarily disable logging. The event trace is more useful for debugging a run."""
     before = logging.root.manager.disable
     logging.disable(logging.CRITICAL)

@@ -80,7 +80,7 @@ class SimulatedFileNode(FileNode):
         self.bad_pages: set[int] = set()
         """The numbers of the unreadable pages. Overwriting a whole page repairs it."""
 
-    def reads(self, position: int, size_bytes: int) -> bool:
+    def is_readable(self, position: int, size_bytes: int) -> bool:
         """Return True if the byte range touches no unreadable page."""
         end = position + size_bytes
         return not any(

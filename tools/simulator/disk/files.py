@@ -124,7 +124,7 @@ class SimulatedDisk(MemoryTree):
         """
         self._faults.append(_Fault(call, name, skip, code, short))
 
-    def forgive(self) -> None:
+    def cancel_faults(self) -> None:
         """Cancel the injected faults that have not happened yet, but not a pending crash."""
         self._faults.clear()
 
@@ -173,7 +173,7 @@ class SimulatedDisk(MemoryTree):
             root = after_kill(self.root, {}) if kill else after_power_cut(self.root, "", rng, mode)
             assert isinstance(root, SimulatedDirectoryNode)
             survivor.root = root
-            survivor.take(_content_bytes(root))
+            survivor.reserve(_content_bytes(root))
         return survivor
 
     def new_file(self, path: str) -> SimulatedFileNode:
@@ -257,7 +257,7 @@ class SimulatedFile(MemoryFile):
         """Read bytes at a position, subject to bad pages and injected read faults."""
         self._disk.check_alive()
         data = super().pread(size_bytes, position)
-        if not self._file.reads(position, len(data)):
+        if not self._file.is_readable(position, len(data)):
             raise ReadFailed(f"reading {self.name} at byte {position} failed: bad page")
         fault = self._disk.due(Call.READ, self.name)
         if fault is None:
@@ -280,7 +280,7 @@ class SimulatedFile(MemoryFile):
         with self._disk.counted(Call.WRITE, self.name) as fault:
             self._check_not_failed()
             self._file.note_written(position, len(data))
-            if not self._file.reads(position, len(data)):
+            if not self._file.is_readable(position, len(data)):
                 raise LogDirFailed(f"writing {self.name} at byte {position} failed: bad page")
             if fault is None:
                 self._write(data, position)
@@ -317,7 +317,7 @@ class SimulatedFile(MemoryFile):
             data = data[: max(0, len(self._file.content) - position)]
             raise
         finally:
-            if data and not self._file.gone:
+            if data and not self._file.removed:
                 self._file.pending.append(Write(position, data))
 
     def _check_not_failed(self) -> None:
@@ -335,11 +335,11 @@ class SimulatedDirectory(MemoryDirectory):
     @property
     def path(self) -> str:
         """A fictitious path for use in messages."""
-        return "/".join(("/simulated", *self._steps))
+        return "/".join(("/simulated", *self._parts))
 
     def subdirectory(self, name: str) -> "SimulatedDirectory":
         """Return a handle for a subdirectory, which need not exist yet."""
-        return SimulatedDirectory(self._disk, self._below(name))
+        return SimulatedDirectory(self._disk, self._child_parts(name))
 
     def make_directory(self, name: str) -> None:
         """Create a subdirectory."""

@@ -14,13 +14,13 @@ This module and `clients` enforce these guarantees:
 
 from collections.abc import Iterable
 
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 Batch = tuple[int, list[bytes]]
 """The base offset and the record values of a batch."""
 
 
-class Told:
+class ClientHistory:
     """The results that the clients of one partition have received.
 
     Attributes:
@@ -35,16 +35,18 @@ class Told:
         self._read: dict[int, bytes] = {}
         self._sent: dict[bytes, tuple[int, int]] = {}
 
-    def sent(self, producer: int, place: int, value: bytes) -> None:
+    def sent(self, producer: int, index: int, value: bytes) -> None:
         """Record a sent value and its position in the producer's send order."""
-        self._sent[value] = (producer, place)
+        self._sent[value] = (producer, index)
 
     def ok(self, offset: int, values: Iterable[bytes]) -> None:
         """Record that a batch was acked with base offset `offset`."""
-        for place, value in enumerate(values):
-            told = self.acked.setdefault(value, offset + place)
-            if told != offset + place:
-                raise Broken("HI1", f"{value!r} was acked at both {told} and {offset + place}")
+        for index, value in enumerate(values):
+            acked_offset = self.acked.setdefault(value, offset + index)
+            if acked_offset != offset + index:
+                raise Violation(
+                    "HI1", f"{value!r} was acked at both {acked_offset} and {offset + index}"
+                )
 
     def failed(self, values: Iterable[bytes]) -> None:
         """Record that a batch was rejected without being appended, and will not be retried."""
@@ -54,40 +56,40 @@ class Told:
         """Record a value that was read, and compare it with earlier reads of the offset (HI4)."""
         known = self._read.setdefault(offset, value)
         if known != value:
-            raise Broken("HI4", f"offset {offset} was read as {known!r} and then as {value!r}")
+            raise Violation("HI4", f"offset {offset} was read as {known!r} and then as {value!r}")
 
     def deleted(self, log_start: int) -> None:
         """Record that a request to delete records below `log_start` was acked."""
         self.deleted_to = max(self.deleted_to, log_start)
 
-    def judge(self, batches: Iterable[Batch], log_start: int) -> None:
+    def check(self, batches: Iterable[Batch], log_start: int) -> None:
         """Check the history against all committed batches and the leader's log start offset."""
-        places: dict[int, bytes] = {}
+        values_by_offset: dict[int, bytes] = {}
         last: dict[int, int] = {}
         seen: set[bytes] = set()
         for base, values in batches:
-            for place, value in enumerate(values):
-                places[base + place] = value
+            for index, value in enumerate(values):
+                values_by_offset[base + index] = value
                 if value in seen:
-                    raise Broken("HI1", f"{value!r} is duplicated at offset {base + place}")
+                    raise Violation("HI1", f"{value!r} is duplicated at offset {base + index}")
                 seen.add(value)
                 producer, number = self._sent[value]
                 if last.get(producer, -1) >= number:
-                    raise Broken("HI3", f"{value!r} follows a later record of its producer")
+                    raise Violation("HI3", f"{value!r} follows a later record of its producer")
                 last[producer] = number
-        self._judge_places(places)
+        self._check_offsets(values_by_offset)
         if phantoms := seen & self._failed:
-            raise Broken("HI2", f"{min(phantoms)!r} was rejected but is in the log")
+            raise Violation("HI2", f"{min(phantoms)!r} was rejected but is in the log")
         if log_start < self.deleted_to:
-            raise Broken(
+            raise Violation(
                 "HI5",
                 f"the log starts at {log_start}, but a deletion up to {self.deleted_to} was acked",
             )
 
-    def _judge_places(self, places: dict[int, bytes]) -> None:
+    def _check_offsets(self, values_by_offset: dict[int, bytes]) -> None:
         for value, offset in self.acked.items():
-            if places.get(offset) != value:
-                raise Broken("HI1", f"{value!r} was acked at {offset} but is missing")
+            if values_by_offset.get(offset) != value:
+                raise Violation("HI1", f"{value!r} was acked at {offset} but is missing")
         for offset, value in self._read.items():
-            if places.get(offset) != value:
-                raise Broken("HI4", f"{value!r} was read at {offset} but is missing")
+            if values_by_offset.get(offset) != value:
+                raise Violation("HI4", f"{value!r} was read at {offset} but is missing")

@@ -21,11 +21,11 @@ from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records, encode_batch
 from ringlog.storage.types import Offset, Position
 from ringlog.tools.simulator.clock import EPOCH_MS
-from ringlog.tools.simulator.raft.client_history import Told
-from ringlog.tools.simulator.raft.invariants import Judge
+from ringlog.tools.simulator.raft.client_history import ClientHistory
+from ringlog.tools.simulator.raft.invariants import RaftChecker
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.violation import Broken
 from ringlog.tools.simulator.scheduler import Scheduler
+from ringlog.tools.simulator.violation import Violation
 
 TIMEOUT_MS = 1_500
 MAX_BATCHES = 3
@@ -34,10 +34,10 @@ LEADER_GUESSED = 0.85
 Failed = Callable[[BrokerError], None]
 
 
-class Place(Protocol):
+class ClientEnvironment(Protocol):
     """The parts of the simulation that the clients use."""
 
-    schedule: Scheduler
+    scheduler: Scheduler
 
     def replicas_of(self, number: int) -> list[Replica]:
         """Return all replicas of a partition, including those that are down."""
@@ -45,20 +45,20 @@ class Place(Protocol):
     def leader_of(self, number: int) -> Replica | None:
         """Return the running leader with the highest term, or None."""
 
-    def trouble_disk(self, replica: Replica) -> None:
+    def maybe_crash_in_disk_call(self, replica: Replica) -> None:
         """Possibly crash the replica's node during one of its next disk calls."""
 
     def is_lost(self) -> bool:
         """Draw whether the next request or response is lost."""
 
 
-class Ending:
+class CallbackWait:
     """Adapts a callback to the `broker.replicas.partition.Wait` interface."""
 
-    __slots__ = ("ended",)
+    __slots__ = ("on_complete",)
 
     def __init__(self, ended: Callable[[BrokerError | None], None]) -> None:
-        self.ended = ended
+        self.on_complete = ended
 
 
 class Clients:
@@ -70,18 +70,24 @@ class Clients:
     """
 
     def __init__(
-        self, number: int, place: Place, judge: Judge, rng: random.Random, counts: Counter[str],
-        *, producers: int,
-    ) -> None:  # fmt: skip
+        self,
+        number: int,
+        environment: ClientEnvironment,
+        checker: RaftChecker,
+        rng: random.Random,
+        counts: Counter[str],
+        *,
+        producers: int,
+    ) -> None:
         self.number = number
-        self.place = place
-        self.told = Told()
+        self.environment = environment
+        self.history = ClientHistory()
         self.counts = counts
         self.rng = rng
-        self._judge = judge
+        self._checker = checker
         self._position = Offset(0)
         self._tickets = 0
-        self._owed: dict[int, tuple[Replica, object, Position]] = {}
+        self._pending_confirmations: dict[int, tuple[Replica, object, Position]] = {}
         self._producers = [
             Producer(self, n + 1, is_idempotent=n != 1 or producers == 1) for n in range(producers)
         ]
@@ -92,50 +98,50 @@ class Clients:
         """Have a random producer send new records."""
         self.rng.choice(self._producers).send()
 
-    def look(self) -> None:
+    def send_query(self) -> None:
         """Send a random read, leadership confirmation, timestamp lookup or retention check."""
         x = self.rng.random()
         if x < 0.5:
-            self.ask("read", self._read)
+            self.request("read", self._read)
         elif x < 0.75:
             # Include deposed leaders that have not noticed yet.
-            leaders = [r for r in self.place.replicas_of(self.number) if r.believes_to_lead]
-            self.ask("confirm", self.confirm, to=self.rng.choice(leaders) if leaders else None)
+            leaders = [r for r in self.environment.replicas_of(self.number) if r.claims_leadership]
+            self.request("confirm", self.confirm, to=self.rng.choice(leaders) if leaders else None)
         elif x < 0.9:
-            self.ask("time", self._search)
+            self.request("time", self._look_up_timestamp)
         else:
-            self.ask("retain", lambda r: r.partition.retain(r.node.clock.wall_ms()))
+            self.request("retain", lambda r: r.partition.apply_retention(r.node.clock.wall_ms()))
 
-    def ask_leaders(self) -> None:
+    def confirm_leaders(self) -> None:
         """Request a leadership confirmation from every replica that thinks it is the leader."""
-        for replica in self.place.replicas_of(self.number):
-            if replica.believes_to_lead:
-                self.ask("confirm", self.confirm, to=replica)
+        for replica in self.environment.replicas_of(self.number):
+            if replica.claims_leadership:
+                self.request("confirm", self.confirm, to=replica)
 
     def delete(self) -> None:
         """Delete the records below a random offset."""
-        self.ask("delete", self._delete)
+        self.request("delete", self._delete)
 
     @property
     def is_done(self) -> bool:
         """Whether no producer has a request in flight."""
         return all(producer.is_done for producer in self._producers)
 
-    def judge_owed(self) -> None:
+    def check_confirmations(self) -> None:
         """Check that no running replica still owes a leadership confirmation (HI7)."""
-        for replica, partition, _needed in self._owed.values():
+        for replica, partition, _needed in self._pending_confirmations.values():
             if replica.is_up and replica.partition is partition:
-                raise Broken("HI7", f"{replica.name} never answered a leadership confirmation")
+                raise Violation("HI7", f"{replica.name} never answered a leadership confirmation")
 
     def acked(self, base: int, values: list[bytes]) -> None:
         """Record an acked batch, and check that it is committed (HI1)."""
-        if base + len(values) > self._judge.end.offset:
-            raise Broken("HI1", f"{values} at {base} were acked but are not committed")
-        self.told.ok(base, values)
+        if base + len(values) > self._checker.end.offset:
+            raise Violation("HI1", f"{values} at {base} were acked but are not committed")
+        self.history.ok(base, values)
 
     # -- requests
 
-    def ask(
+    def request(
         self,
         kind: str,
         request: Callable[[Replica], None],
@@ -143,12 +149,12 @@ class Clients:
         to: Replica | None = None,
     ) -> None:
         """Send a request to `to`, or to the likely leader. An error response goes to `failed`."""
-        to = to or self.place.leader_of(self.number)
+        to = to or self.environment.leader_of(self.number)
         if to is None or self.rng.random() > LEADER_GUESSED:
-            to = self.rng.choice(self.place.replicas_of(self.number))
-        if not self.place.is_lost():
+            to = self.rng.choice(self.environment.replicas_of(self.number))
+        if not self.environment.is_lost():
             arrived = partial(self._arrived, to, kind, request, failed)
-            self.place.schedule.after_ms(self.rng.randint(1, 10), arrived)
+            self.environment.scheduler.after_ms(self.rng.randint(1, 10), arrived)
 
     def _arrived(
         self,
@@ -159,7 +165,7 @@ class Clients:
     ) -> None:
         def serve() -> None:
             try:
-                to.check_leads()
+                to.check_is_leader()
                 request(to)
             except DAMAGE as error:
                 to.damage(error)
@@ -167,17 +173,17 @@ class Clients:
                 self.counts[f"refused: {type(error).__name__}"] += 1
                 if failed is not None:
                     refused = broker_error(error)
-                    self.answer(lambda: failed(refused))
+                    self.respond(lambda: failed(refused))
 
         if to.is_up:
             to.node.run(kind, serve, replica=to)
         elif failed is not None:
             failed(NotLeader("the broker is down", hint="try another broker"))
 
-    def answer(self, answered: Callable[[], None]) -> None:
+    def respond(self, answered: Callable[[], None]) -> None:
         """Deliver a response after a random delay, unless it is lost."""
-        if not self.place.is_lost():
-            self.place.schedule.after_ms(self.rng.randint(1, 10), answered)
+        if not self.environment.is_lost():
+            self.environment.scheduler.after_ms(self.rng.randint(1, 10), answered)
 
     # -- reads, confirmations and deletions
 
@@ -201,36 +207,36 @@ class Clients:
         for at, header in iter_batches(result.data):
             for record in decode_records(result.data, at, header):
                 if record.offset >= self._position:
-                    self.told.read(record.offset, record.value or b"")
+                    self.history.read(record.offset, record.value or b"")
         self._position = result.next_offset
         self.counts["read"] += 1
 
     def confirm(self, replica: Replica) -> None:
         """Have a replica confirm its leadership, and check its commit position (HI6)."""
         self._tickets += 1
-        ticket, needed = self._tickets, self._judge.end
-        self._owed[ticket] = (replica, replica.partition, needed)
+        ticket, needed = self._tickets, self._checker.end
+        self._pending_confirmations[ticket] = (replica, replica.partition, needed)
 
         def ended(error: BrokerError | None) -> None:
-            if self._owed.pop(ticket, None) is None:
-                raise Broken("HI7", f"{replica.name} answered a confirmation twice")
+            if self._pending_confirmations.pop(ticket, None) is None:
+                raise Violation("HI7", f"{replica.name} answered a confirmation twice")
             self.counts["not sure" if error else "sure"] += 1
             if error is None and replica.driver.committed < needed:
-                raise Broken(
+                raise Violation(
                     "HI6",
                     f"{replica.name} confirmed a stale commit position {replica.driver.committed}",
                 )
 
-        replica.partition.confirm(Ending(ended))
+        replica.partition.confirm(CallbackWait(ended))
 
-    def _search(self, replica: Replica) -> None:
-        partition, now_ms = replica.partition, self.place.schedule.now_ms
+    def _look_up_timestamp(self, replica: Replica) -> None:
+        partition, now_ms = replica.partition, self.environment.scheduler.now_ms
         wanted_ms = EPOCH_MS + self.rng.randint(0, now_ms + 1)
         found = partition.log.offset_for_timestamp(wanted_ms, end=partition.high_watermark)
         if found is not None and not (
             partition.log.log_start <= found[0] < partition.high_watermark and found[1] >= wanted_ms
         ):
-            raise Broken("HI4", f"the lookup of timestamp {wanted_ms} wrongly returned {found}")
+            raise Violation("HI4", f"the lookup of timestamp {wanted_ms} wrongly returned {found}")
 
     def _delete(self, replica: Replica) -> None:
         partition = replica.partition
@@ -240,10 +246,10 @@ class Clients:
         def ended(error: BrokerError | None) -> None:
             if error is None:
                 self.counts["deleted"] += 1
-                self.told.deleted(before)
+                self.history.deleted(before)
 
-        partition.delete_records(before, Ending(ended))
-        self.place.trouble_disk(replica)
+        partition.delete_records(before, CallbackWait(ended))
+        self.environment.maybe_crash_in_disk_call(replica)
 
 
 class Producer:
@@ -270,17 +276,17 @@ class Producer:
         rng = self._clients.rng
         for _ in range(rng.randint(1, MAX_BATCHES) if self._is_idempotent else 1):
             self._batches.append(self._batch(rng.randint(1, 3)))
-        self._try()
+        self._send_attempt()
 
     def _batch(self, count: int) -> tuple[list[bytes], bytes]:
         clients = self._clients
         values = []
         for _ in range(count):
             value = b"%d-%d" % (self._number, self._sent)
-            clients.told.sent(self._number, self._sent, value)
+            clients.history.sent(self._number, self._sent, value)
             self._sent += 1
             values.append(value)
-        stamp_ms = EPOCH_MS + clients.place.schedule.now_ms
+        stamp_ms = EPOCH_MS + clients.environment.scheduler.now_ms
         if not self._is_idempotent:
             return values, encode_batch(values, timestamps=stamp_ms)
         sequence, self._sequence = self._sequence, self._sequence + count
@@ -289,17 +295,17 @@ class Producer:
             base_sequence=sequence,
         )  # fmt: skip
 
-    def _try(self) -> None:
+    def _send_attempt(self) -> None:
         """Send the pending batches as a new attempt, and start its timeout."""
         self._attempt += 1
         clients, attempt = self._clients, self._attempt
         batches = [batch for _values, batch in self._batches]
-        clients.ask(
+        clients.request(
             "produce",
             lambda replica: self._arrived(replica, attempt, batches),
             lambda error: self._refused(attempt, error),
         )
-        clients.place.schedule.after_ms(TIMEOUT_MS, lambda: self._unknown(attempt))
+        clients.environment.scheduler.after_ms(TIMEOUT_MS, lambda: self._unknown(attempt))
 
     def _arrived(self, replica: Replica, attempt: int, batches: list[bytes]) -> None:
         bases: list[int] = []
@@ -313,9 +319,9 @@ class Producer:
                 return
             is_over = True
             if error is None:
-                self._clients.answer(lambda: self._acked(attempt, bases))
+                self._clients.respond(lambda: self._acked(attempt, bases))
             else:
-                self._clients.answer(lambda: self._unknown(attempt))
+                self._clients.respond(lambda: self._unknown(attempt))
 
         for index, batch in enumerate(batches):
             try:
@@ -325,7 +331,7 @@ class Producer:
                     replica.partition.pump()
                 raise
             bases.append(produced.base_offset)
-            replica.partition.await_commit(produced.end, Ending(ended))
+            replica.partition.await_commit(produced.end, CallbackWait(ended))
         replica.partition.pump()
 
     # -- responses
@@ -343,13 +349,13 @@ class Producer:
             return
         if not self._is_idempotent:
             del error
-            self._clients.told.failed(self._batches[0][0])
+            self._clients.history.failed(self._batches[0][0])
             self._batches = []
             return
         clients = self._clients
-        clients.place.schedule.after_ms(
+        clients.environment.scheduler.after_ms(
             clients.rng.randint(20, 200),
-            lambda: self._try() if attempt == self._attempt else None,
+            lambda: self._send_attempt() if attempt == self._attempt else None,
         )
 
     def _unknown(self, attempt: int) -> None:
@@ -357,6 +363,6 @@ class Producer:
             return
         self._clients.counts["unknown"] += 1
         if self._is_idempotent:
-            self._try()
+            self._send_attempt()
         else:
             self._batches = []

@@ -33,23 +33,23 @@ from ringlog.replication.state import RoleName
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import FIRST_TERM, MAY_VOTE
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 CAMPAIGNING = set(RoleName) - {RoleName.FOLLOWER, RoleName.LEADER}
 
 
-class JudgeOfVotes:
+class ElectionChecker:
     """Checks the elections and membership changes of one Raft group."""
 
     def __init__(self, election_min_ms: int) -> None:
         self._election_min_ms = election_min_ms
         self._votes: dict[tuple[str, int], str] = {}
-        self._trials: dict[tuple[str, int], set[str]] = {}
-        self._told_to_campaign: set[tuple[str, int]] = set()
+        self._pre_votes: dict[tuple[str, int], set[str]] = {}
+        self._transfer_targets: set[tuple[str, int]] = set()
         self._heard_ms: dict[str, int] = {}
         # Whether the voter had a live leader every time that it received this request. The key is
         # (voter, candidate, term, is pre-vote).
-        self._was_led: dict[tuple[str, str, int, bool], bool] = {}
+        self._had_live_leader: dict[tuple[str, str, int, bool], bool] = {}
 
     def on_opened(self, replica: Replica) -> None:
         """Forget when a restarted replica last heard from a leader."""
@@ -59,11 +59,11 @@ class JudgeOfVotes:
         """Forget the replica's last leader contact, since the dead peer may be its leader."""
         self._heard_ms.pop(replica.name, None)
 
-    def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
+    def on_received(self, replica: Replica, sender: str, message: Message) -> None:
         """Record a message that is about to be delivered to the replica."""
         now_ms, name = replica.node.clock.monotonic_ms(), replica.name
         if isinstance(message, TimeoutNow):
-            self._told_to_campaign.add((name, message.term + 1))
+            self._transfer_targets.add((name, message.term + 1))
         elif isinstance(message, Append | Heartbeat | Reset):
             if message.term >= replica.raft.term:
                 self._heard_ms[name] = now_ms
@@ -72,15 +72,15 @@ class JudgeOfVotes:
             is_led = heard_ms is not None and now_ms - heard_ms < self._election_min_ms
             key = (name, sender, message.term, message.is_trial)
             # A granted vote waits for a flush, so it may answer the first of two equal requests.
-            self._was_led[key] = is_led and self._was_led.get(key, True)
+            self._had_live_leader[key] = is_led and self._had_live_leader.get(key, True)
 
     def on_sent(self, replica: Replica, to: str, message: Message) -> None:
         """Check a vote request or a granted vote that the replica sends."""
         match message:
             case VoteAnswer(granted=True):
-                self._granted(replica, to, message)
+                self._check_grant(replica, to, message)
             case Vote():
-                self._asked(replica, message)
+                self._check_request(replica, message)
             case _:
                 pass
 
@@ -94,66 +94,68 @@ class JudgeOfVotes:
         pending = [
             e for e in entries if e.kind is EntryKind.CONFIGURATION and e.n >= raft.committed.own
         ]
-        if len(pending) > 1 and not _is_left_alone(replica):
-            raise Broken("JV5", f"{replica.name} has {len(pending)} uncommitted membership changes")
+        if len(pending) > 1 and not _removed_other_voter(replica):
+            raise Violation(
+                "JV5", f"{replica.name} has {len(pending)} uncommitted membership changes"
+            )
         if not pending:
             return
         openings = [e for e in entries if e.kind is EntryKind.TERM_OPENING]
         if openings and openings[0].n >= raft.committed.own:
-            raise Broken(
+            raise Violation(
                 "JV5", f"{replica.name} changed the membership before committing in its term"
             )
 
     def on_leader(self, replica: Replica) -> None:
         """Check a leader that is not a voter in its latest configuration (JV7)."""
         if not self._may_campaign(replica):
-            raise Broken("JV7", f"{replica.name} still leads after its removal")
+            raise Violation("JV7", f"{replica.name} still leads after its removal")
 
     # -- checks
 
-    def _granted(self, replica: Replica, to: str, answer: VoteAnswer) -> None:
+    def _check_grant(self, replica: Replica, to: str, answer: VoteAnswer) -> None:
         name, term = replica.name, answer.term
         state = replica.raft.state
         if state.no_vote_up_to != MAY_VOTE and state.given_up_end is None:
-            raise Broken("JV3", f"{name} voted without knowing where its discarded log ended")
+            raise Violation("JV3", f"{name} voted without knowing where its discarded log ended")
         if answer.is_trial:
-            self._trials.setdefault((to, term), set()).add(name)
+            self._pre_votes.setdefault((to, term), set()).add(name)
         elif self._votes.setdefault((name, term), to) != to:
-            raise Broken("JV1", f"{name} voted twice in term {term}")
+            raise Violation("JV1", f"{name} voted twice in term {term}")
         else:
-            self._judge_flushed(replica, term, to)
-        handed_over = (to, term) in self._told_to_campaign and not answer.is_trial
-        if self._was_led.get((name, to, term, answer.is_trial)) and not handed_over:
-            raise Broken("JV4", f"{name} voted for {to} although it has a live leader")
+            self._check_flushed(replica, term, to)
+        handed_over = (to, term) in self._transfer_targets and not answer.is_trial
+        if self._had_live_leader.get((name, to, term, answer.is_trial)) and not handed_over:
+            raise Violation("JV4", f"{name} voted for {to} although it has a live leader")
 
-    def _asked(self, replica: Replica, request: Vote) -> None:
+    def _check_request(self, replica: Replica, request: Vote) -> None:
         name, raft = replica.name, replica.raft
         if raft.role not in CAMPAIGNING:
             return  # the request is from an earlier role and was waiting for a flush
         if raft.state.no_vote_up_to != MAY_VOTE or not self._may_campaign(replica):
-            raise Broken("JV3", f"{name} campaigned although it is not eligible")
+            raise Violation("JV3", f"{name} campaigned although it is not eligible")
         if request.is_trial:
             return
         if self._votes.setdefault((name, request.term), name) != name:
-            raise Broken("JV1", f"{name} voted twice in term {request.term}")
-        self._judge_flushed(replica, request.term, name)
+            raise Violation("JV1", f"{name} voted twice in term {request.term}")
+        self._check_flushed(replica, request.term, name)
         if request.term == FIRST_TERM:
             return
-        if request.by_transfer and (name, request.term) in self._told_to_campaign:
+        if request.by_transfer and (name, request.term) in self._transfer_targets:
             return
         voters = raft.configuration.voters
-        trials = self._trials.get((name, request.term), set()) | {name}
-        if 2 * len(trials.intersection(voters)) <= len(voters):
-            raise Broken(
+        pre_votes = self._pre_votes.get((name, request.term), set()) | {name}
+        if 2 * len(pre_votes.intersection(voters)) <= len(voters):
+            raise Violation(
                 "JV2", f"{name} campaigned in term {request.term} without a pre-vote majority"
             )
 
     @staticmethod
-    def _judge_flushed(replica: Replica, term: int, candidate: str) -> None:
+    def _check_flushed(replica: Replica, term: int, candidate: str) -> None:
         """Check that the vote would survive a power cut (JV6)."""
         state = replica.flushed_state()
         if (state.term, state.voted_for) != (term, candidate) and state.term <= term:
-            raise Broken(
+            raise Violation(
                 "JV6", f"{replica.name} voted in term {term}, but its durable state is {state}"
             )
 
@@ -173,7 +175,7 @@ class JudgeOfVotes:
         return start is None or replica.name in at_commit.voters
 
 
-def _is_left_alone(replica: Replica) -> bool:
+def _removed_other_voter(replica: Replica) -> bool:
     """Return True if the last two changes kept both voters and then removed the other one."""
     log = replica.log
     told = [e.body for e in log.raft_log.entries if e.kind is EntryKind.CONFIGURATION]

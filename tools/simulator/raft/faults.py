@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 CRASHES = (CrashMode.KILL, CrashMode.POWER_CUT, CrashMode.POWER_CUT, CrashMode.LOSE_ALL)
 
 
-class Faults:
+class FaultInjector:
     """Injects the faults of one run."""
 
     def __init__(self, world: "World", plan: Plan, rng: random.Random) -> None:
@@ -38,7 +38,7 @@ class Faults:
         self._rng = rng
         self._kinds = list(plan.weights)
         self._weights = [plan.weights[kind] for kind in self._kinds]
-        self._do: dict[Fault, Callable[[Node], None]] = {
+        self._injectors: dict[Fault, Callable[[Node], None]] = {
             Fault.CRASH: self._crash_some,
             Fault.STOP: self._stop,
             Fault.CUT: self._cut,
@@ -47,37 +47,37 @@ class Faults:
             Fault.FLUSH: self._fail_flush,
             Fault.FULL: self._fill,
             Fault.SLOW: self._slow,
-            Fault.WALL: self._jump,
+            Fault.WALL: self._jump_wall_clock,
             Fault.TRANSFER: self._transfer,
             Fault.CHANGE: self._change_some,
-            Fault.SEEK: self._seek,
+            Fault.SEEK: self._seek_leadership,
             Fault.DAMAGE: self._damage,
         }
 
     def begin(self) -> None:
         """Inject a random fault and schedule the next one, until the fault phase ends."""
-        if self._world.is_calm:
+        if self._world.faults_ended:
             return
         rng, world = self._rng, self._world
-        world.schedule.after_ms(rng.randint(30, self._plan.fault_ms), self.begin)
+        world.scheduler.after_ms(rng.randint(30, self._plan.fault_ms), self.begin)
         kind = rng.choices(self._kinds, self._weights)[0]
         group = rng.choice(world.groups)
         leader = world.leader_of(group.number)
         node = leader.node if leader and rng.random() < 0.4 else rng.choice(world.node_list)
         world.counts[kind.value] += 1
-        self._do[kind](node)
+        self._injectors[kind](node)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Undo all network and disk faults and resume all paused nodes."""
         network = self._world.network
         network.cuts = set()
-        network.free()
+        network.unblock_all()
         network.faults.loss = network.faults.doubling = network.faults.slow = 0.0
         for node in self._world.node_list:
             node.times.slow = 0.0
-            self._empty(node)
+            self._free_disk(node)
             node.disk.crash_at(0, after=False)
-            node.disk.forgive()
+            node.disk.cancel_faults()
             if node.is_paused:
                 node.resume()
 
@@ -85,8 +85,8 @@ class Faults:
 
     def _crash_some(self, node: Node) -> None:
         rng = self._rng
-        everybody = rng.random() < 0.15
-        for one in self._world.node_list if everybody else [node]:
+        all_nodes = rng.random() < 0.15
+        for one in self._world.node_list if all_nodes else [node]:
             if not one.is_up:
                 continue
             if rng.random() < self._plan.crash_inside:
@@ -112,14 +112,14 @@ class Faults:
     def _damage(self, node: Node) -> None:
         """Kill and corrupt `node`, or preferably a node that is still rebuilding a log."""
         nodes = self._world.node_list
-        barred = [n for n in nodes if any(not may_vote(r) for r in n.replicas.values())]
-        victim = self._rng.choice(barred) if barred and self._rng.random() < 0.7 else node
+        rebuilding = [n for n in nodes if any(not may_vote(r) for r in n.replicas.values())]
+        victim = self._rng.choice(rebuilding) if rebuilding and self._rng.random() < 0.7 else node
         if victim.is_up and not (self._led_by(victim) and self._rng.random() < 0.8):
             victim.crash(CrashMode.KILL)
             self.flip(victim)
             # Restart quickly, so that messages for the old log reach the new, empty one.
             soon_ms = self._rng.randint(1, 40)
-            self._world.schedule.after_ms(soon_ms, partial(self._world.restart, victim))
+            self._world.scheduler.after_ms(soon_ms, partial(self._world.restart, victim))
 
     def _stop(self, node: Node) -> None:
         if node.is_up and not node.is_paused and not node.is_stopping:
@@ -142,22 +142,24 @@ class Faults:
         used_bytes = disk.capacity_bytes - disk.free_bytes()
         disk.capacity_bytes = used_bytes + self._rng.choice((0, 100, 700))
         node.may_fail = True
-        self._world.schedule.after_ms(self._rng.randint(100, 2_000), partial(self._empty, node))
+        self._world.scheduler.after_ms(
+            self._rng.randint(100, 2_000), partial(self._free_disk, node)
+        )
 
     @staticmethod
-    def _empty(node: Node) -> None:
+    def _free_disk(node: Node) -> None:
         node.disk.capacity_bytes = 1 << 40
 
     def _slow(self, node: Node) -> None:
         node.times.slow = self._rng.choice((0.3, 0.9))
-        self._world.schedule.after_ms(
+        self._world.scheduler.after_ms(
             self._rng.randint(300, 3_000), lambda: setattr(node.times, "slow", self._usual_slow())
         )
 
     def _usual_slow(self) -> float:
-        return 0.0 if self._world.is_calm else self._plan.slow_disk
+        return 0.0 if self._world.faults_ended else self._plan.slow_disk
 
-    def _jump(self, node: Node) -> None:
+    def _jump_wall_clock(self, node: Node) -> None:
         node.clock.wall_skew_ms = self._rng.randint(-60_000, 60_000)
 
     def _flip(self, replica: Replica) -> None:
@@ -177,7 +179,7 @@ class Faults:
             return
         at = self._rng.randrange(size_bytes)
         node.disk.damage(path, at, bytes([data[at] ^ 0x5A]))
-        group.judge.damaged.add(replica.name)
+        group.checker.damaged.add(replica.name)
         self._world.counts["flip"] += 1
 
     def _may_lose(self, group: "Group", replica: Replica) -> bool:
@@ -186,28 +188,28 @@ class Faults:
         All other voters must have intact logs, although they may lag or be down. A majority that
         stored an entry and a majority that can vote then have an intact replica in common.
         """
-        voters = group.judge.first.voters
+        voters = group.checker.initial_configuration.voters
         others = [r for r in self._world.replicas_of(group.number) if r is not replica]
         return (
-            not group.judge.damaged
-            and (len(voters) >= 3 or self._is_led_alone(voters, replica))
+            not group.checker.damaged
+            and (len(voters) >= 3 or self._other_voter_leads(voters, replica))
             and all(may_vote(r) for r in others if r.name in voters)
         )
 
-    def _is_led_alone(self, voters: tuple[str, ...], replica: Replica) -> bool:
+    def _other_voter_leads(self, voters: tuple[str, ...], replica: Replica) -> bool:
         """Return True if the other of two voters is the leader and no fault can depose it."""
         leader = self._world.leader_of(replica.number)
-        return len(voters) == 2 and leader not in {None, replica} and self._world.is_calm
+        return len(voters) == 2 and leader not in {None, replica} and self._world.faults_ended
 
     # -- network
 
     def split(self, side: set[str]) -> None:
         """Partition the nodes in `side` from the others for a random time."""
         world = self._world
-        if not world.is_calm:
+        if not world.faults_ended:
             world.network.split(side, world.nodes)
             world.counts["split"] += 1
-            world.schedule.after_ms(self._rng.randint(200, 3_000), world.network.cuts.clear)
+            world.scheduler.after_ms(self._rng.randint(200, 3_000), world.network.cuts.clear)
 
     def _cut(self, node: Node) -> None:
         rng, names, network = self._rng, list(self._world.nodes), self._world.network
@@ -221,7 +223,7 @@ class Faults:
         else:
             network.split({node.name} | set(rng.sample(names, rng.randint(0, 1))), names)
         heal_ms = rng.randint(200, 1_800) if rng.random() < 0.6 else rng.randint(1_500, 5_000)
-        self._world.schedule.after_ms(heal_ms, network.cuts.clear)
+        self._world.scheduler.after_ms(heal_ms, network.cuts.clear)
 
     def _block(self, node: Node) -> None:
         rng, network = self._rng, self._world.network
@@ -230,7 +232,7 @@ class Faults:
                 network.block(node.name, other)
             if rng.random() < 0.3:
                 network.block(other, node.name)
-        self._world.schedule.after_ms(rng.randint(100, 2_500), network.free)
+        self._world.scheduler.after_ms(rng.randint(100, 2_500), network.unblock_all)
 
     # -- leadership and membership
 
@@ -241,12 +243,12 @@ class Faults:
         for leader in self._led_by(node):
             others = [v for v in leader.raft.configuration.voters if v != leader.name]
             if others:
-                self.ask(leader, partial(_begin_transfer, self._rng.choice(others)))
+                self.request(leader, partial(_begin_transfer, self._rng.choice(others)))
 
-    def _seek(self, node: Node) -> None:
+    def _seek_leadership(self, node: Node) -> None:
         for replica in node.replicas.values():
             if replica.is_up:
-                self.ask(replica, lambda r: r.group.begin_elections(is_first=True))
+                self.request(replica, lambda r: r.group.begin_elections(is_first=True))
 
     def _change_some(self, node: Node) -> None:
         leaders = self._led_by(node) or [
@@ -267,14 +269,14 @@ class Faults:
         if outside:
             new = rng.choice(outside)
             steps += [lambda c: c.with_learner(new)] * 2
-        if len(current.voters) > self._plan.fewest_voters:
+        if len(current.voters) > self._plan.min_voters:
             gone = leader.name if rng.random() < 0.3 else rng.choice(current.voters)
             steps += [lambda c: c.without(gone)] * 2
         if steps and leader.is_up:
             step = rng.choice(steps)
-            self.ask(leader, lambda r: r.group.change(step))
+            self.request(leader, lambda r: r.group.change(step))
 
-    def ask(self, replica: Replica, what: Callable[[Replica], None]) -> None:
+    def request(self, replica: Replica, what: Callable[[Replica], None]) -> None:
         """Run an admin operation on a replica, and count whether it was accepted."""
 
         def asked() -> None:
@@ -289,10 +291,10 @@ class Faults:
 
     # -- targeted faults
 
-    def trouble_leader(self, leader: Replica) -> None:
+    def on_elected(self, leader: Replica) -> None:
         """Possibly reconfigure, isolate or crash a leader that has just been elected."""
-        rng, chance, node = self._rng, self._plan.trouble, leader.node
-        if self._world.is_calm:
+        rng, chance, node = self._rng, self._plan.targeted_fault_chance, leader.node
+        if self._world.faults_ended:
             return
         if Fault.CHANGE in self._plan.weights and rng.random() < chance:
             node.later(rng.randint(0, 25), "trouble", lambda: self.change(leader), leader)
@@ -304,31 +306,31 @@ class Faults:
                 rng.randint(5, 400), "trouble", lambda: self.crash(node, CrashMode.POWER_CUT)
             )
 
-    def trouble_whole(self, replica: Replica) -> None:
+    def on_rebuilt(self, replica: Replica) -> None:
         """Possibly corrupt a replica again just after it has regained its vote."""
         self._world.counts["votes again"] += 1
-        is_calm, node = self._world.is_calm, replica.node
-        if Fault.DAMAGE in self._plan.weights and not is_calm and self._rng.random() < 0.5:
+        faults_ended, node = self._world.faults_ended, replica.node
+        if Fault.DAMAGE in self._plan.weights and not faults_ended and self._rng.random() < 0.5:
             node.later(self._rng.randint(0, 300), "trouble", lambda: self._damage(node))
 
-    def trouble_cut(self, replica: Replica) -> None:
+    def on_truncated(self, replica: Replica) -> None:
         """Possibly crash a replica that has just truncated or reset its log."""
-        rng, node, chance = self._rng, replica.node, self._plan.trouble / 3
+        rng, node, chance = self._rng, replica.node, self._plan.targeted_fault_chance / 3
         if replica.log.is_resetting:
             self._world.counts["reset"] += 1
-            chance = self._plan.trouble
-        if self._world.is_calm or rng.random() > chance:
+            chance = self._plan.targeted_fault_chance
+        if self._world.faults_ended or rng.random() > chance:
             return
         if rng.random() < 0.5:
-            self.trouble_disk(node)
+            self.maybe_crash_in_disk_call(node)
         else:
             mode, delay_ms = rng.choice(CRASHES), rng.choice((10, 30, 300))
             node.later(rng.randint(0, delay_ms), "trouble", lambda: self.crash(node, mode))
 
-    def trouble_disk(self, node: Node) -> None:
+    def maybe_crash_in_disk_call(self, node: Node) -> None:
         """Possibly crash the node during one of its next 20 disk calls."""
         rng = self._rng
-        if not self._world.is_calm and rng.random() < self._plan.trouble:
+        if not self._world.faults_ended and rng.random() < self._plan.targeted_fault_chance:
             call = node.disk.call_count + rng.randint(1, 20)
             node.disk.crash_at(call, after=rng.random() < 0.5)
 
@@ -339,6 +341,6 @@ def may_vote(replica: Replica) -> bool:
 
 
 def _begin_transfer(target: str, leader: Replica) -> None:
-    # Bypass `ReplicaGroup.transfer`, which rejects a target that is known to be down.
+    # Bypass `RaftGroup.transfer`, which rejects a target that is known to be down.
     now_ms = leader.node.clock.monotonic_ms()
     leader.driver.perform(leader.raft.transfer(target, now_ms))

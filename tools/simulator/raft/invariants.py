@@ -32,13 +32,13 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
-from ringlog.tools.simulator.raft.election_invariants import JudgeOfVotes
-from ringlog.tools.simulator.raft.rebuild_invariants import JudgeOfLives
+from ringlog.tools.simulator.raft.election_invariants import ElectionChecker
+from ringlog.tools.simulator.raft.rebuild_invariants import RebuildChecker
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 
-class Seen(NamedTuple):
+class LogEntry(NamedTuple):
     """A log entry: a record batch if `kind` is None, otherwise a Raft control entry."""
 
     begin: Position
@@ -48,7 +48,7 @@ class Seen(NamedTuple):
     content: bytes
 
 
-class Judge:
+class RaftChecker:
     """Checks all replicas of one Raft group.
 
     Attributes:
@@ -60,14 +60,14 @@ class Judge:
     """
 
     def __init__(self, voters: tuple[str, ...], counts: Counter[str], election_min_ms: int) -> None:
-        self.first = Configuration(voters)
-        self.committed: dict[Position, Seen] = {}
+        self.initial_configuration = Configuration(voters)
+        self.committed: dict[Position, LogEntry] = {}
         self.end = LOG_BEGIN
         self.counts = counts
         self.elections = 0
         self.damaged: set[str] = set()
-        self.votes = JudgeOfVotes(election_min_ms)
-        self.lives = JudgeOfLives()
+        self.votes = ElectionChecker(election_min_ms)
+        self.rebuilds = RebuildChecker()
         self._commit_terms: dict[Position, int] = {}
         self._leaders: dict[int, str] = {}
         self._acked: dict[str, Position] = {}
@@ -83,11 +83,13 @@ class Judge:
         """Check a message that the replica sends, and record the position that it acks."""
         name, term = replica.name, message.term
         if term < self._terms.get(name, 0) and not isinstance(message, VoteAnswer):
-            raise Broken("JU8", f"{name} sent a message in the past term {term}")
+            raise Violation("JU8", f"{name} sent a message in the past term {term}")
         if isinstance(message, Accepted | HeartbeatAnswer):
             log = replica.log
             if log.is_resetting and message.stored >= log.base > LOG_BEGIN:
-                raise Broken("JU12", f"{name} acked {message.stored} before its reset was durable")
+                raise Violation(
+                    "JU12", f"{name} acked {message.stored} before its reset was durable"
+                )
             key = (name, term)
             self._acked_in[key] = max(self._acked_in.get(key, LOG_BEGIN), message.stored)
             if term == replica.raft.term:
@@ -97,11 +99,11 @@ class Judge:
         if not getattr(message, "is_trial", False):
             self._terms[name] = max(term, self._terms.get(name, 0))
 
-    def on_cut(self, replica: Replica, end: Position) -> None:
+    def on_truncated(self, replica: Replica, end: Position) -> None:
         """Check a truncation, and forget the replica's acks beyond the new log end."""
         known = self._commits.get(replica.name, LOG_BEGIN)
         if end < known:
-            raise Broken("JU11", f"{replica.name} truncated to {end}, but {known} is committed")
+            raise Violation("JU11", f"{replica.name} truncated to {end}, but {known} is committed")
         self._acked[replica.name] = min(self._acked.get(replica.name, LOG_BEGIN), end)
         self.counts["cut"] += 1
 
@@ -116,15 +118,15 @@ class Judge:
             # A blank replica has nothing to lose, and the durable mark of its discarded log may
             # reappear after a crash.
             if name not in self.damaged and not self._has_nothing(name):
-                raise Broken("JU7", f"{name} discarded an intact log: {damage}")
+                raise Violation("JU7", f"{name} discarded an intact log: {damage}")
             self.counts["quarantine"] += 1
             self.damaged.discard(name)
             self._acked[name] = LOG_BEGIN
         (self._blank.add if log.is_blank else self._blank.discard)(name)
         if log.end < self._acked.get(name, LOG_BEGIN):
-            raise Broken("JU4", f"{name} acked {self._acked[name]} but recovered only {log.end}")
+            raise Violation("JU4", f"{name} acked {self._acked[name]} but recovered only {log.end}")
         if replica.raft.term < self._terms.get(name, 0):
-            raise Broken("JU8", f"{name} forgot its term")
+            raise Violation("JU8", f"{name} forgot its term")
 
     def on_event(self, replica: Replica) -> None:
         """Check the replica's state after an event."""
@@ -134,33 +136,33 @@ class Judge:
             self._elected(replica)
         known = self._commits.get(name, LOG_BEGIN)
         if raft.committed < known:
-            raise Broken(
+            raise Violation(
                 "JU5", f"the commit position of {name} decreased from {known} to {raft.committed}"
             )
         if raft.committed > known:
             is_first = raft.committed > self.end
             self._commit(replica, max(known, replica.log.base))
             if is_first:
-                self.lives.on_commit(replica)
+                self.rebuilds.on_commit(replica)
                 if leads:
-                    self._judge_majority(replica)
+                    self._check_majority(replica)
             self._commits[name] = raft.committed
-        self._judge_configuration(replica)
+        self._check_configuration(replica)
         if leads and name not in raft.configuration.voters:
             self.votes.on_leader(replica)
-        self.lives.on_event(replica)
+        self.rebuilds.on_event(replica)
         log = replica.log
         if log.durable > log.written or log.written > log.end:
             places = f"{log.end}, written {log.written}, flushed {log.durable}"
-            raise Broken("JU10", f"{name} ends at {places}")
+            raise Violation("JU10", f"{name} ends at {places}")
 
     # -- checks
 
-    def _judge_majority(self, replica: Replica) -> None:
+    def _check_majority(self, replica: Replica) -> None:
         """Check a new commit position against the acks that were really sent (JU9)."""
         raft, end = replica.raft, replica.raft.committed
         if replica.log.raft_log.term_before(end) != raft.term:
-            raise Broken(
+            raise Violation(
                 "JU9", f"{replica.name} committed an entry of an earlier term by counting replicas"
             )
         voters = raft.configuration.voters
@@ -168,7 +170,7 @@ class Judge:
         if replica.name in voters and replica.log.durable >= end and replica.name not in told:
             told.append(replica.name)
         if 2 * len(told) <= len(voters):
-            raise Broken(
+            raise Violation(
                 "JU9", f"{replica.name} committed {end}, which only {told} of {voters} have stored"
             )
 
@@ -176,58 +178,67 @@ class Judge:
         """Return True if the replica was blank when last opened and has acked nothing since."""
         return name in self._blank and self._acked.get(name, LOG_BEGIN) == LOG_BEGIN
 
-    def _judge_configuration(self, replica: Replica) -> None:
+    def _check_configuration(self, replica: Replica) -> None:
         """Check that the replica uses the configuration that its log implies (JU6)."""
         log, current = replica.log, replica.raft.configuration
         key = (log.end, log.base, log.truncations, current)
         if self._seen_configurations.get(replica.name) == key:
             return
         if current != self._configuration_of(replica):
-            raise Broken("JU6", f"{replica.name} uses a configuration that differs from its log")
+            raise Violation("JU6", f"{replica.name} uses a configuration that differs from its log")
         self.votes.on_configuration(replica)
         self._seen_configurations[replica.name] = key
 
     def _elected(self, replica: Replica) -> None:
         other = self._leaders.setdefault(replica.raft.term, replica.name)
         if other != replica.name:
-            raise Broken("JU1", f"{other} and {replica.name} both lead in term {replica.raft.term}")
+            raise Violation(
+                "JU1", f"{other} and {replica.name} both lead in term {replica.raft.term}"
+            )
         self.counts["election"] += 1
         self.elections += 1
         log, term = replica.log, replica.raft.term
         # Votes may arrive late, so the leader need not have entries committed in later terms.
         needed = [
-            seen for begin, seen in self.committed.items() if self._commit_terms[begin] < term
+            log_entry
+            for begin, log_entry in self.committed.items()
+            if self._commit_terms[begin] < term
         ]
         end = needed[-1].end if needed else LOG_BEGIN
         if log.base > self.end:
-            raise Broken("JU3", f"the log of {replica.name} starts after the committed log ends")
-        if end > log.base and not log.raft_log.holds(end, log.end):
-            raise Broken("JU3", f"{replica.name} leads without the committed position {end}")
-        mine = {seen.begin: seen for seen in entries_between(replica, log.base, max(end, log.base))}
-        for seen in needed:
-            if seen.begin >= log.base and mine.get(seen.begin) != seen:
-                raise Broken("JU3", f"{replica.name} leads without the entry at {seen.begin}")
+            raise Violation("JU3", f"the log of {replica.name} starts after the committed log ends")
+        if end > log.base and not log.raft_log.contains(end, log.end):
+            raise Violation("JU3", f"{replica.name} leads without the committed position {end}")
+        mine = {
+            log_entry.begin: log_entry
+            for log_entry in entries_between(replica, log.base, max(end, log.base))
+        }
+        for log_entry in needed:
+            if log_entry.begin >= log.base and mine.get(log_entry.begin) != log_entry:
+                raise Violation(
+                    "JU3", f"{replica.name} leads without the entry at {log_entry.begin}"
+                )
 
     def _commit(self, replica: Replica, begin: Position) -> None:
         """Compare a replica's newly committed entries with the committed log, and extend it."""
-        for seen in entries_between(replica, begin, replica.raft.committed):
-            golden = self.committed.get(seen.begin)
-            if golden is None:
-                if seen.begin != self.end:
-                    raise Broken(
+        for log_entry in entries_between(replica, begin, replica.raft.committed):
+            committed = self.committed.get(log_entry.begin)
+            if committed is None:
+                if log_entry.begin != self.end:
+                    raise Violation(
                         "JU2",
-                        f"{replica.name} committed {seen.begin}, but the committed log ends "
+                        f"{replica.name} committed {log_entry.begin}, but the committed log ends "
                         f"at {self.end}",
                     )
-                self.committed[seen.begin] = seen
-                self._commit_terms[seen.begin] = replica.raft.term
-                self.end = seen.end
-            elif golden != seen:
-                raise Broken(
-                    "JU2", f"{replica.name} committed {seen}, but others committed {golden}"
+                self.committed[log_entry.begin] = log_entry
+                self._commit_terms[log_entry.begin] = replica.raft.term
+                self.end = log_entry.end
+            elif committed != log_entry:
+                raise Violation(
+                    "JU2", f"{replica.name} committed {log_entry}, but others committed {committed}"
                 )
         if replica.raft.committed > self.end:
-            raise Broken(
+            raise Violation(
                 "JU5",
                 f"{replica.name} committed {replica.raft.committed}, but the committed "
                 f"log ends at {self.end}",
@@ -241,14 +252,14 @@ class Judge:
 
     def configuration_at(self, position: Position) -> Configuration:
         """Return the Raft configuration that applies at a committed position."""
-        best = self.first
-        for seen in self.committed.values():
-            if seen.kind is EntryKind.CONFIGURATION and seen.begin < position:
-                best = Configuration.decode(seen.content)
+        best = self.initial_configuration
+        for log_entry in self.committed.values():
+            if log_entry.kind is EntryKind.CONFIGURATION and log_entry.begin < position:
+                best = Configuration.decode(log_entry.content)
         return best
 
 
-def entries_between(replica: Replica, begin: Position, end: Position) -> Iterator[Seen]:
+def entries_between(replica: Replica, begin: Position, end: Position) -> Iterator[LogEntry]:
     """Yield a replica's entries from `begin` to `end`, which must be entry boundaries."""
     own = iter([e for e in replica.log.raft_log.entries if begin.own <= e.n < end.own])
     entry = next(own, None)
@@ -256,15 +267,15 @@ def entries_between(replica: Replica, begin: Position, end: Position) -> Iterato
     for offset, data in _batches_between(replica, begin.offset, end.offset):
         while entry is not None and entry.offset == position.offset:
             after = Position(entry.offset, entry.n + 1)
-            yield Seen(position, after, entry.term, entry.kind, entry.body)
+            yield LogEntry(position, after, entry.term, entry.kind, entry.body)
             position, entry = after, next(own, None)
         after = Position(offset, position.own)
         term = replica.log.raft_log.epoch_at(position.offset)
-        yield Seen(position, after, term, None, data)
+        yield LogEntry(position, after, term, None, data)
         position = after
     while entry is not None:
         after = Position(entry.offset, entry.n + 1)
-        yield Seen(position, after, entry.term, entry.kind, entry.body)
+        yield LogEntry(position, after, entry.term, entry.kind, entry.body)
         position, entry = after, next(own, None)
 
 
@@ -284,7 +295,7 @@ def _batches_between(
             assert piece is not None
             frames = [bytes(batch) for batch in piece.batches]
         if not any(frames):
-            raise Broken("JU2", f"{replica.name} committed {end}, which is inside a batch")
+            raise Violation("JU2", f"{replica.name} committed {end}, which is inside a batch")
         for frame in frames:
             for at, header in iter_batches(frame):
                 offset = Offset(offset + header.last_offset_delta + 1)

@@ -28,19 +28,19 @@ from ringlog.storage.types import LeaderEpoch
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.raft.client_history import Batch
 from ringlog.tools.simulator.raft.faults import may_vote
-from ringlog.tools.simulator.raft.invariants import Judge, entries_between
+from ringlog.tools.simulator.raft.invariants import RaftChecker, entries_between
 from ringlog.tools.simulator.raft.options import SETTINGS
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.raft.world import Group, World
 
-SETTLE_MS = 20_000
-AWAY_MS = 3 * SETTINGS.election_max_ms
+RECOVERY_TIMEOUT_MS = 20_000
+ISOLATION_MS = 3 * SETTINGS.election_max_ms
 
 
-class Calm:
+class LivenessChecker:
     """Runs the recovery phase of a simulation and checks its outcome."""
 
     def __init__(self, world: "World", rng: random.Random) -> None:
@@ -50,39 +50,39 @@ class Calm:
     def run(self) -> None:
         """Wait for quiescence, then run the liveness scenarios and the final checks."""
         world = self._world
-        self._pass(1_000)  # crashed nodes restart within this time
-        world.note_links()
-        self._settle()
+        self._advance(1_000)  # crashed nodes restart within this time
+        world.reconnect_all()
+        self._await_quiescence()
         for group in world.groups:
             group.clients.send()
-        self._settle()
+        self._await_quiescence()
         for group in world.groups:
             self._compare(group)
             self._confirm(group)
         for group in world.groups:
-            self._leave_alone(group)
+            self._isolate_leader_of_two(group)
         if world.plan.flips:
             self._damage_in_turn()
-        if world.plan.is_even:
-            self._bring_back()
-            self._cut_leader_off()
-            self._settle()
+        if world.plan.has_equal_clocks:
+            self._isolate_and_reconnect()
+            self._isolate_leader()
+            self._await_quiescence()
         for group in world.groups:
-            self._judge_history(group)
+            self._check_history(group)
 
-    def _pass(self, time_ms: int) -> None:
-        self._world.schedule.run_until(self._world.schedule.now_ms + time_ms)
+    def _advance(self, time_ms: int) -> None:
+        self._world.scheduler.run_until_ms(self._world.scheduler.now_ms + time_ms)
 
     # -- quiescence
 
-    def _settle(self) -> None:
-        end_ms = self._world.schedule.now_ms + SETTLE_MS
-        while not all(self._is_settled(group) for group in self._world.groups):
-            if self._world.schedule.now_ms >= end_ms:
-                raise Broken("CA1", f"not quiescent: {self._summary()}")
-            self._pass(100)
+    def _await_quiescence(self) -> None:
+        end_ms = self._world.scheduler.now_ms + RECOVERY_TIMEOUT_MS
+        while not all(self._is_quiescent(group) for group in self._world.groups):
+            if self._world.scheduler.now_ms >= end_ms:
+                raise Violation("CA1", f"not quiescent: {self._summary()}")
+            self._advance(100)
 
-    def _is_settled(self, group: "Group") -> bool:
+    def _is_quiescent(self, group: "Group") -> bool:
         leader = self._world.leader_of(group.number)
         if leader is None or not (leader.raft.knows_commit and leader.raft.leads):
             return False
@@ -99,13 +99,13 @@ class Calm:
     def _summary(self) -> str:
         return "; ".join(
             f"{group.number}: clients {'done' if group.clients.is_done else 'wait'} "
-            + " ".join(self._line(r) for r in self._world.replicas_of(group.number))
+            + " ".join(self._describe(r) for r in self._world.replicas_of(group.number))
             for group in self._world.groups
-            if not self._is_settled(group)
+            if not self._is_quiescent(group)
         )
 
     @staticmethod
-    def _line(r: Replica) -> str:
+    def _describe(r: Replica) -> str:
         if not r.is_up:
             return f"{r.name}:down"
         return (
@@ -117,7 +117,7 @@ class Calm:
     def _leader(self, group: "Group") -> Replica:
         leader = self._world.leader_of(group.number)
         if leader is None:
-            raise Broken("CA1", f"no leader: {self._summary()}")
+            raise Violation("CA1", f"no leader: {self._summary()}")
         return leader
 
     # -- final checks
@@ -126,47 +126,53 @@ class Calm:
         for replica in self._members(self._leader(group)):
             base = replica.log.base
             mine = {s.begin: s for s in entries_between(replica, base, replica.log.end)}
-            for begin, seen in group.judge.committed.items():
+            for begin, seen in group.checker.committed.items():
                 if begin >= base and mine.get(begin) != seen:
-                    raise Broken("CA2", f"{replica.name} lost the entry at {begin}")
+                    raise Violation("CA2", f"{replica.name} lost the entry at {begin}")
             if replica.log.producers.snapshot() != self._leader(group).log.producers.snapshot():
-                raise Broken(
+                raise Violation(
                     "CA8", f"the producer state of {replica.name} differs from the leader's"
                 )
             if replica.unstored_bytes:
-                raise Broken("CA4", f"{replica.name} still reserves {replica.unstored_bytes} bytes")
+                raise Violation(
+                    "CA4", f"{replica.name} still reserves {replica.unstored_bytes} bytes"
+                )
 
     def _confirm(self, group: "Group") -> None:
         leader, sure = self._leader(group), self._world.counts["sure"]
         leader.node.run("confirm", lambda: group.clients.confirm(leader), replica=leader)
-        self._pass(4 * SETTINGS.heartbeat_ms)
+        self._advance(4 * SETTINGS.heartbeat_ms)
         if self._world.counts["sure"] == sure:
-            raise Broken("CA3", f"{leader.name} did not confirm its leadership: {self._summary()}")
-        group.clients.judge_owed()
+            raise Violation(
+                "CA3", f"{leader.name} did not confirm its leadership: {self._summary()}"
+            )
+        group.clients.check_confirmations()
 
-    def _leave_alone(self, group: "Group") -> None:
+    def _isolate_leader_of_two(self, group: "Group") -> None:
         """Isolate the leader of a group with two voters, and check that it stays leader (CA9)."""
         leader = self._leader(group)
         if len(leader.raft.configuration.voters) != 2:
             return
         term = leader.raft.term
         self._world.network.split({leader.name}, self._world.nodes)
-        self._pass(AWAY_MS)
+        self._advance(ISOLATION_MS)
         raft = leader.raft
         if raft.role is not RoleName.LEADER or raft.term != term or not raft.knows_commit:
-            raise Broken(
+            raise Violation(
                 "CA9",
-                f"{leader.name}, one of two voters, lost its leadership: {self._line(leader)}",
+                f"{leader.name}, one of two voters, lost its leadership: {self._describe(leader)}",
             )
         if raft.leads:
-            raise Broken("CA9", f"{leader.name}, one of two voters, accepts batches while isolated")
+            raise Violation(
+                "CA9", f"{leader.name}, one of two voters, accepts batches while isolated"
+            )
         self._confirm(group)
         self._world.network.cuts = set()
-        self._settle()
+        self._await_quiescence()
 
-    def _judge_history(self, group: "Group") -> None:
+    def _check_history(self, group: "Group") -> None:
         leader = self._leader(group)
-        group.clients.told.judge(_batches(group.judge), leader.log.log_start)
+        group.clients.history.check(_batches(group.checker), leader.log.log_start)
 
     def _damage_in_turn(self) -> None:
         """Corrupt up to two followers in turn, and wait for each to rebuild its log."""
@@ -175,17 +181,17 @@ class Calm:
         for node in [node for node in world.node_list if node.name not in led][:2]:
             node.crash(CrashMode.LOSE_ALL)
             world.faults.flip(node)
-            self._pass(1_000)
-            self._settle()
+            self._advance(1_000)
+            self._await_quiescence()
         if self._rng.random() < 0.5:
             for name in sorted({self._leader(group).name for group in world.groups}):
                 world.nodes[name].crash(CrashMode.KILL)
-            self._pass(1_000)
-            self._settle()
+            self._advance(1_000)
+            self._await_quiescence()
 
     # -- timing checks, which need all clocks to run at the same rate
 
-    def _bring_back(self) -> None:
+    def _isolate_and_reconnect(self) -> None:
         """Isolate and reconnect a follower, and check that no leader is deposed (CA5)."""
         world = self._world
         led = {self._leader(group).name for group in world.groups}
@@ -193,18 +199,18 @@ class Calm:
         judged = [group for group in world.groups if self._can_spare(group, away)]
         terms = [(leader.name, leader.raft.term) for leader in map(self._leader, judged)]
         world.network.split({away}, world.nodes)
-        self._pass(AWAY_MS)
+        self._advance(ISOLATION_MS)
         world.network.cuts = set()
-        self._pass(AWAY_MS)
+        self._advance(ISOLATION_MS)
         now = [(leader.name, leader.raft.term) for leader in map(self._leader, judged)]
         if terms != now:
-            raise Broken("CA5", f"{away} reconnected and deposed a leader: {terms} became {now}")
+            raise Violation("CA5", f"{away} reconnected and deposed a leader: {terms} became {now}")
 
     def _can_spare(self, group: "Group", name: str) -> bool:
         voters = self._leader(group).raft.configuration.voters
         return name not in voters or len(voters) >= 3
 
-    def _cut_leader_off(self) -> None:
+    def _isolate_leader(self) -> None:
         """Isolate the leader, and check that it steps down and is replaced (CA6)."""
         world = self._world
         old = self._leader(world.groups[0])
@@ -213,20 +219,20 @@ class Calm:
             return
         term = old.raft.term
         world.network.split({old.name}, world.nodes)
-        self._pass(2 * SETTINGS.election_max_ms)
+        self._advance(2 * SETTINGS.election_max_ms)
         if old.raft.role is RoleName.LEADER:
-            raise Broken("CA6", f"{old.name} leads without a majority")
-        self._pass(2 * SETTINGS.election_max_ms)
+            raise Violation("CA6", f"{old.name} leads without a majority")
+        self._advance(2 * SETTINGS.election_max_ms)
         new = self._leader(world.groups[0])
         if new is old or new.raft.term <= term or not new.raft.knows_commit:
-            raise Broken("CA6", f"no new leader replaced {old.name}: {self._summary()}")
+            raise Violation("CA6", f"no new leader replaced {old.name}: {self._summary()}")
         world.network.cuts = set()
 
 
-def _batches(judge: Judge) -> list[Batch]:
+def _batches(checker: RaftChecker) -> list[Batch]:
     """Return every batch that was ever committed."""
     found: list[Batch] = []
-    for begin, seen in judge.committed.items():
+    for begin, seen in checker.committed.items():
         if seen.kind is None:
             head = assign(begin.offset, LeaderEpoch(seen.term), 16 + len(seen.content))
             records = decode_records(head + seen.content)

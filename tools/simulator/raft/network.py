@@ -34,10 +34,10 @@ class Network:
     """
 
     def __init__(
-        self, rng: random.Random, schedule: Scheduler, faults: NetworkFaults, deliver: Deliver
+        self, rng: random.Random, scheduler: Scheduler, faults: NetworkFaults, deliver: Deliver
     ) -> None:
         self._rng = rng
-        self._schedule = schedule
+        self._scheduler = scheduler
         self._deliver = deliver
         self.faults = faults
         self.cuts: set[tuple[str, str]] = set()
@@ -53,19 +53,19 @@ class Network:
             if rng.random() >= faults.loss:
                 slow = rng.random() < faults.slow
                 delay_ms = rng.randint(15, 900) if slow else rng.randint(1, 15)
-                self._schedule.after_ms(delay_ms, lambda: self._arrive(sender, to, list(frames)))
+                self._scheduler.after_ms(delay_ms, lambda: self._arrive(sender, to, list(frames)))
 
-    def split(self, side: Iterable[str], everybody: Iterable[str]) -> None:
+    def split(self, side: Iterable[str], all_nodes: Iterable[str]) -> None:
         """Replace all cuts with a two-way partition between `side` and the other nodes."""
         inside = set(side)
-        names = sorted(everybody)
+        names = sorted(all_nodes)
         self.cuts = {(a, b) for a in names for b in names if (a in inside) != (b in inside)}
 
     def block(self, sender: str, to: str) -> None:
         """Hold all messages from `sender` to `to` until `unblock_all` is called."""
         self._held.setdefault((sender, to), [])
 
-    def free(self) -> None:
+    def unblock_all(self) -> None:
         """Unblock all links and deliver the messages that they held."""
         held, self._held = self._held, {}
         for (sender, to), messages in held.items():

@@ -23,13 +23,13 @@ from ringlog.storage.types import Buffer, Position
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
-from ringlog.tools.simulator.raft.flush_rounds import FlushRounds
+from ringlog.tools.simulator.raft.flusher import SimulatedFlusher
 from ringlog.tools.simulator.raft.replica import Replica
 from ringlog.tools.simulator.raft.trace import MESSAGE, Trace
 from ringlog.tools.simulator.scheduler import Scheduler
 
 
-class Watcher(Protocol):
+class NodeObserver(Protocol):
     """Receives the events of all nodes in order to check invariants and restart dead nodes."""
 
     def on_sent(self, replica: Replica, to: str, message: Message, payload: Payload) -> None:
@@ -44,7 +44,7 @@ class Watcher(Protocol):
     def on_cut(self, replica: Replica, end: Position) -> None:
         """Handle the removal of a replica's entries after `end`."""
 
-    def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
+    def on_received(self, replica: Replica, sender: str, message: Message) -> None:
         """Record a message that is about to be delivered to a replica."""
 
     def on_down(self, node: "Node", error: Exception | None) -> None:
@@ -71,24 +71,24 @@ class Node:
     """
 
     def __init__(
-        self, name: str, *, rng: random.Random, schedule: Scheduler, trace: Trace, clock: Clock,
-        watcher: Watcher,
+        self, name: str, *, rng: random.Random, scheduler: Scheduler, trace: Trace, clock: Clock,
+        observer: NodeObserver,
     ) -> None:  # fmt: skip
         self.name = name
         self.disk = SimulatedDisk()
         self.times = DiskTimes()
         self.clock = clock
-        self.life = 0
+        self.generation = 0
         self.is_up = False
         self.is_paused = False
         self.is_stopping = False
         self.may_fail = False
-        self.has_room = True
+        self.has_space = True
         self.replicas: dict[int, Replica] = {}
-        self.schedule = schedule
-        self.watcher = watcher
+        self.scheduler = scheduler
+        self.observer = observer
         self.links = NodeLinks(self)
-        self.rounds = FlushRounds(self)
+        self.flusher = SimulatedFlusher(self)
         self.rng = rng
         self._trace = trace
         self._failure: Exception | None = None
@@ -112,7 +112,7 @@ class Node:
             self.crash(CrashMode.KILL, error)
             return
         for replica, damage in found:
-            self.watcher.on_opened(replica, damage)
+            self.observer.on_opened(replica, damage)
         for replica, _damage in found:
             self.run("start", replica.begin, replica=replica)
 
@@ -120,7 +120,7 @@ class Node:
         """End the process immediately, and replace the disk with its crash image."""
         self._reset()
         self.disk = self.disk.crash(self.rng, mode)
-        self.watcher.on_down(self, error)
+        self.observer.on_down(self, error)
 
     def stop(self) -> None:
         """Shut down gracefully: flush and close every log, then exit."""
@@ -130,7 +130,7 @@ class Node:
         def closed(number: int) -> None:
             left.discard(number)
             if not left and self.is_stopping:
-                self.rounds.flush_marks()
+                self.flusher.flush_marks()
                 self.crash(CrashMode.KILL)
 
         for number, replica in list(self.replicas.items()):
@@ -146,25 +146,27 @@ class Node:
         if not self.is_up or self.is_paused:
             return
         self.is_paused = True
-        life = self.life
-        self.schedule.after_ms(pause_ms, lambda: self.resume() if life == self.life else None)
+        generation = self.generation
+        self.scheduler.after_ms(
+            pause_ms, lambda: self.resume() if generation == self.generation else None
+        )
 
     def resume(self) -> None:
         """Resume the process and run the queued events."""
         self.is_paused = False
         waiting, self._waiting = self._waiting, []
-        life = self.life
+        generation = self.generation
         for event in waiting:
-            if life == self.life:
+            if generation == self.generation:
                 event()
 
     def _reset(self) -> None:
-        self.life += 1
+        self.generation += 1
         self.is_up = self.is_paused = self.is_stopping = False
         self._failure = None
         self._waiting.clear()
         self.links.reset()
-        self.rounds.reset()
+        self.flusher.reset()
         for replica in self.replicas.values():
             replica.is_open = False
 
@@ -183,14 +185,14 @@ class Node:
         if self.is_paused:
             self._waiting.append(lambda: self.run(kind, event, data, replica))
             return
-        self._trace.note(self.schedule.now_ms, self.name, kind, data)
-        life = self.life
+        self._trace.record(self.scheduler.now_ms, self.name, kind, data)
+        generation = self.generation
         try:
             event()
             if self._failure is None and replica is not None and replica.is_up:
-                self.watcher.on_event(replica)
+                self.observer.on_event(replica)
         except SimulatedCrash:
-            if life == self.life:
+            if generation == self.generation:
                 self.crash(CrashMode.POWER_CUT)
         except DAMAGE as error:
             assert replica is not None
@@ -206,13 +208,13 @@ class Node:
         replica: Replica | None = None,
     ) -> None:
         """Schedule an event after `delay_ms`. It is dropped if the process exits first."""
-        life = self.life
+        generation = self.generation
 
         def due() -> None:
-            if life == self.life:
+            if generation == self.generation:
                 self.run(kind, event, replica=replica)
 
-        self.schedule.after_ms(delay_ms, due)
+        self.scheduler.after_ms(delay_ms, due)
 
     def receive(self, sender: str, frames: Sequence[Buffer]) -> None:
         """Decode a message from the network and deliver it to its replica."""
@@ -220,10 +222,10 @@ class Node:
         replica = self.replicas[addressed.partition]
 
         def heard() -> None:
-            hearer = self.links.joined.get(addressed.partition)
-            if hearer is not None:
-                self.watcher.on_heard(replica, sender, addressed.message)
-                hearer.on_message(sender, addressed.message, addressed.payload)
+            receiver = self.links.joined.get(addressed.partition)
+            if receiver is not None:
+                self.observer.on_received(replica, sender, addressed.message)
+                receiver.on_message(sender, addressed.message, addressed.payload)
 
         self.run(MESSAGE, heard, b"".join(frames), replica)
 
@@ -262,10 +264,10 @@ class NodeLinks:
             self._up.add(peer)
         else:
             self._up.discard(peer)
-        for hearer in list(self.joined.values()):
-            hearer.on_peer(peer, is_up=is_up)
+        for receiver in list(self.joined.values()):
+            receiver.on_peer(peer, is_up=is_up)
 
-    def join(self, topic_uuid: bytes, partition: int, replica: Hearer) -> None:
+    def register(self, topic_uuid: bytes, partition: int, replica: Hearer) -> None:
         """Register a replica, and notify it of the reachable peers in a later event."""
         del topic_uuid
         self.joined[partition] = replica
@@ -277,7 +279,7 @@ class NodeLinks:
 
         self._node.later(0, "join", tell, self._node.replicas[partition])
 
-    def leave(self, topic_uuid: bytes, partition: int) -> None:
+    def unregister(self, topic_uuid: bytes, partition: int) -> None:
         """Unregister the replica of a partition."""
         del topic_uuid
         self.joined.pop(partition, None)
@@ -288,7 +290,7 @@ class NodeLinks:
         """Pass a message to the observer, which checks it and puts it on the network."""
         del topic_uuid
         node = self._node
-        node.watcher.on_sent(node.replicas[partition], to, message, payload)
+        node.observer.on_sent(node.replicas[partition], to, message, payload)
 
     def is_up(self, directory: str) -> bool:
         """Return True if `directory` names this node or a peer that is known to be up."""

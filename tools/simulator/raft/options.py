@@ -68,15 +68,15 @@ class Plan:
     fault_ms: int
     """The maximum time between two faults."""
     load_ms: int
-    look_ms: int
+    query_ms: int
     producers: int
     crash_inside: float
     """The probability that a crash happens during a disk call."""
     flips: bool
-    log_starts: bool
-    fewest_voters: int
+    deletes_records: bool
+    min_voters: int
     """The minimum number of voters that a membership change must leave."""
-    trouble: float
+    targeted_fault_chance: float
     """The probability of each targeted fault, such as a crash just after an election."""
     rates: list[float]
     """The speed of each node's monotonic clock, relative to simulated time."""
@@ -86,7 +86,7 @@ class Plan:
     slow_disk: float
 
     @property
-    def is_even(self) -> bool:
+    def has_equal_clocks(self) -> bool:
         """Whether all clocks run at the same rate, so that time limits can be checked."""
         return len(set(self.rates)) == 1
 
@@ -117,13 +117,13 @@ def draw(rng: random.Random, profile: str | None = None) -> Plan:
         weights={fault: w for fault, w in weights.items() if rng.random() < 0.85} or weights,
         fault_ms=rng.choice((700, 1_500) if damage else (300, 700, 1_500)),
         load_ms=rng.choice((10, 30) if damage else (30, 80, 250, 1_500)),
-        look_ms=rng.choice((100, 400)),
+        query_ms=rng.choice((100, 400)),
         producers=rng.choice((1, 3, 5)),
         crash_inside=rng.choice((0.0, 0.3, 0.6)),
         flips=flips,
-        log_starts=rng.random() < 0.7,
-        fewest_voters=2 if members else 3,
-        trouble=rng.choice((0.3, 0.6) if members else (0.0, 0.3, 0.6)),
+        deletes_records=rng.random() < 0.7,
+        min_voters=2 if members else 3,
+        targeted_fault_chance=rng.choice((0.3, 0.6) if members else (0.0, 0.3, 0.6)),
         rates=[1.0 if even else rng.uniform(0.5, 2.0) for _ in names],
         segment_bytes=rng.choice((400, 700, 2_000)),
         retention_bytes=-1 if damage else rng.choice((-1, -1, 3_000)),

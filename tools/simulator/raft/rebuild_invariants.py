@@ -17,7 +17,7 @@ from ringlog.replication.state import RoleName
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.storage.types import LOG_BEGIN, Position
 from ringlog.tools.simulator.raft.replica import Replica
-from ringlog.tools.simulator.raft.violation import Broken
+from ringlog.tools.simulator.violation import Violation
 
 
 class Commit(NamedTuple):
@@ -25,13 +25,13 @@ class Commit(NamedTuple):
 
     end: Position
     term: int
-    lives: dict[str, int]
+    incarnations: dict[str, int]
     """The followers whose acks covered the commit, each with the newest incarnation that the leader
     knew of.
     """
 
 
-class JudgeOfLives:
+class RebuildChecker:
     """Checks the replicas of one Raft group while they rebuild discarded logs.
 
     Attributes:
@@ -39,37 +39,39 @@ class JudgeOfLives:
     """
 
     def __init__(self) -> None:
-        self.lifted = 0
-        self._heard: dict[tuple[str, int], dict[str, tuple[int, Position]]] = {}
+        self.rebuilt_count = 0
+        self._acks: dict[tuple[str, int], dict[str, tuple[int, Position]]] = {}
         self._commits: list[Commit] = []
-        self._barred: set[str] = set()
-        self._whole: dict[str, tuple[int, Replica]] = {}
+        self._rebuilding: set[str] = set()
+        self._rebuilt: dict[str, tuple[int, Replica]] = {}
         """The replicas that have regained their vote, each with its incarnation at the time."""
 
-    def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
+    def on_received(self, replica: Replica, sender: str, message: Message) -> None:
         """Record the incarnation and acked position in a response that a leader receives."""
         if not isinstance(message, Accepted | HeartbeatAnswer | Refused):
             return
-        told = self._heard.setdefault((replica.name, message.term), {})
-        life, stored = told.get(sender, (message.life, LOG_BEGIN))
-        if message.life > life:
-            life, stored = message.life, LOG_BEGIN
-        if message.life == life and not isinstance(message, Refused):
+        acks = self._acks.setdefault((replica.name, message.term), {})
+        incarnation, stored = acks.get(sender, (message.life, LOG_BEGIN))
+        if message.life > incarnation:
+            incarnation, stored = message.life, LOG_BEGIN
+        if message.life == incarnation and not isinstance(message, Refused):
             stored = max(stored, message.stored)
-        told[sender] = life, stored
+        acks[sender] = incarnation, stored
 
     def on_commit(self, replica: Replica) -> None:
         """Record and check a commit position that no other replica has reached yet (JL2)."""
         end, term = replica.raft.committed, replica.raft.term
-        lives: dict[str, int] = {}
+        incarnations: dict[str, int] = {}
         if replica.raft.role is RoleName.LEADER:
-            told = self._heard.get((replica.name, term), {})
-            lives = {name: life for name, (life, stored) in told.items() if stored >= end}
-        self._commits.append(Commit(end, term, lives))
-        for name, life in lives.items():
-            now, other = self._whole.get(name, (life, replica))
-            if now > life and other.log.durable < end:
-                raise Broken(
+            acks = self._acks.get((replica.name, term), {})
+            incarnations = {
+                name: incarnation for name, (incarnation, stored) in acks.items() if stored >= end
+            }
+        self._commits.append(Commit(end, term, incarnations))
+        for name, incarnation in incarnations.items():
+            now, other = self._rebuilt.get(name, (incarnation, replica))
+            if now > incarnation and other.log.durable < end:
+                raise Violation(
                     "JL2",
                     f"the commit of {end} relies on an ack that {name} sent before losing its log",
                 )
@@ -78,15 +80,18 @@ class JudgeOfLives:
         """Check the log of a replica that has just regained its vote (JL1)."""
         name, state = replica.name, replica.raft.state
         if state.no_vote_up_to != MAY_VOTE:
-            self._barred.add(name)
-            self._whole.pop(name, None)
-        elif name in self._barred:
-            self._barred.discard(name)
-            self.lifted += 1
-            self._whole[name] = state.life, replica
+            self._rebuilding.add(name)
+            self._rebuilt.pop(name, None)
+        elif name in self._rebuilding:
+            self._rebuilding.discard(name)
+            self.rebuilt_count += 1
+            self._rebuilt[name] = state.life, replica
             for commit in self._commits:
-                rests = commit.term < state.term or commit.lives.get(name, state.life) < state.life
+                rests = (
+                    commit.term < state.term
+                    or commit.incarnations.get(name, state.life) < state.life
+                )
                 if rests and commit.end > replica.log.durable:
-                    raise Broken(
+                    raise Violation(
                         "JL1", f"{name} regained its vote without having flushed {commit.end}"
                     )

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
 
 from ringlog.broker.config.topic import TopicSettings
-from ringlog.broker.replicas.disk_io import ShellDisk
+from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.broker.replicas.partition import Partition, Produced
-from ringlog.broker.replicas.raft_group import ReplicaGroup
+from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
 from ringlog.broker.runtime.interface import J
 from ringlog.client.errors import BrokerError, BrokerStopping, NotLeader, PartitionDamaged
@@ -21,7 +21,7 @@ from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RaftSettings
 from ringlog.storage.errors import DamagedLog, DamagedState, StorageError
-from ringlog.storage.integrity.quarantine import open_without_end, quarantine_partition
+from ringlog.storage.integrity.quarantine import open_without_tail, quarantine_partition
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import create_partition, open_partition_log
 from ringlog.storage.log.write_job import LogJob
@@ -30,7 +30,7 @@ from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.state.raft_state import RaftState, load_raft_state
 from ringlog.storage.types import Offset, Position, TopicPartition
 from ringlog.tools.simulator.disk.crash_images import CrashMode
-from ringlog.tools.simulator.raft.flush_rounds import Entry
+from ringlog.tools.simulator.raft.flusher import Entry
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.raft.node import Node
@@ -51,7 +51,7 @@ class Replica:
     raft: Raft
     driver: Driver
     log: PartitionLog
-    group: ReplicaGroup
+    group: RaftGroup
     partition: Partition
 
     def __init__(
@@ -96,14 +96,14 @@ class Replica:
         return self.is_open and self.node.is_up
 
     @property
-    def believes_to_lead(self) -> bool:
+    def claims_leadership(self) -> bool:
         """Whether the replica considers itself the leader. It may have been deposed."""
         return self.is_up and self.partition.is_leader
 
     @property
-    def life(self) -> int:
+    def generation(self) -> int:
         """The process generation of the replica's node."""
-        return self.node.life
+        return self.node.generation
 
     def durable_mark(self) -> Mark | None:
         """Read the replica's durable mark from the disk."""
@@ -126,7 +126,7 @@ class Replica:
         directory = node.disk.directory().subdirectory(self.directory_name)
         # A real broker knows where a discarded log ended only if it found the corruption at run
         # time. Here, every second restart knows it too, so that voting is tested in both cases.
-        knows_end = damage is not None or (self.life % 4 == 3 and not self._is_new)
+        knows_end = damage is not None or (self.generation % 4 == 3 and not self._is_new)
         end = self.log.end if knows_end else None
         try:
             if damage is None:
@@ -136,26 +136,26 @@ class Replica:
         if damage is not None:
             log = None
             if end is None:
-                log = open_without_end(directory, node.marks, self.identity, self._open_log)
+                log = open_without_tail(directory, node.marks, self.identity, self._open_log)
             if log is None:
                 quarantine_partition(directory, node.marks, self.identity, end)
                 log = self._open_log()
             self.log = log
         state = load_raft_state(directory, seed=self.identity.checksum_seed)
-        shell = ReplicaShell(self)
+        runtime = ReplicaRuntime(self)
         is_new, self._is_new = self._is_new, False
         self.raft = Raft(
             self.log, state, me=self.name, rng=node.rng, settings=self._settings, is_new=is_new,
-            has_room=lambda: node.has_room,
+            has_space=lambda: node.has_space,
         )  # fmt: skip
-        self.group = ReplicaGroup(self.identity, self.raft, links=node.links, shell=shell)
-        disk = ShellDisk(shell, self.identity, directory)
+        self.group = RaftGroup(self.identity, self.raft, links=node.links, shell=runtime)
+        disk = RuntimeDisk(runtime, self.identity, directory)
         self.driver = Driver(self.log, self.raft, disk, flushed=True, group=self.group)
         self.partition = Partition(
             self.identity.topic_partition, TOPIC_UUID.bytes, log=self.log, driver=self.driver,
             group=self.group, settings=self.topic, listener=self,
         )  # fmt: skip
-        self.group.attach(self.driver, CutWatch(self))
+        self.group.attach(self.driver, TruncationObserver(self))
         self.unstored_bytes = 0
         self.is_open = True
         return damage
@@ -194,7 +194,7 @@ class Replica:
                 on_done()
                 return
             job = partition.close_job()
-            self.node.rounds.submit(Entry(self, job, closed, sync=True))
+            self.node.flusher.submit(Entry(self, job, closed, sync=True))
 
         if partition.waits_for_space:
             partition.abandon()
@@ -213,11 +213,11 @@ class Replica:
         partition.abandon()
         assert isinstance(error, StorageError)
         partition.when_idle(
-            lambda: self.node.later(self.node.disk_ms(), "renew", lambda: self._renew(error))
+            lambda: self.node.later(self.node.disk_ms(), "renew", lambda: self._reopen_blank(error))
         )
 
-    def _renew(self, error: StorageError) -> None:
-        self.node.watcher.on_opened(self, self.open(error))
+    def _reopen_blank(self, error: StorageError) -> None:
+        self.node.observer.on_opened(self, self.open(error))
         self.begin()
 
     # -- Listener
@@ -226,7 +226,7 @@ class Replica:
         """Release the memory that was reserved for batches."""
         self.unstored_bytes -= size_bytes
 
-    def on_taken(self, partition: Partition, size_bytes: int) -> None:
+    def on_batch_received(self, partition: Partition, size_bytes: int) -> None:
         """Reserve memory for batches that were received from the leader."""
         del partition
         self.unstored_bytes += size_bytes
@@ -274,14 +274,14 @@ class Replica:
             self.unstored_bytes += len(batch)
         return produced
 
-    def check_leads(self) -> None:
+    def check_is_leader(self) -> None:
         """Raise `BrokerError` unless the partition is open and this replica is its leader."""
         self.partition.check_open()
         if not self.partition.is_leader:
             raise NotLeader("this broker is not the leader", hint="send the request to the leader")
 
 
-class CutWatch:
+class TruncationObserver:
     """Wraps a partition's `Member` callbacks, so that the checker sees each truncation first."""
 
     def __init__(self, replica: Replica) -> None:
@@ -292,11 +292,11 @@ class CutWatch:
         self.on_damaged = partition.on_damaged
         self.on_storage_failed = partition.on_storage_failed
 
-    def on_cut(self, end: Position) -> None:
+    def on_truncated(self, end: Position) -> None:
         """Report a truncation to the node's observer and then to the partition."""
         replica = self._replica
-        replica.node.watcher.on_cut(replica, end)
-        replica.partition.on_cut(end)
+        replica.node.observer.on_cut(replica, end)
+        replica.partition.on_truncated(end)
 
 
 class ReplicaTimer:
@@ -312,7 +312,7 @@ class ReplicaTimer:
         self.is_pending = False
 
 
-class ReplicaShell:
+class ReplicaRuntime:
     """The broker's `Runtime` interface for one open replica, implemented on simulated time."""
 
     def __init__(self, replica: Replica) -> None:
@@ -337,7 +337,7 @@ class ReplicaShell:
     ) -> None:
         """Add a job to the node's next flush round."""
         del partition
-        self._node.rounds.submit(Entry(self._replica, job, on_done, sync))
+        self._node.flusher.submit(Entry(self._replica, job, on_done, sync))
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
@@ -354,14 +354,14 @@ class ReplicaShell:
 
         self._node.later(self._node.disk_ms(), "work", work, self._replica)
 
-    def behind_ms(self) -> int:
+    def backlog_age_ms(self) -> int:
         """Return 0, because a simulated node never lags."""
         return 0
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> ReplicaTimer:
         """Schedule a callback for a time on the node's monotonic clock."""
         node, replica, timer = self._node, self._replica, ReplicaTimer()
-        life = node.life
+        generation = node.generation
 
         def call() -> None:
             if timer.is_pending:
@@ -369,10 +369,10 @@ class ReplicaShell:
                 callback()
 
         def due() -> None:
-            if timer.is_pending and life == node.life:
+            if timer.is_pending and generation == node.generation:
                 node.run("timer", call, replica=replica)
 
-        node.schedule.after_ms(node.clock.delay_ms(monotonic_ms), due)
+        node.scheduler.after_ms(node.clock.delay_ms(monotonic_ms), due)
         return timer
 
     def post(self, callback: Callable[[], None]) -> None:

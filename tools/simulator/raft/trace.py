@@ -30,11 +30,11 @@ class Trace:
         self.kinds: Counter[str] = Counter()
         self.line = line
 
-    def note(self, now_ms: int, place: str, kind: str, data: Buffer = b"") -> None:
-        """Record an event on the node named `place`. `data` is its payload, if it has one."""
+    def record(self, now_ms: int, name: str, kind: str, data: Buffer = b"") -> None:
+        """Record an event on the node named `name`. `data` is its payload, if it has one."""
         self.events += 1
         self.kinds[kind] += 1
-        text = f"{now_ms} {place} {kind}"
+        text = f"{now_ms} {name} {kind}"
         self.crc = crc32(data, crc32(text.encode(), self.crc))
         if self.line is not None:
             self.line(f"{text} {bytes(data).hex()}")

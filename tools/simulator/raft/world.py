@@ -26,18 +26,18 @@ from ringlog.storage.log.config import LogConfig
 from ringlog.storage.types import Buffer, Position
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.raft.clients import Clients
-from ringlog.tools.simulator.raft.faults import Faults
-from ringlog.tools.simulator.raft.invariants import Judge
-from ringlog.tools.simulator.raft.liveness import Calm
+from ringlog.tools.simulator.raft.faults import FaultInjector
+from ringlog.tools.simulator.raft.invariants import RaftChecker
+from ringlog.tools.simulator.raft.liveness import LivenessChecker
 from ringlog.tools.simulator.raft.network import Network
 from ringlog.tools.simulator.raft.node import Node
 from ringlog.tools.simulator.raft.options import SETTINGS, Plan, draw
 from ringlog.tools.simulator.raft.replica import Replica
 from ringlog.tools.simulator.raft.trace import Trace
-from ringlog.tools.simulator.raft.violation import Broken
 from ringlog.tools.simulator.scheduler import Scheduler
+from ringlog.tools.simulator.violation import Violation
 
-MOST_SAID = 2_000
+MAX_MESSAGES_PER_EVENT = 2_000
 """The maximum number of messages that one event may send."""
 
 
@@ -72,10 +72,10 @@ class Group:
     """The checker and the clients of one partition's Raft group."""
 
     number: int
-    judge: Judge
+    checker: RaftChecker
     clients: Clients
     elections: int = 0
-    lifted: int = 0
+    rebuilt_count: int = 0
 
 
 def stream(seed: int, name: str) -> random.Random:
@@ -93,10 +93,10 @@ def run(seed: int, ms: int = 10_000, options: Options | None = None) -> Report:
     world = World(seed, options or Options())
     try:
         world.run(ms)
-    except Broken:
+    except Violation:
         raise
     except Exception as error:
-        raise Broken("ERR", f"{type(error).__name__}: {error}") from error
+        raise Violation("ERR", f"{type(error).__name__}: {error}") from error
     trace = world.trace
     return Report(
         seed=seed, profile=world.plan.profile, events=trace.events, messages=trace.messages,
@@ -114,18 +114,18 @@ class World:
         self._seed = seed
         self.plan: Plan = options.plan or draw(self._stream("plan"), options.profile)
         self.counts: Counter[str] = Counter()
-        self.schedule = Scheduler(self._stream("schedule"))
+        self.scheduler = Scheduler(self._stream("schedule"))
         self.trace = Trace(options.line)
         network_faults = self.plan.network
         self.network = Network(
-            self._stream("network"), self.schedule, network_faults, self._deliver
+            self._stream("network"), self.scheduler, network_faults, self._deliver
         )
-        self.is_calm = False
-        self._saying = self._said = 0
+        self.faults_ended = False
+        self._sending_event = self._sent_count = 0
         self._load_rng = self._stream("load")
-        self._look_rng = self._stream("look")
-        self._room_rng = self._stream("room") if options.full_disks else None
-        self._life_rng = self._stream("life")
+        self._query_rng = self._stream("look")
+        self._space_rng = self._stream("room") if options.full_disks else None
+        self._restart_rng = self._stream("life")
         self._loss_rng = self._stream("client links")
         self.nodes = {
             name: self._node(name, rate)
@@ -133,8 +133,8 @@ class World:
         }
         self.node_list = list(self.nodes.values())
         self.groups = [self._group(n, voters) for n, voters in enumerate(self.plan.groups)]
-        self.faults = Faults(self, self.plan, self._stream("faults"))
-        self.calm = Calm(self, self._stream("calm"))
+        self.faults = FaultInjector(self, self.plan, self._stream("faults"))
+        self.liveness = LivenessChecker(self, self._stream("calm"))
 
     def _stream(self, name: str) -> random.Random:
         return stream(self._seed, name)
@@ -144,10 +144,10 @@ class World:
         node = Node(
             name,
             rng=rng,
-            schedule=self.schedule,
+            scheduler=self.scheduler,
             trace=self.trace,
-            clock=Clock(self.schedule, rate * 1000, rng.randint(0, 100_000)),
-            watcher=self,
+            clock=Clock(self.scheduler, rate * 1000, rng.randint(0, 100_000)),
+            observer=self,
         )
         node.times.slow = self.plan.slow_disk
         return node
@@ -162,12 +162,12 @@ class World:
         for name, node in self.nodes.items():
             first = voters if name in voters else None
             node.replicas[number] = Replica(node, number, first, topic=topic, settings=SETTINGS)
-        judge = Judge(tuple(voters), self.counts, SETTINGS.election_min_ms)
+        checker = RaftChecker(tuple(voters), self.counts, SETTINGS.election_min_ms)
         clients = Clients(
-            number, self, judge, self._stream(f"clients {number}"), self.counts,
+            number, self, checker, self._stream(f"clients {number}"), self.counts,
             producers=plan.producers,
         )  # fmt: skip
-        return Group(number, judge, clients)
+        return Group(number, checker, clients)
 
     # -- phases of a run
 
@@ -175,55 +175,55 @@ class World:
         """Inject faults for `chaos_ms`, then run the recovery phase."""
         self.begin()
         self.faults.begin()
-        self.schedule.run_until(chaos_ms)
-        self.settle()
+        self.scheduler.run_until_ms(chaos_ms)
+        self.recover()
 
     def begin(self) -> None:
         """Start the nodes and the workload, but not the random faults."""
         for node in self.node_list:
             node.start()
-        self.note_links()
+        self.reconnect_all()
         self._load()
-        self._look()
-        if self._room_rng is not None:
-            self._fill_disks(self._room_rng, self._room_rng.choice((10, 300, 2_000, 5_000)))
+        self._query()
+        if self._space_rng is not None:
+            self._fill_disks(self._space_rng, self._space_rng.choice((10, 300, 2_000, 5_000)))
 
-    def settle(self) -> None:
+    def recover(self) -> None:
         """End all faults, and check that every group recovers."""
-        self.is_calm = True
+        self.faults_ended = True
         for node in self.node_list:
-            node.has_room = True
-        self.faults.mend()
-        self.calm.run()
+            node.has_space = True
+        self.faults.heal()
+        self.liveness.run()
 
     def _load(self) -> None:
-        if self.is_calm:
+        if self.faults_ended:
             return
-        self.schedule.after_ms(self._load_rng.randint(1, 2 * self.plan.load_ms), self._load)
+        self.scheduler.after_ms(self._load_rng.randint(1, 2 * self.plan.load_ms), self._load)
         for group in self.groups:
             group.clients.send()
 
     def _fill_disks(self, rng: random.Random, every_ms: int) -> None:
-        if self.is_calm:
+        if self.faults_ended:
             return
-        self.schedule.after_ms(
+        self.scheduler.after_ms(
             rng.randint(1, 2 * every_ms), lambda: self._fill_disks(rng, every_ms)
         )
         for node in self.node_list:
-            node.has_room = rng.random() > 0.3
-            self.counts["no room"] += not node.has_room
+            node.has_space = rng.random() > 0.3
+            self.counts["no room"] += not node.has_space
 
-    def _look(self) -> None:
-        if self.is_calm:
+    def _query(self) -> None:
+        if self.faults_ended:
             return
-        rng = self._look_rng
-        self.schedule.after_ms(rng.randint(1, 2 * self.plan.look_ms), self._look)
+        rng = self._query_rng
+        self.scheduler.after_ms(rng.randint(1, 2 * self.plan.query_ms), self._query)
         clients = rng.choice(self.groups).clients
-        clients.look()
-        if self.plan.log_starts and rng.random() < 0.2:
+        clients.send_query()
+        if self.plan.deletes_records and rng.random() < 0.2:
             clients.delete()
 
-    def note_links(self) -> None:
+    def reconnect_all(self) -> None:
         """Notify all running nodes that they can reach each other."""
         for node in self.node_list:
             for other in self.node_list:
@@ -243,9 +243,9 @@ class World:
         ]
         return max(leaders, key=lambda replica: replica.raft.term, default=None)
 
-    def trouble_disk(self, replica: Replica) -> None:
+    def maybe_crash_in_disk_call(self, replica: Replica) -> None:
         """Possibly crash the replica's node during one of its next disk calls."""
-        self.faults.trouble_disk(replica.node)
+        self.faults.maybe_crash_in_disk_call(replica.node)
 
     def is_lost(self) -> bool:
         """Draw whether the next client request or response is lost."""
@@ -255,62 +255,64 @@ class World:
 
     def on_sent(self, replica: Replica, to: str, message: Message, payload: Payload) -> None:
         """Check a message and put it on the network."""
-        if self.trace.events != self._saying:
-            self._saying, self._said = self.trace.events, 0
-        self._said += 1
-        if self._said > MOST_SAID:
-            raise Broken(
+        if self.trace.events != self._sending_event:
+            self._sending_event, self._sent_count = self.trace.events, 0
+        self._sent_count += 1
+        if self._sent_count > MAX_MESSAGES_PER_EVENT:
+            raise Violation(
                 "WO3",
                 f"{replica.name} sent too many messages in one event, the last being {message}",
             )
-        self.groups[replica.number].judge.on_sent(replica, to, message)
+        self.groups[replica.number].checker.on_sent(replica, to, message)
         if to in self.nodes:
             self.network.send(replica.name, to, replica.number, message, payload)
 
-    def on_heard(self, replica: Replica, sender: str, message: Message) -> None:
+    def on_received(self, replica: Replica, sender: str, message: Message) -> None:
         """Show the checkers a message that is about to be delivered."""
-        judge = self.groups[replica.number].judge
-        judge.votes.on_heard(replica, sender, message)
-        judge.lives.on_heard(replica, sender, message)
+        checker = self.groups[replica.number].checker
+        checker.votes.on_received(replica, sender, message)
+        checker.rebuilds.on_received(replica, sender, message)
 
     def on_event(self, replica: Replica) -> None:
         """Check a replica, and target it with faults if it was just elected or rebuilt."""
         group = self.groups[replica.number]
-        group.judge.on_event(replica)
-        if group.judge.elections > group.elections:
-            group.elections = group.judge.elections
-            self.faults.trouble_leader(replica)
-            self.schedule.after_ms(self._look_rng.randint(20, 400), group.clients.ask_leaders)
+        group.checker.on_event(replica)
+        if group.checker.elections > group.elections:
+            group.elections = group.checker.elections
+            self.faults.on_elected(replica)
+            self.scheduler.after_ms(self._query_rng.randint(20, 400), group.clients.confirm_leaders)
 
-        if group.judge.lives.lifted > group.lifted:
-            group.lifted = group.judge.lives.lifted
-            self.faults.trouble_whole(replica)
+        if group.checker.rebuilds.rebuilt_count > group.rebuilt_count:
+            group.rebuilt_count = group.checker.rebuilds.rebuilt_count
+            self.faults.on_rebuilt(replica)
 
     def on_opened(self, replica: Replica, damage: StorageError | None) -> None:
         """Check the state that a replica recovered from its disk."""
-        self.groups[replica.number].judge.on_opened(replica, damage)
+        self.groups[replica.number].checker.on_opened(replica, damage)
 
     def on_cut(self, replica: Replica, end: Position) -> None:
         """Check a truncation or reset, and possibly crash the replica soon after it."""
-        self.groups[replica.number].judge.on_cut(replica, end)
-        self.faults.trouble_cut(replica)
+        self.groups[replica.number].checker.on_truncated(replica, end)
+        self.faults.on_truncated(replica)
 
     def on_down(self, node: Node, error: Exception | None) -> None:
         """Schedule the node's restart. Each peer may or may not notice that it died."""
-        rng = self._life_rng
+        rng = self._restart_rng
         if error is not None:
             self.counts["stopped by its disk"] += 1
             if not node.may_fail:
-                raise Broken("ND3", f"{node.name} stopped without an injected disk fault: {error}")
+                raise Violation(
+                    "ND3", f"{node.name} stopped without an injected disk fault: {error}"
+                )
         for other in self.node_list:
             if other is not node and other.is_up and rng.random() < 0.7:
                 other.later(rng.randint(1, 100), "death", self._death_of(node, other))
-        self.schedule.after_ms(rng.randint(20, 900), lambda: self.restart(node))
+        self.scheduler.after_ms(rng.randint(20, 900), lambda: self.restart(node))
 
     def _death_of(self, node: Node, other: Node) -> Callable[[], None]:
         def noticed() -> None:
             for group in self.groups:
-                group.judge.votes.on_peer_gone(other.replicas[group.number])
+                group.checker.votes.on_peer_gone(other.replicas[group.number])
             other.links.note(node.name, is_up=False)
 
         return noticed
@@ -320,7 +322,7 @@ class World:
         if node.is_up:
             return
         node.start()
-        self.schedule.after_ms(self._life_rng.randint(1, 60), self.note_links)
+        self.scheduler.after_ms(self._restart_rng.randint(1, 60), self.reconnect_all)
 
     def _deliver(self, sender: str, to: str, frames: Sequence[Buffer]) -> None:
         self.nodes[to].receive(sender, frames)

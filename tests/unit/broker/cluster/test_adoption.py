@@ -8,8 +8,8 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from ringlog.broker.cluster.adoption import ADOPTED_NAME, adopt, forget_attempt
-from ringlog.registry.errors import RegistryAway, RegistryRefused
+from ringlog.broker.cluster.adoption import ADOPTED_NAME, adopt, delete_stale_cache
+from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import (
     Assignment,
@@ -58,7 +58,7 @@ class Cluster:
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
         if self.down:
-            raise RegistryAway("ZooKeeper is away")
+            raise RegistryUnreachable("ZooKeeper is away")
         self.published.append(tuple(topic.name for topic in topics))
         if not self.forgetful:
             added = {topic.name: topic for topic in topics}
@@ -279,7 +279,7 @@ def test_failed_publish_leaves_the_broker_standalone(disk: SimulatedDisk, troubl
     with (
         adopting(disk.directory()) as data,
         pytest.raises(
-            (RegistryAway, RegistryRefused), match=r"ZooKeeper is away|is missing topics"
+            (RegistryUnreachable, RegistryRefused), match=r"ZooKeeper is away|is missing topics"
         ),
     ):
         adopt(data, cluster, cluster_id="c", broker_id=ONE)
@@ -363,7 +363,7 @@ def test_cached_cluster_state_is_not_enough_to_adopt(disk: SimulatedDisk) -> Non
     before = snapshot(disk.directory())
     with (
         adopting(disk.directory()) as data,
-        pytest.raises(RegistryAway, match="ZooKeeper does not answer") as caught,
+        pytest.raises(RegistryUnreachable, match="ZooKeeper does not answer") as caught,
     ):
         adopt(data, cluster, cluster_id="c", broker_id=ONE)
     assert "--adopt" in caught.value.hint
@@ -379,13 +379,13 @@ def test_registry_cache_is_deleted_only_in_a_standalone_directory(disk: Simulate
         with adopting(root) as data:
             root.open("cluster.json", create=True).close()
             root.sync()
-            forget_attempt(data)
-            forget_attempt(data)
+            delete_stale_cache(data)
+            delete_stale_cache(data)
         assert snapshot(disk.image(random.Random(1), CrashMode.LOSE_ALL).directory()) == before
     run(root, Cluster())
     root.open("cluster.json", create=True).close()
     with adopting(root) as data:
-        forget_attempt(data)
+        delete_stale_cache(data)
     assert root.exists("cluster.json")
 
 

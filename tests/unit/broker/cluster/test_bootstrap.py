@@ -10,13 +10,13 @@ import pytest
 
 from ringlog.broker.cluster import bootstrap
 from ringlog.broker.cluster.bootstrap import (
+    advertises_listen_addresses,
     open_data,
     open_registry,
-    tells_what_it_binds,
     zookeeper_settings,
 )
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
-from ringlog.registry.errors import RegistryAway
+from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.standalone import StandaloneRegistry
 from ringlog.storage.errors import WrongDirectory
@@ -49,7 +49,7 @@ def test_standalone_registry_is_a_file_in_the_data_directory(tmp_path: Path) -> 
 
 def test_new_directory_is_not_created_while_zookeeper_is_unreachable(tmp_path: Path) -> None:
     directory = RealDirectory(str(tmp_path / "data"))
-    with pytest.raises(RegistryAway, match=NOBODY_LISTENS):
+    with pytest.raises(RegistryUnreachable, match=NOBODY_LISTENS):
         open_data(config(zookeeper=NOBODY_LISTENS), directory, RNG, never)
     assert not (tmp_path / "data").exists()
 
@@ -59,7 +59,7 @@ def test_shutdown_ends_the_wait_for_zookeeper(tmp_path: Path) -> None:
     patient = BrokerConfig(
         broker_id=4, zookeeper=NOBODY_LISTENS, zookeeper_start_timeout_ms=600_000
     )
-    with pytest.raises(RegistryAway):
+    with pytest.raises(RegistryUnreachable):
         open_data(patient, directory, RNG, lambda: True)
 
 
@@ -102,7 +102,7 @@ def test_detects_whether_advertised_addresses_equal_listen_addresses(
 ) -> None:
     places = {"listen": "127.0.0.1:7001", "peer_listen": "127.0.0.1:7002"}
     made = config(zookeeper=NOBODY_LISTENS, **{**places, **settings})
-    assert tells_what_it_binds(made) is is_so
+    assert advertises_listen_addresses(made) is is_so
 
 
 @pytest.fixture
@@ -127,9 +127,9 @@ def test_only_a_new_directory_fetches_the_cluster_id(tmp_path: Path, cluster: mo
 def test_failed_adoption_closes_its_session(tmp_path: Path, cluster: mock.Mock) -> None:
     open_data(config(), RealDirectory(tmp_path), RNG, never).close()
     settings = config(zookeeper=NOBODY_LISTENS, adopt=True)
-    cluster.adopt.side_effect = RegistryAway("gone")
+    cluster.adopt.side_effect = RegistryUnreachable("gone")
     data = open_data(settings, RealDirectory(tmp_path), RNG, never)
-    with contextlib.closing(data), pytest.raises(RegistryAway):
+    with contextlib.closing(data), pytest.raises(RegistryUnreachable):
         open_registry(settings, data, BrokerInfo(4, "h:1"), RNG, never)
     cluster.forget_attempt.assert_called_once_with(data)
     assert cluster.adopt.call_args.kwargs == {"cluster_id": CLUSTER_ID, "broker_id": 4}

@@ -53,7 +53,7 @@ def delete(cluster: ClusterBench, name: str = "t") -> None:
 
 def metadata(bench: Bench, name: str = "t") -> m.TopicMetadata:
     body = m.MetadataRequest([name])
-    return bench.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics[0]
+    return bench.request(m.ApiKey.METADATA, body, m.MetadataResponse).topics[0]
 
 
 def directories(bench: Bench) -> set[str]:
@@ -255,7 +255,7 @@ def test_dead_leader_is_reported_and_other_partitions_continue() -> None:
 def test_registered_broker_without_a_gossip_connection_is_still_the_leader() -> None:
     cluster = ClusterBench(3)
     create(cluster)
-    cluster.part(1, 2)
+    cluster.cut_link(1, 2)
     cluster.settle()
     rows = metadata(cluster.brokers[1]).partitions
     assert [row.leader for row in rows] == [row.replicas[0] for row in cluster.topic().partitions]
@@ -288,7 +288,7 @@ def test_recreated_topic_gets_new_partitions_on_a_broker_that_missed_the_delete(
     survivor = 3 - victim
     cluster.brokers[victim].produce(batch(b"old"))
     cluster.registries[victim].is_lazy = True  # alive, but sees no registry changes
-    cluster.part(1, 2)
+    cluster.cut_link(1, 2)
     cluster.expire(victim)
     cluster.settle()
     cluster.elect(survivor)
@@ -305,7 +305,7 @@ def test_recreated_topic_gets_new_partitions_on_a_broker_that_missed_the_delete(
     cluster.settle()
     assert not reply.done
     cluster.registries[victim].is_lazy = False
-    cluster.join(1, 2)
+    cluster.restore_link(1, 2)
     cluster.registries[victim].catch_up()
     cluster.settle()
     cluster.advance(10_000)
@@ -364,7 +364,7 @@ def test_without_the_registry_records_flow_and_admin_requests_say_why_they_fail(
     cluster = ClusterBench(2)
     create(cluster)
     for registry in cluster.registries.values():
-        registry.away = True
+        registry.is_disconnected = True
         registry.catch_up()
     cluster.settle()
     owner = cluster.brokers[cluster.owner()]
@@ -381,7 +381,7 @@ def test_without_the_registry_a_dead_leader_is_detected_by_its_connections() -> 
     cluster = ClusterBench(3)
     create(cluster)
     for registry in cluster.registries.values():
-        registry.away = True
+        registry.is_disconnected = True
         registry.catch_up()
     cluster.settle()
     cluster.kill(3, expired=False)

@@ -43,7 +43,7 @@ def test_alter_waits_for_a_lagging_broker() -> None:
 @pytest.mark.parametrize("lost", [0, 1])
 def test_create_succeeds_when_registry_responses_are_lost(lost: int) -> None:
     cluster = ClusterBench(2)
-    cluster.registries[1].troubles = ["none"] * lost + ["unknown"]
+    cluster.registries[1].faults = ["none"] * lost + ["unknown"]
     reply = send_create(cluster.controller)
     cluster.settle()
     if lost == 0:  # the first write's response was lost, so the client must retry
@@ -58,14 +58,14 @@ def test_create_succeeds_when_registry_responses_are_lost(lost: int) -> None:
 def test_delete_succeeds_when_the_last_registry_response_is_lost() -> None:
     cluster = ClusterBench(2)
     create(cluster)
-    cluster.registries[1].troubles = ["none", "unknown"]
+    cluster.registries[1].faults = ["none", "unknown"]
     delete(cluster)
     assert cluster.shared.state.topics == {}
 
 
 def test_step_is_retried_when_the_registry_was_unavailable() -> None:
     cluster = ClusterBench(2)
-    cluster.registries[1].troubles = ["none", "away"]
+    cluster.registries[1].faults = ["none", "away"]
     reply = send_create(cluster.controller)
     cluster.settle()
     assert state_of(cluster) == "creating"
@@ -160,5 +160,5 @@ def test_metadata_for_use_is_retriable_while_the_topic_is_being_created(name: st
     assert ("topic delete" in error.hint) == (name == "t"), "internal topics cannot be deleted"
     cluster.brokers[3].hold_calls = False
     cluster.settle()
-    found = cluster.controller.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics
+    found = cluster.controller.request(m.ApiKey.METADATA, body, m.MetadataResponse).topics
     assert [one.error is None for one in found] == [False, True]

@@ -8,7 +8,7 @@ import pytest
 from ringlog.broker.cluster.controller import RETRY_MS
 from ringlog.client.errors import DiskFull, RequestTimedOut
 from ringlog.client.protocol import messages as m
-from ringlog.registry.errors import ChangeUnknown, RegistryAway
+from ringlog.registry.errors import ChangeUnknown, RegistryUnreachable
 from ringlog.storage import errors as storage
 from tests.unit.broker.cluster.test_controller import (
     CHANGES,
@@ -27,7 +27,7 @@ def refusing(bench: Bench, step: str, error: Exception) -> Any:
     return mock.patch.object(bench.registry, step, side_effect=error)
 
 
-@pytest.mark.parametrize("error", [RegistryAway("away"), ChangeUnknown("who knows")])
+@pytest.mark.parametrize("error", [RegistryUnreachable("away"), ChangeUnknown("who knows")])
 def test_step_is_retried_when_the_registry_returns(error: Exception) -> None:
     bench = Bench()
     for step, send in (("set_online", send_create), ("remove_topic", send_delete)):
@@ -67,7 +67,7 @@ def test_change_on_a_full_disk_is_rejected_and_changes_nothing(
     bench = Bench()
     bench.create()
     with refusing(bench, step, FULL), pytest.raises(DiskFull):
-        bench.ask(*change, m.Done)
+        bench.request(*change, m.Done)
     assert (bench.produce(batch()), bench.failure) == ([0], None)
 
 
@@ -80,7 +80,7 @@ def test_change_whose_last_step_hits_a_full_disk_is_not_reported_as_rejected(
     bench = Bench()
     bench.create()
     with refusing(bench, step, FULL), pytest.raises(RequestTimedOut, match=r"no room.*has started"):
-        bench.ask(*change, m.Done)
+        bench.request(*change, m.Done)
 
 
 def test_late_cleanup_by_a_broker_is_recorded_when_the_registry_returns() -> None:
@@ -89,7 +89,7 @@ def test_late_cleanup_by_a_broker_is_recorded_when_the_registry_returns() -> Non
     cluster.kill(3)
     cluster.settle()
     delete(cluster)
-    with refusing(cluster.controller, "confirm_deleted", RegistryAway("away")) as confirm:
+    with refusing(cluster.controller, "confirm_deleted", RegistryUnreachable("away")) as confirm:
         cluster.start(3)
         cluster.advance(1_000)
     assert confirm.called

@@ -10,7 +10,7 @@ from math import ceil
 
 import pytest
 
-from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
 from ringlog.client.errors import (
     DiskFull,
     InvalidConfig,
@@ -87,7 +87,7 @@ def test_partitions_are_added_on_a_broker_that_just_returned() -> None:
 
 def test_error_is_retriable_when_the_broker_list_cannot_be_refreshed() -> None:
     cluster = _with_a_newcomer()
-    cluster.registries[1].away = True
+    cluster.registries[1].is_disconnected = True
     with pytest.raises(RegistryUnavailable):
         made(cluster, 3)
 
@@ -184,8 +184,8 @@ def test_following_replica_counts_as_created() -> None:
     send_create(cluster.controller, "t", 1, b"", 3)
     cluster.settle()
     assert state_of(cluster) == "creating"
-    mesh = cluster.brokers[3].core.cluster.mesh
-    mesh.hold(Holding(cluster.topic().topic_uuid, 0, HoldingState.FOLLOWING))
+    gossip = cluster.brokers[3].core.cluster.gossip
+    gossip.set_state(ReplicaState(cluster.topic().topic_uuid, 0, ReplicaStatus.FOLLOWING))
     cluster.settle()
     assert state_of(cluster) == "online"
 
@@ -306,13 +306,13 @@ def test_warning_about_two_replicas_appears_in_every_response(
     cluster = ClusterBench(2)
     with caplog.at_level(logging.WARNING):
         answer = made(cluster, LEFT_OUT)
-    (told,) = answer.warnings
-    assert "replication factor 2" in told
-    assert [row.getMessage() for row in caplog.records] == [told]
-    assert cluster.controller.describe().warnings == (told,)
+    (reported,) = answer.warnings
+    assert "replication factor 2" in reported
+    assert [row.getMessage() for row in caplog.records] == [reported]
+    assert cluster.controller.describe().warnings == (reported,)
     body = c.DescribeClusterRequest()
-    status = cluster.brokers[2].ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
-    assert status.warnings == [told]
+    status = cluster.brokers[2].request(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+    assert status.warnings == [reported]
 
 
 def test_down_broker_is_reported_with_its_under_replicated_partitions() -> None:
@@ -321,9 +321,9 @@ def test_down_broker_is_reported_with_its_under_replicated_partitions() -> None:
     cluster.kill(3)
     cluster.settle()
     body = c.DescribeClusterRequest()
-    status = cluster.controller.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
-    told = "broker 3 is down: 4 partitions are under-replicated"
-    assert status.warnings == [told]
+    status = cluster.controller.request(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+    reported = "broker 3 is down: 4 partitions are under-replicated"
+    assert status.warnings == [reported]
     for row in cluster.controller.describe().partitions:
         assert row.conditions[row.replicas.index(3)] == "not there"
 
@@ -367,7 +367,7 @@ def test_plan_names_brokers_and_leaves_directories_unchanged() -> None:
     create(cluster, partitions=4, factor=3)
     before = cluster.topic()
     body = c.MakePlanRequest("decommission", 4, -1, 0, 1000)
-    plan = cluster.controller.ask(m.ApiKey.MAKE_PLAN, body, c.PlanDescription)
+    plan = cluster.controller.request(m.ApiKey.MAKE_PLAN, body, c.PlanDescription)
     assert {move.partition for move in plan.moves} == {
         number for number, row in enumerate(before.partitions) if 4 in row.replicas
     }

@@ -19,8 +19,8 @@ def test_broker_with_an_expired_session_stays_a_peer_while_it_has_replicas() -> 
     create(cluster, partitions=6)
     cluster.expire(3)  # the process keeps running
     cluster.advance(1000)
-    mesh = cluster.brokers[1].core.cluster.mesh
-    assert mesh.is_connected(3)
+    gossip = cluster.brokers[1].core.cluster.gossip
+    assert gossip.is_connected(3)
     assert 3 in cluster.links[1].dialled
 
 
@@ -33,26 +33,26 @@ def test_departed_broker_without_replicas_is_forgotten() -> None:
 
 def test_version_is_gossiped_after_it_is_applied_to_local_replicas() -> None:
     cluster = ClusterBench(2)
-    mesh = cluster.brokers[1].core.cluster.mesh
-    before = mesh.version_seen(2)
+    gossip = cluster.brokers[1].core.cluster.gossip
+    before = gossip.version_seen(2)
     cluster.registries[2].is_lazy = True
     body = m.CreateTopicRequest("t", 2, 1, {}, b"", 60_000)
     cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
     cluster.settle()
-    assert mesh.version_seen(2) == before
+    assert gossip.version_seen(2) == before
     cluster.registries[2].catch_up()
     cluster.settle()
-    assert mesh.version_seen(2) > before
-    assert mesh.rows_of(cluster.topic().topic_uuid)
+    assert gossip.version_seen(2) > before
+    assert gossip.states_of(cluster.topic().topic_uuid)
 
 
 def test_failure_to_cache_the_registry_stops_the_broker() -> None:
     cluster = ClusterBench(2)
     registry = cluster.registries[2]
-    registry.broken = LogDirFailed("no more")
+    registry.fatal_error = LogDirFailed("no more")
     registry.catch_up()
     cluster.settle()
-    assert cluster.brokers[2].failure is registry.broken
+    assert cluster.brokers[2].failure is registry.fatal_error
 
 
 def test_changes_are_ignored_after_stop() -> None:
@@ -75,13 +75,13 @@ def test_leader_that_lost_only_its_session_is_listed_with_its_address() -> None:
     cluster.expire(lost)  # the process keeps running
     cluster.advance(1000)
     asked = cluster.brokers[1]
-    found = asked.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)
+    found = asked.request(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)
     addresses = {broker.broker_id: broker.endpoint for broker in found.brokers}
     assert lost in {row.leader for row in found.topics[0].partitions}
     assert addresses[lost]
     cluster.kill(lost)
     cluster.advance(1000)
-    found = asked.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)
+    found = asked.request(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse)
     assert lost not in {broker.broker_id for broker in found.brokers}
 
 

@@ -9,18 +9,18 @@ from ringlog.broker.cluster.reassignment import RETRY_MS
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
-from ringlog.registry.errors import RegistryAway
+from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from tests.unit.broker.core_bench import Bench
 from tests.unit.broker.plans_bench import (
     apply,
     cancel,
+    current_assignment,
     directories,
-    four,
+    four_brokers,
     held_by,
     is_done,
     plan,
-    row,
     send_apply,
     state,
     voters,
@@ -30,18 +30,18 @@ from tests.unit.broker.replicated import Replicated
 
 @pytest.fixture
 def cluster() -> Replicated:
-    return four()
+    return four_brokers()
 
 
 def test_replaced_broker_leaves_once_the_new_one_has_caught_up(cluster: Replicated) -> None:
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.until(lambda: state(cluster, plan_id) == "done")
-    assert row(cluster).replicas == (1, 4, 3)
-    assert row(cluster).directories == directories(cluster, 1, 4, 3)
+    assert current_assignment(cluster).replicas == (1, 4, 3)
+    assert current_assignment(cluster).directories == directories(cluster, 1, 4, 3)
     assert voters(cluster) == directories(cluster, 1, 3, 4)
     cluster.until(lambda: held_by(cluster) == [1, 3, 4])
-    assert cluster.part_of(4).high_watermark == 2
+    assert cluster.partition_on(4).high_watermark == 2
     assert cluster.produce(b"c") == [2]
 
 
@@ -50,7 +50,9 @@ def test_assignment_follows_the_committed_membership(cluster: Replicated) -> Non
     plan_id = plan(cluster, "replace", 2, by=4)
     apply(cluster, plan_id)
     cluster.advance(10_000)
-    assert row(cluster).replicas == (1, 2, 3), "no replica leaves while the new one is empty"
+    assert current_assignment(cluster).replicas == (1, 2, 3), (
+        "no replica leaves while the new one is empty"
+    )
     assert voters(cluster) == directories(cluster, 1, 2, 3)
     assert cluster.produce(b"c") == [2]
     cluster.bench(4).hold_flushes = False
@@ -64,7 +66,7 @@ def test_next_controller_continues_the_plan(cluster: Replicated, after_ms: int) 
     cluster.advance(after_ms)
     cluster.kill(cluster.shared.controller_id)
     cluster.until(lambda: state(cluster, plan_id) == "done")
-    assert row(cluster).replicas == (1, 4, 3)
+    assert current_assignment(cluster).replicas == (1, 4, 3)
 
 
 def test_one_plan_runs_at_a_time(cluster: Replicated) -> None:
@@ -159,7 +161,7 @@ def test_topic_weakened_during_a_plan_waits_until_it_is_durable_again() -> None:
     cluster.bench(2).hold_flushes = False
     cluster.advance(20_000)
     body = c.ListPlansRequest(1_000)
-    (found,) = cluster.controller.ask(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
+    (found,) = cluster.controller.request(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
     assert {(move.topic, move.state) for move in found.moves} == {
         ("t", "done"),
         ("weak", "waiting"),
@@ -198,7 +200,7 @@ def test_plan_continues_when_the_registry_returns(cluster: Replicated, step: str
     apply(cluster, plan_id)
     cluster.bench(4).hold_flushes = False
     registry = cluster.controller.registry
-    with mock.patch.object(registry, step, side_effect=RegistryAway("away")) as refused:
+    with mock.patch.object(registry, step, side_effect=RegistryUnreachable("away")) as refused:
         cluster.until(lambda: refused.call_count >= 8)
     cluster.until(lambda: is_done(cluster, plan_id))
     with pytest.raises(InvalidRequest, match="is done"):

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from ringlog.broker.cluster.reassignment_status import MoveRoom, Shortage
-from ringlog.broker.peers.replica_states import Holding, Holdings, HoldingState
+from ringlog.broker.cluster.reassignment_status import MoveSpaceChecker, Shortage
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStateTable, ReplicaStatus
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
 from ringlog.registry.plan import Move, MoveState
 
@@ -20,13 +20,13 @@ class Space:
         return self._room.get(broker_id)
 
 
-def room_of(room: Mapping[int, int], partitions: int = 9) -> MoveRoom:
+def checker_of(room: Mapping[int, int], partitions: int = 9) -> MoveSpaceChecker:
     """Return a space checker for partitions of 1 MiB each, led by broker 1."""
-    rows = Holdings()
+    rows = ReplicaStateTable()
     for number in range(partitions):
-        rows.put(1, Holding(TOPIC, number, HoldingState.LEADING, 5, size_bytes=SIZE_BYTES))
-        rows.put(2, Holding(TOPIC, number, HoldingState.FOLLOWING))
-    return MoveRoom(rows, Space(room))
+        rows.put(1, ReplicaState(TOPIC, number, ReplicaStatus.LEADING, 5, size_bytes=SIZE_BYTES))
+        rows.put(2, ReplicaState(TOPIC, number, ReplicaStatus.FOLLOWING))
+    return MoveSpaceChecker(rows, Space(room))
 
 
 def move(number: int, after: tuple[int, ...]) -> Move:
@@ -39,20 +39,20 @@ def moves(moving: list[Move], waiting: list[Move]) -> dict[MoveState, list[Move]
 
 def test_incoming_replicas_are_summed_and_existing_ones_are_not() -> None:
     plan = [move(0, (1, 3)), move(1, (3, 2)), move(2, (2, 1)), move(3, (1, 4))]
-    assert room_of({1: 0, 2: 0, 3: 2 * NEEDED_BYTES, 4: NEEDED_BYTES}).shortage(plan) is None
-    found = room_of({3: 2 * NEEDED_BYTES - 1, 4: NEEDED_BYTES}).shortage(plan)
+    assert checker_of({1: 0, 2: 0, 3: 2 * NEEDED_BYTES, 4: NEEDED_BYTES}).shortage(plan) is None
+    found = checker_of({3: 2 * NEEDED_BYTES - 1, 4: NEEDED_BYTES}).shortage(plan)
     assert found == Shortage(3, 2 * NEEDED_BYTES, 2 * NEEDED_BYTES - 1)
 
 
 def test_empty_partition_needs_space_and_a_broker_without_a_report_has_enough() -> None:
     plan = [move(77, (1, 3))]
-    assert room_of({3: 0}).shortage(plan) == Shortage(3, NEW_PARTITION_BYTES, 0)
-    assert room_of({}).shortage(plan) is None
+    assert checker_of({3: 0}).shortage(plan) == Shortage(3, NEW_PARTITION_BYTES, 0)
+    assert checker_of({}).shortage(plan) is None
 
 
 def test_moves_start_in_order_while_there_is_space_next_to_active_ones() -> None:
     waiting = [move(1, (1, 3)), move(2, (1, 3)), move(3, (1, 4))]
-    room = room_of({3: 2 * NEEDED_BYTES})
+    room = checker_of({3: 2 * NEEDED_BYTES})
     assert room.next_moves(moves([], waiting), 2) == (waiting[:2], None)
     begun, shortage = room.next_moves(moves([move(0, (1, 3))], waiting), 5)
     assert begun == waiting[:1]
@@ -60,5 +60,5 @@ def test_moves_start_in_order_while_there_is_space_next_to_active_ones() -> None
 
 
 def test_concurrency_limit_is_not_a_shortage() -> None:
-    room = room_of({3: 0})
+    room = checker_of({3: 0})
     assert room.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), 1) == ([], None)

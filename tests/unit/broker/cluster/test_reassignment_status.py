@@ -2,13 +2,13 @@
 
 import pytest
 
-from ringlog.broker.replicas.reconfiguration import STILL_MS
+from ringlog.broker.replicas.reconfiguration import STALL_MS
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
 from tests.faults.brokers import FIRST, Brokers
 from tests.unit.broker.handlers.test_cluster import describe
-from tests.unit.broker.plans_bench import apply, cancel, four, plan, send_apply, state
+from tests.unit.broker.plans_bench import apply, cancel, four_brokers, plan, send_apply, state
 from tests.unit.broker.replicated import Replicated
 
 
@@ -17,18 +17,18 @@ def obstacles(cluster: Replicated, besides: int = 0) -> set[str]:
     body = c.ListPlansRequest(1000)
     found = set()
     for bench in (bench for number, bench in cluster.brokers.items() if number != besides):
-        plans = bench.ask(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
+        plans = bench.request(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
         (move,) = (one for row in plans for one in row.moves if one.state == "moving")
         found.add(move.obstacle)
     return found
 
 
 def test_stalled_move_is_reported_until_it_progresses() -> None:
-    cluster = four()
+    cluster = four_brokers()
     cluster.bench(4).hold_flushes = True
     made = plan(cluster, "replace", 3, by=4)
     apply(cluster, made)
-    cluster.advance(STILL_MS - 5_000)
+    cluster.advance(STALL_MS - 5_000)
     assert obstacles(cluster) == {""}
     cluster.produce(b"c")
     cluster.advance(10_000)
@@ -37,7 +37,7 @@ def test_stalled_move_is_reported_until_it_progresses() -> None:
     assert f"copy rate with ringlog cluster apply {made} --max-bytes-per-second N" in why
     cluster.bench(4).hold_flushes = False
     cluster.until(lambda: cluster.topic().partitions[0].replicas == (1, 2, 4))
-    cluster.advance(2 * STILL_MS)
+    cluster.advance(2 * STALL_MS)
     cluster.bench(3).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 4, by=3))
     cluster.advance(5_000)
@@ -51,7 +51,7 @@ def test_leader_that_cannot_read_the_data_to_copy_is_reported_with_its_damage() 
         brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
     plan_id = plan(brokers, "replace", 3, by=4)
     apply(brokers, plan_id)
-    brokers.advance(STILL_MS + 10_000)
+    brokers.advance(STALL_MS + 10_000)
     (why,) = obstacles(brokers)
     assert why.startswith("its leader, broker 1, cannot read the data to copy: records of")
     assert "no replica can read offset 0" in why
@@ -62,22 +62,22 @@ def test_leader_that_cannot_read_the_data_to_copy_is_reported_with_its_damage() 
         assert warning.startswith("broker 1 leads partition t-0 and cannot read all of it: records")
         assert way_out in warning
     brokers.delete_records(2)
-    brokers.until(lambda: state(brokers, plan_id) == "done", STILL_MS)
+    brokers.until(lambda: state(brokers, plan_id) == "done", STALL_MS)
     assert describe(brokers.bench(1)).warnings == []
 
 
 def test_every_broker_reports_moves_without_the_registry() -> None:
-    cluster = four()
+    cluster = four_brokers()
     cluster.bench(4).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 3, by=4))
     cluster.advance(2_000)
     for registry in cluster.registries.values():
-        registry.away = True
+        registry.is_disconnected = True
         registry.catch_up()
     cluster.advance(2_000)
     row = cluster.topic().partitions[0]
     for bench in cluster.brokers.values():
-        found = bench.ask(
+        found = bench.request(
             m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest(), c.DescribeClusterResponse
         )
         assert not found.registry_connected
@@ -134,7 +134,7 @@ def test_move_of_a_down_sole_replica_suggests_starting_it_or_deleting_the_topic(
 def test_brokers_unreachable_from_the_leader_are_reported_by_all_its_peers(
     *, is_dead: bool
 ) -> None:
-    cluster = four()
+    cluster = four_brokers()
     first, second = plan(cluster, "replace", 3, by=4), plan(cluster, "replace", 2, by=4)
     cluster.bench(4).hold_flushes = True
     apply(cluster, first)
@@ -143,7 +143,7 @@ def test_brokers_unreachable_from_the_leader_are_reported_by_all_its_peers(
     if is_dead:
         cluster.kill(4)
     else:
-        cluster.part(cluster.leader, 4)
+        cluster.cut_link(cluster.leader, 4)
     cluster.advance(5_000)
     leader = f"its leader, broker {cluster.leader}, cannot reach broker 4"
     refused = refusal(cluster, second)
@@ -170,7 +170,7 @@ def test_remaining_replica_of_two_is_also_needed() -> None:
 
 
 def test_full_target_broker_is_reported_with_a_remedy() -> None:
-    cluster = four()
+    cluster = four_brokers()
     first = plan(cluster, "replace", 3, by=4)
     cluster.bench(4).hold_flushes = True
     apply(cluster, first)
@@ -182,7 +182,7 @@ def test_full_target_broker_is_reported_with_a_remedy() -> None:
 
 
 def test_new_replica_that_cannot_be_created_reports_why() -> None:
-    cluster = four()
+    cluster = four_brokers()
     first = plan(cluster, "replace", 3, by=4)
     cluster.bench(4).disk.capacity_bytes = 3_000
     apply(cluster, first)

@@ -8,13 +8,13 @@ import pytest
 
 from ringlog.storage.errors import DiskFull
 from tests.unit.broker.cluster.test_controller import delete
-from tests.unit.broker.plans_bench import apply, four, held_by, is_done, plan
+from tests.unit.broker.plans_bench import apply, four_brokers, held_by, is_done, plan
 from tests.unit.broker.replicated import Replicated
 
 
 @pytest.fixture
 def cluster() -> Replicated:
-    return four()
+    return four_brokers()
 
 
 def test_removed_replica_can_return(cluster: Replicated) -> None:
@@ -24,7 +24,7 @@ def test_removed_replica_can_return(cluster: Replicated) -> None:
         cluster.until(partial(is_done, cluster, plan_id))
         cluster.advance(1_000)
         assert held_by(cluster) == sorted((1, 3, new))
-    assert cluster.part_of(4).high_watermark == 2
+    assert cluster.partition_on(4).high_watermark == 2
 
 
 def test_files_that_could_not_be_removed_are_deleted_with_their_topic(cluster: Replicated) -> None:

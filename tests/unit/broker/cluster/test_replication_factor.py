@@ -4,11 +4,11 @@ import pytest
 
 from ringlog.broker.cluster import replication_factor
 from ringlog.broker.cluster.replication_factor import (
-    LEFT_OUT,
+    USE_DEFAULT,
     check,
-    check_alone,
+    check_standalone,
     choose,
-    fragility,
+    two_replica_warning,
     warnings_of,
 )
 from ringlog.client.errors import InvalidReplicationFactor
@@ -28,8 +28,8 @@ def topic(*replicas: int, **config: str) -> TopicInfo:
 
 @pytest.mark.parametrize(("brokers", "factor"), [(0, 1), (1, 1), (2, 2), (3, 3), (4, 3), (100, 3)])
 def test_default_is_three_or_the_broker_count_if_lower(brokers: int, factor: int) -> None:
-    assert choose(LEFT_OUT, brokers, is_weak=False) == factor
-    assert choose(LEFT_OUT, brokers, is_weak=True) == 1
+    assert choose(USE_DEFAULT, brokers, is_weak=False) == factor
+    assert choose(USE_DEFAULT, brokers, is_weak=True) == 1
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_default_is_three_or_the_broker_count_if_lower(brokers: int, factor: int
 def test_default_ignores_down_brokers_if_enough_are_up(
     brokers: int, away: set[int], factor: int
 ) -> None:
-    assert choose(LEFT_OUT, brokers, is_weak=False, away=away) == factor
+    assert choose(USE_DEFAULT, brokers, is_weak=False, offline=away) == factor
 
 
 @pytest.mark.parametrize(
@@ -56,12 +56,12 @@ def test_default_is_rejected_with_a_hint_if_too_few_brokers_are_up(
     brokers: int, away: set[int], cause: str
 ) -> None:
     with pytest.raises(InvalidReplicationFactor) as caught:
-        choose(LEFT_OUT, brokers, is_weak=False, away=away)
+        choose(USE_DEFAULT, brokers, is_weak=False, offline=away)
     assert cause in caught.value.cause
     assert "start the others, or accept permanently fewer" in caught.value.hint
     assert f"(--replication-factor {brokers})" in caught.value.hint
-    assert choose(brokers, brokers, is_weak=False, away=away) == brokers
-    assert choose(LEFT_OUT, brokers, is_weak=True, away=away) == 1
+    assert choose(brokers, brokers, is_weak=False, offline=away) == brokers
+    assert choose(USE_DEFAULT, brokers, is_weak=True, offline=away) == 1
 
 
 @pytest.mark.parametrize("is_weak", [True, False])
@@ -95,19 +95,19 @@ def test_error_names_the_request_the_valid_range_and_a_remedy(
 
 
 def test_standalone_broker_allows_one_replica() -> None:
-    for asked in (LEFT_OUT, 1):
-        check_alone(asked, 7)
+    for asked in (USE_DEFAULT, 1):
+        check_standalone(asked, 7)
     for asked in (0, 2, 3, -2):
         with pytest.raises(InvalidReplicationFactor, match="broker 7 is standalone"):
-            check_alone(asked, 7)
+            check_standalone(asked, 7)
 
 
 def test_only_a_factor_of_two_gets_a_warning() -> None:
     for replicas in ((1,), (1, 2, 3), (1, 2, 3, 4)):
-        assert fragility(topic(*replicas)) == ""
+        assert two_replica_warning(topic(*replicas)) == ""
         assert warnings_of(topic(*replicas)) == ()
     (text,) = warnings_of(topic(1, 2))
-    assert text == fragility(topic(1, 2))
+    assert text == two_replica_warning(topic(1, 2))
     assert text.startswith("topic t: replication factor 2; losing either broker stops writes")
 
 

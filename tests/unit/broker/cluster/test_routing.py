@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from ringlog.broker.cluster.routing import Leader, Routing
-from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
 from ringlog.client.errors import (
     Busy,
     ErrorInfo,
@@ -45,20 +45,20 @@ class Announcements:
     """A fake of the gossiped replica states."""
 
     def __init__(self) -> None:
-        self.rows: dict[int, dict[int, Holding]] = {}
+        self.rows: dict[int, dict[int, ReplicaState]] = {}
         self.rows_version = 0
         self.connected = {2, 3}
 
     def say(
-        self, broker: int, state: HoldingState, epoch: int = -1, error: ErrorInfo | None = None
+        self, broker: int, state: ReplicaStatus, epoch: int = -1, error: ErrorInfo | None = None
     ) -> None:
-        self.rows.setdefault(0, {})[broker] = Holding(UUID, 0, state, epoch, error)
+        self.rows.setdefault(0, {})[broker] = ReplicaState(UUID, 0, state, epoch, error)
         self.rows_version += 1
 
     def is_connected(self, broker_id: int) -> bool:
         return broker_id in self.connected
 
-    def rows_of(self, topic_uuid: bytes) -> dict[int, dict[int, Holding]]:
+    def rows_of(self, topic_uuid: bytes) -> dict[int, dict[int, ReplicaState]]:
         return self.rows if topic_uuid == UUID else {}
 
 
@@ -101,15 +101,15 @@ class World:
 
 def test_highest_epoch_leads() -> None:
     world = World(2, 3)
-    world.mesh.say(2, HoldingState.LEADING, 4)
-    world.mesh.say(3, HoldingState.LEADING, 5)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.mesh.say(3, ReplicaStatus.LEADING, 5)
     assert world.routing.leaders(world.topic)[0][:2] == (3, 5)
 
 
 def test_leadership_claim_of_a_dead_broker_is_ignored() -> None:
     world = World(2, 3)
-    world.mesh.say(2, HoldingState.LEADING, 4)
-    world.mesh.say(3, HoldingState.LEADING, 5)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.mesh.say(3, ReplicaStatus.LEADING, 5)
     world.lose(3)
     assert world.routing.leaders(world.topic)[0][:2] == (2, 4)
 
@@ -120,7 +120,7 @@ def test_disconnected_broker_is_alive_while_it_is_registered(
     leader: int,
 ) -> None:
     world = World(2)
-    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
     world.lose(2, registered=True)
     if registry_away:
         world.away()
@@ -130,13 +130,13 @@ def test_disconnected_broker_is_alive_while_it_is_registered(
 def test_sole_replica_leads_before_its_gossip_arrives() -> None:
     world = World(2)
     assert world.routing.leaders(world.topic)[0] == (2, -1, None)
-    world.mesh.say(2, HoldingState.READY)  # created, and the topic has since gone online
+    world.mesh.say(2, ReplicaStatus.READY)  # created, and the topic has since gone online
     assert world.routing.leaders(world.topic)[0].broker_id == 2
-    world.mesh.say(2, HoldingState.FOLLOWING)  # open and about to lead
+    world.mesh.say(2, ReplicaStatus.FOLLOWING)  # open and about to lead
     assert world.routing.leaders(world.topic)[0].broker_id == 2
-    world.mesh.say(2, HoldingState.DOWN)
+    world.mesh.say(2, ReplicaStatus.DOWN)
     assert world.routing.leaders(world.topic)[0].broker_id == -1
-    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost"))
+    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost"))
     assert world.routing.leaders(world.topic)[0].broker_id == -1
     world = World(2)
     world.lose(2)
@@ -147,7 +147,7 @@ def test_sole_replica_leads_before_its_gossip_arrives() -> None:
 
 def test_leaderless_partition_keeps_the_last_epoch_and_names_its_replica() -> None:
     world = World(2)
-    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
     world.lose(2)
     row = world.routing.leaders(world.topic)[0]
     assert row[:2] == (-1, 4)
@@ -157,7 +157,7 @@ def test_leaderless_partition_keeps_the_last_epoch_and_names_its_replica() -> No
 
 def test_error_of_a_failed_replica_is_quoted() -> None:
     world = World(2)
-    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
+    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
     error = world.routing.leaders(world.topic)[0].error
     assert isinstance(error, PartitionDamaged)
     assert error.cause == "bytes are lost"
@@ -165,8 +165,8 @@ def test_error_of_a_failed_replica_is_quoted() -> None:
 
 def test_condition_of_each_replica_is_reported() -> None:
     world = World(ME, 2, 3)
-    world.mesh.say(ME, HoldingState.FOLLOWING)
-    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(ME, ReplicaStatus.FOLLOWING)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
     world.lose(2)
     error = world.leader.error
     assert isinstance(error, LeaderNotAvailable)
@@ -178,48 +178,50 @@ def test_condition_of_each_replica_is_reported() -> None:
 
 def test_conditions_are_in_replica_order() -> None:
     world = World(3, ME, 2)
-    world.mesh.say(ME, HoldingState.FOLLOWING)
-    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost"))
-    world.mesh.say(3, HoldingState.LEADING, 4)
-    told = ("leading", "following", "does not serve: bytes are lost")
-    assert world.routing.conditions(world.topic, 0, 3) == told
-    world.mesh.say(2, HoldingState.READY)
+    world.mesh.say(ME, ReplicaStatus.FOLLOWING)
+    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost"))
+    world.mesh.say(3, ReplicaStatus.LEADING, 4)
+    reported = ("leading", "following", "does not serve: bytes are lost")
+    assert world.routing.conditions(world.topic, 0, 3) == reported
+    world.mesh.say(2, ReplicaStatus.READY)
     # Two brokers claim leadership, and one of them is out of date.
-    told = ("following", "leading", "starting")
-    assert world.routing.conditions(world.topic, 0, ME) == told
+    reported = ("following", "leading", "starting")
+    assert world.routing.conditions(world.topic, 0, ME) == reported
     world.lose(3, registered=True)
     world.lose(2)
-    told = ("no link", "waiting", "not there")
-    assert world.routing.conditions(world.topic, 0, -1) == told
-    told = ("no link", "following", "not there")
-    assert world.routing.conditions(world.topic, 0, 3) == told, "it is not shown as leading either"
+    reported = ("no link", "waiting", "not there")
+    assert world.routing.conditions(world.topic, 0, -1) == reported
+    reported = ("no link", "following", "not there")
+    assert world.routing.conditions(world.topic, 0, 3) == reported, (
+        "it is not shown as leading either"
+    )
 
 
 def test_broker_that_never_gossiped_is_named_with_its_address() -> None:
     world = World(ME, 2)
     world.lose(2, registered=True)
-    told = ("starting", "not heard of; registered at b2:5")
-    assert world.routing.conditions(world.topic, 0, -1) == told
+    reported = ("starting", "not heard of; registered at b2:5")
+    assert world.routing.conditions(world.topic, 0, -1) == reported
 
 
 def test_new_data_directory_is_reported_as_non_voting() -> None:
     world = World(ME, 2, 3)
     for broker in (ME, 3):
-        world.mesh.say(broker, HoldingState.FOLLOWING)
-    world.mesh.say(2, HoldingState.LEADING, 4)
+        world.mesh.say(broker, ReplicaStatus.FOLLOWING)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
     listed = tuple(
         msgspec.structs.replace(row, directory_id="new") if row.broker_id == 3 else row
         for row in world.registry.members.brokers
     )
     world.registry.members = msgspec.structs.replace(world.registry.members, brokers=listed)
-    told = ("following", "leading", "learner, does not vote")
-    assert world.routing.conditions(world.topic, 0, 2) == told
+    reported = ("following", "leading", "learner, does not vote")
+    assert world.routing.conditions(world.topic, 0, 2) == reported
     assert [world.routing.has_vote(world.topic, 0, n) for n in (ME, 2, 3)] == [True, True, False]
     world.lose(2)
     error = world.leader.error
     assert error is not None
     assert "broker 2 (not there), broker 3 (learner, does not vote)" in error.cause
-    world.mesh.say(3, HoldingState.READY)
+    world.mesh.say(3, ReplicaStatus.READY)
     assert world.routing.conditions(world.topic, 0, 2)[2] == "starting"
 
 
@@ -233,13 +235,13 @@ def test_vote_is_assumed_for_a_sole_replica_or_an_assignment_without_directories
 
 def test_error_of_one_replica_is_not_the_partitions_error() -> None:
     world = World(2, 3)
-    world.mesh.say(2, HoldingState.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
+    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
     error = world.leader.error
     assert isinstance(error, LeaderNotAvailable)
     assert "broker 2 (does not serve: bytes are lost), broker 3 (starting)" in error.cause
-    world.mesh.say(3, HoldingState.DOWN, -1, ErrorInfo(20, "more are lost", "repair"))
+    world.mesh.say(3, ReplicaStatus.DOWN, -1, ErrorInfo(20, "more are lost", "repair"))
     assert isinstance(world.leader.error, PartitionDamaged)
-    world.mesh.say(3, HoldingState.LEADING, 5)
+    world.mesh.say(3, ReplicaStatus.LEADING, 5)
     assert world.leader == (3, 5, None)
 
 
@@ -248,15 +250,15 @@ def test_local_replica_wins_when_its_epoch_is_newer(directory: str) -> None:
     world = World(ME, 2, 3)
     world.know(directory, 5)
     assert world.leader == (int(directory[1]), 5, None)  # before any gossip
-    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
     assert world.leader == (int(directory[1]), 5, None)
-    world.mesh.say(2, HoldingState.LEADING, 6)
+    world.mesh.say(2, ReplicaStatus.LEADING, 6)
     assert world.leader == (2, 6, None)
 
 
 def test_newer_epoch_without_a_leader_invalidates_the_old_leader() -> None:
     world = World(ME, 2, 3)
-    world.mesh.say(2, HoldingState.LEADING, 4)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
     world.know(None, 5)
     assert world.leader[:2] == (-1, 5)
     assert isinstance(world.leader.error, LeaderNotAvailable)
@@ -280,7 +282,7 @@ def test_known_leader_is_found_by_its_directory_uuid() -> None:
     assert world.leader.broker_id == 3
     world.registry.members = msgspec.structs.replace(world.registry.members, brokers=())
     assert world.leader.broker_id == 2  # connected but unregistered: uses the assignment
-    world.routing.acquaintances = {3: elsewhere}
+    world.routing.known_brokers = {3: elsewhere}
     assert world.leader.broker_id == 3
 
 
@@ -294,23 +296,23 @@ def test_replacement_of_a_broker_is_noticed() -> None:
         found.append(world.leader.broker_id)
     world.registry.members = msgspec.structs.replace(world.registry.members, brokers=())
     for broker in (second, third):
-        world.routing.acquaintances = {broker.broker_id: broker}
+        world.routing.known_brokers = {broker.broker_id: broker}
         found.append(world.leader.broker_id)
     assert found == [2, 3, 2, 3]
 
 
 def test_request_is_redirected_to_the_leader() -> None:
     world = World(2)
-    world.mesh.say(2, HoldingState.LEADING, 4)
-    error = world.routing.elsewhere("t", UUID, 0)
+    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    error = world.routing.routing_error("t", UUID, 0)
     assert isinstance(error, NotLeader)
     assert (error.broker_id, error.endpoint, error.leader_epoch) == (2, "b2:5", 4)
 
 
 def test_locally_led_partition_that_is_not_open_yet_is_busy() -> None:
     world = World(ME)
-    world.mesh.say(ME, HoldingState.LEADING, 1)
-    assert isinstance(world.routing.elsewhere("t", UUID, 0), Busy)
+    world.mesh.say(ME, ReplicaStatus.LEADING, 1)
+    assert isinstance(world.routing.routing_error("t", UUID, 0), Busy)
 
 
 @pytest.mark.parametrize(
@@ -326,7 +328,7 @@ def test_locally_led_partition_that_is_not_open_yet_is_busy() -> None:
 def test_invalid_topic_or_partition_gets_a_specific_error(
     name: str, uuid: bytes, partition: int, kind: type[Exception]
 ) -> None:
-    assert type(World(2).routing.elsewhere(name, uuid, partition)) is kind
+    assert type(World(2).routing.routing_error(name, uuid, partition)) is kind
 
 
 @pytest.mark.parametrize(
@@ -336,7 +338,7 @@ def test_invalid_topic_or_partition_gets_a_specific_error(
 def test_topic_that_is_not_online_is_pending_or_unknown(
     state: TopicState, kind: type[Exception]
 ) -> None:
-    assert type(World(2, state=state).routing.elsewhere("t", UUID, 0)) is kind
+    assert type(World(2, state=state).routing.routing_error("t", UUID, 0)) is kind
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -345,21 +347,21 @@ def test_topic_is_not_reported_unknown_while_the_registry_is_down(
 ) -> None:
     world = World(2)
     world.away(is_lost=is_lost)
-    error = world.routing.elsewhere("made since", b"", 0)
+    error = world.routing.routing_error("made since", b"", 0)
     assert isinstance(error, RegistryUnavailable)
     assert error.retriable
-    assert isinstance(world.routing.elsewhere("t", b"", 0), NotLeader)  # a cached topic
+    assert isinstance(world.routing.routing_error("t", b"", 0), NotLeader)  # a cached topic
 
 
 def test_only_the_controller_accepts_admin_requests() -> None:
     world = World()
-    error = world.routing.administration()
+    error = world.routing.controller_error()
     assert isinstance(error, NotController)
     assert (error.broker_id, error.endpoint) == (2, "b2:5")
     world.registry.members = msgspec.structs.replace(world.registry.members, controller_id=ME)
-    assert world.routing.administration() is None
+    assert world.routing.controller_error() is None
     world.registry.members = msgspec.structs.replace(world.registry.members, controller_id=-1)
-    nobody = world.routing.administration()
+    nobody = world.routing.controller_error()
     assert isinstance(nobody, NotController)
     assert nobody.broker_id == -1
 
@@ -371,7 +373,7 @@ def test_admin_requests_fail_without_the_registry(
 ) -> None:
     world = World()
     world.away(is_lost=is_lost)
-    error = world.routing.administration()
+    error = world.routing.controller_error()
     assert type(error) is kind
     assert error is not None
     assert (error.cause, error.hint) == ("gone", "wait")

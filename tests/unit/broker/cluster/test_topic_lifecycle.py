@@ -7,8 +7,8 @@ import random
 import msgspec
 import pytest
 
-from ringlog.broker.cluster.topic_lifecycle import Hosting
-from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState
+from ringlog.broker.cluster.topic_lifecycle import TopicLifecycle
+from ringlog.broker.peers.replica_states import WHOLE_TOPIC, ReplicaState, ReplicaStatus
 from ringlog.client.errors import DiskFull, LeaderNotAvailable, UnknownTopic
 from ringlog.client.protocol import messages as m
 from ringlog.registry.model import Assignment, DeletedTopic, RegistryState, TopicInfo, TopicState
@@ -25,15 +25,15 @@ class Announced:
     """Records the replica states that the broker gossips."""
 
     def __init__(self) -> None:
-        self.rows: dict[tuple[bytes, int], Holding] = {}
+        self.rows: dict[tuple[bytes, int], ReplicaState] = {}
 
-    def hold(self, row: Holding) -> None:
+    def hold(self, row: ReplicaState) -> None:
         self.rows[row.key] = row
 
     def release(self, topic_uuid: bytes, partition: int) -> None:
         self.rows.pop((topic_uuid, partition), None)
 
-    def states(self, topic_uuid: bytes = UUID) -> dict[int, HoldingState]:
+    def states(self, topic_uuid: bytes = UUID) -> dict[int, ReplicaStatus]:
         return {key[1]: row.state for key, row in self.rows.items() if key[0] == topic_uuid}
 
 
@@ -43,7 +43,7 @@ class Host:
     def __init__(self, bench: Bench | None = None) -> None:
         self.bench = bench or Bench()
         self.announced = Announced()
-        self.hosting = Hosting(
+        self.hosting = TopicLifecycle(
             self.bench,
             self.bench.core.partitions,
             self.announced,
@@ -93,11 +93,11 @@ def test_only_assigned_partitions_are_created_and_served_once_online() -> None:
     host = Host()
     host.start(topic(CREATING, ME, 8, ME))
     assert host.directories == {"t-0", "t-2"}
-    assert host.announced.states() == {0: HoldingState.READY, 2: HoldingState.READY}
+    assert host.announced.states() == {0: ReplicaStatus.READY, 2: ReplicaStatus.READY}
     with pytest.raises(UnknownTopic):
         host.bench.produce(batch())
     host.follow(topic(ONLINE, ME, 8, ME))
-    assert host.announced.states() == {0: HoldingState.LEADING, 2: HoldingState.LEADING}
+    assert host.announced.states() == {0: ReplicaStatus.LEADING, 2: ReplicaStatus.LEADING}
     assert host.bench.produce(batch(), partition=2) == [0]
     assert host.announced.rows[UUID, 2].leader_epoch == 1
 
@@ -116,7 +116,7 @@ def test_missing_directory_of_an_online_topic_is_damage_and_is_not_recreated() -
     host.start(topic(ONLINE, ME))
     assert host.ended == [None]
     assert host.directories == set()
-    assert host.announced.states() == {0: HoldingState.DOWN}
+    assert host.announced.states() == {0: ReplicaStatus.DOWN}
     assert host.announced.rows[UUID, 0].error is not None
 
 
@@ -124,9 +124,9 @@ def test_failed_creation_is_announced_and_its_slot_released() -> None:
     host = Host()
     host.bench.disk.fail(Call.CREATE, name="t-1", code=errno.ENOSPC)
     host.start(topic(CREATING, ME, ME))
-    assert host.announced.states() == {0: HoldingState.READY, 1: HoldingState.FAILED}
+    assert host.announced.states() == {0: ReplicaStatus.READY, 1: ReplicaStatus.FAILED}
     host.follow(topic(DELETING, ME, ME))
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
     assert host.directories == set()
 
 
@@ -135,9 +135,9 @@ def test_failed_partition_addition_is_retried_automatically() -> None:
     host.start(topic(CREATING, ME))
     host.bench.disk.fail(Call.CREATE, name="t-1", code=errno.ENOSPC)
     host.follow(topic(ONLINE, ME, ME, growing=1))
-    assert host.announced.states() == {0: HoldingState.LEADING, 1: HoldingState.FAILED}
+    assert host.announced.states() == {0: ReplicaStatus.LEADING, 1: ReplicaStatus.FAILED}
     host.bench.advance(6000)
-    assert host.announced.states() == {0: HoldingState.LEADING, 1: HoldingState.READY}
+    assert host.announced.states() == {0: ReplicaStatus.LEADING, 1: ReplicaStatus.READY}
     assert host.bench.core.partitions.topics["t"].slots.keys() == {0}  # not served yet
     host.follow(topic(ONLINE, ME, ME))
     assert host.bench.produce(batch(), partition=1) == [0]
@@ -148,7 +148,7 @@ def test_deleted_topic_is_announced_as_gone_until_the_registry_drops_it() -> Non
     host.start(topic(CREATING, ME))
     host.follow(topic(ONLINE, ME))
     host.follow(topic(DELETING, ME))
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
     assert host.directories == set()
     with pytest.raises(UnknownTopic):
         host.bench.produce(batch())
@@ -166,7 +166,7 @@ def test_topic_missing_from_the_registry_is_not_removed(
     host.follow()
     assert host.bench.core.partitions.topics["t"].slots[0].partition is not None
     assert host.directories == {"t-0"}
-    assert host.announced.states() == {0: HoldingState.LEADING}
+    assert host.announced.states() == {0: ReplicaStatus.LEADING}
     assert "but not in the registry" in caplog.text
     caplog.clear()
     host.follow(topic(ONLINE, 8, uuid=b"o" * 16))
@@ -186,8 +186,8 @@ def test_topic_deleted_during_downtime_is_removed_before_its_name_is_reused() ->
     view = msgspec.structs.replace(state(made), deleted={UUID.hex(): DeletedTopic(old_gone, (ME,))})
     host.hosting.start(view, host.ended.append)
     host.bench.settle()
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
-    assert host.announced.states(new) == {0: HoldingState.READY}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
+    assert host.announced.states(new) == {0: ReplicaStatus.READY}
     host.follow(topic(ONLINE, ME, uuid=new))
     assert host.announced.states() == {}  # the deletion was confirmed
     assert host.bench.fetch() == []
@@ -205,8 +205,8 @@ def test_name_is_reused_only_after_the_old_topics_io_has_finished() -> None:
     assert host.directories == {"t-0"}
     host.bench.hold_flushes = False
     host.bench.settle()
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
-    assert host.announced.states(new) == {0: HoldingState.READY}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
+    assert host.announced.states(new) == {0: ReplicaStatus.READY}
 
 
 def test_two_deleted_topics_with_one_name_are_removed_in_turn() -> None:
@@ -222,8 +222,8 @@ def test_two_deleted_topics_with_one_name_are_removed_in_turn() -> None:
     assert host.announced.states(new) == {}
     host.bench.hold_flushes = False
     host.bench.settle()
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
-    assert host.announced.states(new) == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
+    assert host.announced.states(new) == {WHOLE_TOPIC: ReplicaStatus.GONE}
     assert host.directories == set()
 
 
@@ -236,7 +236,7 @@ def test_nothing_is_announced_while_a_partition_is_being_created() -> None:
     assert host.announced.rows == {}
     host.bench.hold_flushes = False
     host.bench.settle()
-    assert host.announced.states() == {0: HoldingState.READY}
+    assert host.announced.states() == {0: ReplicaStatus.READY}
 
 
 def test_deletion_on_a_full_disk_keeps_the_topic_and_is_retried() -> None:
@@ -245,9 +245,9 @@ def test_deletion_on_a_full_disk_keeps_the_topic_and_is_retried() -> None:
     host.follow(topic(ONLINE, ME))
     host.bench.disk.fail(Call.RENAME, name="t-0", code=errno.ENOSPC)
     host.follow(topic(DELETING, ME))
-    assert host.announced.states()[WHOLE_TOPIC] is HoldingState.FAILED
+    assert host.announced.states()[WHOLE_TOPIC] is ReplicaStatus.FAILED
     host.bench.advance(6000)
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
 
 
 def test_damage_found_while_serving_is_announced() -> None:
@@ -256,7 +256,7 @@ def test_damage_found_while_serving_is_announced() -> None:
     host.follow(topic(ONLINE, ME))
     partition = host.bench.partition()
     host.bench.core.partitions.damage(partition, OSError("a bad page"))
-    assert host.announced.states() == {0: HoldingState.DOWN}
+    assert host.announced.states() == {0: ReplicaStatus.DOWN}
 
 
 def test_changed_settings_are_applied_and_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -294,7 +294,7 @@ def test_stop_interrupts_creating_a_large_topic_and_the_next_start_continues() -
         bench.step()
     bench.stop()
     assert len(made(bench)) == begun
-    again = bench.next_life(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
+    again = bench.restart_on(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
     assert [row.error for row in again.describe().partitions] == [None] * partitions
 
 
@@ -312,7 +312,7 @@ def test_stop_during_startup_creates_and_opens_no_more_partitions() -> None:
     bench.stop()
     assert not bench.started
     assert len(made(bench)) == some
-    again = bench.next_life(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
+    again = bench.restart_on(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
     assert [row.error for row in again.describe().partitions] == [None] * partitions
 
 
@@ -332,7 +332,7 @@ def test_partitions_opened_by_an_interrupted_startup_are_closed_cleanly() -> Non
 
 def unclean(bench: Bench, partitions: int) -> list[int]:
     """Return the partitions of `t` that are not marked as cleanly closed."""
-    shares = bench.core.cluster._hosting._shares.values()
+    shares = bench.core.cluster._lifecycle._local_topics.values()
     identities = [share.identity(number) for share in shares for number in range(partitions)]
     marks = [bench.marks.get(one.mark_key) for one in identities]
     return [number for number, mark in enumerate(marks) if mark is not None and not mark.clean]
@@ -370,15 +370,15 @@ def test_unparsable_settings_affect_only_their_topic(setting: tuple[str, str]) -
     host.start(with_setting(topic(ONLINE, ME), setting))
     assert host.ended == [None]
     assert host.bench.failure is None
-    assert host.announced.states() == {0: HoldingState.DOWN}
+    assert host.announced.states() == {0: ReplicaStatus.DOWN}
     host.follow(with_setting(topic(DELETING, ME), setting))
-    assert host.announced.states() == {WHOLE_TOPIC: HoldingState.GONE}
+    assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
 
 
 def test_topic_with_unparsable_settings_is_not_created() -> None:
     host = Host()
     host.start(topic(CREATING, ME, retention_ms="abc"))
-    assert host.announced.states() == {0: HoldingState.FAILED}
+    assert host.announced.states() == {0: ReplicaStatus.FAILED}
     assert host.directories == set()
 
 
@@ -403,8 +403,8 @@ def test_corrected_settings_open_the_topic() -> None:
     first.bench.produce(batch(b"kept"))
     host = Host(Bench(first.bench.disk.crash(random.Random(0), CrashMode.KILL)))
     host.start(topic(ONLINE, ME, retention_ms="abc"))
-    assert host.announced.states() == {0: HoldingState.DOWN}
+    assert host.announced.states() == {0: ReplicaStatus.DOWN}
     host.follow(topic(ONLINE, ME, retention_ms="7000"))
-    assert host.announced.states() == {0: HoldingState.LEADING}
+    assert host.announced.states() == {0: ReplicaStatus.LEADING}
     assert host.bench.fetch() == [0]
     assert host.bench.partition().settings.values["retention.ms"] == "7000"

@@ -6,10 +6,10 @@ from ringlog.broker.config.topic import (
     FIXED_AT_CREATION,
     SETTINGS,
     check_alteration,
+    durability_warning,
     parse_settings,
-    refuse_unknown,
+    reject_unknown,
     settings_table,
-    weakness,
 )
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import InvalidConfig
@@ -20,7 +20,7 @@ def test_defaults_match_the_log_config_defaults() -> None:
     settings = parse_settings({}, replication_factor=1)
     assert settings.log == LogConfig()
     assert not settings.in_memory
-    assert not settings.is_weak
+    assert not settings.can_lose_records
     assert set(settings.values) == set(SETTINGS)
 
 
@@ -79,11 +79,11 @@ def test_non_durable_topics_need_one_replica_and_have_a_warning(
     overrides: dict[str, str],
 ) -> None:
     settings = parse_settings(overrides, replication_factor=1)
-    assert settings.is_weak
-    assert "los" in weakness("t", settings)
+    assert settings.can_lose_records
+    assert "los" in durability_warning("t", settings)
     with pytest.raises(InvalidConfig, match="needs replication factor 1"):
         parse_settings(overrides, replication_factor=3)
-    assert weakness("t", parse_settings({}, replication_factor=3)) == ""
+    assert durability_warning("t", parse_settings({}, replication_factor=3)) == ""
 
 
 def test_none_resets_a_setting_to_its_default() -> None:
@@ -124,8 +124,8 @@ def test_dead_letter_key_is_preserved_but_users_cannot_set_it() -> None:
         with pytest.raises(InvalidConfig, match="no topic setting"):
             check_alteration(present, {DEAD_LETTER_OF: value}, replication_factor=1)
     with pytest.raises(InvalidConfig, match="no topic setting"):
-        refuse_unknown([DEAD_LETTER_OF])
-    refuse_unknown(["retention.ms"])
+        reject_unknown([DEAD_LETTER_OF])
+    reject_unknown(["retention.ms"])
     assert DEAD_LETTER_OF not in settings_table()
 
 

@@ -2,49 +2,49 @@
 
 import pytest
 
-from ringlog.broker.groups.log_ends import EndsBook
+from ringlog.broker.groups.log_ends import LogEndTracker
 from ringlog.client.errors import FencedMember, InvalidRequest, PartitionDamaged, error_from
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups.group_broker import (
     GROUP,
     TOPIC,
-    User,
+    ScriptedMember,
     committed,
     described,
     fill,
-    office,
+    group_broker,
     shared_pair,
 )
 
 
 def test_acks_advance_the_committed_offset_up_to_the_first_gap() -> None:
-    bench, _, topic_uuid = office()
+    bench, _, topic_uuid = group_broker()
     fill(bench, 20)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     assert user.settle(topic_uuid, [0, 3]).committed == 3
     assert user.settle(topic_uuid, [4, 9]).committed == 3
     assert user.settle(topic_uuid, [3, 4]).committed == 9
-    fetched = bench.ask(
+    fetched = bench.request(
         m.ApiKey.FETCH_COMMITTED, g.FetchCommittedRequest(GROUP, [TOPIC]), g.FetchCommittedResponse
     )
     assert [(row.partition, row.offset) for row in fetched.partitions] == [(0, 9), (1, 0)]
 
 
 def test_ack_beyond_the_known_end_waits_and_is_never_silently_dropped() -> None:
-    bench, _, topic_uuid = office()
+    bench, _, topic_uuid = group_broker()
     fill(bench, 5)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
-    early = user.send_settle(topic_uuid, [0, 8])
+    pending = user.send_settle(topic_uuid, [0, 8])
     bench.settle()
-    assert not early.done
+    assert not pending.done
     fill(bench, 3)
     bench.advance(100)
-    assert early.result(g.SettleResponse).results[0].committed == 8
+    assert pending.result(g.SettleResponse).results[0].committed == 8
     # The leader died and the new one is slow to report its end offset. The member must learn that
     # its ack was not applied, or the record would never be finished.
     late = user.send_settle(topic_uuid, [8, 11])
@@ -59,9 +59,9 @@ def test_ack_beyond_the_known_end_waits_and_is_never_silently_dropped() -> None:
 
 
 def test_ack_from_a_non_owner_is_rejected_and_names_the_partition() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 5)
-    first, second = User(bench, "a"), User(bench, "b")
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
     first.join()
     first.begin()
     second.join()
@@ -72,12 +72,12 @@ def test_ack_from_a_non_owner_is_rejected_and_names_the_partition() -> None:
 
 
 def test_leaving_releases_leases_without_charging_an_attempt() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     fill(bench, 10)
     first, second = shared_pair(bench)
     first.acquire(4)
     bench.settle()
-    first.beat(epoch=g.LEAVING)
+    first.heartbeat(epoch=g.LEAVING)
     got = second.acquire(10)
     bench.settle()
     found = got.result(g.AcquireResponse).ranges
@@ -85,9 +85,9 @@ def test_leaving_releases_leases_without_charging_an_attempt() -> None:
 
 
 def test_crash_charges_the_isolated_record_and_not_the_previous_one() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
-    first, second, third = (User(bench, name) for name in "abc")
+    first, second, third = (ScriptedMember(bench, name) for name in "abc")
     first.join(session_timeout_ms=1_000, retry_backoff_ms=20_000)
     first.begin()
     first.settle(topic_uuid, [0, 2], handed_end=7)
@@ -102,30 +102,30 @@ def test_crash_charges_the_isolated_record_and_not_the_previous_one() -> None:
 
 
 def test_isolation_batches_grow_and_redeclaring_one_keeps_its_size() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 20)
-    first, second = User(bench, "a"), User(bench, "b")
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
     first.join(session_timeout_ms=1_000, retry_backoff_ms=20_000)
     first.begin()
     first.settle(topic_uuid, [0, 2, 7, 8], handed_end=13)
     bench.advance(1_100)
     second.join()
-    lots = []
+    batches = []
     start = 3
     while start < 13:
         end = second.settle(topic_uuid, handed_end=13, alone=start).alone_end
         assert second.settle(topic_uuid, handed_end=13, alone=start).alone_end == end, (
             "redeclared batch"
         )
-        lots.append((start, end))
+        batches.append((start, end))
         assert second.settle(topic_uuid, [start, end], handed_end=13).error is None
         start = end
-    assert lots == [(3, 4), (4, 6), (6, 11), (11, 13)]
+    assert batches == [(3, 4), (4, 6), (6, 11), (11, 13)]
 
 
 def test_acquire_requires_shared_mode() -> None:
-    bench, _, _ = office()
-    user = User(bench)
+    bench, _, _ = group_broker()
+    user = ScriptedMember(bench)
     user.join()
     reply = user.acquire()
     with pytest.raises(InvalidRequest, match="only in shared mode"):
@@ -133,14 +133,14 @@ def test_acquire_requires_shared_mode() -> None:
 
 
 def test_records_deleted_by_retention_count_as_lost() -> None:
-    bench, _, topic_uuid = office()
+    bench, _, topic_uuid = group_broker()
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     user.settle(topic_uuid, [1, 2])
     body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
-    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    bench.request(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
     bench.advance(6_000)
     row = described(bench).partitions[0]
     assert (row.committed, row.lost) == (5, 4)
@@ -148,19 +148,19 @@ def test_records_deleted_by_retention_count_as_lost() -> None:
 
 def test_unreported_retention_gap_is_seen_by_the_next_owner() -> None:
     """Otherwise the committed offset would silently move past the deleted records."""
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
-    first, second = User(bench, "a"), User(bench, "b")
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
     first.join()
     first.begin()
     first.settle(topic_uuid, [0, 1])
-    first.beat(epoch=g.LEAVING)
+    first.heartbeat(epoch=g.LEAVING)
     body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
-    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
-    joined = second.send_beat(0, epoch=g.JOINING, topics=[TOPIC], settings=g.GroupSettings())
+    bench.request(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    joined = second.send_heartbeat(0, epoch=g.JOINING, topics=[TOPIC], settings=g.GroupSettings())
     bench.advance(6_000)
-    second.heard(joined)
-    second.beat()
+    second.apply_response(joined)
+    second.heartbeat()
     (grant,) = second.held.values()
     assert grant.ledger is not None
     assert grant.ledger.committed == 1
@@ -169,13 +169,13 @@ def test_unreported_retention_gap_is_seen_by_the_next_owner() -> None:
     assert (row.committed, row.lost) == (5, 4)
 
 
-@pytest.mark.parametrize(("alone", "offset"), [(g.NO_OFFSET, 1), (g.NO_LOT, 0)])
+@pytest.mark.parametrize(("alone", "offset"), [(g.NO_OFFSET, 1), (g.END_ISOLATION_BATCH, 0)])
 def test_released_isolation_batch_is_not_dead_lettered_by_the_next_crash(
     alone: int, offset: int
 ) -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 3)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(session_timeout_ms=1_000, max_attempts=1)
     user.begin()
     user.settle(topic_uuid, alone=0)
@@ -188,9 +188,9 @@ def test_released_isolation_batch_is_not_dead_lettered_by_the_next_crash(
 def test_leases_and_isolation_batches_can_be_acked_without_a_leader(
     mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 20)
-    user = User(bench, "a")
+    user = ScriptedMember(bench, "a")
     user.join(group_mode=mode, session_timeout_ms=1_000)
     user.begin()
     bench.advance(60)
@@ -200,12 +200,12 @@ def test_leases_and_isolation_batches_can_be_acked_without_a_leader(
     else:
         user.settle(topic_uuid, handed_end=8)
         bench.advance(1_100)
-        user = User(bench, "b")
+        user = ScriptedMember(bench, "b")
         user.join()
-    monkeypatch.setattr(EndsBook, "known", lambda _book, _key: None)
+    monkeypatch.setattr(LogEndTracker, "known", lambda _book, _key: None)
     if mode == "ordered":
         assert user.settle(topic_uuid, alone=0).alone_end == 1
-        assert user.settle(topic_uuid, alone=g.NO_LOT).error is None
+        assert user.settle(topic_uuid, alone=g.END_ISOLATION_BATCH).error is None
     assert user.settle(topic_uuid, [0, 7]).committed == 7
     beyond = user.send_settle(topic_uuid, [7, 9])
     bench.settle()
@@ -213,9 +213,9 @@ def test_leases_and_isolation_batches_can_be_acked_without_a_leader(
 
 
 def test_unavailable_partition_delays_other_acks_in_the_request_only_briefly() -> None:
-    bench, _, topic_uuid = office(2)
+    bench, _, topic_uuid = group_broker(2)
     fill(bench, 5, 1)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))

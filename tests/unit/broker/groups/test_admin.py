@@ -12,32 +12,32 @@ from ringlog.client.errors import (
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups.group_broker import (
     GROUP,
     TOPIC,
-    User,
+    ScriptedMember,
     committed,
     described,
     fill,
+    group_broker,
     nack,
-    office,
 )
 
 
 def test_reset_needs_an_empty_group_or_force_and_notifies_the_owner() -> None:
-    bench, _, topic_uuid = office(2)
+    bench, _, topic_uuid = group_broker(2)
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 4)], force=False)
     with pytest.raises(GroupNotEmpty, match="has 1 member and"):
-        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+        bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
     body.force = True
-    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
     before = user.epoch
-    user.beat()
+    user.heartbeat()
     assert user.epoch > before
     grant = user.held[topic_uuid, 0]
     assert grant.ledger is not None
@@ -48,21 +48,21 @@ def test_reset_needs_an_empty_group_or_force_and_notifies_the_owner() -> None:
 
 
 def test_reset_with_a_duplicate_partition_is_rejected_and_logs_nothing() -> None:
-    bench, _, topic_uuid = office(2)
-    user = User(bench)
+    bench, _, topic_uuid = group_broker(2)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     rows = [ga.ResetPartition(0, 0), ga.ResetPartition(0, 0)]
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
     with pytest.raises(InvalidRequest, match="partition 0 is listed twice"):
-        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+        bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
 def test_rejects_without_dead_letters_are_counted() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 3)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(dead_letter_topic="")
     user.begin()
     assert user.settle(topic_uuid, [0, 1], [nack(1, 1, kind=g.REJECT)]).error is None
@@ -71,37 +71,37 @@ def test_rejects_without_dead_letters_are_counted() -> None:
 
 
 def test_settings_can_be_altered_but_the_mode_only_while_empty() -> None:
-    bench, _, _ = office()
-    user = User(bench)
+    bench, _, _ = group_broker()
+    user = ScriptedMember(bench)
     user.join()
     body = ga.AlterGroupRequest(GROUP, g.GroupSettings(max_attempts=9))
-    bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+    bench.request(m.ApiKey.ALTER_GROUP, body, m.Done)
     assert described(bench).settings.max_attempts == 9
     shared = ga.AlterGroupRequest(GROUP, g.GroupSettings(group_mode="shared"))
     with pytest.raises(GroupNotEmpty):
-        bench.ask(m.ApiKey.ALTER_GROUP, shared, m.Done)
-    user.beat(epoch=g.LEAVING)
-    bench.ask(m.ApiKey.ALTER_GROUP, shared, m.Done)
+        bench.request(m.ApiKey.ALTER_GROUP, shared, m.Done)
+    user.heartbeat(epoch=g.LEAVING)
+    bench.request(m.ApiKey.ALTER_GROUP, shared, m.Done)
     assert described(bench).settings.group_mode == "shared"
 
 
 def test_recreated_topic_does_not_report_the_old_offsets() -> None:
-    bench, _, old = office(1)
+    bench, _, old = group_broker(1)
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin(7)
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     assert committed(bench) == {0: 7}
     bench.delete(TOPIC)
     bench.advance(1_000)
-    user.beat(owned=[])
+    user.heartbeat(owned=[])
     found = described(bench)
     assert (found.health, found.partitions) == ("stuck", [])
     assert "subscribed topic 'orders' does not exist" in found.why
     new = bench.create(TOPIC, 1)
     bench.advance(2_000)
-    user.beat()
+    user.heartbeat()
     assert list(user.held) == [(new, 0)] != [(old, 0)]
     assert committed(bench) == {}
     found = described(bench)
@@ -111,11 +111,11 @@ def test_recreated_topic_does_not_report_the_old_offsets() -> None:
 
 
 def test_description_includes_partitions_added_while_the_group_was_empty() -> None:
-    bench, _, old = office(1)
-    user = User(bench)
+    bench, _, old = group_broker(1)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
-    user.beat(g.LEAVING)
+    user.heartbeat(g.LEAVING)
 
     def told() -> list[tuple[bytes, int, int]]:
         rows = described(bench).partitions
@@ -123,7 +123,7 @@ def test_description_includes_partitions_added_while_the_group_was_empty() -> No
         return [(row.topic_uuid, row.partition, row.committed) for row in rows]
 
     bench.create("other", 1)
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
     assert told() == [(old, 0, 0), (old, 1, 0)]
     bench.delete(TOPIC)
     bench.advance(2_000)
@@ -133,58 +133,58 @@ def test_description_includes_partitions_added_while_the_group_was_empty() -> No
 
 
 def test_description_includes_partitions_without_offsets() -> None:
-    bench, _, _ = office(2)
-    User(bench).join(group_mode="shared")
+    bench, _, _ = group_broker(2)
+    ScriptedMember(bench).join(group_mode="shared")
     rows = described(bench).partitions
     assert [(row.partition, row.committed) for row in rows] == [(0, -1), (1, -1)]
 
 
 def test_only_an_empty_group_can_be_deleted() -> None:
-    bench, _, _ = office()
-    user = User(bench)
+    bench, _, _ = group_broker()
+    user = ScriptedMember(bench)
     user.join()
     body = ga.DeleteGroupRequest(GROUP)
     with pytest.raises(GroupNotEmpty):
-        bench.ask(m.ApiKey.DELETE_GROUP, body, m.Done)
-    user.beat(epoch=g.LEAVING)
-    bench.ask(m.ApiKey.DELETE_GROUP, body, m.Done)
+        bench.request(m.ApiKey.DELETE_GROUP, body, m.Done)
+    user.heartbeat(epoch=g.LEAVING)
+    bench.request(m.ApiKey.DELETE_GROUP, body, m.Done)
     with pytest.raises(UnknownGroup, match="ringlog group list"):
         described(bench)
 
 
 def test_reset_of_a_recreated_topic_is_rejected() -> None:
-    bench, _, _ = office()
-    User(bench).join()
+    bench, _, _ = group_broker()
+    ScriptedMember(bench).join()
     body = ga.ResetGroupRequest(GROUP, TOPIC, bytes(16), [ga.ResetPartition(0, 0)], force=True)
     with pytest.raises(StaleTopic):
-        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+        bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
 def test_returned_records_are_not_counted_as_retrying() -> None:
-    bench, _, topic_uuid = office()
+    bench, _, topic_uuid = group_broker()
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
-    user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.GIVEN_BACK)])
-    user.settle(topic_uuid, [], [nack(1, 2, kind=g.GIVEN_BACK)])  # this record failed earlier
+    user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.RELEASED)])
+    user.settle(topic_uuid, [], [nack(1, 2, kind=g.RELEASED)])  # this record failed earlier
     assert described(bench).partitions[0].retrying == 2
 
 
 def test_shared_dead_letter_topic_is_rejected_before_offsets_exist() -> None:
-    bench, _, _ = office()
+    bench, _, _ = group_broker()
     bench.create("other")
-    User(bench).join(TOPIC, "other")
+    ScriptedMember(bench).join(TOPIC, "other")
     body = ga.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="letters"))
     with pytest.raises(InvalidGroup, match="several topics"):
-        bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+        bench.request(m.ApiKey.ALTER_GROUP, body, m.Done)
 
 
 def test_shared_dead_letter_topic_is_rejected_across_members() -> None:
-    bench, _, _ = office()
+    bench, _, _ = group_broker()
     bench.create("other")
-    first = User(bench)
+    first = ScriptedMember(bench)
     first.join(TOPIC, dead_letter_topic="letters")
     with pytest.raises(InvalidGroup, match="several topics"):
-        User(bench, "b").join("other")
-    first.beat(topics=["other"])
+        ScriptedMember(bench, "b").join("other")
+    first.heartbeat(topics=["other"])

@@ -2,30 +2,36 @@
 
 import pytest
 
-from ringlog.broker.groups.log import Ended, GroupLog
+from ringlog.broker.groups.log import GroupLog, OnDone
 from ringlog.client.errors import Busy, NotLeader
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from tests.unit.broker.groups.office_bench import GROUP, User, described, fill, office
+from tests.unit.broker.groups.group_broker import (
+    GROUP,
+    ScriptedMember,
+    described,
+    fill,
+    group_broker,
+)
 
 
 def test_reply_waits_for_the_commit() -> None:
-    bench, _, _ = office()
-    user = User(bench)
+    bench, _, _ = group_broker()
+    user = ScriptedMember(bench)
     bench.hold_flushes = True
-    reply = user.send_beat(0, epoch=g.JOINING, topics=["orders"])
+    reply = user.send_heartbeat(0, epoch=g.JOINING, topics=["orders"])
     bench.settle()
     assert not reply.done
     bench.hold_flushes = False
     bench.settle()
-    assert user.heard(reply).member_epoch > 0
+    assert user.apply_response(reply).member_epoch > 0
 
 
 def test_read_waits_for_earlier_appends_to_commit() -> None:
-    bench, _, topic_uuid = office()
+    bench, _, topic_uuid = group_broker()
     fill(bench, 7)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     bench.hold_flushes = True
@@ -45,9 +51,9 @@ def test_read_waits_for_earlier_appends_to_commit() -> None:
 def test_read_waits_for_leadership_confirmation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench, _, _ = office()
-    User(bench).join()
-    asked: list[Ended] = []
+    bench, _, _ = group_broker()
+    ScriptedMember(bench).join()
+    asked: list[OnDone] = []
     monkeypatch.setattr(GroupLog, "confirm", lambda _log, callback: asked.append(callback))
     replies = [bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP)) for _ in "ab"]
     bench.settle()
@@ -61,8 +67,8 @@ def test_read_waits_for_leadership_confirmation(
 
 
 def test_failed_append_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench, _, _ = office()
-    User(bench).join()
+    bench, _, _ = group_broker()
+    ScriptedMember(bench).join()
 
     def refuse(_log: GroupLog, _group_id: str, _commands: object) -> None:
         raise Busy("no room")
@@ -70,5 +76,5 @@ def test_failed_append_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(GroupLog, "append", refuse)
         with pytest.raises(Busy):
-            User(bench, "other").join()
+            ScriptedMember(bench, "other").join()
     assert [row.member_id for row in described(bench).members] == ["m"]

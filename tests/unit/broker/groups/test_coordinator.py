@@ -2,33 +2,33 @@
 
 import pytest
 
-from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
+from ringlog.broker.groups.coordinator import EXPIRY_INTERVAL_MS
 from ringlog.client.errors import BrokerStopping, UnknownGroup
 from ringlog.client.protocol import groups as g
 from ringlog.registry.interface import Membership
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups.group_broker import (
     TOPIC,
-    User,
-    again,
+    ScriptedMember,
     committed,
     described,
     fill,
+    group_broker,
     nack,
-    office,
+    restart_after_crash,
 )
 
 
 def test_state_survives_a_crash_and_members_need_not_rejoin() -> None:
-    bench, courier, topic_uuid = office()
+    bench, client, topic_uuid = group_broker()
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(retry_backoff_ms=60_000, retry_backoff_max_ms=60_000)
     user.begin()
     user.settle(topic_uuid, [0, 2, 4, 6], [nack(3, 1)])
     before = described(bench)
-    after = again(bench, courier)
+    after = restart_after_crash(bench, client)
     user.bench = after
-    user.beat()
+    user.heartbeat()
     found = described(after)
     assert found.settings == before.settings
     assert found.partitions[0].committed == 2
@@ -38,11 +38,11 @@ def test_state_survives_a_crash_and_members_need_not_rejoin() -> None:
 
 
 def test_empty_group_is_deleted_when_its_offsets_expire() -> None:
-    bench, _, _ = office(group_offsets_retention_ms=3_600_000)
-    user = User(bench)
+    bench, _, _ = group_broker(group_offsets_retention_ms=3_600_000)
+    user = ScriptedMember(bench)
     user.join()
     bench.advance(8_000)
-    user.beat(epoch=g.LEAVING)
+    user.heartbeat(epoch=g.LEAVING)
     bench.advance(3_000_000)
     assert described(bench).state == "empty"
     bench.advance(1_300_000)
@@ -53,31 +53,31 @@ def test_empty_group_is_deleted_when_its_offsets_expire() -> None:
 def test_deleted_topic_is_forgotten_only_while_the_registry_is_connected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench, courier, _ = office(2)
+    bench, client, _ = group_broker(2)
     for number in (0, 1):
         fill(bench, 3, number)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin(3)
     bench.delete(TOPIC)
-    user.beat(epoch=g.LEAVING)
+    user.heartbeat(epoch=g.LEAVING)
     with monkeypatch.context() as patch:
         away = Membership((), connected=False)
         patch.setattr(bench.registry, "membership", lambda: away)
-        bench.advance(EXPIRY_EVERY_MS)
+        bench.advance(EXPIRY_INTERVAL_MS)
         assert committed(bench) == {0: 3, 1: 3}
-    bench.advance(EXPIRY_EVERY_MS)
+    bench.advance(EXPIRY_INTERVAL_MS)
     assert committed(bench) == {}
-    assert committed(again(bench, courier)) == {}
+    assert committed(restart_after_crash(bench, client)) == {}
 
 
 def test_stopping_broker_answers_waiting_requests() -> None:
-    bench, courier, _ = office()
-    user = User(bench)
+    bench, client, _ = group_broker()
+    user = ScriptedMember(bench)
     user.join()
-    user.beat(owned=user.owned())
-    waiting = user.send_beat(5_000)
+    user.heartbeat(owned=user.owned())
+    waiting = user.send_heartbeat(5_000)
     bench.settle()
     bench.stop()
     assert isinstance(waiting.error, BrokerStopping)
-    assert courier.closed
+    assert client.closed

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.groups.coordinator import EXPIRY_EVERY_MS
-from ringlog.broker.groups.dead_letter_writer import FIRST_PAUSE_MS, LONGEST_PAUSE_MS
+from ringlog.broker.groups.coordinator import EXPIRY_INTERVAL_MS
+from ringlog.broker.groups.dead_letter_writer import INITIAL_BACKOFF_MS, MAX_BACKOFF_MS
 from ringlog.broker.groups.heartbeats import HEALTH_AGE_MS
 from ringlog.client.errors import Busy, DeadLetterTopicTaken, DiskFull, InvalidGroup, UnknownGroup
 from ringlog.client.protocol import group_admin as ga
@@ -15,17 +15,17 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.simulator.disk.crash_images import CrashMode
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups.group_broker import (
     GROUP,
     TOPIC,
-    User,
-    again,
+    ScriptedMember,
     committed,
     described,
     fill,
+    group_broker,
     nack,
-    office,
     records_of,
+    restart_after_crash,
 )
 
 DLQ = f"{TOPIC}.{GROUP}.dlq"
@@ -36,9 +36,9 @@ def refuse_copies(body: m.Message) -> DiskFull | None:
 
 
 def test_nacked_record_is_retried_and_finally_dead_lettered() -> None:
-    bench, _, topic_uuid = office()
+    bench, _, topic_uuid = group_broker()
     fill(bench, 6)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=2, retry_backoff_ms=100)
     user.begin()
     result = user.settle(topic_uuid, [0, 2], [nack(2, 1)])
@@ -47,9 +47,9 @@ def test_nacked_record_is_retried_and_finally_dead_lettered() -> None:
     assert user.settle(topic_uuid, [], [nack(2, 1)]).parking == []
     assert user.settle(topic_uuid, [3, 6], [nack(2, 2)]).parking == [2, 3]
     bench.advance(50)
-    (letter,) = records_of(bench, DLQ)
-    headers = dict(letter.headers)
-    assert (letter.key, letter.value, headers["h"]) == (b"k2", b"2", b"x")
+    (dead_letter,) = records_of(bench, DLQ)
+    headers = dict(dead_letter.headers)
+    assert (dead_letter.key, dead_letter.value, headers["h"]) == (b"k2", b"2", b"x")
     assert headers["ringlog.dlq.offset"] == b"2"
     assert headers["ringlog.dlq.attempts"] == b"2"
     assert headers["ringlog.dlq.reason"] == b"no good"
@@ -59,14 +59,14 @@ def test_nacked_record_is_retried_and_finally_dead_lettered() -> None:
 
 @pytest.mark.parametrize(("setting", "name"), [("auto", DLQ), ("letters", "letters")])
 def test_first_dead_letter_creates_the_topic(setting: str, name: str) -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 3)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1, dead_letter_topic=setting)
     user.begin()
     user.settle(topic_uuid, [0, 1])
     bench.advance(60_000)
-    user.beat(epoch=g.LEAVING)
+    user.heartbeat(epoch=g.LEAVING)
     user.join()
     assert name not in bench.registry.view().topics
     user.settle(topic_uuid, [], [nack(1, 1), nack(2, 1)])
@@ -77,10 +77,10 @@ def test_first_dead_letter_creates_the_topic(setting: str, name: str) -> None:
 
 
 def test_failed_topic_creation_blocks_the_record_and_is_reported() -> None:
-    bench, _, topic_uuid = office(1, max_topics=3)
+    bench, _, topic_uuid = group_broker(1, max_topics=3)
     bench.create("other")
     fill(bench, 3)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [1, 3], [nack(0, 1)])
@@ -90,15 +90,15 @@ def test_failed_topic_creation_blocks_the_record_and_is_reported() -> None:
     assert (found.health, row.committed, row.parking) == ("stuck", 0, 1)
     assert f"grow dead-letter topic '{DLQ}': there are 3 topics, max_topics is 3" in found.why
     bench.delete("other")
-    bench.advance(LONGEST_PAUSE_MS)
+    bench.advance(MAX_BACKOFF_MS)
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
     assert described(bench).partitions[0].committed == 3
 
 
 def test_join_is_rejected_if_the_dead_letter_topic_name_is_taken() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     bench.create(DLQ)
-    user = User(bench)
+    user = ScriptedMember(bench)
     with pytest.raises(DeadLetterTopicTaken, match="is not a dead-letter topic"):
         user.join()
     with pytest.raises(UnknownGroup):
@@ -107,31 +107,31 @@ def test_join_is_rejected_if_the_dead_letter_topic_name_is_taken() -> None:
     user.begin()
     body = ga.AlterGroupRequest(GROUP, g.GroupSettings(dead_letter_topic="auto"))
     with pytest.raises(DeadLetterTopicTaken):
-        bench.ask(m.ApiKey.ALTER_GROUP, body, m.Done)
+        bench.request(m.ApiKey.ALTER_GROUP, body, m.Done)
     assert described(bench).settings.dead_letter_topic == "letters"
 
 
 def test_dead_letter_check_applies_only_to_new_subscriptions() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     bench.create("t" * 240)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     bench.create(DLQ)
     with pytest.raises(InvalidGroup, match="252 characters"):
-        user.beat(topics=[TOPIC, "t" * 240])
-    assert user.beat(epoch=g.JOINING, topics=[TOPIC]).health == "ok"
+        user.heartbeat(topics=[TOPIC, "t" * 240])
+    assert user.heartbeat(epoch=g.JOINING, topics=[TOPIC]).health == "ok"
 
 
 def test_dead_letters_with_an_invalid_topic_name_wait_and_are_reported() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     long = "t" * 240
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(TOPIC, long, max_attempts=1)  # the topic does not exist yet, so it is not checked
     topic_uuid = bench.create(long)
     bench.produce(encode_batch([b"0"]), topic=long)
     bench.advance(100)
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(1_000)
@@ -139,15 +139,15 @@ def test_dead_letters_with_an_invalid_topic_name_wait_and_are_reported() -> None
 
 
 def test_dead_letters_of_added_partitions_are_stored() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 1)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 3, 10_000), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 3, 10_000), m.Done)
     bench.advance(100)
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     user.begin()
     fill(bench, 1, partition=2)
     user.settle(topic_uuid, [], [nack(0, 1)], partition=2)
@@ -157,10 +157,10 @@ def test_dead_letters_of_added_partitions_are_stored() -> None:
 
 
 def test_record_that_only_fits_compressed_is_dead_lettered() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     topic_uuid = bench.create("small", max_message_bytes="20000")
     bench.produce(encode_batch([b"y" * 1_000_000], compression="lz4"), topic="small")
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join("small")
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1, kind=g.REJECT)])
@@ -169,30 +169,33 @@ def test_record_that_only_fits_compressed_is_dead_lettered() -> None:
 
 
 def test_oversized_dead_letter_reports_the_setting_to_raise() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     topic_uuid = bench.create("small", max_message_bytes="20000")
     request = g.PrepareGroupRequest(GROUP, ["small"], "auto", 10_000)
-    bench.ask(m.ApiKey.PREPARE_GROUP, request, g.PrepareGroupResponse)
+    bench.request(m.ApiKey.PREPARE_GROUP, request, g.PrepareGroupResponse)
     bench.alter("small", max_message_bytes="500000")
     value = random.Random(1).randbytes(300_000)
     bench.produce(encode_batch([value]), topic="small")
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join("small")
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1, kind=g.REJECT)])
     bench.advance(1_000)
-    letters = f"small.{GROUP}.dlq"
-    assert described(bench).hint == f"ringlog topic alter {letters} --config max.message.bytes=MORE"
-    bench.alter(letters, max_message_bytes="500000")
-    user.beat()
-    bench.advance(LONGEST_PAUSE_MS)
-    assert [row.value for row in records_of(bench, letters)] == [value]
+    dead_letter_topic = f"small.{GROUP}.dlq"
+    assert (
+        described(bench).hint
+        == f"ringlog topic alter {dead_letter_topic} --config max.message.bytes=MORE"
+    )
+    bench.alter(dead_letter_topic, max_message_bytes="500000")
+    user.heartbeat()
+    bench.advance(MAX_BACKOFF_MS)
+    assert [row.value for row in records_of(bench, dead_letter_topic)] == [value]
 
 
 def test_deleted_dead_letter_topic_is_recreated() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 2)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
@@ -205,19 +208,17 @@ def test_deleted_dead_letter_topic_is_recreated() -> None:
 
 
 def test_dead_letters_resume_when_the_broker_learns_of_their_source_topic() -> None:
-    bench, courier, topic_uuid = office(1)
+    bench, client, topic_uuid = group_broker(1)
     fill(bench, 1)
-    courier.refuse = lambda body: (
-        DiskFull("no room") if isinstance(body, m.ProduceRequest) else None
-    )
-    user = User(bench)
+    client.refuse = lambda body: DiskFull("no room") if isinstance(body, m.ProduceRequest) else None
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.core._groups._uuids = frozenset()  # as on a broker with a stale registry view
-    bench.advance(LONGEST_PAUSE_MS)
-    courier.refuse = lambda _body: None
-    bench.advance(LONGEST_PAUSE_MS)
+    bench.advance(MAX_BACKOFF_MS)
+    client.refuse = lambda _body: None
+    bench.advance(MAX_BACKOFF_MS)
     assert records_of(bench, DLQ) == []
     bench.create("other")
     bench.advance(1_000)
@@ -225,9 +226,9 @@ def test_dead_letters_resume_when_the_broker_learns_of_their_source_topic() -> N
 
 
 def test_dead_letters_never_go_to_an_unrelated_topic() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 1)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     bench.create(DLQ)
@@ -236,17 +237,17 @@ def test_dead_letters_never_go_to_an_unrelated_topic() -> None:
     assert records_of(bench, DLQ) == []
     assert f"topic '{DLQ}' is not a dead-letter topic" in described(bench).why
     bench.delete(DLQ)
-    user.beat()
-    bench.advance(LONGEST_PAUSE_MS)
-    user.beat()
-    bench.advance(LONGEST_PAUSE_MS)
+    user.heartbeat()
+    bench.advance(MAX_BACKOFF_MS)
+    user.heartbeat()
+    bench.advance(MAX_BACKOFF_MS)
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
 
 
 def test_recreated_topic_does_not_reuse_the_old_dead_letter_topic() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 1)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
@@ -255,8 +256,8 @@ def test_recreated_topic_does_not_reuse_the_old_dead_letter_topic() -> None:
     topic_uuid = bench.create(TOPIC)
     fill(bench, 1)
     bench.advance(100)
-    user.beat(owned=[])
-    user.beat()
+    user.heartbeat(owned=[])
+    user.heartbeat()
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(2_000)
@@ -270,53 +271,51 @@ def test_recreated_topic_does_not_reuse_the_old_dead_letter_topic() -> None:
     assert f"topic '{DLQ}' holds the dead letters of {old}" in found.why
     assert f"ringlog topic delete {DLQ}" in found.hint
     bench.delete(DLQ)
-    user.beat()
-    bench.advance(2 * LONGEST_PAUSE_MS)
+    user.heartbeat()
+    bench.advance(2 * MAX_BACKOFF_MS)
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
 
 
 def test_dead_letters_of_a_deleted_topic_block_nothing() -> None:
-    bench, courier, topic_uuid = office(1)
+    bench, client, topic_uuid = group_broker(1)
     fill(bench, 1)
-    courier.refuse = lambda body: (
-        DiskFull("no room") if isinstance(body, m.ProduceRequest) else None
-    )
-    user = User(bench)
+    client.refuse = lambda body: DiskFull("no room") if isinstance(body, m.ProduceRequest) else None
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(1_000)
     assert "cannot be dead-lettered" in described(bench).why
     bench.delete(TOPIC)
-    user.beat(epoch=g.LEAVING)
-    bench.advance(LONGEST_PAUSE_MS)
+    user.heartbeat(epoch=g.LEAVING)
+    bench.advance(MAX_BACKOFF_MS)
     assert described(bench).health == "ok"
-    asked = len(courier.asked)
-    bench.advance(EXPIRY_EVERY_MS)
-    assert len(courier.asked) == asked
+    asked = len(client.asked)
+    bench.advance(EXPIRY_INTERVAL_MS)
+    assert len(client.asked) == asked
     assert committed(bench) == {}
 
 
 def test_waiting_heartbeats_report_dead_letter_failures_within_a_second() -> None:
-    bench, courier, topic_uuid = office(1)
+    bench, client, topic_uuid = group_broker(1)
     fill(bench, 1)
-    courier.refuse = refuse_copies
-    user = User(bench)
+    client.refuse = refuse_copies
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
-    user.beat(owned=user.owned())
-    waiting = user.send_beat(5_000)
+    user.heartbeat(owned=user.owned())
+    waiting = user.send_heartbeat(5_000)
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(HEALTH_AGE_MS)
-    assert user.heard(waiting).health == "stuck"
+    assert user.apply_response(waiting).health == "stuck"
 
 
 def test_unwritable_dead_letter_topic_blocks_the_record_and_is_reported() -> None:
-    bench, courier, topic_uuid = office()
+    bench, client, topic_uuid = group_broker()
     fill(bench, 3)
 
-    courier.refuse = refuse_copies
-    user = User(bench)
+    client.refuse = refuse_copies
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [1, 3], [nack(0, 1)])
@@ -324,8 +323,8 @@ def test_unwritable_dead_letter_topic_blocks_the_record_and_is_reported() -> Non
     found = described(bench)
     assert (found.health, found.partitions[0].committed) == ("stuck", 0)
     assert "cannot be dead-lettered: no room" in found.why
-    assert user.beat().health == "stuck"
-    courier.refuse = lambda _body: None
+    assert user.heartbeat().health == "stuck"
+    client.refuse = lambda _body: None
     bench.advance(6_000)
     assert described(bench).partitions[0].committed == 3
     assert len(records_of(bench, DLQ)) == 1
@@ -333,9 +332,9 @@ def test_unwritable_dead_letter_topic_blocks_the_record_and_is_reported() -> Non
 
 @pytest.mark.parametrize("at", ["begun", "made", "numbered", "written"])
 def test_copy_started_by_a_previous_coordinator_is_stored_once(at: str) -> None:
-    bench, courier, topic_uuid = office()
+    bench, courier, topic_uuid = group_broker()
     fill(bench, 3)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
 
@@ -368,28 +367,28 @@ def test_copy_started_by_a_previous_coordinator_is_stored_once(at: str) -> None:
 
     def live_until_then() -> None:
         user.settle(topic_uuid, [], [nack(0, 1)])
-        bench.advance(FIRST_PAUSE_MS)
+        bench.advance(INITIAL_BACKOFF_MS)
 
     with pytest.raises(Lost):
         live_until_then()
     courier.refuse = lambda _body: None
-    after = again(bench, courier, CrashMode.SURVIVE_ALL)
+    after = restart_after_crash(bench, courier, CrashMode.SURVIVE_ALL)
     after.advance(1_000)
     assert len(records_of(after, DLQ)) == 1
     assert described(after).partitions[0].committed == 1
 
 
 def test_clock_set_back_delays_neither_retries_nor_dead_letters() -> None:
-    bench, courier, topic_uuid = office()
+    bench, client, topic_uuid = group_broker()
     fill(bench, 3)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(max_attempts=2, retry_backoff_ms=100)
     user.begin()
     user.settle(topic_uuid, [0, 1], [nack(1, 1)])
     bench.wall_ms -= 7_200_000
-    after = again(bench, courier, CrashMode.SURVIVE_ALL)
+    after = restart_after_crash(bench, client, CrashMode.SURVIVE_ALL)
     user.bench = after
-    user.beat(epoch=g.LEAVING)
+    user.heartbeat(epoch=g.LEAVING)
     user.join()
     ledger = user.held[topic_uuid, 0].ledger
     assert ledger is not None
@@ -405,9 +404,9 @@ def test_clock_set_back_delays_neither_retries_nor_dead_letters() -> None:
 def test_copy_for_a_deleted_group_does_not_block_a_new_group_with_its_id(
     monkeypatch: pytest.MonkeyPatch, step: type[m.Message], *, is_answered: bool
 ) -> None:
-    bench, courier, topic_uuid = office(1)
+    bench, client, topic_uuid = group_broker(1)
     fill(bench, 2)
-    ask = courier.ask
+    ask = client.request
     slow: list[Callable[[], None]] = []
 
     def hold_back(*asked: Any, **named: Any) -> None:
@@ -417,16 +416,16 @@ def test_copy_for_a_deleted_group_does_not_block_a_new_group_with_its_id(
             ask(*asked, **named)
 
     def reject(offset: int) -> None:
-        user = User(bench)
+        user = ScriptedMember(bench)
         user.join()
         user.begin()
         user.settle(topic_uuid, [], [nack(offset, 1, kind=g.REJECT)])
         bench.advance(1_000)
-        user.beat(epoch=g.LEAVING)
+        user.heartbeat(epoch=g.LEAVING)
 
-    monkeypatch.setattr(courier, "ask", hold_back)
+    monkeypatch.setattr(client, "request", hold_back)
     reject(0)
-    bench.ask(m.ApiKey.DELETE_GROUP, ga.DeleteGroupRequest(GROUP), m.Done)
+    bench.request(m.ApiKey.DELETE_GROUP, ga.DeleteGroupRequest(GROUP), m.Done)
     if is_answered:
         slow[0]()
         bench.settle()
@@ -436,10 +435,10 @@ def test_copy_for_a_deleted_group_does_not_block_a_new_group_with_its_id(
 
 
 def test_backpressure_on_dead_letters_is_reported_as_waiting() -> None:
-    bench, courier, topic_uuid = office(1)
+    bench, client, topic_uuid = group_broker(1)
     fill(bench, 1)
-    courier.refuse = lambda body: Busy("much") if isinstance(body, m.ProduceRequest) else None
-    user = User(bench)
+    client.refuse = lambda body: Busy("much") if isinstance(body, m.ProduceRequest) else None
+    user = ScriptedMember(bench)
     user.join(max_attempts=1)
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])

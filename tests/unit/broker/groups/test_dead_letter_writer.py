@@ -8,16 +8,16 @@ import pytest
 
 from ringlog.broker.groups import dead_letter_writer
 from ringlog.broker.groups.dead_letter_writer import (
-    FIRST_PAUSE_MS,
-    LONGEST_PAUSE_MS,
-    SILENCE_MS,
+    INITIAL_BACKOFF_MS,
+    MAX_BACKOFF_MS,
+    SLOW_RESPONSE_MS,
     STEP_TIMEOUT_MS,
-    Letter,
-    Numbers,
-    Parker,
-    copy_of,
+    DeadLetter,
+    DeadLetterWriter,
+    ProducerSequence,
+    encode_dead_letter,
 )
-from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.broker.network.internal_client import OnResponse
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.client.errors import (
     DiskFull,
@@ -30,7 +30,7 @@ from ringlog.client.errors import (
     RinglogError,
     UnknownTopic,
 )
-from ringlog.client.network.requests import Answer, Route
+from ringlog.client.network.requests import Response, Route
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.storage.errors import StorageError
@@ -50,14 +50,14 @@ class World:
         self.timers = TimerHeap()
         self.waiting = list(offsets)
         self.has_topic = True
-        self.numbers: dict[int, Numbers] = {}
+        self.numbers: dict[int, ProducerSequence] = {}
         self.log: list[str] = []
         self.troubled_groups: list[str] = []
         self.refreshed: list[list[str]] = []
-        self.asked: list[tuple[m.Message, Sequence[Buffer], OnAnswer]] = []
+        self.asked: list[tuple[m.Message, Sequence[Buffer], OnResponse]] = []
         self.numbering: list[Callable[[RinglogError | None], None]] = []
         self.begin: Callable[[Callable[[], None]], None] = lambda job: job()
-        self.parker = Parker(self, self, self, random.Random(1))
+        self.parker = DeadLetterWriter(self, self, self, random.Random(1))
 
     def run(
         self, topic: str, fn: Callable[[], Any], on_done: Callable[[Any, Exception | None], None]
@@ -86,14 +86,14 @@ class World:
         self.clock_ms += by_ms
         self.timers.run_due(self.clock_ms)
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: m.Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         del route, timeout_ms
         self.asked.append((body, frames, on_done))
@@ -104,51 +104,56 @@ class World:
     def close(self) -> None:
         """Do nothing."""
 
-    def next_letter(self, group_id: str, topic_uuid: bytes, partition: int) -> Letter | None:
+    def next_dead_letter(
+        self, group_id: str, topic_uuid: bytes, partition: int
+    ) -> DeadLetter | None:
         if not self.waiting:
             return None
         offset = self.waiting[0]
         numbers = self.numbers.get(offset)
         where = ("t", topic_uuid, partition, offset)
         why = (4, "no good", "m", 1_000)
-        return Letter(*where, group_id, "t.g.dlq", *why, numbers, has_topic=self.has_topic)
+        return DeadLetter(*where, group_id, "t.g.dlq", *why, numbers, has_topic=self.has_topic)
 
-    def number_copy(
-        self, letter: Letter, numbers: Numbers, on_done: Callable[[RinglogError | None], None]
+    def log_sequence(
+        self,
+        dead_letter: DeadLetter,
+        numbers: ProducerSequence,
+        on_done: Callable[[RinglogError | None], None],
     ) -> None:
-        self.numbers[letter.offset] = numbers
-        self.log.append(f"number {letter.offset}")
+        self.numbers[dead_letter.offset] = numbers
+        self.log.append(f"number {dead_letter.offset}")
         self.numbering.append(on_done)
 
-    def parked(self, letter: Letter) -> None:
-        self.waiting.remove(letter.offset)
-        self.log.append(f"parked {letter.offset}")
+    def on_stored(self, dead_letter: DeadLetter) -> None:
+        self.waiting.remove(dead_letter.offset)
+        self.log.append(f"parked {dead_letter.offset}")
 
-    def gone(self, letter: Letter, log_start: int) -> None:
-        self.waiting.remove(letter.offset)
+    def on_expired(self, dead_letter: DeadLetter, log_start: int) -> None:
+        self.waiting.remove(dead_letter.offset)
         self.log.append(f"gone below {log_start}")
 
-    def unread(self, letter: Letter) -> None:
+    def on_read_failed(self, dead_letter: DeadLetter) -> None:
         """Do nothing, since these tests never truncate a log."""
 
-    def troubled(self, group_id: str) -> None:
+    def on_failure(self, group_id: str) -> None:
         self.troubled_groups.append(group_id)
 
     def look(self) -> None:
-        self.parker.look(self, "g", UUID, 0)
+        self.parker.start(self, "g", UUID, 0)
 
     def read(self, frame: bytes = SOURCE) -> None:
         _, _, on_done = self.asked.pop()
-        on_done(Answer(body=m.FetchResponse([m.FetchResult(9, 0, 0)]), frames=[frame]))
+        on_done(Response(body=m.FetchResponse([m.FetchResult(9, 0, 0)]), frames=[frame]))
 
     def refuse_read(self, error: RinglogError) -> None:
         _, _, on_done = self.asked.pop()
-        on_done(Answer(error=error))
+        on_done(Response(error=error))
 
     def out_of_range(self, log_start: int) -> None:
         _, _, on_done = self.asked.pop()
         row = m.FetchResult(log_start, log_start, -1, OffsetOutOfRange("not here").info())
-        on_done(Answer(body=m.FetchResponse([row])))
+        on_done(Response(body=m.FetchResponse([row])))
 
     def numbered(self, error: RinglogError | None = None) -> None:
         self.numbering.pop()(error)
@@ -157,7 +162,7 @@ class World:
         body, frames, on_done = self.asked.pop()
         assert isinstance(body, m.ProduceRequest)
         assert body.acks == m.ACKS_ALL
-        on_done(Answer(body=m.ProduceResponse([m.ProduceResult(0, 0, error)])))
+        on_done(Response(body=m.ProduceResponse([m.ProduceResult(0, 0, error)])))
         return bytes(frames[0])
 
 
@@ -178,8 +183,10 @@ def test_record_is_read_sequenced_and_written_before_it_is_finished() -> None:
 
 def test_origin_headers_follow_the_original_headers() -> None:
     record = Record(Offset(7), 55, None, b"\xff\x00", (("ringlog.dlq.topic", b"mine"), ("h", None)))
-    letter = Letter("t", UUID, 3, 7, "g", "d", 4, "ä", "m", 99, None)
-    (copied,) = decode_records(copy_of(record, letter, Numbers(5 << 20, 0, 2), 77))
+    dead_letter = DeadLetter("t", UUID, 3, 7, "g", "d", 4, "ä", "m", 99, None)
+    (copied,) = decode_records(
+        encode_dead_letter(record, dead_letter, ProducerSequence(5 << 20, 0, 2), 77)
+    )
     assert copied.timestamp == 77
     assert copied.headers[:2] == record.headers
     assert copied.headers[2:] == tuple(
@@ -214,7 +221,7 @@ def test_copies_of_a_partition_are_sequential_and_share_a_producer_id() -> None:
 
 def test_logged_sequence_is_reused() -> None:
     world = World(7)
-    world.numbers[7] = Numbers(77 << 20, 0, 5)
+    world.numbers[7] = ProducerSequence(77 << 20, 0, 5)
     world.look()
     world.read()
     header = read_header(world.write())
@@ -225,70 +232,70 @@ def test_logged_sequence_is_reused() -> None:
 def test_failed_step_is_reported_and_retried_with_backoff() -> None:
     world = World(7)
     world.look()
-    pause_ms = FIRST_PAUSE_MS
+    pause_ms = INITIAL_BACKOFF_MS
     for _ in range(8):
         world.refuse_read(DiskFull("no room"))
-        trouble = world.parker.trouble("g", UUID, 0)
-        assert trouble is not None
-        assert trouble.cause == "no room"
+        failure = world.parker.failure("g", UUID, 0)
+        assert failure is not None
+        assert failure.cause == "no room"
         world.advance(pause_ms - 1)
         assert world.asked == []
         world.advance(1)
         assert len(world.asked) == 1
-        pause_ms = min(2 * pause_ms, LONGEST_PAUSE_MS)
+        pause_ms = min(2 * pause_ms, MAX_BACKOFF_MS)
     world.read()
     world.numbered()
     world.write()
-    assert world.parker.trouble("g", UUID, 0) is None
+    assert world.parker.failure("g", UUID, 0) is None
 
 
 def test_slow_response_is_reported_before_the_request_times_out() -> None:
     world = World(7)
     world.look()
-    world.advance(SILENCE_MS - 1)
-    assert world.parker.trouble("g", UUID, 0) is None
+    world.advance(SLOW_RESPONSE_MS - 1)
+    assert world.parker.failure("g", UUID, 0) is None
     world.advance(1)
-    trouble = world.parker.trouble("g", UUID, 0)
-    assert trouble is not None
-    assert trouble.cause == "the leader of t-0 has not responded for 3 s"
+    failure = world.parker.failure("g", UUID, 0)
+    assert failure is not None
+    assert failure.cause == "the leader of t-0 has not responded for 3 s"
     assert world.troubled_groups == ["g"]
     world.refuse_read(DiskFull("no room"))
     assert world.troubled_groups == ["g"], "the failure is reported only once"
     world.has_topic = False
-    world.advance(FIRST_PAUSE_MS)
-    world.advance(SILENCE_MS)
-    trouble = world.parker.trouble("g", UUID, 0)
-    assert trouble is not None
-    assert "the controller has not responded" in trouble.cause
+    world.advance(INITIAL_BACKOFF_MS)
+    world.advance(SLOW_RESPONSE_MS)
+    failure = world.parker.failure("g", UUID, 0)
+    assert failure is not None
+    assert "the controller has not responded" in failure.cause
 
 
 def test_answered_request_is_not_reported_as_slow() -> None:
     world = World(7)
     world.look()
     world.read()
-    world.advance(SILENCE_MS)
-    assert world.parker.trouble("g", UUID, 0) is None
+    world.advance(SLOW_RESPONSE_MS)
+    assert world.parker.failure("g", UUID, 0) is None
 
 
 def test_missing_topic_is_created_first_or_the_failure_is_reported() -> None:
     world = World(7)
     world.has_topic = False
     world.look()
-    assert world.parker.trouble("g", UUID, 0) is None, "creating the topic is not a failure"
+    assert world.parker.failure("g", UUID, 0) is None, "creating the topic is not a failure"
     body, _, on_done = world.asked.pop()
     assert body == g.PrepareGroupRequest("g", ["t"], "t.g.dlq", STEP_TIMEOUT_MS)
-    on_done(Answer(error=RegistryUnavailable("no registry")))
-    assert isinstance(trouble := world.parker.trouble("g", UUID, 0), RegistryUnavailable)
-    assert trouble.cause.startswith("cannot create or grow dead-letter topic 't.g.dlq'")
+    on_done(Response(error=RegistryUnavailable("no registry")))
+    assert isinstance(failure := world.parker.failure("g", UUID, 0), RegistryUnavailable)
+    assert failure.cause.startswith("cannot create or grow dead-letter topic 't.g.dlq'")
     assert (world.log, world.asked) == ([], [])
-    world.advance(FIRST_PAUSE_MS)
+    world.advance(INITIAL_BACKOFF_MS)
     _, _, on_done = world.asked.pop()
-    on_done(Answer(body=g.PrepareGroupResponse(["t.g.dlq"])))
+    on_done(Response(body=g.PrepareGroupResponse(["t.g.dlq"])))
     world.read()
     world.numbered()
     world.write()
     assert world.log == ["number 7", "parked 7"]
-    assert world.parker.trouble("g", UUID, 0) is None
+    assert world.parker.failure("g", UUID, 0) is None
 
 
 def test_metadata_is_refreshed_when_the_topic_disappears() -> None:
@@ -299,7 +306,7 @@ def test_metadata_is_refreshed_when_the_topic_disappears() -> None:
     world.write(UnknownTopic("no such topic").info())
     assert world.refreshed == [["t", "t.g.dlq"]]
     world.has_topic = False
-    world.advance(FIRST_PAUSE_MS)
+    world.advance(INITIAL_BACKOFF_MS)
     ((body, _, _),) = world.asked
     assert isinstance(body, g.PrepareGroupRequest)
 
@@ -318,7 +325,7 @@ def test_forgotten_producer_id_is_replaced() -> None:
 
 def test_expired_record_is_skipped_and_the_next_copy_starts_a_new_sequence() -> None:
     world = World(7, 8)
-    world.numbers[7] = Numbers(77 << 20, 0, 0)
+    world.numbers[7] = ProducerSequence(77 << 20, 0, 0)
     world.look()
     world.out_of_range(log_start=8)
     assert world.log == ["gone below 8"]
@@ -333,9 +340,9 @@ def test_unused_sequence_number_leaves_no_gap() -> None:
     world.read()
     world.numbered()
     world.write(DiskFull("no room").info())
-    world.advance(FIRST_PAUSE_MS)
+    world.advance(INITIAL_BACKOFF_MS)
     world.out_of_range(log_start=8)
-    assert world.parker.trouble("g", UUID, 0) is None, "the next record has not failed"
+    assert world.parker.failure("g", UUID, 0) is None, "the next record has not failed"
     world.read()
     world.numbered()
     header = read_header(world.write())
@@ -348,7 +355,7 @@ def test_response_without_the_record_is_a_failure_and_writes_nothing(frame: byte
     world = World(7)
     world.look()
     world.read(frame)
-    assert world.parker.trouble("g", UUID, 0) is not None
+    assert world.parker.failure("g", UUID, 0) is not None
     assert (world.log, world.asked) == ([], [])
 
 
@@ -379,7 +386,7 @@ def test_metadata_is_refreshed_when_a_partition_moves() -> None:
     world.numbered()
     world.write(DiskFull("no room").info())
     assert world.refreshed == []
-    world.advance(FIRST_PAUSE_MS)
+    world.advance(INITIAL_BACKOFF_MS)
     world.refuse_read(NotLeader("elsewhere"))
     assert world.refreshed == [["t", "t.g.dlq"]]
 
@@ -391,7 +398,7 @@ def test_copy_has_no_timestamp_if_the_leader_clock_is_far_behind() -> None:
     world.numbered()
     (copied,) = decode_records(world.write(InvalidTimestamp("ahead").info()))
     assert copied.timestamp > 0
-    world.advance(FIRST_PAUSE_MS)
+    world.advance(INITIAL_BACKOFF_MS)
     world.read()
     (copied,) = decode_records(world.write())
     assert (copied.timestamp, world.log[-1]) == (-1, "parked 7")
@@ -401,8 +408,8 @@ def test_record_beyond_the_leader_end_offset_is_not_treated_as_expired() -> None
     world = World(7)
     world.look()
     world.out_of_range(log_start=3)
-    assert isinstance(world.parker.trouble("g", UUID, 0), OffsetOutOfRange)
-    world.advance(FIRST_PAUSE_MS)
+    assert isinstance(world.parker.failure("g", UUID, 0), OffsetOutOfRange)
+    world.advance(INITIAL_BACKOFF_MS)
     world.read()
     assert world.log == ["number 7"]
 
@@ -410,20 +417,20 @@ def test_record_beyond_the_leader_end_offset_is_not_treated_as_expired() -> None
 def test_copy_is_not_rewritten_when_logging_its_completion_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def refuse(letter: Letter) -> None:
+    def refuse(dead_letter: DeadLetter) -> None:
         if refusals:
             raise refusals.pop()
-        World.parked(world, letter)
+        World.on_stored(world, dead_letter)
 
     world, refusals = World(7), [NotLeader("the other of two is away")] * 2
-    monkeypatch.setattr(world, "parked", refuse)
+    monkeypatch.setattr(world, "on_stored", refuse)
     world.look()
     world.read()
     world.numbered()
     world.write()
-    world.advance(LONGEST_PAUSE_MS)
-    assert isinstance(world.parker.trouble("g", UUID, 0), NotLeader)
-    world.advance(LONGEST_PAUSE_MS)
+    world.advance(MAX_BACKOFF_MS)
+    assert isinstance(world.parker.failure("g", UUID, 0), NotLeader)
+    world.advance(MAX_BACKOFF_MS)
     assert (world.log, world.asked) == (["number 7", "parked 7"], [])
 
 
@@ -434,7 +441,7 @@ def test_copy_restarts_if_its_sequence_was_not_committed() -> None:
     world.numbers.clear()
     world.numbered(DiskFull("no room"))
     assert not world.asked
-    world.advance(LONGEST_PAUSE_MS)
+    world.advance(MAX_BACKOFF_MS)
     world.read()
     world.numbered()
     world.write()
@@ -473,4 +480,4 @@ def test_record_with_too_many_headers_is_reported_as_a_failure(
     world.look()
     world.read()
     world.numbered()
-    assert "cannot be copied: over 9 headers" in str(world.parker.trouble("g", UUID, 0))
+    assert "cannot be copied: over 9 headers" in str(world.parker.failure("g", UUID, 0))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.broker.groups.log import ROOM_LOOK_MS, GroupLog
+from ringlog.broker.groups.log import SPACE_CHECK_MS, GroupLog
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -18,8 +18,15 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, FakeReply
-from tests.unit.broker.groups.group_bench import PREPARE
-from tests.unit.broker.groups.office_bench import GROUP, LoopCourier, User, again, fill, office
+from tests.unit.broker.groups.fake_coordinator import PREPARE
+from tests.unit.broker.groups.group_broker import (
+    GROUP,
+    LoopbackClient,
+    ScriptedMember,
+    fill,
+    group_broker,
+    restart_after_crash,
+)
 
 NUMBER = g.coordinator_partition(GROUP)
 RESERVE_BYTES = 1 << 30
@@ -33,23 +40,23 @@ def leave_free(bench: Bench, free_bytes: int) -> None:
     space.measured(free_bytes, space.begin_measurement(0))
 
 
-def seats(bench: Bench) -> dict[int, GroupLog]:
-    return {number: seat.log for number, seat in bench.core._groups._host._seats.items()}
+def group_logs(bench: Bench) -> dict[int, GroupLog]:
+    return {number: entry.log for number, entry in bench.core._groups._shards._shards.items()}
 
 
-class Three(ClusterBench):
+class ThreeBrokers(ClusterBench):
     """Three brokers and a group that has had a member."""
 
     def __init__(self) -> None:
         super().__init__(3, leader_balance_interval_ms=600_000)
         self.controller.send(m.ApiKey.PREPARE_GROUP, PREPARE)
         self.advance(2_000)
-        (self.leader,) = (n for n, bench in self.brokers.items() if NUMBER in seats(bench))
+        (self.leader,) = (n for n, bench in self.brokers.items() if NUMBER in group_logs(bench))
         self.followers = sorted(set(self.brokers) - {self.leader})
         self.bench = self.brokers[self.leader]
-        user = User(self.bench)
-        self.answered(user.send_beat(0, epoch=g.JOINING, topics=["t"]))
-        self.answered(user.send_beat(0, epoch=g.LEAVING))
+        user = ScriptedMember(self.bench)
+        self.answered(user.send_heartbeat(0, epoch=g.JOINING, topics=["t"]))
+        self.answered(user.send_heartbeat(0, epoch=g.LEAVING))
 
     def leave_followers(self, free_bytes: int) -> None:
         for number in self.followers:
@@ -65,17 +72,17 @@ class Three(ClusterBench):
 
     def troubles(self) -> list[str]:
         body = c.DescribeClusterRequest()
-        status = self.bench.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+        status = self.bench.request(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
         return [row.trouble for row in status.troubles if row.partition == NUMBER]
 
 
 def test_blocked_commit_has_an_unknown_outcome_and_stays_invisible_until_it_commits() -> None:
-    cluster = Three()
+    cluster = ThreeBrokers()
     partition = cluster.bench.partition(g.GROUPS_TOPIC, NUMBER)
     cluster.leave_followers(0)
     errors = [cluster.answered(cluster.delete(), 2_000)]
     waits, acted = partition.commit_waits, list[BrokerError | None]()
-    log = seats(cluster.bench)[NUMBER]
+    log = group_logs(cluster.bench)[NUMBER]
     replies = [
         cluster.delete(),
         cluster.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP)),
@@ -87,7 +94,7 @@ def test_blocked_commit_has_an_unknown_outcome_and_stays_invisible_until_it_comm
         assert "no disk space on brokers {}, {}".format(*cluster.followers) in error.cause
     assert partition.commit_waits == waits, "retries must not pile up waits"
     log.when_committed(log.end, acted.append)
-    cluster.advance(2 * ROOM_LOOK_MS)
+    cluster.advance(2 * SPACE_CHECK_MS)
     assert acted == [], "a dead letter would be sent with an uncommitted sequence"
     cluster.leave_followers(2 * RESERVE_BYTES)
     cluster.advance(2_000)
@@ -96,7 +103,7 @@ def test_blocked_commit_has_an_unknown_outcome_and_stays_invisible_until_it_comm
 
 
 def test_new_coordinator_reports_that_it_is_waiting_for_disk_space() -> None:
-    cluster = Three()
+    cluster = ThreeBrokers()
     heir, full = cluster.followers
     leave_free(cluster.brokers[full], 0)
     cluster.answered(cluster.delete())
@@ -109,20 +116,23 @@ def test_new_coordinator_reports_that_it_is_waiting_for_disk_space() -> None:
 
 
 def test_full_disks_are_named_when_there_is_no_leader() -> None:
-    cluster = Three()
+    cluster = ThreeBrokers()
     left, gone = cluster.followers
     cluster.bench = cluster.brokers[left]
     leave_free(cluster.bench, 0)
     cluster.kill(gone)
     cluster.kill(cluster.leader)
     cluster.advance(3_000)
-    (trouble,) = cluster.troubles()
-    assert trouble.startswith("nobody leads")
-    assert trouble.endswith(f"; no disk space on broker {left}")
+    (failure,) = cluster.troubles()
+    assert failure.startswith("nobody leads")
+    assert failure.endswith(f"; no disk space on broker {left}")
 
 
 def test_status_reports_blocked_groups_only_once_the_reserve_runs_low() -> None:
-    cluster, refuses = Three(), "refuses the commits and joins of its groups: no disk space on"
+    cluster, refuses = (
+        ThreeBrokers(),
+        "refuses the commits and joins of its groups: no disk space on",
+    )
     cluster.leave_followers(10 << 20)
     cluster.advance(1_500)
     assert cluster.troubles() == ["{} brokers {}, {}".format(refuses, *cluster.followers)]
@@ -137,30 +147,30 @@ def test_status_reports_blocked_groups_only_once_the_reserve_runs_low() -> None:
 def test_write_failure_names_the_full_disk_despite_the_measured_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench, _, _ = office()
+    bench, _, _ = group_broker()
     bench.hold_flushes = True
-    reply = User(bench).send_beat(0, epoch=g.JOINING, topics=["t"])
-    bench.advance(3 * ROOM_LOOK_MS)
+    reply = ScriptedMember(bench).send_heartbeat(0, epoch=g.JOINING, topics=["t"])
+    bench.advance(3 * SPACE_CHECK_MS)
     assert not reply.done, "a slow disk is not a full one"
     monkeypatch.setattr(type(bench.partition(g.GROUPS_TOPIC, NUMBER)), "waits_for_space", True)
-    bench.advance(ROOM_LOOK_MS)
+    bench.advance(SPACE_CHECK_MS)
     with pytest.raises(RequestTimedOut, match=r"disk has no space .* the outcome is unknown"):
         reply.result(g.GroupHeartbeatResponse)
 
 
 def test_acks_after_a_restart_get_disk_full_within_one_request_timeout() -> None:
     """The ledger cannot log its leader's new epoch, so it has no usable end offset."""
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 5)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     user.settle(topic_uuid, [0, 1])
-    courier = LoopCourier()
-    courier.refuse = lambda _body: Busy("not before the disk is full")
-    user.bench = again(bench, courier)
+    client = LoopbackClient()
+    client.refuse = lambda _body: Busy("not before the disk is full")
+    user.bench = restart_after_crash(bench, client)
     leave_free(user.bench, 1 << 20)
-    courier.refuse = lambda _body: None
+    client.refuse = lambda _body: None
     user.bench.advance(2_000)
     reply = user.send_settle(topic_uuid, [1, 2])
     user.bench.advance(MIN_ATTEMPT_MS - 1)

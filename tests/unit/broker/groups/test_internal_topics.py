@@ -5,14 +5,14 @@ import random
 import pytest
 
 from ringlog.broker.groups.internal_topics import (
-    HEADERS_ROOM_BYTES,
+    HEADER_ALLOWANCE_BYTES,
     MAX_TOPICS,
+    can_auto_create,
     check_group_id,
     dead_letter_name,
     dead_letter_owner,
-    is_made_on_demand,
     owner_of,
-    refuse_internal,
+    reject_internal_name,
 )
 from ringlog.client.errors import (
     BrokerError,
@@ -100,12 +100,12 @@ def test_longest_valid_name_is_accepted() -> None:
 
 
 def test_internal_names_are_reserved() -> None:
-    refuse_internal("orders.g.dlq")
+    reject_internal_name("orders.g.dlq")
     with pytest.raises(InvalidTopicName):
-        refuse_internal(GROUPS_TOPIC)
-    assert is_made_on_demand("orders")
-    assert not is_made_on_demand(GROUPS_TOPIC)
-    assert not is_made_on_demand("orders.g.dlq")
+        reject_internal_name(GROUPS_TOPIC)
+    assert can_auto_create("orders")
+    assert not can_auto_create(GROUPS_TOPIC)
+    assert not can_auto_create("orders.g.dlq")
 
 
 # -- creation ------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ def test_dead_letter_topic_mirrors_its_source_and_has_an_owner(bench: Bench) -> 
     described = bench.describe("orders.billing.dlq")
     assert len(described.partitions) == 3
     assert described.config["retention.ms"] == described.config["retention.bytes"] == "-1"
-    assert described.config["max.message.bytes"] == str(20_000 + HEADERS_ROOM_BYTES)
+    assert described.config["max.message.bytes"] == str(20_000 + HEADER_ALLOWANCE_BYTES)
     assert described.config["ringlog.dead_letter_of"] == f"{uuid.hex()}:billing"
     assert owner_of(topics(bench)["orders.billing.dlq"]) == dead_letter_owner(uuid, "billing")
     assert bench.produce(batch(), topic="orders.billing.dlq", partition=2) == [0]
@@ -172,7 +172,7 @@ def test_response_waits_until_all_topics_are_online(bench: Bench) -> None:
     bench.create()
     reply = send(bench, "t")
     while not reply.done:
-        assert bench.waits
+        assert bench.has_ready_work
         bench.step()
     states = {topic.state for topic in topics(bench).values()}
     assert states == {TopicState.ONLINE}
@@ -194,7 +194,7 @@ def test_configured_dead_letter_topic_name_is_used(bench: Bench) -> None:
 def test_dead_letter_topic_grows_with_its_source(bench: Bench) -> None:
     bench.create(partitions=2)
     prepare(bench, "t")
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", 5, TIMEOUT_MS), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest("t", 5, TIMEOUT_MS), m.Done)
     prepare(bench, "t")
     assert len(topics(bench)["t.g.dlq"].partitions) == 5
     assert bench.produce(batch(), topic="t.g.dlq", partition=4) == [0]
@@ -280,12 +280,12 @@ def test_two_topics_cannot_share_a_dead_letter_topic(bench: Bench) -> None:
 def test_users_cannot_set_the_dead_letter_owner(bench: Bench) -> None:
     mine = m.CreateTopicRequest("u", 1, -1, {"ringlog.dead_letter_of": "x"}, b"", TIMEOUT_MS)
     with pytest.raises(InvalidConfig, match="no topic setting"):
-        bench.ask(m.ApiKey.CREATE_TOPIC, mine, m.CreateTopicResponse)
+        bench.request(m.ApiKey.CREATE_TOPIC, mine, m.CreateTopicResponse)
     bench.create()
     prepare(bench, "t")
     body = m.AlterTopicRequest("t.g.dlq", {"ringlog.dead_letter_of": None}, TIMEOUT_MS)
     with pytest.raises(InvalidConfig, match="no topic setting"):
-        bench.ask(m.ApiKey.ALTER_TOPIC, body, m.Done)
+        bench.request(m.ApiKey.ALTER_TOPIC, body, m.Done)
     # Changing the topic's other settings keeps the owner.
     bench.alter("t.g.dlq", segment_bytes="20000")
     assert owner_of(topics(bench)["t.g.dlq"]).endswith(":g")
@@ -341,7 +341,9 @@ def test_groups_topic_is_read_only_for_clients(bench: Bench) -> None:
     with pytest.raises(InvalidTopicName):
         bench.alter(GROUPS_TOPIC, retention_ms="1")
     with pytest.raises(InvalidTopicName):
-        bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(GROUPS_TOPIC, 32, 100), m.Done)
+        bench.request(
+            m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(GROUPS_TOPIC, 32, 100), m.Done
+        )
     with pytest.raises(InvalidTopicName):
         bench.create("__mine")
     assert bench.partition(GROUPS_TOPIC).log.end.offset == 0
@@ -350,16 +352,16 @@ def test_groups_topic_is_read_only_for_clients(bench: Bench) -> None:
 def test_topic_listing_hides_the_groups_topic_and_marks_dead_letter_topics(bench: Bench) -> None:
     bench.create()
     prepare(bench, "t")
-    answer = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(None), m.MetadataResponse)
+    answer = bench.request(m.ApiKey.METADATA, m.MetadataRequest(None), m.MetadataResponse)
     assert {topic.name for topic in answer.topics} == {"t", "t.g.dlq"}
-    named = bench.ask(m.ApiKey.METADATA, m.MetadataRequest([GROUPS_TOPIC]), m.MetadataResponse)
+    named = bench.request(m.ApiKey.METADATA, m.MetadataRequest([GROUPS_TOPIC]), m.MetadataResponse)
     assert len(named.topics[0].partitions) == GROUP_PARTITIONS
 
 
 def test_internal_and_dead_letter_topics_are_not_auto_created() -> None:
     bench = Bench(auto_create_topics=True)
     body = m.MetadataRequest([GROUPS_TOPIC, "t.g.dlq", "t"])
-    found = bench.ask(m.ApiKey.METADATA, body, m.MetadataResponse).topics
+    found = bench.request(m.ApiKey.METADATA, body, m.MetadataResponse).topics
     errors = [topic.error.code if topic.error else 0 for topic in found]
     assert errors == [UnknownTopic.error_code, UnknownTopic.error_code, 0]
     assert prepare(bench, "t") == ["t.g.dlq"]
@@ -389,8 +391,8 @@ def test_controller_creates_the_topics_with_suitable_replication() -> None:
     create(cluster, "t", 4, 2)
     assert ask_cluster(cluster, cluster.controller, "t") == ["t.g.dlq"]
     assert {len(row.replicas) for row in cluster.topic(GROUPS_TOPIC).partitions} == {3}
-    letters = cluster.topic("t.g.dlq").partitions
-    assert [len(row.replicas) for row in letters] == [2] * 4
+    dead_letter_topic = cluster.topic("t.g.dlq").partitions
+    assert [len(row.replicas) for row in dead_letter_topic] == [2] * 4
     # Every broker knows every partition's leader by the time of the response.
     for bench in cluster.brokers.values():
         metadata = m.MetadataRequest([GROUPS_TOPIC, "t.g.dlq"])

@@ -10,29 +10,29 @@ from ringlog.client.errors import FencedMember, InvalidRequest, error_from
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from tests.unit.broker.core_bench import Bench, FakeReply
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups.group_broker import (
     GROUP,
     TOPIC,
-    User,
+    ScriptedMember,
     fill,
+    group_broker,
     nack,
-    office,
     shared_pair,
 )
 
 
-def beside_a_silent_one(bench: Bench, count: int) -> tuple[User, User]:
+def members_after_a_silent_one(bench: Bench, count: int) -> tuple[ScriptedMember, ScriptedMember]:
     """Return two unjoined members, after a third with a 1 s session acquires `count` records."""
-    lost = User(bench, "a")
+    lost = ScriptedMember(bench, "a")
     lost.join(group_mode="shared", session_timeout_ms=1_000)
     lost.begin()
     bench.advance(60)
     lost.acquire(count)
-    return User(bench, "b"), User(bench, "c")
+    return ScriptedMember(bench, "b"), ScriptedMember(bench, "c")
 
 
 def test_shared_members_lease_different_records_and_wait_for_more() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
     first, second = shared_pair(bench)
     got = first.acquire(4)
@@ -58,8 +58,8 @@ def test_shared_members_lease_different_records_and_wait_for_more() -> None:
 
 
 def test_only_one_acquire_per_member_waits() -> None:
-    bench, _, _ = office(1)
-    user = User(bench)
+    bench, _, _ = group_broker(1)
+    user = ScriptedMember(bench)
     user.join(group_mode="shared")
     user.begin()
     bench.advance(60)
@@ -70,9 +70,9 @@ def test_only_one_acquire_per_member_waits() -> None:
 
 
 def test_records_of_an_expired_member_are_leased_in_isolation_batches() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 20)
-    first, second = User(bench, "a"), User(bench, "b")
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
     first.join(group_mode="shared", session_timeout_ms=1_000, retry_backoff_ms=20_000)
     first.begin()
     bench.advance(60)
@@ -80,20 +80,20 @@ def test_records_of_an_expired_member_are_leased_in_isolation_batches() -> None:
     bench.settle()
     bench.advance(1_100)
     second.join()
-    lots = []
+    batches = []
     for _ in range(5):
         got = second.acquire(50)
         bench.settle()
         (row,) = got.result(g.AcquireResponse).ranges
-        lots.append((row.start, row.end))
+        batches.append((row.start, row.end))
         assert second.settle(topic_uuid, [row.start, row.end]).error is None
-    assert lots == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
+    assert batches == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
 
 
 def test_busy_members_get_nothing_until_an_isolation_batch_is_taken() -> None:
-    bench, _, topic_uuid = office(2)
+    bench, _, topic_uuid = group_broker(2)
     fill(bench, 4)
-    one, other = beside_a_silent_one(bench, 4)
+    one, other = members_after_a_silent_one(bench, 4)
     bench.settle()
     fill(bench, 9, 1)
     bench.advance(500)
@@ -105,16 +105,16 @@ def test_busy_members_get_nothing_until_an_isolation_batch_is_taken() -> None:
     waiting = other.acquire(1, wait_ms=300)
     one.settle(topic_uuid, [0, 1], partition=1)
     assert not waiting.done
-    lot = one.acquire(1)
+    batch = one.acquire(1)
     bench.advance(1)
-    given = [reply.result(g.AcquireResponse).ranges[0] for reply in (lot, waiting)]
+    given = [reply.result(g.AcquireResponse).ranges[0] for reply in (batch, waiting)]
     assert [(row.partition, row.start) for row in given] == [(0, 0), (1, 2)]
 
 
 def test_only_leases_from_a_lost_response_are_resent() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(group_mode="shared")
     user.begin()
     bench.advance(60)
@@ -137,9 +137,9 @@ def test_only_leases_from_a_lost_response_are_resent() -> None:
 @pytest.mark.parametrize("waits", [False, True])
 def test_retention_gap_is_reported_once(*, waits: bool) -> None:
     """Leased records are excluded: their holder has read them or will see the gap itself."""
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 5)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(group_mode="shared", retry_order="block")
     user.begin()
     bench.advance(100)
@@ -147,7 +147,7 @@ def test_retention_gap_is_reported_once(*, waits: bool) -> None:
     user.settle(topic_uuid, [1, 2], [nack(0, 1, delay_ms=60_000)])
     waiting = user.acquire(wait_ms=20_000) if waits else None
     body = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 5, 10_000)
-    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    bench.request(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
     bench.advance(6_000)
     replies = [waiting or user.acquire(wait_ms=20_000), user.acquire()]
     bench.settle()
@@ -155,9 +155,9 @@ def test_retention_gap_is_reported_once(*, waits: bool) -> None:
     assert told == [(g.Gap(TOPIC, 0, 0, 1), g.Gap(TOPIC, 0, 3, 5)), ()]
 
 
-def pool(bench: Bench, size: int) -> list[User]:
+def pool(bench: Bench, size: int) -> list[ScriptedMember]:
     """Return members of a shared-mode group that has initial offsets."""
-    users = [User(bench, f"m{number}") for number in range(size)]
+    users = [ScriptedMember(bench, f"m{number}") for number in range(size)]
     for user in users:
         user.join(group_mode="shared")
     users[-1].begin()
@@ -175,12 +175,12 @@ def leased(reply: FakeReply) -> list[tuple[str, int]]:
 def test_new_record_does_not_cost_a_search_per_idle_member_or_partition(
     monkeypatch: pytest.MonkeyPatch, jobs: int
 ) -> None:
-    bench, _, _ = office(10)
+    bench, _, _ = group_broker(10)
     replies = [user.acquire(10, 9_000) for user in pool(bench, 30)]
     fill(bench, 1)  # the coordinator now pauses before it polls the leader again
-    searches = Mock(wraps=lease_policy.to_give)
+    searches = Mock(wraps=lease_policy.count_available)
     bench.advance(1)
-    monkeypatch.setattr(lease_handler, "to_give", searches)
+    monkeypatch.setattr(lease_handler, "count_available", searches)
     for number in range(jobs):
         fill(bench, 1, number)
     bench.advance(100)
@@ -189,10 +189,10 @@ def test_new_record_does_not_cost_a_search_per_idle_member_or_partition(
 
 
 def test_unserved_request_does_not_block_requests_for_other_partitions() -> None:
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     bench.create("other", 1)
     pausing, wanting = pool(bench, 2)
-    stranger = User(bench, "stranger")
+    stranger = ScriptedMember(bench, "stranger")
     stranger.join("other", group_mode="shared")
     without = ((topic_uuid, 0),)
     body = g.AcquireRequest(GROUP, pausing.name, pausing.epoch, 1, 9_000, None, without)
@@ -204,9 +204,9 @@ def test_unserved_request_does_not_block_requests_for_other_partitions() -> None
 
 
 def test_waiting_busy_member_does_not_keep_an_isolation_batch_from_an_idle_one() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     fill(bench, 2)
-    busy, idle = beside_a_silent_one(bench, 1)
+    busy, idle = members_after_a_silent_one(bench, 1)
     bench.advance(500)
     busy.join()
     idle.join()
@@ -218,10 +218,10 @@ def test_waiting_busy_member_does_not_keep_an_isolation_batch_from_an_idle_one()
 
 
 def test_records_of_a_departed_member_go_to_a_waiting_member_immediately() -> None:
-    bench, _, _ = office(1)
+    bench, _, _ = group_broker(1)
     fill(bench, 1)
     leaving, staying = pool(bench, 2)
     leaving.acquire(1)
     waiting = staying.acquire(1, 9_000)
-    leaving.beat(epoch=-1)
+    leaving.heartbeat(epoch=-1)
     assert leased(waiting) == [(TOPIC, 0)]

@@ -4,10 +4,15 @@ from collections import Counter
 
 import pytest
 
-from ringlog.broker.groups.lease_handler import FEW, MAX_WIDTH, TURN_MS, Rota
+from ringlog.broker.groups.lease_handler import (
+    MAX_WIDTH,
+    SMALL_BACKLOG,
+    TIME_SLICE_MS,
+    LeaseScheduler,
+)
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.client.protocol import groups as g
-from tests.unit.broker.groups.office_bench import User, fill, nack, office
+from tests.unit.broker.groups.group_broker import ScriptedMember, fill, group_broker, nack
 
 MANY = 1_000_000
 
@@ -16,7 +21,7 @@ class World:
     """A scheduler over partitions that are modelled only as record counts."""
 
     def __init__(self, *fresh: int) -> None:
-        self.rota = Rota()
+        self.rota = LeaseScheduler()
         self.fresh = list(fresh)
         self.due = [0] * len(fresh)
         self.now_ms = 0
@@ -38,7 +43,7 @@ class World:
         waiting = {(b"", at): both for at, both in counts if any(both) and at not in paused}
         without = tuple((b"", at) for at in paused)
         request = g.AcquireRequest("g", member, 1, most, 0, None, without, handlers)
-        self.rota.deal(request, waiting, most, self.now_ms, give)
+        self.rota.schedule(request, waiting, most, self.now_ms, give)
         return +got
 
 
@@ -51,7 +56,7 @@ def test_member_stays_on_few_partitions_and_rotates_through_all(most: int, handl
         turn: Counter[int] = Counter()
         for _ in range(width + 1):
             turn += world.lease(most, handlers=handlers)
-        world.now_ms += width * TURN_MS - 1
+        world.now_ms += width * TIME_SLICE_MS - 1
         turn += world.lease(most, handlers=handlers)
         world.now_ms += 1
         assert (len(turn), turn.total()) == (width, (width + 2) * most)
@@ -62,9 +67,9 @@ def test_member_stays_on_few_partitions_and_rotates_through_all(most: int, handl
 def test_time_slice_is_not_used_up_by_earlier_records() -> None:
     world = World(MANY, MANY)
     assert world.lease(1) == {0: 1}
-    world.now_ms += 5 * TURN_MS  # the member was busy with a long job
+    world.now_ms += 5 * TIME_SLICE_MS  # the member was busy with a long job
     assert world.lease(1) == {0: 1}
-    world.now_ms += TURN_MS - 1
+    world.now_ms += TIME_SLICE_MS - 1
     assert world.lease(1) == {0: 1}
     world.now_ms += 1
     assert world.lease(1) == {1: 1}
@@ -76,7 +81,7 @@ def test_members_avoid_partitions_that_others_are_on() -> None:
         for member in "abbb":
             at[member] = set(world.lease(10, member))
             assert not at["a"] & at.get("b", set())
-            world.now_ms += TURN_MS * 2 // 5
+            world.now_ms += TIME_SLICE_MS * 2 // 5
     assert world.lease(10, "c").total() == 10
 
 
@@ -91,20 +96,20 @@ def test_no_partition_is_left_to_a_slow_member(
     for _ in range(50 * partitions):
         world.lease(handlers, "slow", handlers=handlers, paused=without)
         world.lease(1_000, "quick")
-        world.now_ms += TURN_MS // 5
+        world.now_ms += TIME_SLICE_MS // 5
     given = [MANY - left for left in world.fresh]
     assert min(given) > sum(given) / partitions / 3
 
 
 def test_the_last_few_records_are_not_left_to_a_slow_member() -> None:
-    world = World(FEW + 1, MANY, MANY)
+    world = World(SMALL_BACKLOG + 1, MANY, MANY)
     assert world.lease(1, "slow") == {0: 1}
-    assert world.lease(100, "quick")[0] == FEW
+    assert world.lease(100, "quick")[0] == SMALL_BACKLOG
 
 
 def test_small_backlog_is_served_promptly_even_with_tiny_leases() -> None:
-    world = World(*[MANY] * 40, FEW)
-    for _ in range(2 * FEW):
+    world = World(*[MANY] * 40, SMALL_BACKLOG)
+    for _ in range(2 * SMALL_BACKLOG):
         world.lease(1)
     assert world.fresh[-1] == 0
 
@@ -135,10 +140,10 @@ class Backlog:
     """A real coordinator, eight partitions of 100 records, and one member."""
 
     def __init__(self) -> None:
-        self.bench, _, self.topic_uuid = office(8)
+        self.bench, _, self.topic_uuid = group_broker(8)
         for number in range(8):
             fill(self.bench, 100, number)
-        self.user = User(self.bench)
+        self.user = ScriptedMember(self.bench)
         self.user.join(group_mode="shared")
         self.user.begin()
 
@@ -163,7 +168,7 @@ def test_returned_records_are_leased_in_their_partitions_time_slice() -> None:
     backlog = Backlog()
     ((first, _, _),) = backlog.lease(100)
     ((second, _, _),) = backlog.lease(20)
-    back = g.Failure(0, 100, g.GIVEN_BACK, -1, "", 1)
+    back = g.Failure(0, 100, g.RELEASED, -1, "", 1)
     backlog.user.settle(backlog.topic_uuid, failed=[back], partition=first)
     assert backlog.lease(20) == [(second, 20, 40)]
     assert (first, 0, 100) in backlog.lease(1_000)

@@ -16,8 +16,8 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import NOW_MS, Bench
-from tests.unit.broker.groups.group_bench import Tally, joined, names, prepared
-from tests.unit.broker.groups.test_log import Desk
+from tests.unit.broker.groups.fake_coordinator import FakeGroupState, joined, names, prepared
+from tests.unit.broker.groups.test_log import LogWithState
 from tests.unit.broker.replicated import Waiter
 
 PARTS = [("g", [joined("a"), joined("b")]), ("h", [joined("c")])]
@@ -40,9 +40,9 @@ def write(bench: Bench, partition: Partition, *batches: bytes) -> None:
     bench.settle()
 
 
-def replay(bench: Bench, partition: Partition) -> tuple[Tally, Replay]:
+def replay(bench: Bench, partition: Partition) -> tuple[FakeGroupState, Replay]:
     """Run a replay that is expected to succeed."""
-    state, ends = Tally(), list[BrokerError | None]()
+    state, ends = FakeGroupState(), list[BrokerError | None]()
     state.apply("stale", joined("x"))
     one = Replay(bench, partition, state, ends.append)
     one.start(partition.log.end)
@@ -54,7 +54,7 @@ def replay(bench: Bench, partition: Partition) -> tuple[Tally, Replay]:
 def refused(bench: Bench, partition: Partition) -> BrokerError:
     """Run a replay that is expected to fail, and return its error."""
     ends: list[BrokerError | None] = []
-    Replay(bench, partition, Tally(), ends.append).start(partition.log.end)
+    Replay(bench, partition, FakeGroupState(), ends.append).start(partition.log.end)
     bench.settle()
     (error,) = ends
     assert error is not None
@@ -74,10 +74,10 @@ def test_replay_reads_in_slices_and_yields_between_them(
     batches = [commands_batch("g", [joined(f"m{number}")], NOW_MS) for number in range(100)]
     write(bench, partition, *batches)
     most = 1_000 // len(batches[0])
-    state = Tally()
+    state = FakeGroupState()
     Replay(bench, partition, state, lambda _error: None).start(partition.log.end)
     sizes = [0]
-    while bench.waits:
+    while bench.has_ready_work:
         bench.step()
         sizes.append(len(state.groups.get("g", ())))
     assert names(state.groups["g"]) == [f"m{number}" for number in range(100)]
@@ -158,7 +158,7 @@ def test_replay_restarts_when_the_log_start_moves(
     monkeypatch.setattr(module, "SLICE_BYTES", 1)
     write(bench, partition, *(commands_batch("g", [joined(n)], NOW_MS) for n in "uvwxyz"))
     write(bench, partition, *snapshot_batches(PARTS, NOW_MS))
-    state, ends = Tally(), list[BrokerError | None]()
+    state, ends = FakeGroupState(), list[BrokerError | None]()
     Replay(bench, partition, state, ends.append).start(partition.log.end)
     while len(state.groups.get("g", ())) < 3:
         bench.step()
@@ -202,15 +202,15 @@ def test_replay_succeeds_after_a_crash_at_any_point_of_a_snapshot() -> None:
     """Whatever reached the disk, the replayed prefix includes everything that was committed."""
     for seed in range(25):
         bench = prepared(Bench())
-        desk = Desk(bench, Limits(1 << 40, 7)).ready()
+        context = LogWithState(bench, Limits(1 << 40, 7)).ready()
         ends: list[BrokerError | None] = []
         for number in range(30):
-            desk.log.when_committed(desk.put("g", str(number)), ends.append)
+            context.log.when_committed(context.put("g", str(number)), ends.append)
             for _ in range(seed % 5):
-                if bench.waits:
+                if bench.has_ready_work:
                     bench.step()
         mode = list(CrashMode)[seed % len(CrashMode)]
-        again = Desk(bench.crashed(mode, seed)).ready()
+        again = LogWithState(bench.crashed(mode, seed)).ready()
         found = names(again.state.groups.get("g", []))
         assert found == [str(number) for number in range(len(found))]
         assert len(found) >= len(ends)

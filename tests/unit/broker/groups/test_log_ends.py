@@ -4,19 +4,19 @@ from collections.abc import Callable, Sequence
 
 from ringlog.broker.groups.log_ends import (
     FAILED_PAUSE_MS,
-    LASTING_MS,
     PAUSE_MS,
+    PERSISTENT_ERROR_MS,
     WAIT_MS,
     Ends,
-    EndsBook,
     Key,
-    NewEnd,
-    NewEnds,
+    LatestEnd,
+    LatestEnds,
+    LogEndTracker,
 )
-from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.broker.network.internal_client import OnResponse
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.client.errors import ErrorInfo, LeaderNotAvailable, NoBrokerReachable, PartitionDamaged
-from ringlog.client.network.requests import Answer, AtBroker, AtLeader, Route
+from ringlog.client.network.requests import AtBroker, AtLeader, Response, Route
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.messages import Message
 from ringlog.client.protocol.replicas import PartitionEnds, WatchEndsRequest, WatchEndsResponse
@@ -33,12 +33,12 @@ class World:
         self.now_ms = 0
         self.timers = TimerHeap()
         self.refreshed: list[list[str]] = []
-        self.asked: list[tuple[int, WatchEndsRequest, OnAnswer]] = []
-        self.questions: list[tuple[AtLeader, Message, OnAnswer]] = []
+        self.asked: list[tuple[int, WatchEndsRequest, OnResponse]] = []
+        self.questions: list[tuple[AtLeader, Message, OnResponse]] = []
         """Requests sent by `fetch_latest`."""
         self.leaders: list[int | ErrorInfo] = [1, 1, 2]
         self.news: list[Key] = []
-        self.book = EndsBook(self, self, lambda _topic, _uuid: self.leaders)
+        self.book = LogEndTracker(self, self, lambda _topic, _uuid: self.leaders)
 
     def monotonic_ms(self) -> int:
         return self.now_ms
@@ -46,14 +46,14 @@ class World:
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         return self.timers.call_at(monotonic_ms, callback)
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         del frames, timeout_ms
         if isinstance(route, AtLeader):
@@ -82,7 +82,7 @@ class World:
 
     def answer(self, *changed: PartitionEnds) -> None:
         _, _, on_done = self.asked.pop(0)
-        on_done(Answer(body=WatchEndsResponse(list(changed))))
+        on_done(Response(body=WatchEndsResponse(list(changed))))
 
 
 def test_each_leader_gets_one_request_with_no_wait_for_unknown_partitions() -> None:
@@ -135,13 +135,13 @@ def test_error_is_kept_until_the_leader_responds_again() -> None:
     world.advance(1)
     refusal = ErrorInfo(11, "not the leader", "look")
     world.answer(PartitionEnds(0, -1, -1, refusal), PartitionEnds(1, 0, 4))
-    assert world.book.trouble((UUID, 0)) == refusal
-    assert world.book.trouble((UUID, 1)) is None
+    assert world.book.error((UUID, 0)) == refusal
+    assert world.book.error((UUID, 1)) is None
     world.advance(PAUSE_MS)
     assert world.asked == []
     world.advance(FAILED_PAUSE_MS)
     world.answer(PartitionEnds(0, 0, 2))
-    assert world.book.trouble((UUID, 0)) is None
+    assert world.book.error((UUID, 0)) is None
 
 
 def test_unresponsive_and_missing_leaders_are_retried() -> None:
@@ -152,10 +152,10 @@ def test_unresponsive_and_missing_leaders_are_retried() -> None:
     ((leader, body, on_done),) = world.asked
     assert (leader, len(body.partitions)) == (1, 1)
     world.asked.clear()
-    on_done(Answer(error=NoBrokerReachable("away"), sent=False))
-    trouble = world.book.trouble((UUID, 0))
-    assert trouble is not None
-    assert "away" in trouble.cause
+    on_done(Response(error=NoBrokerReachable("away"), sent=False))
+    failure = world.book.error((UUID, 0))
+    assert failure is not None
+    assert "away" in failure.cause
     world.leaders = [1, 1]
     world.advance(FAILED_PAUSE_MS)
     ((_, body, _),) = world.asked
@@ -177,19 +177,25 @@ def test_partition_without_listeners_is_forgotten() -> None:
 
 def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
     world = World()
-    told: list[NewEnds] = []
+    told: list[LatestEnds] = []
     key = (UUID, 1)
     for answer in (
-        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(9, -1)])),
-        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(-1, -1, ErrorInfo(11, "no", ""))])),
-        Answer(error=NoBrokerReachable("away"), sent=False),
+        Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(9, -1)])),
+        Response(
+            body=m.ListOffsetsResponse([m.ListOffsetsResult(-1, -1, ErrorInfo(11, "no", ""))])
+        ),
+        Response(error=NoBrokerReachable("away"), sent=False),
     ):
-        world.book.ask_anew({key: "t"}, told.append)
+        world.book.fetch_latest({key: "t"}, told.append)
         route, body, on_done = world.questions.pop()
         assert route == AtLeader("t", 1)
         assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
         on_done(answer)
-    assert told == [{key: NewEnd(9, -1)}, {key: ErrorInfo(11, "no")}, {key: ErrorInfo(0, "away")}]
+    assert told == [
+        {key: LatestEnd(9, -1)},
+        {key: ErrorInfo(11, "no")},
+        {key: ErrorInfo(0, "away")},
+    ]
     # The leaders have changed. Without a metadata refresh, the next request would be misrouted too.
     assert world.refreshed == [["t"]]
 
@@ -197,9 +203,9 @@ def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
 def test_request_level_damage_error_applies_only_to_the_routing_partition() -> None:
     world, damage = World(), PartitionDamaged("t-0 is damaged")
     world.leaders = [1, 1]
-    told: list[NewEnds] = []
-    world.book.ask_anew({(UUID, 0): "t", (UUID, 1): "t"}, told.append)
-    world.questions.pop()[2](Answer(error=damage))
+    told: list[LatestEnds] = []
+    world.book.fetch_latest({(UUID, 0): "t", (UUID, 1): "t"}, told.append)
+    world.questions.pop()[2](Response(error=damage))
     assert told == [{(UUID, 0): damage.info(), (UUID, 1): ErrorInfo(0, damage.cause)}]
 
 
@@ -211,9 +217,9 @@ def test_shortened_log_is_reported_only_after_confirmation() -> None:
         world.advance(PAUSE_MS)
         world.answer(PartitionEnds(0, 0, end))
     for answer in (
-        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(10, -1)])),
-        Answer(error=NoBrokerReachable("away"), sent=False),
-        Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(3, -1)])),
+        Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(10, -1)])),
+        Response(error=NoBrokerReachable("away"), sent=False),
+        Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(3, -1)])),
     ):
         assert [world.book.end_below(key, 10) for _ in range(2)] == [None, None]
         world.questions.pop()[2](answer)
@@ -226,17 +232,17 @@ def test_shortened_log_is_reported_only_after_confirmation() -> None:
 def test_fetch_latest_sends_one_request_per_leader_and_combines_the_results() -> None:
     world = World()
     world.leaders = [1, 2, 1, AWAY, AWAY]
-    told: list[NewEnds] = []
-    world.book.ask_anew({(UUID, number): "t" for number in range(5)}, told.append)
+    told: list[LatestEnds] = []
+    world.book.fetch_latest({(UUID, number): "t" for number in range(5)}, told.append)
     asked = []
     for _, body, on_done in world.questions:
         assert told == []
         assert isinstance(body, m.ListOffsetsRequest)
         numbers = [row.partition for row in body.partitions]
         asked.append(numbers)
-        on_done(Answer(body=m.ListOffsetsResponse([m.ListOffsetsResult(n, -1) for n in numbers])))
+        on_done(Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(n, -1) for n in numbers])))
     assert asked == [[0, 2], [1], [3], [4]]
-    assert told == [{(UUID, number): NewEnd(number, -1) for number in range(5)}]
+    assert told == [{(UUID, number): LatestEnd(number, -1) for number in range(5)}]
 
 
 def test_new_leader_is_polled_immediately_even_if_the_old_one_hangs() -> None:
@@ -253,8 +259,8 @@ def test_new_leader_is_polled_immediately_even_if_the_old_one_hangs() -> None:
     world.advance(1)
     ((leader, body, _),) = world.asked
     assert (leader, [row.partition for row in body.partitions]) == (2, [0])
-    hung(Answer(error=NoBrokerReachable("away"), sent=True))
-    assert world.book.trouble((UUID, 0)) is None, "the new leader is polled"
+    hung(Response(error=NoBrokerReachable("away"), sent=True))
+    assert world.book.error((UUID, 0)) is None, "the new leader is polled"
     world.answer(PartitionEnds(0, 5, 9))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
 
@@ -296,12 +302,12 @@ def test_leaderless_partition_has_an_error_until_a_leader_responds() -> None:
     world.answer(PartitionEnds(0, 0, 5))
     world.leaders[0] = AWAY
     world.advance(PAUSE_MS)
-    assert world.book.trouble((UUID, 0)) is not None
-    assert world.book.lasting_trouble((UUID, 0)) is None, "it may be an election"
-    world.advance(LASTING_MS)
-    assert world.book.lasting_trouble((UUID, 0)) == AWAY
+    assert world.book.error((UUID, 0)) is not None
+    assert world.book.persistent_error((UUID, 0)) is None, "it may be an election"
+    world.advance(PERSISTENT_ERROR_MS)
+    assert world.book.persistent_error((UUID, 0)) == AWAY
     world.leaders[0] = 1
     world.advance(FAILED_PAUSE_MS)
     assert world.asked[0][1].wait_ms == 0
     world.answer()  # nothing has changed
-    assert world.book.trouble((UUID, 0)) is None
+    assert world.book.error((UUID, 0)) is None

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.groups.context import Desk
+from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.log import GroupLog
-from ringlog.broker.groups.log_ends import WAIT_MS, EndsBook
+from ringlog.broker.groups.log_ends import WAIT_MS, LogEndTracker
 from ringlog.broker.groups.state.commands import Command, OffsetCommitted, PartitionsReleased
-from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.broker.network.internal_client import OnResponse
 from ringlog.client.errors import (
     BrokerStopping,
     Busy,
@@ -24,37 +24,37 @@ from ringlog.client.errors import (
     UnknownPartition,
     error_from,
 )
-from ringlog.client.network.requests import MIN_ATTEMPT_MS, Answer
+from ringlog.client.network.requests import MIN_ATTEMPT_MS, Response
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.replicas import WatchEndsRequest
 from ringlog.storage.types import Position
 from tests.unit.broker.core_bench import Bench, FakeReply
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups.group_broker import (
     GROUP,
     TOPIC,
-    LoopCourier,
-    User,
+    LoopbackClient,
+    ScriptedMember,
     committed,
     fill,
-    office,
+    group_broker,
 )
 
 
-def with_member(**settings: Any) -> tuple[Bench, LoopCourier, User]:
+def with_member(**settings: Any) -> tuple[Bench, LoopbackClient, ScriptedMember]:
     """Set up two partitions of five records each, and a member that starts at offset 0."""
-    bench, courier, _ = office(2)
+    bench, client, _ = group_broker(2)
     for number in (0, 1):
         fill(bench, 5, number)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(**settings)
     user.begin()
     bench.advance(100)
-    return bench, courier, user
+    return bench, client, user
 
 
-def work_off(user: User) -> None:
+def ack_all(user: ScriptedMember) -> None:
     """Lease and ack all available records in shared mode."""
     user.acquire()
     user.bench.settle()
@@ -62,7 +62,9 @@ def work_off(user: User) -> None:
         assert user.settle(topic_uuid, [0, 5], partition=number).committed == 5
 
 
-def send_commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> FakeReply:
+def send_commit(
+    user: ScriptedMember, offsets: dict[int, int], *, only_first: bool = False
+) -> FakeReply:
     """Send a commit of offsets, given by partition, without running the event loop."""
     ((topic_uuid, _), *_) = user.held
     rows = [g.CommitPartition(TOPIC, topic_uuid, number, at) for number, at in offsets.items()]
@@ -70,7 +72,9 @@ def send_commit(user: User, offsets: dict[int, int], *, only_first: bool = False
     return user.bench.send(m.ApiKey.COMMIT_OFFSETS, body)
 
 
-def commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> list[object]:
+def commit(
+    user: ScriptedMember, offsets: dict[int, int], *, only_first: bool = False
+) -> list[object]:
     """Commit offsets, and return each partition's resulting offset or error type."""
     reply = send_commit(user, offsets, only_first=only_first)
     user.bench.settle()
@@ -84,7 +88,7 @@ def commit(user: User, offsets: dict[int, int], *, only_first: bool = False) -> 
     return told
 
 
-def deaf_to(*kinds: type[m.Message]) -> Callable[[m.Message], RinglogError | None]:
+def fail_requests(*kinds: type[m.Message]) -> Callable[[m.Message], RinglogError | None]:
     """Make leaders fail requests of the given types."""
 
     def refuse(body: m.Message) -> RinglogError | None:
@@ -108,8 +112,8 @@ def test_offset_beyond_the_end_is_rejected_and_other_partitions_are_stored() -> 
 
 
 def test_commit_beyond_a_stale_cached_end_is_accepted() -> None:
-    bench, courier, user = with_member()
-    courier.refuse = deaf_to(WatchEndsRequest)
+    bench, client, user = with_member()
+    client.refuse = fail_requests(WatchEndsRequest)
     bench.advance(WAIT_MS + 100)  # let the outstanding long poll end
     fill(bench, 3)
     assert commit(user, {0: 8}) == [8]
@@ -117,26 +121,26 @@ def test_commit_beyond_a_stale_cached_end_is_accepted() -> None:
 
 
 def test_commit_without_a_leader_stores_nothing_and_is_retriable() -> None:
-    bench, courier, user = with_member()
-    courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
+    bench, client, user = with_member()
+    client.refuse = fail_requests(WatchEndsRequest, m.ListOffsetsRequest)
     bench.advance(WAIT_MS + 100)  # let the outstanding long poll end
     fill(bench, 3)
     with pytest.raises(Busy, match="orders-0 has not reported its end offset") as error:
         commit(user, {1: 3, 0: 8})
     assert error.value.retriable
     assert committed(bench) == {0: 0, 1: 0}
-    courier.refuse = lambda _body: None
+    client.refuse = lambda _body: None
     assert commit(user, {1: 3, 0: 8}) == [3, 8]
 
 
 def test_invalid_or_leaderless_initial_offset_fails_only_its_partition() -> None:
-    bench, courier, _ = office(3)
+    bench, client, _ = group_broker(3)
     fill(bench, 5, 1)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     bench.advance(100)
     assert commit(user, {0: 50, 1: 5}, only_first=True) == [OffsetOutOfRange, 5]
-    courier.refuse = deaf_to(m.ListOffsetsRequest)
+    client.refuse = fail_requests(m.ListOffsetsRequest)
     assert commit(user, {0: 50, 2: 0}, only_first=True) == [Busy, 0]
     # An existing committed offset is returned, whatever initial offset the member proposes.
     assert commit(user, {1: 50}, only_first=True) == [5]
@@ -149,62 +153,67 @@ def test_shared_mode_rejects_offset_commits() -> None:
 
 
 def test_shared_mode_rejects_an_unknown_partition() -> None:
-    bench, courier, user = with_member(group_mode="shared")
-    courier.asked.clear()
+    bench, client, user = with_member(group_mode="shared")
+    client.asked.clear()
     assert commit(user, {7: 3, 1: 2}, only_first=True) == [UnknownPartition, 0]
     assert committed(bench) == {0: 0, 1: 0}
-    assert not any(isinstance(body, m.ListOffsetsRequest) for body in courier.asked)
+    assert not any(isinstance(body, m.ListOffsetsRequest) for body in client.asked)
 
 
 def test_reset_beyond_the_end_is_rejected_and_changes_nothing() -> None:
-    bench, courier, user = with_member()
+    bench, client, user = with_member()
     ((topic_uuid, _), *_) = user.held
 
     def move(*offsets: int) -> m.Done:
         rows = [ga.ResetPartition(number, offset) for number, offset in enumerate(offsets)]
         body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, rows, force=True)
-        return bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+        return bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
 
     with pytest.raises(
         OffsetOutOfRange, match="offset 6 is beyond the end offset of orders-1, which is 5"
     ):
         move(3, 6)
     assert committed(bench) == {0: 0, 1: 0}
-    courier.refuse = deaf_to(WatchEndsRequest, m.ListOffsetsRequest)
+    client.refuse = fail_requests(WatchEndsRequest, m.ListOffsetsRequest)
     bench.advance(WAIT_MS + 100)  # let the outstanding long poll end
     fill(bench, 3)
     with pytest.raises(Busy, match="orders-0 has not reported its end offset: away"):
         move(8, 5)
-    courier.refuse = lambda _body: None
+    client.refuse = lambda _body: None
     move(8, 5)
     assert committed(bench) == {0: 8, 1: 5}
 
 
 def test_invalid_reset_does_not_wait_for_a_leader() -> None:
-    bench, courier, user = with_member()
+    bench, client, user = with_member()
     ((topic_uuid, _), *_) = user.held
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=False)
-    courier.refuse = deaf_to(m.ListOffsetsRequest)
+    client.refuse = fail_requests(m.ListOffsetsRequest)
     with pytest.raises(GroupNotEmpty):
-        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+        bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
 
 
 def test_missing_leader_is_reported_within_the_shortest_client_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench, courier, user = with_member()
+    bench, client, user = with_member()
     ((topic_uuid, _), *_) = user.held
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 8)], force=True)
-    courier.refuse = deaf_to(m.ListOffsetsRequest)
+    client.refuse = fail_requests(m.ListOffsetsRequest)
 
     def waited_ms(call: Callable[[], object]) -> int:
         with pytest.raises(Busy):
             call()
-        return courier.last_timeout_ms
+        return client.last_timeout_ms
 
-    calls = (lambda: bench.ask(m.ApiKey.RESET_GROUP, body, m.Done), lambda: commit(user, {0: 8}))
+    calls = (
+        lambda: bench.request(m.ApiKey.RESET_GROUP, body, m.Done),
+        lambda: commit(user, {0: 8}),
+    )
     assert min(map(waited_ms, calls)) > MIN_ATTEMPT_MS, "a leader may be slow"
-    monkeypatch.setattr(EndsBook, "_finder", lambda _: lambda *_: ErrorInfo(0, "nobody leads"))
+    monkeypatch.setattr(
+        LogEndTracker, "_leader_lookup", lambda _: lambda *_: ErrorInfo(0, "nobody leads")
+    )
     assert max(map(waited_ms, calls)) < MIN_ATTEMPT_MS
 
 
@@ -214,7 +223,7 @@ def test_damage_is_reported_immediately_and_other_offsets_are_stored() -> None:
     bench.core.partitions.damage(bench.partition(TOPIC, 0), PartitionDamaged("planted"))
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 6)], force=True)
     with pytest.raises(PartitionDamaged, match="planted"):
-        bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+        bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
     assert commit(user, {0: 6, 1: 3}) == [PartitionDamaged, 3]
 
 
@@ -230,7 +239,7 @@ def test_reset_and_partition_release_are_one_log_entry(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(GroupLog, "append", note)
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 2)], force=True)
-    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
     assert [one for one in entries if PartitionsReleased in one] == [entries[0]]
     assert OffsetCommitted in entries[0]
 
@@ -238,12 +247,12 @@ def test_reset_and_partition_release_are_one_log_entry(monkeypatch: pytest.Monke
 def test_waiting_acquire_gets_the_records_that_a_reset_rewinds_to() -> None:
     bench, _, user = with_member(group_mode="shared")
     ((topic_uuid, _), *_) = user.held
-    work_off(user)
+    ack_all(user)
     waiting = user.acquire(wait_ms=10_000)
     bench.settle()
     assert not waiting.done
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 2)], force=True)
-    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
     (found,) = waiting.result(g.AcquireResponse).ranges
     assert (found.partition, found.start, found.end) == (0, 2, 5)
 
@@ -251,12 +260,12 @@ def test_waiting_acquire_gets_the_records_that_a_reset_rewinds_to() -> None:
 def test_shared_group_reset_below_the_log_start_skips_the_deleted_records() -> None:
     bench, _, user = with_member(group_mode="shared")
     ((topic_uuid, _), *_) = user.held
-    work_off(user)
+    ack_all(user)
     gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 4, 10_000)
-    bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
+    bench.request(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
     bench.advance(6_000)
     body = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 1)], force=True)
-    bench.ask(m.ApiKey.RESET_GROUP, body, m.Done)
+    bench.request(m.ApiKey.RESET_GROUP, body, m.Done)
     assert committed(bench)[0] == 4
 
 
@@ -265,28 +274,28 @@ def test_commit_below_the_log_start_does_not_undo_acks() -> None:
     ((topic_uuid, _), *_) = user.held
     user.settle(topic_uuid, [3, 5])
     gone = m.DeleteRecordsRequest(TOPIC, topic_uuid, 0, 2, 10_000)
-    bench.ask(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
+    bench.request(m.ApiKey.DELETE_RECORDS, gone, m.DeleteRecordsResponse)
     bench.advance(6_000)
     assert commit(user, {0: 1}) == [2]
     assert user.settle(topic_uuid, [2, 3]).committed == 5
 
 
 def test_commit_waiting_for_an_end_offset_fails_when_the_coordinator_stops() -> None:
-    bench, courier, user = with_member()
-    asked: list[OnAnswer] = []
+    bench, client, user = with_member()
+    asked: list[OnResponse] = []
 
-    def keep(*_: object, on_done: OnAnswer, **__: object) -> None:
+    def keep(*_: object, on_done: OnResponse, **__: object) -> None:
         asked.append(on_done)
 
-    ask, courier.ask = courier.ask, keep  # type: ignore[method-assign]  # never responds
+    ask, client.request = client.request, keep  # type: ignore[method-assign]  # never responds
     waiting = send_commit(user, {0: 50})
     bench.settle()
     assert not waiting.done
-    courier.ask = ask  # type: ignore[method-assign]  # restore
+    client.request = ask  # type: ignore[method-assign]  # restore
     bench.stop()
     assert isinstance(waiting.error, BrokerStopping)
     (late,) = asked
-    late(Answer(error=NoBrokerReachable("too late for anybody")))
+    late(Response(error=NoBrokerReachable("too late for anybody")))
 
 
 def test_commit_during_a_leadership_transfer_fails_as_a_whole(
@@ -298,6 +307,6 @@ def test_commit_during_a_leadership_transfer_fails_as_a_whole(
     def leaves(*_: object) -> None:
         raise NotLeader("this broker is handing over")
 
-    monkeypatch.setattr(Desk, "change", leaves)
+    monkeypatch.setattr(CoordinatorContext, "change", leaves)
     with pytest.raises(NotLeader):
         commit(user, {0: 5})

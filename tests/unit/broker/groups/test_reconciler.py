@@ -48,9 +48,9 @@ class Group:
     def holds(self, member_id: str, *keys: PartitionKey) -> None:
         """Simulate a heartbeat that reports the member's partitions in its current epoch."""
         epoch = self.membership.members[member_id].epoch
-        self.apply(self.membership.returned(member_id, epoch, keys))
+        self.apply(self.membership.release_missing(member_id, epoch, keys))
         self.apply(self.reconciler.reconcile())
-        self.reconciler.note_heard(member_id, epoch, keys)
+        self.reconciler.note_heartbeat(member_id, epoch, keys)
 
     def told(self, member_id: str) -> list[PartitionKey]:
         grants = self.reconciler.assignment(member_id)
@@ -68,7 +68,7 @@ def test_nothing_is_assigned_before_the_first_target() -> None:
     reconciler = Reconciler(group.membership)
     assert reconciler.assignment("a") is None
     assert reconciler.reconcile() == []
-    assert not reconciler.is_news("a")
+    assert not reconciler.has_unsent_assignment("a")
     assert reconciler.next_deadline_ms() is None
     reconciler.on_deadline(group.topics, Settings(), 10**9)
     assert reconciler.assignment("a") is None
@@ -220,50 +220,50 @@ def test_overlapping_revocations_have_separate_deadlines() -> None:
 
 def test_assignment_change_is_reported_once() -> None:
     group = Group("a")
-    assert group.reconciler.take_news() == {"a"}
-    assert group.reconciler.take_news() == set()
-    assert group.reconciler.is_news("a")
-    group.reconciler.note_told("a")
-    assert not group.reconciler.is_news("a")
+    assert group.reconciler.take_changed() == {"a"}
+    assert group.reconciler.take_changed() == set()
+    assert group.reconciler.has_unsent_assignment("a")
+    group.reconciler.note_sent("a")
+    assert not group.reconciler.has_unsent_assignment("a")
     group.join("b")
     group.change()
-    assert group.reconciler.take_news() == {"a"}
-    assert group.reconciler.is_news("a")
+    assert group.reconciler.take_changed() == {"a"}
+    assert group.reconciler.has_unsent_assignment("a")
     group.holds("a", *orders(0, 1))
-    assert group.reconciler.take_news() == {"b"}
+    assert group.reconciler.take_changed() == {"b"}
 
 
 def test_unaffected_member_is_not_notified() -> None:
     group = Group("a", "b")
-    group.reconciler.note_told("a")
-    group.reconciler.take_news()
+    group.reconciler.note_sent("a")
+    group.reconciler.take_changed()
     group.apply(group.membership.leave("b", SESSION_ENDED))
     group.join("c")
     group.change()
-    assert group.reconciler.take_news() == {"c"}
-    assert not group.reconciler.is_news("a")
+    assert group.reconciler.take_changed() == {"c"}
+    assert not group.reconciler.has_unsent_assignment("a")
 
 
 def test_assignment_is_resent_until_the_member_confirms_it() -> None:
     group = Group("a")
     reconciler = group.reconciler
-    reconciler.note_told("a")
+    reconciler.note_sent("a")
     assert not reconciler.is_confirmed("a")
-    reconciler.note_heard("a", 1, orders(0, 1, 2, 3))
+    reconciler.note_heartbeat("a", 1, orders(0, 1, 2, 3))
     assert not reconciler.is_confirmed("a"), "the epoch is outdated"
-    reconciler.note_heard("a", 2, orders(0, 1, 2))
+    reconciler.note_heartbeat("a", 2, orders(0, 1, 2))
     assert not reconciler.is_confirmed("a"), "a partition is missing"
-    reconciler.note_heard("a", 2, orders(0, 1, 2, 3))
+    reconciler.note_heartbeat("a", 2, orders(0, 1, 2, 3))
     assert reconciler.is_confirmed("a")
     group.join("b")
     group.change()
-    reconciler.note_heard("a", 2, None)
+    reconciler.note_heartbeat("a", 2, None)
     assert not reconciler.is_confirmed("a"), "two revocations are pending"
 
 
 def test_current_epoch_confirms_an_assignment_without_revocations() -> None:
     group = Group("a")
-    group.reconciler.note_heard("a", 2, None)
+    group.reconciler.note_heartbeat("a", 2, None)
     assert group.reconciler.is_confirmed("a")
 
 
@@ -276,13 +276,13 @@ def test_shared_mode_assigns_all_subscribed_partitions_without_ownership() -> No
     assert group.told("c") == [*orders(0, 1, 2, 3), (USERS, 0)]
     assert group.membership.owners == {}
     assert group.reconciler.state == "stable"
-    group.reconciler.take_news()
+    group.reconciler.take_changed()
     group.topics["users"] = TopicShape(USERS, 2)
     group.change()
-    assert group.reconciler.take_news() == {"c"}
-    group.reconciler.note_heard("a", 1, None)
+    assert group.reconciler.take_changed() == {"c"}
+    group.reconciler.note_heartbeat("a", 1, None)
     assert not group.reconciler.is_confirmed("a")
-    group.reconciler.note_heard("a", 1, orders(0, 1, 2, 3))
+    group.reconciler.note_heartbeat("a", 1, orders(0, 1, 2, 3))
     assert group.reconciler.is_confirmed("a")
 
 
@@ -310,7 +310,7 @@ def test_new_coordinator_starts_from_current_ownership() -> None:
     group.reconciler = Reconciler(group.membership)
     group.change()
     assert group.told("a") == before
-    assert group.reconciler.is_news("a")
+    assert group.reconciler.has_unsent_assignment("a")
 
 
 def test_hung_member_keeps_only_the_partitions_it_is_processing() -> None:

@@ -17,7 +17,7 @@ from ringlog.broker.groups.loader import (
 from ringlog.broker.groups.state.commands import Command, UnreadableCommands, encode_commands
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import encode_batch
-from tests.unit.broker.groups.group_bench import joined
+from tests.unit.broker.groups.fake_coordinator import joined
 
 NOW_MS = 1_700_000_000_000
 

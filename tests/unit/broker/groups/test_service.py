@@ -2,53 +2,53 @@
 
 import pytest
 
-from ringlog.broker.groups.service import GroupOffice
+from ringlog.broker.groups.service import GroupService
 from ringlog.client.protocol import messages as m
 from tests.unit.broker.core_bench import Bench
-from tests.unit.broker.groups.office_bench import TOPIC, User, office
+from tests.unit.broker.groups.group_broker import TOPIC, ScriptedMember, group_broker
 
 
 def test_broker_without_groups_sends_no_requests() -> None:
-    bench, courier, _ = office()
+    bench, client, _ = group_broker()
     bench.advance(60_000)
-    assert courier.asked == []
+    assert client.asked == []
 
 
 def test_added_partitions_trigger_a_rebalance() -> None:
-    bench, _, _ = office(2)
-    user = User(bench)
+    bench, _, _ = group_broker(2)
+    user = ScriptedMember(bench)
     user.join()
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 5, 10_000), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 5, 10_000), m.Done)
     bench.advance(100)
-    user.beat()
+    user.heartbeat()
     assert user.numbers == [0, 1, 2, 3, 4]
 
 
 def test_added_partitions_trigger_a_rebalance_even_if_the_metadata_was_read_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told = GroupOffice.on_cluster_change
+    told = GroupService.on_cluster_change
 
-    def asked_before(office: GroupOffice) -> None:
+    def asked_before(office: GroupService) -> None:
         office.topics()
         told(office)
 
-    monkeypatch.setattr(GroupOffice, "on_cluster_change", asked_before)
+    monkeypatch.setattr(GroupService, "on_cluster_change", asked_before)
     test_added_partitions_trigger_a_rebalance()
 
 
 def test_deleted_topic_is_revoked_and_a_recreated_one_is_treated_as_new() -> None:
-    bench, _, topic_uuid = office(1)
-    user = User(bench)
+    bench, _, topic_uuid = group_broker(1)
+    user = ScriptedMember(bench)
     user.join()
     bench.delete(TOPIC)
     bench.advance(100)
-    user.beat()
+    user.heartbeat()
     assert user.held == {}
     again = bench.create(TOPIC)
     bench.advance(100)
-    user.beat(owned=[])
-    user.beat()
+    user.heartbeat(owned=[])
+    user.heartbeat()
     assert again != topic_uuid
     assert [key[0] for key in user.held] == [again]
     (grant,) = user.held.values()
@@ -57,7 +57,7 @@ def test_deleted_topic_is_revoked_and_a_recreated_one_is_treated_as_new() -> Non
 
 
 def test_stop_is_idempotent() -> None:
-    bench, courier, _ = office()
+    bench, client, _ = group_broker()
     bench.stop()
-    assert courier.closed
+    assert client.closed
     assert isinstance(bench, Bench)

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.broker.groups import loader
 from ringlog.broker.groups.log import DEFAULT_LIMITS, Limits
-from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.groups.shards import CoordinatorShards
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client.errors import (
     BrokerStopping,
@@ -31,15 +31,15 @@ from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import Offset
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import NOW_MS, Bench, FakeReply
-from tests.unit.broker.groups.group_bench import (
+from tests.unit.broker.groups.fake_coordinator import (
     PREPARE,
-    Clerk,
-    Tally,
-    host_of,
+    FakeCoordinator,
+    FakeGroupState,
+    install_fake_coordinators,
     joined,
-    knock,
     names,
     prepared,
+    send_heartbeat,
 )
 
 GROUP = "g"
@@ -47,27 +47,27 @@ NUMBER = coordinator_partition(GROUP)
 
 
 def ask(bench: Bench, group_id: str = GROUP, member_id: str = "m") -> g.GroupHeartbeatResponse:
-    reply = knock(bench, group_id, member_id)
+    reply = send_heartbeat(bench, group_id, member_id)
     bench.settle()
     return reply.result(g.GroupHeartbeatResponse)
 
 
-def members(host: GroupHost[Tally], group_id: str = GROUP) -> list[str]:
+def members(host: CoordinatorShards[FakeGroupState], group_id: str = GROUP) -> list[str]:
     clerk = host.coordinators()[coordinator_partition(group_id)]
-    assert isinstance(clerk, Clerk)
+    assert isinstance(clerk, FakeCoordinator)
     return names(clerk.state.groups.get(group_id, []))
 
 
 def test_no_coordinator_exists_before_the_groups_topic() -> None:
     bench = Bench()
-    host_of(bench)
+    install_fake_coordinators(bench)
     with pytest.raises(UnknownTopic):
         ask(bench)
 
 
 def test_each_partition_gets_a_coordinator_for_its_groups() -> None:
     bench = Bench()
-    host = host_of(bench)
+    host = install_fake_coordinators(bench)
     prepared(bench)
     assert sorted(host.coordinators()) == list(range(g.GROUP_PARTITIONS))
     for number in range(40):
@@ -77,13 +77,13 @@ def test_each_partition_gets_a_coordinator_for_its_groups() -> None:
 
 def test_restart_replays_the_log() -> None:
     bench = Bench()
-    host_of(bench)
+    install_fake_coordinators(bench)
     prepared(bench)
     for name in "abc":
         ask(bench, member_id=name)
     bench.stop()
     bench = Bench(bench.disk, start=False, life=2)
-    host = host_of(bench)
+    host = install_fake_coordinators(bench)
     bench.start()
     assert members(host) == ["a", "b", "c"]
 
@@ -93,7 +93,7 @@ def test_unreadable_partition_reports_its_error_and_others_keep_working() -> Non
     bench.partition(GROUPS_TOPIC, NUMBER).produce(encode_batch([b"\x09"], keys=[b"g"]), NOW_MS)
     bench.stop()
     bench = Bench(bench.disk, start=False, life=2)
-    host = host_of(bench)
+    host = install_fake_coordinators(bench)
     bench.start()
     with pytest.raises(PartitionDamaged, match="format 9"):
         ask(bench)
@@ -103,28 +103,28 @@ def test_unreadable_partition_reports_its_error_and_others_keep_working() -> Non
 @pytest.mark.parametrize("group_id", ["", "a/b", ".", "x" * 250])
 def test_invalid_group_ids_are_rejected(group_id: str) -> None:
     bench = Bench()
-    host_of(bench)
+    install_fake_coordinators(bench)
     with pytest.raises(InvalidGroup):
         ask(prepared(bench), group_id)
 
 
 def test_payload_frames_are_rejected() -> None:
     bench = Bench()
-    host_of(bench)
+    install_fake_coordinators(bench)
     body = g.GroupHeartbeatRequest(GROUP, "m", 0, "c", 0)
     with pytest.raises(InvalidRequest):
-        bench.ask(ApiKey.GROUP_HEARTBEAT, body, g.GroupHeartbeatResponse, [b"x"])
+        bench.request(ApiKey.GROUP_HEARTBEAT, body, g.GroupHeartbeatResponse, [b"x"])
 
 
 def listed(bench: Bench, partition: int) -> list[str]:
     body = ga.ListGroupsRequest(partition)
-    answer = bench.ask(ApiKey.LIST_GROUPS, body, ga.ListGroupsResponse)
+    answer = bench.request(ApiKey.LIST_GROUPS, body, ga.ListGroupsResponse)
     return [row.group_id for row in answer.groups]
 
 
 def test_groups_are_listed_by_partition() -> None:
     bench = Bench()
-    host_of(bench)
+    install_fake_coordinators(bench)
     ask(prepared(bench))
     assert listed(bench, NUMBER) == [GROUP]
     assert listed(bench, (NUMBER + 1) % 16) == []
@@ -134,28 +134,28 @@ def test_groups_are_listed_by_partition() -> None:
 
 def test_topic_changes_are_forwarded_to_coordinators() -> None:
     bench = Bench()
-    host = host_of(bench)
+    host = install_fake_coordinators(bench)
     host.on_topics_changed()
     prepared(bench)
     host.on_topics_changed()
-    assert {clerk.changes for clerk in clerks(host).values()} == {1}
+    assert {clerk.changes for clerk in fake_coordinators(host).values()} == {1}
 
 
-def clerks(host: GroupHost[Tally]) -> Mapping[int, Clerk]:
+def fake_coordinators(host: CoordinatorShards[FakeGroupState]) -> Mapping[int, FakeCoordinator]:
     found = host.coordinators()
-    assert all(isinstance(clerk, Clerk) for clerk in found.values())
+    assert all(isinstance(clerk, FakeCoordinator) for clerk in found.values())
     return found  # type: ignore[return-value]  # asserted above
 
 
 def test_stop_fails_waiting_and_later_requests() -> None:
     bench = Bench()
-    host = host_of(bench)
-    parked = knock(prepared(bench), GROUP, "m", wait_ms=1000)
-    clerk = clerks(host)[NUMBER]
+    host = install_fake_coordinators(bench)
+    parked = send_heartbeat(prepared(bench), GROUP, "m", wait_ms=1000)
+    clerk = fake_coordinators(host)[NUMBER]
     bench.settle()
     assert not parked.done
     host.stop(BrokerStopping("the end"))
-    for reply in (parked, knock(bench, GROUP, "n")):
+    for reply in (parked, send_heartbeat(bench, GROUP, "n")):
         with pytest.raises(BrokerStopping):
             reply.result(g.GroupHeartbeatResponse)
     host.stop(BrokerStopping("again"))
@@ -167,26 +167,26 @@ def test_stop_fails_waiting_and_later_requests() -> None:
 
 def test_new_term_gets_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
-    host = host_of(bench)
+    host = install_fake_coordinators(bench)
     ask(prepared(bench))
-    before = clerks(host)[NUMBER]
+    before = fake_coordinators(host)[NUMBER]
     partition = bench.partition(GROUPS_TOPIC, NUMBER)
     bench.core.partitions.on_term(partition)
-    assert clerks(host)[NUMBER] is before
+    assert fake_coordinators(host)[NUMBER] is before
     term = partition.leader_epoch + 1
     monkeypatch.setattr(Partition, "leader_epoch", property(lambda _self: term))
     bench.core.partitions.on_term(partition)
     assert len(before.dropped) == 1
     bench.settle()
-    assert clerks(host)[NUMBER] is not before
+    assert fake_coordinators(host)[NUMBER] is not before
     assert members(host) == ["m"]
 
 
 def test_closed_partition_loses_its_coordinator() -> None:
     bench = Bench()
-    host = host_of(bench)
-    parked = knock(prepared(bench), GROUP, "m", wait_ms=1000)
-    clerk = clerks(host)[NUMBER]
+    host = install_fake_coordinators(bench)
+    parked = send_heartbeat(prepared(bench), GROUP, "m", wait_ms=1000)
+    clerk = fake_coordinators(host)[NUMBER]
     partition = bench.partition(GROUPS_TOPIC, NUMBER)
     bench.core.partitions.damage(partition, PartitionDamaged("planted"))
     assert isinstance(parked.error, PartitionDamaged)
@@ -199,12 +199,12 @@ def test_closed_partition_loses_its_coordinator() -> None:
 # -- a cluster -----------------------------------------------------------------------------
 
 
-class Offices(ClusterBench):
+class FakeCoordinatorCluster(ClusterBench):
     """Three brokers with fake coordinators and the `__groups` topic."""
 
     def __init__(self, rng: random.Random | None = None, limits: Limits = DEFAULT_LIMITS) -> None:
         self._limits = limits
-        self.hosts: dict[int, GroupHost[Tally]] = {}
+        self.hosts: dict[int, CoordinatorShards[FakeGroupState]] = {}
         super().__init__(3, rng=rng, leader_balance_interval_ms=600_000)
         reply = self.controller.send(ApiKey.PREPARE_GROUP, PREPARE)
         self.until(reply)
@@ -213,7 +213,7 @@ class Offices(ClusterBench):
 
     def start(self, number: int) -> None:
         super().start(number)
-        self.hosts[number] = host_of(self.brokers[number], self._limits)
+        self.hosts[number] = install_fake_coordinators(self.brokers[number], self._limits)
 
     def until(self, reply: FakeReply) -> None:
         for _ in range(300):
@@ -227,7 +227,7 @@ class Offices(ClusterBench):
         return leader
 
     def knock(self, member_id: str, at: int, wait_ms: int = 0) -> FakeReply:
-        return knock(self.brokers[at], GROUP, member_id, wait_ms)
+        return send_heartbeat(self.brokers[at], GROUP, member_id, wait_ms)
 
     def ask(self, member_id: str, at: int) -> g.GroupHeartbeatResponse:
         reply = self.knock(member_id, at)
@@ -236,7 +236,7 @@ class Offices(ClusterBench):
 
 
 def test_each_partition_has_one_coordinator_and_other_brokers_redirect() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     seats = [number for host in cluster.hosts.values() for number in host.coordinators()]
     assert sorted(seats) == list(range(g.GROUP_PARTITIONS))
     leader = cluster.leader()
@@ -249,7 +249,7 @@ def test_each_partition_has_one_coordinator_and_other_brokers_redirect() -> None
 
 
 def test_new_leader_has_every_acknowledged_command_after_a_kill() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     for name in "abc":
         cluster.ask(name, cluster.leader())
     first = cluster.leader()
@@ -269,7 +269,7 @@ def test_new_leader_has_every_acknowledged_command_after_a_kill() -> None:
 def test_coordinator_rejects_changes_when_followers_are_nearly_out_of_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     leader = cluster.leader()
     followers = set(cluster.brokers) - {leader}
 
@@ -291,7 +291,7 @@ def test_coordinator_rejects_changes_when_followers_are_nearly_out_of_space(
 
 
 def test_requests_are_not_served_until_the_replay_finishes() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     for name in "abc":
         cluster.ask(name, cluster.leader())
     cluster.kill(cluster.leader())
@@ -311,13 +311,13 @@ def test_requests_are_not_served_until_the_replay_finishes() -> None:
 
 
 def test_isolated_leader_is_dropped_and_its_uncommitted_state_discarded() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     first = cluster.leader()
     cluster.ask("a", first)
-    clerk = clerks(cluster.hosts[first])[NUMBER]
+    clerk = fake_coordinators(cluster.hosts[first])[NUMBER]
     parked = cluster.knock("p", first, wait_ms=1000)
     for other in set(cluster.brokers) - {first}:
-        cluster.part(first, other)
+        cluster.cut_link(first, other)
     lost = cluster.knock("lost", first)  # appended and applied, but never committed
     cluster.advance(6000)
     assert names(clerk.state.groups[GROUP]) == ["a", "lost"]
@@ -329,7 +329,7 @@ def test_isolated_leader_is_dropped_and_its_uncommitted_state_discarded() -> Non
     assert second != first
     cluster.ask("b", second)
     for other in set(cluster.brokers) - {first}:
-        cluster.join(first, other)
+        cluster.restore_link(first, other)
     cluster.advance(3000)
     # When it leads again in a later term, its state comes from the log, not from memory.
     cluster.kill(second)
@@ -338,7 +338,7 @@ def test_isolated_leader_is_dropped_and_its_uncommitted_state_discarded() -> Non
 
 
 def test_leadership_transfer_moves_the_coordinator_and_fails_waiting_requests() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     first = cluster.leader()
     cluster.ask("a", first)
     parked = cluster.knock("p", first, wait_ms=1000)
@@ -352,7 +352,7 @@ def test_leadership_transfer_moves_the_coordinator_and_fails_waiting_requests() 
 
 
 def test_replay_waits_for_damage_to_be_repaired_from_a_replica() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     first = cluster.leader()
     for name in "abc":
         cluster.ask(name, first)
@@ -372,7 +372,7 @@ def test_replay_waits_for_damage_to_be_repaired_from_a_replica() -> None:
 def test_no_acknowledged_command_is_lost_under_kills(seed: int) -> None:
     """Take a snapshot every four commands while killing brokers at arbitrary moments."""
     rng = random.Random(seed)
-    cluster = Offices(random.Random(seed + 100), Limits(1, 4))
+    cluster = FakeCoordinatorCluster(random.Random(seed + 100), Limits(1, 4))
     open_replies: list[tuple[str, FakeReply]] = []
     dead: int | None = None
     for round_ in range(60):
@@ -406,7 +406,7 @@ def test_failed_replay_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
         raise AccessRefused("too many open files")
 
     tries: list[None] = []
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     first = cluster.leader()
     cluster.ask("a", first)
     other = next(number for number in cluster.brokers if number != first)
@@ -423,7 +423,7 @@ def test_failed_replay_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_partitions_of_other_topics_are_ignored() -> None:
     bench = Bench()
-    host = host_of(bench)
+    host = install_fake_coordinators(bench)
     prepared(bench)
     before = dict(host.coordinators())
     bench.create("t")

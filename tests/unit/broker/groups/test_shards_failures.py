@@ -14,17 +14,17 @@ from ringlog.storage.integrity.offline_repair import apply_repair, plan_repair
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Offset
-from tests.unit.broker.groups.test_shards import NUMBER, Offices, members
+from tests.unit.broker.groups.test_shards import NUMBER, FakeCoordinatorCluster, members
 
 FOLDER = f"{GROUPS_TOPIC}-{NUMBER}"
 
 
-def status(cluster: Offices, at: int) -> c.DescribeClusterResponse:
+def status(cluster: FakeCoordinatorCluster, at: int) -> c.DescribeClusterResponse:
     body = c.DescribeClusterRequest()
-    return cluster.brokers[at].ask(ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+    return cluster.brokers[at].request(ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
 
 
-def hand_over(cluster: Offices) -> int:
+def hand_over(cluster: FakeCoordinatorCluster) -> int:
     first = cluster.leader()
     other = next(number for number in cluster.brokers if number != first)
     cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER).transfer(cluster.directory_id(other))
@@ -38,7 +38,7 @@ def test_every_broker_reports_the_failure_until_a_coordinator_starts(
     def refuse(*_what: object) -> None:
         raise AccessRefused("too many open files", hint="raise the limit")
 
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     first = cluster.leader()
     cluster.ask("a", first)
     monkeypatch.setattr(loader, "_read_slice", refuse)
@@ -59,7 +59,7 @@ def test_every_broker_reports_the_failure_until_a_coordinator_starts(
 
 
 def test_commands_lost_on_all_replicas_give_a_working_recovery_hint() -> None:
-    cluster = Offices()
+    cluster = FakeCoordinatorCluster()
     path = f"{FOLDER}/{segment_name(Offset(0), '.log')}"
     cluster.ask("kept", cluster.leader())
     at = cluster.brokers[cluster.leader()].partition(GROUPS_TOPIC, NUMBER).log.size_bytes + 70
@@ -72,9 +72,9 @@ def test_commands_lost_on_all_replicas_give_a_working_recovery_hint() -> None:
     cluster.advance(8_000)
     with pytest.raises(PartitionDamaged, match="are lost") as told:
         cluster.ask("new", other)
-    (trouble,) = status(cluster, other).troubles
+    (failure,) = status(cluster, other).troubles
     ((_, damage),) = cluster.brokers[other].core.partitions.damaged()
-    for text in (told.value.hint, trouble.trouble, damage.hint):
+    for text in (told.value.hint, failure.trouble, damage.hint):
         assert "--repair --replicated" in text
         assert not any(refused in text for refused in ("group reset", "delete-records", "seek"))
     repair_all(cluster)
@@ -84,7 +84,7 @@ def test_commands_lost_on_all_replicas_give_a_working_recovery_hint() -> None:
     assert not status(cluster, other).troubles
 
 
-def repair_all(cluster: Offices) -> None:
+def repair_all(cluster: FakeCoordinatorCluster) -> None:
     numbers = list(cluster.brokers)
     for number in numbers:
         cluster.kill(number)
@@ -99,9 +99,9 @@ def repair_all(cluster: Offices) -> None:
     cluster.advance(3_000)
 
 
-def recover(cluster: Offices, at: int) -> None:
+def recover(cluster: FakeCoordinatorCluster, at: int) -> None:
     look = r.DigestReplicaRequest(GROUPS_TOPIC, b"", NUMBER, -1, 0, 1)
-    held = cluster.brokers[at].ask(ApiKey.DIGEST_REPLICA, look, r.DigestReplicaResponse)
+    held = cluster.brokers[at].request(ApiKey.DIGEST_REPLICA, look, r.DigestReplicaResponse)
     body = r.ForceReplicaRequest(
         GROUPS_TOPIC, b"", NUMBER, held.last_epoch, held.log_end, "lost", 10_000
     )

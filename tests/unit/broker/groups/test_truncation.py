@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from ringlog.broker.groups.ack_handler import ENDS_PATIENCE_MS
-from ringlog.broker.groups.context import Desk
-from ringlog.broker.groups.dead_letter_writer import LONGEST_PAUSE_MS
+from ringlog.broker.groups.ack_handler import HIGH_WATERMARK_WAIT_MS
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.dead_letter_writer import MAX_BACKOFF_MS
 from ringlog.broker.groups.log import GroupLog
-from ringlog.broker.groups.log_ends import GLANCE_MS, EndsBook, Key, NewEnd, NewEnds
+from ringlog.broker.groups.log_ends import BRIEF_WAIT_MS, Key, LatestEnd, LatestEnds, LogEndTracker
 from ringlog.broker.groups.state.commands import (
     Command,
     OffsetCommitted,
@@ -27,19 +27,19 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.leader_epochs import EpochOffsets
 from ringlog.client.protocol.replicas import WatchEndsRequest
 from tests.unit.broker.core_bench import FakeReply
-from tests.unit.broker.groups import ledger_steps
-from tests.unit.broker.groups.office_bench import (
+from tests.unit.broker.groups import ledger_driver
+from tests.unit.broker.groups.group_broker import (
     GROUP,
     TOPIC,
-    LoopCourier,
-    User,
-    again,
+    LoopbackClient,
+    ScriptedMember,
     committed,
     described,
     fill,
+    group_broker,
     nack,
-    office,
     records_of,
+    restart_after_crash,
 )
 
 OLD = ((1, 20),)
@@ -48,32 +48,32 @@ OLD = ((1, 20),)
 DLQ = f"{TOPIC}.{GROUP}.dlq"
 
 
-class Lives:
+class TruncationScenario:
     """A log with 20 records in epoch 1, only 10 of them flushed, and a member reading it."""
 
     def __init__(self, mode: str = "ordered", *, policy: str = "os") -> None:
-        self.bench, self.courier, self.uuid = office(1)
+        self.bench, self.courier, self.uuid = group_broker(1)
         fill(self.bench, 10)
         self.bench.alter(TOPIC, **{"flush.policy": policy})
         fill(self.bench, 10)
-        self.user = User(self.bench)
+        self.user = ScriptedMember(self.bench)
         self.user.join(group_mode=mode)
         self.user.begin()
 
-    def power_cut(self, new: int = 25, courier: LoopCourier | None = None) -> None:
+    def power_cut(self, new: int = 25, client: LoopbackClient | None = None) -> None:
         """Simulate a power failure, restart the broker and produce new records."""
-        self.courier = courier or LoopCourier()
-        self.bench = self.user.bench = again(self.bench, self.courier)
+        self.courier = client or LoopbackClient()
+        self.bench = self.user.bench = restart_after_crash(self.bench, self.courier)
         fill(self.bench, new)
         self.bench.advance(100)
 
     def leave(self) -> None:
-        self.user.beat(epoch=g.LEAVING)
+        self.user.heartbeat(epoch=g.LEAVING)
 
     def join(self) -> None:
         self.user.join()
         self.bench.advance(100)
-        self.user.beat()
+        self.user.heartbeat()
 
     def ack(self, acked: list[int], read: EpochOffsets) -> FakeReply:
         row = g.SettlePartition(self.uuid, 0, acked, [], 0, read=read)
@@ -98,22 +98,22 @@ class Lives:
     def granted(self) -> g.LedgerView | None:
         """Return the ledger in the member's next grant, or None if it gets no new grant."""
         before = self.user.epoch
-        self.user.beat()
+        self.user.heartbeat()
         return self.user.held[self.uuid, 0].ledger if self.user.epoch > before else None
 
 
-def deaf_to(kind: type[m.Message], courier: LoopCourier | None = None) -> LoopCourier:
+def client_failing(kind: type[m.Message], client: LoopbackClient | None = None) -> LoopbackClient:
     """Return an internal client that fails requests of the given type."""
-    courier = courier or LoopCourier()
-    courier.refuse = lambda body: Busy("later") if isinstance(body, kind) else None
-    return courier
+    client = client or LoopbackClient()
+    client.refuse = lambda body: Busy("later") if isinstance(body, kind) else None
+    return client
 
 
 def hold_back(
-    monkeypatch: pytest.MonkeyPatch, courier: LoopCourier, kind: type[m.Message]
+    monkeypatch: pytest.MonkeyPatch, client: LoopbackClient, kind: type[m.Message]
 ) -> list[Callable[[], None]]:
     """Delay the first response to this request type until the returned callback is called."""
-    ask = courier.ask
+    ask = client.request
     late: list[Callable[[], None]] = []
     held: list[m.Message] = []
 
@@ -124,27 +124,27 @@ def hold_back(
             named["on_done"] = lambda answer: late.append(lambda: on_done(answer))
         ask(*asked, **named)
 
-    monkeypatch.setattr(courier, "ask", slowly)
+    monkeypatch.setattr(client, "request", slowly)
     return late
 
 
 def refuse(monkeypatch: pytest.MonkeyPatch, kind: type[Command]) -> None:
     """Make appends of the given command type fail."""
-    change = Desk.change
+    change = CoordinatorContext.change
 
-    def unless(desk: Desk, group_id: str, commands: Sequence[Command]) -> None:
+    def unless(context: CoordinatorContext, group_id: str, commands: Sequence[Command]) -> None:
         if any(isinstance(one, kind) for one in commands):
             raise Busy("too much waits for its commit")
-        change(desk, group_id, commands)
+        change(context, group_id, commands)
 
-    monkeypatch.setattr(Desk, "change", unless)
+    monkeypatch.setattr(CoordinatorContext, "change", unless)
 
 
 @pytest.mark.parametrize("new", [3, 10, 25])
 def test_idle_group_rewinds_to_the_first_new_record(
     new: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.user.settle(lives.uuid, [0, 20])
     lives.leave()
     lives.power_cut(new)
@@ -155,18 +155,18 @@ def test_idle_group_rewinds_to_the_first_new_record(
 
 
 def test_group_rewinds_when_another_group_already_watches_the_partition() -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.user.settle(lives.uuid, [0, 20])
     lives.leave()
     lives.power_cut()
-    User(lives.bench, "other", "others").join()
+    ScriptedMember(lives.bench, "other", "others").join()
     lives.bench.advance(100)
     lives.join()
     assert lives.progress == (10, 10)
 
 
 def test_owner_gets_a_new_grant_with_the_state_below_the_truncation() -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.user.settle(lives.uuid, [0, 4, 5, 15], [nack(4, 1), nack(15, 1)])
     lives.power_cut()
     ledger = lives.granted()
@@ -184,7 +184,7 @@ def test_owner_gets_a_new_grant_with_the_state_below_the_truncation() -> None:
 
 @pytest.mark.parametrize("by_name", [False, True])
 def test_acks_for_lost_records_do_not_apply_to_new_ones(*, by_name: bool) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.power_cut()
     assert lives.granted() is None, "the ledger has no state for them"
     if by_name:
@@ -201,7 +201,7 @@ def test_acks_for_lost_records_do_not_apply_to_new_ones(*, by_name: bool) -> Non
 
 @pytest.mark.parametrize("leased", [5, 20])
 def test_shared_member_that_leased_or_fetched_lost_records_must_rejoin(leased: int) -> None:
-    lives = Lives("shared")
+    lives = TruncationScenario("shared")
     lives.user.acquire(leased)
     lives.bench.settle()
     lives.power_cut()
@@ -214,7 +214,7 @@ def test_shared_member_that_leased_or_fetched_lost_records_must_rejoin(leased: i
 
 
 def test_leader_change_without_data_loss_rewinds_nothing() -> None:
-    lives = Lives(policy="majority")
+    lives = TruncationScenario(policy="majority")
     lives.user.settle(lives.uuid, [0, 15])
     for end in (45, 70):
         lives.power_cut()
@@ -223,30 +223,30 @@ def test_leader_change_without_data_loss_rewinds_nothing() -> None:
 
 
 def test_reset_after_a_leader_change_is_kept() -> None:
-    lives = Lives(policy="majority")
+    lives = TruncationScenario(policy="majority")
     lives.leave()
     lives.power_cut()
     reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 40)], force=False)
-    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    lives.bench.request(m.ApiKey.RESET_GROUP, reset, m.Done)
     lives.join()
     assert lives.progress == (40, 0)
 
 
 def test_reset_offset_is_rewound_by_a_later_truncation() -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.leave()
     reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 20)], force=False)
-    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+    lives.bench.request(m.ApiKey.RESET_GROUP, reset, m.Done)
     lives.power_cut()
     lives.join()
     assert lives.progress == (10, 10)
 
 
 def test_forward_commit_waits_for_the_truncation_check() -> None:
-    lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
-    lives.power_cut(courier=courier)
+    lives, client = TruncationScenario(policy="majority"), client_failing(WatchEndsRequest)
+    lives.power_cut(client=client)
     assert isinstance(lives.commit(40).error, Busy)
-    courier.refuse = lambda _body: None
+    client.refuse = lambda _body: None
     lives.bench.advance(1_000)
     assert lives.commit(40).result(g.CommitOffsetsResponse).results[0].error is None
     lives.power_cut()
@@ -254,21 +254,21 @@ def test_forward_commit_waits_for_the_truncation_check() -> None:
 
 
 def test_nothing_is_rewound_if_the_leader_reported_no_epoch() -> None:
-    lives, courier = Lives(policy="majority"), LoopCourier()
-    courier.hears_epochs = False
-    lives.power_cut(courier=courier)
+    lives, client = TruncationScenario(policy="majority"), LoopbackClient()
+    client.reports_epochs = False
+    lives.power_cut(client=client)
     lives.user.settle(lives.uuid, [0, 45])
     lives.power_cut()
     assert lives.progress == (45, 0)
 
 
 def test_rewind_is_retried_if_it_cannot_be_logged(monkeypatch: pytest.MonkeyPatch) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.user.settle(lives.uuid, [0, 20])
     refuse(monkeypatch, OffsetCommitted)
     lives.power_cut()
     reply = lives.ack([20, 35], ())
-    lives.bench.advance(ENDS_PATIENCE_MS)
+    lives.bench.advance(HIGH_WATERMARK_WAIT_MS)
     assert isinstance(reply.error, Busy)
     assert lives.progress == (20, 0)
     monkeypatch.undo()
@@ -278,23 +278,23 @@ def test_rewind_is_retried_if_it_cannot_be_logged(monkeypatch: pytest.MonkeyPatc
 
 def test_nothing_is_leased_before_the_truncation_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the leases would look like leases on lost records."""
-    lives = Lives("shared", policy="majority")
+    lives = TruncationScenario("shared", policy="majority")
     refuse(monkeypatch, Settled)
     lives.power_cut()
     assert isinstance(lives.user.acquire(100).error, Busy)
 
 
 def test_update_for_one_partition_leases_nothing_from_an_unchecked_one() -> None:
-    bench, _, _ = office(2)
-    user = User(bench)
+    bench, _, _ = group_broker(2)
+    user = ScriptedMember(bench)
     user.join(group_mode="shared")
     user.begin()
-    courier = deaf_to(WatchEndsRequest)
-    bench = user.bench = again(bench, courier)
+    client = client_failing(WatchEndsRequest)
+    bench = user.bench = restart_after_crash(bench, client)
     for partition in (0, 1):
         fill(bench, 3, partition)
     waiting = user.acquire(100, wait_ms=5_000)
-    courier.refuse = lambda _body: None
+    client.refuse = lambda _body: None
     bench.advance(1_000)  # one response reports both partitions
     assert waiting.result(g.AcquireResponse).ranges
     assert len(described(bench).members) == 1, "nothing was lost, so no member is removed"
@@ -303,19 +303,24 @@ def test_update_for_one_partition_leases_nothing_from_an_unchecked_one() -> None
 def test_end_offset_from_an_old_leader_does_not_lower_the_ledger_epoch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    lives, courier = Lives(policy="majority"), deaf_to(WatchEndsRequest)
-    ask_anew = EndsBook.ask_anew
+    lives, client = TruncationScenario(policy="majority"), client_failing(WatchEndsRequest)
+    ask_anew = LogEndTracker.fetch_latest
 
     def of_the_first_life(
-        book: EndsBook, asked: Mapping[Key, str], then: Callable[[NewEnds], None], **_: bool
+        catalog: LogEndTracker,
+        asked: Mapping[Key, str],
+        then: Callable[[LatestEnds], None],
+        **_: bool,
     ) -> None:
-        ask_anew(book, asked, lambda _: late.append(lambda: then({(lives.uuid, 0): NewEnd(20, 1)})))
+        ask_anew(
+            catalog, asked, lambda _: late.append(lambda: then({(lives.uuid, 0): LatestEnd(20, 1)}))
+        )
 
     late: list[Callable[[], None]] = []
-    monkeypatch.setattr(EndsBook, "ask_anew", of_the_first_life)
-    lives.power_cut(courier=courier)
+    monkeypatch.setattr(LogEndTracker, "fetch_latest", of_the_first_life)
+    lives.power_cut(client=client)
     reply = lives.commit(20)
-    courier.refuse = lambda _body: None
+    client.refuse = lambda _body: None
     lives.bench.advance(1_000)
     lives.user.settle(lives.uuid, [30, 45])
     late[0]()
@@ -324,10 +329,10 @@ def test_end_offset_from_an_old_leader_does_not_lower_the_ledger_epoch(
     assert lives.progress == (45, 0)
 
 
-def parking_lives() -> Lives:
+def scenario_with_dead_letters() -> TruncationScenario:
     """Set up an empty group that has yet to dead-letter records 8 to 11."""
-    lives = Lives()
-    deaf_to(m.FetchRequest, lives.courier)
+    lives = TruncationScenario()
+    client_failing(m.FetchRequest, lives.courier)
     lives.user.settle(lives.uuid, [0, 8], [nack(at, 1, kind=g.REJECT) for at in range(8, 12)])
     lives.leave()
     return lives
@@ -335,47 +340,47 @@ def parking_lives() -> Lives:
 
 @pytest.mark.parametrize("new", [0, 25])
 def test_empty_group_does_not_dead_letter_records_that_reused_lost_offsets(new: int) -> None:
-    lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
+    lives, client = scenario_with_dead_letters(), client_failing(g.PrepareGroupRequest)
     lives.bench.advance(100)
     lives.bench.delete(DLQ)  # so that nothing is read before the new records exist
-    lives.bench = again(lives.bench, courier)
+    lives.bench = restart_after_crash(lives.bench, client)
     if new:
         fill(lives.bench, new)
-    courier.refuse = lambda _body: None
-    lives.bench.advance(2 * LONGEST_PAUSE_MS)
+    client.refuse = lambda _body: None
+    lives.bench.advance(2 * MAX_BACKOFF_MS)
     assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
-    asked = len(courier.asked)
-    lives.bench.advance(4 * LONGEST_PAUSE_MS)
-    assert len(courier.asked) == asked, "no copies or watches remain"
+    asked = len(client.asked)
+    lives.bench.advance(4 * MAX_BACKOFF_MS)
+    assert len(client.asked) == asked, "no copies or watches remain"
 
 
 def test_reset_does_not_attribute_lost_pending_dead_letters_to_new_records() -> None:
-    lives, courier = parking_lives(), deaf_to(g.PrepareGroupRequest)
+    lives, client = scenario_with_dead_letters(), client_failing(g.PrepareGroupRequest)
     lives.bench.advance(100)
     lives.bench.delete(DLQ)
-    lives.power_cut(courier=courier)
+    lives.power_cut(client=client)
     reset = ga.ResetGroupRequest(GROUP, TOPIC, lives.uuid, [ga.ResetPartition(0, 5)], force=False)
     with pytest.raises(Busy):
-        lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
+        lives.bench.request(m.ApiKey.RESET_GROUP, reset, m.Done)
     lives.bench.advance(100)
-    lives.bench.ask(m.ApiKey.RESET_GROUP, reset, m.Done)
-    courier.refuse = lambda _body: None
-    lives.bench.advance(2 * LONGEST_PAUSE_MS)
+    lives.bench.request(m.ApiKey.RESET_GROUP, reset, m.Done)
+    client.refuse = lambda _body: None
+    lives.bench.advance(2 * MAX_BACKOFF_MS)
     assert [one.value for one in records_of(lives.bench, DLQ)] == [b"8", b"9"]
 
 
 def test_in_progress_copy_of_a_lost_record_does_not_finish_a_new_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     late = hold_back(monkeypatch, lives.courier, m.ProduceRequest)
     lives.user.settle(lives.uuid, [0, 12], [nack(12, 1, kind=g.REJECT)])
     lives.bench.advance(100)
     # The coordinator survives, as in a cluster, and learns of a leader with only 10 records.
-    monkeypatch.setattr(EndsBook, "epoch", lambda _book, _key: 2)
-    monkeypatch.setattr(EndsBook, "end_of", lambda _book, _key, _epoch: 10)
+    monkeypatch.setattr(LogEndTracker, "epoch", lambda _book, _key: 2)
+    monkeypatch.setattr(LogEndTracker, "end_of", lambda _book, _key, _epoch: 10)
     assert lives.progress == (10, 2)
-    lives.user.beat()
+    lives.user.heartbeat()
     lives.user.settle(lives.uuid, [], [nack(12, 1, kind=g.REJECT)])
     late[0]()
     lives.bench.advance(100)
@@ -384,7 +389,7 @@ def test_in_progress_copy_of_a_lost_record_does_not_finish_a_new_one(
 
 @pytest.mark.parametrize("by_describe", [False, True])
 def test_empty_group_rewinds_when_it_is_queried(*, by_describe: bool) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.user.settle(lives.uuid, [0, 20])
     lives.leave()
     lives.power_cut()
@@ -395,7 +400,7 @@ def test_description_has_end_offsets_when_leadership_confirmation_is_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Confirmation takes time when the partition has replicas on other brokers."""
-    lives = Lives()
+    lives = TruncationScenario()
     lives.leave()
     lives.power_cut()
     confirm, waiting = GroupLog.confirm, list[Callable[[], None]]()
@@ -409,28 +414,28 @@ def test_description_has_end_offsets_when_leadership_confirmation_is_slow(
 
 @pytest.mark.parametrize("stops", [False, True])
 def test_query_waits_only_briefly_for_an_unresponsive_leader(*, stops: bool) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.leave()
-    lives.power_cut(courier=deaf_to(WatchEndsRequest))
+    lives.power_cut(client=client_failing(WatchEndsRequest))
     reply = lives.bench.send(m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(GROUP))
     if stops:
         lives.bench.stop()
         assert isinstance(reply.error, BrokerStopping)
     else:
         lives.bench.settle()
-        lives.bench.advance(GLANCE_MS)
+        lives.bench.advance(BRIEF_WAIT_MS)
         assert reply.result(ga.DescribeGroupResponse).partitions[0].committed == 0
 
 
 def test_truncation_clears_state_from_its_offset_and_snapshots_agree() -> None:
-    steps = ledger_steps.Steps()
-    rejected = [ledger_steps.failure(at, None, g.REJECT) for at in (3, 13)]
-    steps.settle([1, 3, 8, 12], *rejected, ledger_steps.nack(4), ledger_steps.nack(14))
-    steps.run(steps.ledger.number_copy(13, 7, 0, 0))
-    steps.lose(30)
-    steps.run([OffsetCommitted(ledger_steps.UUID, 0, 0, -1, "", log_epoch=5, cut=10)])
-    copy = Ledger(ledger_steps.UUID, 0)
-    for command in steps.ledger.image():
+    steps = ledger_driver.LedgerDriver()
+    rejected = [ledger_driver.failure(at, None, g.REJECT) for at in (3, 13)]
+    steps.settle([1, 3, 8, 12], *rejected, ledger_driver.nack(4), ledger_driver.nack(14))
+    steps.run(steps.ledger.set_copy_sequence(13, 7, 0, 0))
+    steps.crash(30)
+    steps.run([OffsetCommitted(ledger_driver.UUID, 0, 0, -1, "", log_epoch=5, cut=10)])
+    copy = Ledger(ledger_driver.UUID, 0)
+    for command in steps.ledger.snapshot():
         copy.apply(command)
     for ledger in (steps.ledger, copy):
         assert (ledger.settled.flat(), ledger.parking.flat()) == ([1, 3, 8, 10], [3, 4])
@@ -440,16 +445,16 @@ def test_truncation_clears_state_from_its_offset_and_snapshots_agree() -> None:
             10,
         )
         assert (ledger.log_epoch, ledger.rewound) == (5, 2)
-    copy = Ledger(ledger_steps.UUID, 0)
-    copy.apply(steps.ledger.image()[0])
+    copy = Ledger(ledger_driver.UUID, 0)
+    copy.apply(steps.ledger.snapshot()[0])
     assert copy.log_epoch == 5, "even without finished ranges"
 
 
 def test_ack_logged_by_an_older_coordinator_makes_the_epoch_unknown() -> None:
-    ledger = ledger_steps.Steps().ledger
-    ledger.apply(Settled(ledger_steps.UUID, 0, [], log_epoch=3))
+    ledger = ledger_driver.LedgerDriver().ledger
+    ledger.apply(Settled(ledger_driver.UUID, 0, [], log_epoch=3))
     older = encode_commands([])[:1] + msgspec.msgpack.encode(
-        [[22, ledger_steps.UUID, 0, [0, 9], 0]]
+        [[22, ledger_driver.UUID, 0, [0, 9], 0]]
     )
     (command,) = decode_commands(older)
     assert isinstance(command, Settled)
@@ -463,7 +468,7 @@ def test_ack_logged_by_an_older_coordinator_makes_the_epoch_unknown() -> None:
 def test_commit_that_would_skip_new_records_is_rejected_but_keeps_the_grant(
     committed: int, before: int, *, is_taken: bool
 ) -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.power_cut()
     lives.commit(committed)
     lives.granted()
@@ -475,7 +480,7 @@ def test_commit_that_would_skip_new_records_is_rejected_but_keeps_the_grant(
 
 
 def test_grant_includes_the_log_epoch() -> None:
-    lives = Lives()
+    lives = TruncationScenario()
     lives.commit(20)
     lives.power_cut()
     ledger = lives.granted()

@@ -4,17 +4,17 @@ import pytest
 
 from ringlog.client.errors import BrokerStopping, InvalidRequest, StorageFailed, UnknownMember
 from ringlog.client.protocol import groups as g
-from tests.unit.broker.groups.office_bench import User, fill, nack, office
+from tests.unit.broker.groups.group_broker import ScriptedMember, fill, group_broker, nack
 
 
-def sharing() -> tuple[User, bytes]:
+def sharing() -> tuple[ScriptedMember, bytes]:
     """Return a shared-mode member that has leased the only record, and the topic's UUID."""
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     fill(bench, 1)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join(group_mode="shared")
     user.begin()
-    user.beat(owned=user.owned())
+    user.heartbeat(owned=user.owned())
     leased = user.acquire(1)
     bench.settle()
     assert leased.result(g.AcquireResponse).ranges
@@ -24,7 +24,11 @@ def sharing() -> tuple[User, bytes]:
 def test_stop_answers_all_waiting_requests_and_leaves_no_work() -> None:
     user, topic_uuid = sharing()
     user.settle(topic_uuid, [], [nack(0, 1, delay_ms=60_000)])
-    waiting = [user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5]), user.send_beat(3_000)]
+    waiting = [
+        user.acquire(1, 3_000),
+        user.send_settle(topic_uuid, [1, 5]),
+        user.send_heartbeat(3_000),
+    ]
     user.bench.settle()
     assert not any(reply.done for reply in waiting)
     user.bench.stop()
@@ -45,22 +49,22 @@ def test_ack_that_is_never_stored_gets_an_error() -> None:
 
 def test_waiting_acquire_of_a_departed_member_gets_no_records() -> None:
     user, topic_uuid = sharing()
-    hungry, early = user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5])
-    user.beat(epoch=g.LEAVING)
+    waiter, pending = user.acquire(1, 3_000), user.send_settle(topic_uuid, [1, 5])
+    user.heartbeat(epoch=g.LEAVING)
     fill(user.bench, 5)
     user.bench.advance(3_100)
-    assert hungry.result(g.AcquireResponse).ranges == []
-    assert isinstance(early.error, UnknownMember)
+    assert waiter.result(g.AcquireResponse).ranges == []
+    assert isinstance(pending.error, UnknownMember)
 
 
 @pytest.mark.parametrize("records", [0, 1])
 def test_deadline_of_a_finished_wait_does_not_end_the_next_one(records: int) -> None:
     user, _ = sharing()
-    first = [user.acquire(1, 1_000), user.send_beat(1_000)]
+    first = [user.acquire(1, 1_000), user.send_heartbeat(1_000)]
     if records:
         fill(user.bench, records)
     user.bench.advance(500)
-    second = [user.acquire(1, 2_000), user.send_beat(2_000)]
+    second = [user.acquire(1, 2_000), user.send_heartbeat(2_000)]
     user.bench.advance(1_999)
     assert [reply.done for reply in first + second] == [True, True, False, False]
     user.bench.advance(1)

@@ -57,7 +57,7 @@ def test_wait_ends_when_the_log_start_moves_or_at_the_deadline() -> None:
     bench.produce(encode_batch([b"1", b"2"]), topic="a")
     reply = watch(bench, ("a", 0, 2))
     body = m.DeleteRecordsRequest("a", b"", 0, 1, 1_000)
-    bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+    bench.request(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
     assert changed(reply) == [(0, 1, 2)]
     idle = watch(bench, ("a", 1, 2), wait_ms=10)
     bench.advance(10)

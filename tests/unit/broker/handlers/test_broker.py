@@ -8,7 +8,7 @@ def test_each_producer_gets_its_own_id() -> None:
     bench = Bench()
     body = m.InitProducerIdRequest()
     answers = [
-        bench.ask(m.ApiKey.INIT_PRODUCER_ID, body, m.InitProducerIdResponse) for _ in range(3)
+        bench.request(m.ApiKey.INIT_PRODUCER_ID, body, m.InitProducerIdResponse) for _ in range(3)
     ]
     assert len({answer.producer_id for answer in answers}) == 3
     assert {answer.producer_epoch for answer in answers} == {0}
@@ -20,7 +20,7 @@ def test_describe_broker_returns_the_facts_for_doctor() -> None:
     bench.produce(batch(b"value"))
     bench.disk.damage(f"t-0/{0:020d}.log", 65, b"\xff\xff")
     bench.send_fetch()
-    answer = bench.ask(
+    answer = bench.request(
         m.ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
     )
     assert answer.broker_id == 7

@@ -8,8 +8,8 @@ from ringlog import __version__
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.handlers.broker import versions_handler
-from ringlog.broker.network.internal_client import NoCourier
-from ringlog.broker.runtime.interface import Reply, Shell
+from ringlog.broker.network.internal_client import NullInternalClient
+from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.broker.runtime.links import NoPeers
 from ringlog.client.protocol.messages import ApiKey, ApiVersions, VersionsRequest, VersionsResponse
 from ringlog.registry.model import BrokerInfo
@@ -34,7 +34,7 @@ def context() -> Context:
     directory.create()
     return Context(
         config=BrokerConfig(),
-        shell=cast("Shell", None),
+        runtime=cast("Runtime", None),
         registry=StandaloneRegistry.open(directory, BrokerInfo(3, "h:1")),
         directory=directory,
         marks=DurableMarks.open(directory),
@@ -47,7 +47,7 @@ def context() -> Context:
         rng=random.Random(1),
         boot_id="boot",
         links=NoPeers(),
-        courier=NoCourier(cast("Shell", None)),
+        internal_client=NullInternalClient(cast("Runtime", None)),
     )
 
 

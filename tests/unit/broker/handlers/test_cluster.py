@@ -5,8 +5,8 @@ import logging
 
 import pytest
 
-from ringlog.broker.peers.replica_states import HoldingState
-from ringlog.broker.replicas.leadership import ReplicaCare
+from ringlog.broker.peers.replica_states import ReplicaStatus
+from ringlog.broker.replicas.leadership import LeadershipManager
 from ringlog.client.errors import NeedsCluster, RegistryUnavailable, RequestTimedOut
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
@@ -14,13 +14,13 @@ from ringlog.tools.simulator.disk.files import Call
 from tests.unit.broker.cluster.test_controller import create
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench
-from tests.unit.broker.plans_bench import apply, four, plan
+from tests.unit.broker.plans_bench import apply, four_brokers, plan
 from tests.unit.broker.replicated import Replicated
 
 
 def describe(bench: Bench) -> c.DescribeClusterResponse:
     body = c.DescribeClusterRequest()
-    return bench.ask(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
+    return bench.request(m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse)
 
 
 def test_standalone_broker_is_a_cluster_of_one() -> None:
@@ -73,7 +73,7 @@ def test_topics_being_created_or_deleted_are_reported() -> None:
 def test_describe_works_without_the_registry_and_says_so() -> None:
     cluster = ClusterBench(2)
     create(cluster)
-    cluster.registries[2].away = True
+    cluster.registries[2].is_disconnected = True
     cluster.registries[2].catch_up()
     found = describe(cluster.brokers[2])
     assert not found.registry_connected
@@ -111,7 +111,9 @@ def test_every_broker_warns_about_full_brokers() -> None:
 def test_partition_is_a_problem_when_no_majority_has_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ReplicaCare, "make_way", lambda _: None)  # hold off the transfer
+    monkeypatch.setattr(
+        LeadershipManager, "shed_leaderships", lambda _: None
+    )  # hold off the transfer
     cluster = ClusterBench(3)
     create(cluster, partitions=1, factor=3)
     in_memory = m.CreateTopicRequest("memory", 6, 1, {"storage": "memory"}, b"", 60_000)
@@ -168,7 +170,9 @@ def test_replicas_that_recover_automatically_get_no_warning() -> None:
     cluster._disks[3].fail(Call.WRITE, name="t-0/raft-log.new", code=errno.ENOSPC)
     cluster.start(3)
     cluster.advance(1_000)
-    assert cluster.row(1, 3) is HoldingState.DOWN, "the replica must be temporarily down"
+    assert cluster.replica_status(1, 3) is ReplicaStatus.DOWN, (
+        "the replica must be temporarily down"
+    )
     assert not any("failed replica" in warning for warning in describe(cluster.bench(1)).warnings)
 
 
@@ -216,22 +220,22 @@ def test_five_replicas_with_one_non_voter_still_tolerate_a_failure() -> None:
 
 def test_disconnected_leader_is_a_problem_even_if_registered() -> None:
     cluster = Replicated()
-    cluster.part(1, 2)
+    cluster.cut_link(1, 2)
     cluster.settle()
     assert cluster.leader == 1
     found = describe(cluster.bench(2))
-    told = "led by broker 1, to which broker 2 has no connection"
-    assert found.troubles == [c.TopicTrouble("t", 0, told)]
+    reported = "led by broker 1, to which broker 2 has no connection"
+    assert found.troubles == [c.TopicTrouble("t", 0, reported)]
     assert describe(cluster.bench(3)).troubles == []
     cluster = Replicated()
     cluster.kill(1, expired=False)
     cluster.settle()
-    assert describe(cluster.bench(2)).troubles == [c.TopicTrouble("t", 0, told)], "it is dead"
+    assert describe(cluster.bench(2)).troubles == [c.TopicTrouble("t", 0, reported)], "it is dead"
 
 
 def test_standalone_broker_has_no_plans() -> None:
     with pytest.raises(NeedsCluster):
-        Bench().ask(m.ApiKey.LIST_PLANS, c.ListPlansRequest(1000), c.ListPlansResponse)
+        Bench().request(m.ApiKey.LIST_PLANS, c.ListPlansRequest(1000), c.ListPlansResponse)
 
 
 def test_registry_timeout_has_an_unknown_outcome() -> None:
@@ -249,20 +253,20 @@ def test_registry_timeout_has_an_unknown_outcome() -> None:
 def test_registry_can_reject_republish() -> None:
     cluster = ClusterBench(2)
     with pytest.raises(RegistryUnavailable):
-        cluster.brokers[2].ask(m.ApiKey.REPUBLISH, c.RepublishRequest(1000), m.Done)
+        cluster.brokers[2].request(m.ApiKey.REPUBLISH, c.RepublishRequest(1000), m.Done)
 
 
 def test_response_says_when_problems_are_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Replicated()
-    cluster.part(1, 2)
+    cluster.cut_link(1, 2)
     cluster.settle()
     assert "troubles are told" not in str(describe(cluster.bench(2)).warnings)
-    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_TROUBLES", 0)
+    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_PROBLEMS", 0)
     assert describe(cluster.bench(2)).warnings[-1] == "0 of 1 troubles are told"
 
 
 def test_response_says_when_moves_are_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = four()
+    cluster = four_brokers()
     cluster.bench(4).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 3, by=4))
     cluster.advance(2_000)

@@ -168,7 +168,7 @@ def test_max_bytes_limits_the_response_but_the_first_batch_always_fits(bench: Be
 def test_response_fits_the_connections_outbound_limit(bench: Bench) -> None:
     bench.produce(*[sized(1000)] * 5)
     reply = FakeReply()
-    reply.room_bytes = 2200
+    reply.available_bytes = 2200
     body = m.FetchRequest(0, 1, 1 << 20, [m.FetchPartition("t", b"", 0, 0, 1 << 20)])
     bench.handlers[m.ApiKey.FETCH](body, [], reply, 0)
     assert len(fetched(reply)) == 2
@@ -302,10 +302,10 @@ def test_read_error_affects_only_one_partition(bench: Bench) -> None:
 
 def test_fetch_without_partitions_or_with_payload_frames_is_rejected(bench: Bench) -> None:
     with pytest.raises(InvalidRequest):
-        bench.ask(m.ApiKey.FETCH, m.FetchRequest(0, 1, 1, []), m.FetchResponse)
+        bench.request(m.ApiKey.FETCH, m.FetchRequest(0, 1, 1, []), m.FetchResponse)
     body = m.FetchRequest(0, 1, 1, [m.FetchPartition("t", b"", 0, 0, 1)])
     with pytest.raises(InvalidRequest):
-        bench.ask(m.ApiKey.FETCH, body, m.FetchResponse, [b"x"])
+        bench.request(m.ApiKey.FETCH, body, m.FetchResponse, [b"x"])
 
 
 def test_shutdown_wakes_waiting_fetches(bench: Bench) -> None:
@@ -353,7 +353,7 @@ def test_fetch_gets_no_records_when_the_outbound_buffers_are_full(
     bench.produce(batch())
     bench.disk.cold = is_cold
     reply = bench.send_fetch(max_wait_ms=1_000, min_bytes=1 << 20)
-    reply.room_bytes = 0
+    reply.available_bytes = 0
     bench.settle()
     bench.advance(1_000)
     assert fetched(reply) == [] if is_cold else isinstance(reply.error, Busy)
@@ -378,8 +378,8 @@ def test_fetch_with_too_many_partitions_is_rejected(bench: Bench) -> None:
 
 
 def test_repeated_entries_do_not_multiply_the_work_of_other_requests(bench: Bench) -> None:
-    told = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"] * 9), m.MetadataResponse)
-    assert len(told.topics) == 1
+    reported = bench.request(m.ApiKey.METADATA, m.MetadataRequest(["t"] * 9), m.MetadataResponse)
+    assert len(reported.topics) == 1
     for body in (
         m.MetadataRequest(list(map(str, range(30_000)))),
         m.ListOffsetsRequest([m.ListOffsetsPartition("t", b"", 0, at) for at in range(5)]),

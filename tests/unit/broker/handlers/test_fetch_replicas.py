@@ -19,8 +19,8 @@ def cluster() -> Replicated:
 
 
 def hand_over(cluster: Replicated, to: int) -> None:
-    cluster.part_of(cluster.leader).group.transfer(f"directory-uuid-{to}")
-    cluster.until(lambda: cluster.leaders() == [to] and cluster.part_of(to).is_ready)
+    cluster.partition_on(cluster.leader).group.transfer(f"directory-uuid-{to}")
+    cluster.until(lambda: cluster.leaders() == [to] and cluster.partition_on(to).is_ready)
 
 
 def error_of(reply: FakeReply) -> BrokerError:
@@ -50,7 +50,7 @@ def test_reader_with_a_different_epoch_is_told_where_the_logs_diverge(cluster: R
 
 def test_epoch_is_not_checked_above_the_high_watermark(cluster: Replicated) -> None:
     for number in (1, 3):
-        cluster.part(2, number)
+        cluster.cut_link(2, number)
     cluster.bench(2).send_produce(batch(b"never committed"))
     reply = cluster.bench(2).send_fetch(4, epoch=1, max_wait_ms=60_000)
     cluster.bench(2).settle()
@@ -58,7 +58,7 @@ def test_epoch_is_not_checked_above_the_high_watermark(cluster: Replicated) -> N
     cluster.until(lambda: cluster.leaders() not in ([2], []) and 2 not in cluster.leaders())
     assert not reply.done, "there is no leader to redirect to"
     for number in (1, 3):
-        cluster.join(2, number)
+        cluster.restore_link(2, number)
     cluster.until(lambda: reply.done)
     error = error_of(reply)
     assert isinstance(error, NotLeader)
@@ -86,7 +86,7 @@ def test_unconfirmed_leader_does_not_report_an_offset_as_beyond_the_log_end(
     cluster: Replicated,
 ) -> None:
     for other in (1, 3):
-        cluster.part(2, other)
+        cluster.cut_link(2, other)
     reply = cluster.bench(2).send_fetch(4)
     cluster.until(lambda: reply.done)
     assert error_of(reply).retriable
@@ -101,7 +101,7 @@ def test_fetch_of_an_uncommitted_offset_waits_through_a_leader_change(
     waits = cluster.bench(2).send_fetch(4, max_wait_ms=600_000)
     cluster.settle()
     assert not waits.done
-    assert cluster.part_of(2).high_watermark == 3
+    assert cluster.partition_on(2).high_watermark == 3
     for number in (1, 3):
         cluster.bench(number).hold_flushes = False
     cluster.settle()
@@ -118,7 +118,7 @@ def test_records_committed_before_the_local_write_are_returned_after_it(
     cluster.bench(2).hold_flushes = True
     cluster.bench(2).send_produce(batch(b"d"), timeout_ms=600_000)
     cluster.settle()
-    assert cluster.part_of(2).high_watermark == 4
+    assert cluster.partition_on(2).high_watermark == 4
     assert not waits.done
     cluster.bench(2).hold_flushes = False
     cluster.settle()  # no time passes
@@ -127,7 +127,7 @@ def test_records_committed_before_the_local_write_are_returned_after_it(
 
 def test_all_waiting_fetches_are_redirected_to_the_next_leader_at_once(cluster: Replicated) -> None:
     replies = [cluster.bench(2).send_fetch(3, max_wait_ms=600_000) for _ in range(5)]
-    cluster.part_of(2).group.transfer("directory-uuid-3")
+    cluster.partition_on(2).group.transfer("directory-uuid-3")
     cluster.settle()  # no time passes
     for reply in replies:
         error = error_of(reply)
@@ -146,7 +146,7 @@ def test_fetches_are_not_redirected_while_no_other_leader_is_known(cluster: Repl
         cluster.start(number)
     cluster.until(cluster.leaders)
     if cluster.leader == 2:
-        cluster.until(lambda: cluster.part_of(2).is_ready)
+        cluster.until(lambda: cluster.partition_on(2).is_ready)
         cluster.produce(b"d")
         assert fetched(reply) == [3]
     else:

@@ -19,7 +19,7 @@ def test_every_broker_lists_all_topics_and_brokers() -> None:
     create(cluster, "a", 2)
     create(cluster, "b", 2)
     for bench in cluster.brokers.values():
-        answer = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(None), m.MetadataResponse)
+        answer = bench.request(m.ApiKey.METADATA, m.MetadataRequest(None), m.MetadataResponse)
         assert {topic.name for topic in answer.topics} == {"a", "b"}
         assert [broker.broker_id for broker in answer.brokers] == [1, 2, 3]
         assert answer.controller_id == 1
@@ -62,7 +62,7 @@ def test_describing_an_unknown_topic_fails_on_every_broker() -> None:
 def test_ignored_auto_create_request_times_out() -> None:
     cluster = ClusterBench(2, auto_create_topics=True)
     bench = cluster.brokers[2]
-    cluster.part(1, 2)
+    cluster.cut_link(1, 2)
     cluster.settle()
     reply = ask(bench, "wished")
     cluster.settle()
@@ -95,11 +95,11 @@ def test_response_waits_for_all_of_its_auto_created_topics() -> None:
 def test_topic_is_not_reported_unknown_while_the_registry_is_down() -> None:
     cluster = ClusterBench(2)
     registry = cluster.registries[2]
-    registry.away = True
+    registry.is_disconnected = True
     registry.catch_up()
     send_create(cluster.controller)
     cluster.settle()
     bench = cluster.brokers[2]
-    (topic,) = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse).topics
+    (topic,) = bench.request(m.ApiKey.METADATA, m.MetadataRequest(["t"]), m.MetadataResponse).topics
     assert topic.error is not None
     assert topic.error.code == ErrorCode.REGISTRY_UNAVAILABLE

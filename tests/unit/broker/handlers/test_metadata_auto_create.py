@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from ringlog.broker.cluster.controller import Ended
+from ringlog.broker.cluster.controller import OnComplete
 from ringlog.broker.handlers.metadata import AutoCreate
 from ringlog.client.errors import RegistryUnavailable, TopicExists
 from ringlog.client.protocol.messages import (
@@ -16,7 +16,7 @@ from ringlog.client.protocol.messages import (
 from tests.unit.broker.cluster_bench import ClusterBench
 
 
-class Wishes:
+class FakeGossip:
     def __init__(self) -> None:
         self.told: list[tuple[int, list[str]]] = []
 
@@ -30,7 +30,7 @@ class World:
 
     def __init__(self, broker: int, *, allowed: bool = True) -> None:
         self.cluster = ClusterBench(2)
-        self.wishes = Wishes()
+        self.wishes = FakeGossip()
         self.created: list[str] = []
         self.failed: list[tuple[str, Exception]] = []
         self.refusal: Exception | None = None
@@ -39,7 +39,7 @@ class World:
             bench, bench.core.cluster.routing, self.wishes, self._create, allowed=allowed
         )
 
-    def _create(self, name: str, ended: Ended, now_ms: int) -> None:
+    def _create(self, name: str, ended: OnComplete, now_ms: int) -> None:
         del now_ms
         self.created.append(name)
         if self.refusal is not None:
@@ -65,7 +65,7 @@ def test_other_broker_forwards_to_the_controller() -> None:
 
 def test_each_topic_fails_while_the_registry_is_down() -> None:
     world = World(2)
-    world.cluster.registries[2].away = True
+    world.cluster.registries[2].is_disconnected = True
     world.cluster.registries[2].catch_up()
     world.ask("a", "b")
     assert [name for name, _ in world.failed] == ["a", "b"]
@@ -102,5 +102,5 @@ def test_forwarded_request_is_honoured_only_if_auto_create_is_on(
 ) -> None:
     world = World(1, allowed=allowed)
     world.refusal = TopicExists("taken")  # only logged
-    world.auto.on_wish(["a"])
+    world.auto.on_topics_requested(["a"])
     assert world.created == (["a"] if allowed else [])

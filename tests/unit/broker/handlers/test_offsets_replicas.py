@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from ringlog.broker.handlers.offsets import CONFIRM_TIMEOUT_MS
-from ringlog.broker.replicas.raft_group import ReplicaGroup
+from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.client.errors import (
     BrokerError,
     LeaderNotAvailable,
@@ -15,7 +15,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.protocol import messages as m
-from ringlog.storage.log.time_lookup import Searched
+from ringlog.storage.log.time_lookup import TimeSearch
 from tests.faults.brokers import Brokers
 from tests.unit.broker.core_bench import NOW_MS, FakeReply, batch, ok
 from tests.unit.broker.replicated import Replicated
@@ -47,7 +47,7 @@ def error_of(row: m.ListOffsetsResult) -> BrokerError:
 def cut_off(cluster: Replicated, number: int) -> None:
     for other in cluster.brokers:
         if other != number:
-            cluster.part(number, other)
+            cluster.cut_link(number, other)
 
 
 def test_latest_is_returned_after_a_majority_confirms_the_leader(cluster: Replicated) -> None:
@@ -87,7 +87,7 @@ def test_deposed_leader_never_returns_latest(cluster: Replicated) -> None:
 def test_request_during_a_transfer_is_redirected_to_the_next_leader(cluster: Replicated) -> None:
     cluster.bench(3).hold_flushes = True
     reply = ask(cluster, 1, m.LATEST)
-    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
     cluster.until(lambda: reply.done)
     if rows_of(reply)[0].error is None:
         assert ok(rows_of(reply)[0]).offset == 3
@@ -101,7 +101,7 @@ def test_request_during_a_transfer_is_redirected_to_the_next_leader(cluster: Rep
 def test_missing_confirmation_times_out(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ReplicaGroup, "confirm", lambda _group, _ticket: None)
+    monkeypatch.setattr(RaftGroup, "confirm", lambda _group, _ticket: None)
     reply = ask(cluster, 1, m.LATEST, m.LATEST)
     cluster.advance(CONFIRM_TIMEOUT_MS - 1)
     assert not reply.done
@@ -114,13 +114,13 @@ def test_entries_for_one_partition_share_one_confirmation(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[int] = []
-    confirm = ReplicaGroup.confirm
+    confirm = RaftGroup.confirm
 
-    def counted(group: ReplicaGroup, ticket: int) -> None:
+    def counted(group: RaftGroup, ticket: int) -> None:
         asked.append(ticket)
         confirm(group, ticket)
 
-    monkeypatch.setattr(ReplicaGroup, "confirm", counted)
+    monkeypatch.setattr(RaftGroup, "confirm", counted)
     reply = ask(cluster, 1, m.LATEST, m.EARLIEST, m.LATEST)
     cluster.settle()
     assert [ok(row).offset for row in rows_of(reply)] == [3, 0, 3]
@@ -132,9 +132,9 @@ def test_latest_excludes_records_committed_after_the_request(
 ) -> None:
     # Timestamps are searched up to the same end. Otherwise a client could skip a record.
     waiting: list[Callable[[], None]] = []
-    confirm = ReplicaGroup.confirm
+    confirm = RaftGroup.confirm
     monkeypatch.setattr(
-        ReplicaGroup,
+        RaftGroup,
         "confirm",
         lambda group, ticket: waiting.append(lambda: confirm(group, ticket)),
     )
@@ -142,7 +142,7 @@ def test_latest_excludes_records_committed_after_the_request(
     produced = cluster.bench(1).send_produce(batch(b"young", at_ms=NOW_MS + 100))
     cluster.settle()
     assert produced.done
-    assert cluster.part_of(1).high_watermark == 4
+    assert cluster.partition_on(1).high_watermark == 4
     (go_on,) = waiting
     go_on()
     cluster.settle()
@@ -153,9 +153,9 @@ def test_latest_excludes_records_committed_after_the_request(
 def test_pending_request_is_redirected_when_the_leader_steps_down(
     cluster: Replicated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ReplicaGroup, "confirm", lambda _group, _ticket: None)
+    monkeypatch.setattr(RaftGroup, "confirm", lambda _group, _ticket: None)
     reply = ask(cluster, 1, m.LATEST)
-    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
     cluster.settle()  # no time passes
     error = error_of(rows_of(reply)[0])
     assert isinstance(error, NotLeader | LeaderNotAvailable)
@@ -202,8 +202,8 @@ def test_deleted_records_stay_deleted_after_a_leader_change(cluster: Replicated)
     body = m.DeleteRecordsRequest("t", b"", 0, 2, 10_000)
     reply = cluster.bench(1).send(m.ApiKey.DELETE_RECORDS, body)
     cluster.until(lambda: reply.done)
-    cluster.part_of(1).group.transfer("directory-uuid-2")
-    cluster.until(lambda: cluster.leaders() == [2] and cluster.part_of(2).is_ready)
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
+    cluster.until(lambda: cluster.leaders() == [2] and cluster.partition_on(2).is_ready)
     assert ok(rows_of(ask(cluster, 2, m.EARLIEST))[0]).offset == 2
 
 
@@ -228,12 +228,12 @@ def test_segments_deleted_during_a_search_are_not_damage(
 ) -> None:
     brokers = Brokers(1)
 
-    def delete_first(searched: Searched, timestamp_ms: int) -> object:
+    def delete_first(searched: TimeSearch, timestamp_ms: int) -> object:
         monkeypatch.undo()
         brokers.delete_records(6)
         return searched.search(timestamp_ms)
 
-    monkeypatch.setattr(Searched, "search", delete_first)
+    monkeypatch.setattr(TimeSearch, "search", delete_first)
     reply = ask(brokers, 1, 0)
     brokers.settle()
     assert brokers.bench(1).core.partitions.damaged() == []

@@ -71,7 +71,7 @@ def test_batches_and_results_keep_the_order_of_the_request(bench: Bench) -> None
     targets = [m.ProducePartition(name, b"", 0) for name in ("t", "nope", "u", "t")]
     body = m.ProduceRequest(-1, 1000, targets)
     batches = [batch(b"1", b"2"), batch(), batch(), batch()]
-    results = bench.ask(m.ApiKey.PRODUCE, body, m.ProduceResponse, batches).results
+    results = bench.request(m.ApiKey.PRODUCE, body, m.ProduceResponse, batches).results
     assert [r.base_offset for r in results] == [0, -1, 0, 2]
     with pytest.raises(UnknownTopic, match="'nope' does not exist"):
         ok(results[1])
@@ -225,13 +225,13 @@ def test_wrong_topic_or_partition_is_rejected(bench: Bench) -> None:
 )
 def test_malformed_request_is_rejected(bench: Bench, body: m.ProduceRequest, frames: int) -> None:
     with pytest.raises(InvalidRequest):
-        bench.ask(m.ApiKey.PRODUCE, body, m.ProduceResponse, [batch()] * frames)
+        bench.request(m.ApiKey.PRODUCE, body, m.ProduceResponse, [batch()] * frames)
     assert bench.offset_at(m.LATEST) == 0
 
 
 def test_empty_request_is_answered(bench: Bench) -> None:
     body = m.ProduceRequest(-1, 1000, [])
-    assert bench.ask(m.ApiKey.PRODUCE, body, m.ProduceResponse).results == []
+    assert bench.request(m.ApiKey.PRODUCE, body, m.ProduceResponse).results == []
 
 
 def test_timeout_has_an_unknown_outcome(bench: Bench) -> None:

@@ -38,7 +38,7 @@ def hold(cluster: Replicated, *numbers: int, held: bool = True) -> None:
 def cut_off(cluster: Replicated, number: int) -> None:
     for other in cluster.brokers:
         if other != number:
-            cluster.part(number, other)
+            cluster.cut_link(number, other)
 
 
 def test_acks_1_waits_for_the_leader_and_acks_all_for_a_majority(cluster: Replicated) -> None:
@@ -48,7 +48,7 @@ def test_acks_1_waits_for_the_leader_and_acks_all_for_a_majority(cluster: Replic
     cluster.settle()
     assert offset_of(one) == 0
     assert not every.done
-    assert cluster.part_of(1).high_watermark == 0, "acknowledged but not yet readable"
+    assert cluster.partition_on(1).high_watermark == 0, "acknowledged but not yet readable"
     hold(cluster, 3, held=False)
     assert offset_of(every) == 1
 
@@ -76,7 +76,7 @@ def test_duplicate_waits_for_its_original_according_to_its_own_acks(
     assert offset_of(cluster.bench(1).send_produce(numbered(0), acks=1)) == 0, "stored already"
     hold(cluster, 2, 3, held=False)
     assert offset_of(first) == offset_of(alone) == offset_of(every) == 0
-    assert cluster.part_of(1).log.end.offset == 1
+    assert cluster.partition_on(1).log.end.offset == 1
     assert offset_of(cluster.bench(1).send_produce(numbered(0), acks=-1)) == 0, "committed already"
 
 
@@ -110,17 +110,17 @@ def test_batch_retried_on_the_next_leader_is_stored_once(cluster: Replicated) ->
     lost = cluster.bench(1).send_produce(numbered(0, b"x"), timeout_ms=60_000)
     cluster.settle()
     assert not lost.done
-    assert cluster.part_of(3).log.durable.offset == 2
+    assert cluster.partition_on(3).log.durable.offset == 2
     hold(cluster, 2, held=False)
     cluster.kill(1, expired=False)
-    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    cluster.until(lambda: cluster.leaders() and cluster.partition_on(cluster.leader).is_ready)
     leader = cluster.leader
-    held_before = cluster.part_of(leader).log.end.offset
+    held_before = cluster.partition_on(leader).log.end.offset
     again = cluster.bench(leader).send_produce(numbered(0, b"x"), numbered(1, b"y"))
     cluster.settle()
     rows = again.result(m.ProduceResponse).results
     assert [ok(row).base_offset for row in rows] == [1, 2]
-    assert cluster.part_of(leader).log.end.offset == 3
+    assert cluster.partition_on(leader).log.end.offset == 3
     assert held_before == 2, "the next leader had it and detected the duplicate"
 
 
@@ -133,16 +133,16 @@ def test_batch_missing_on_the_next_leader_is_stored_by_a_retry(
     cluster.settle()
     assert offset_of(lost) == 1, "the leader alone has acknowledged it"
     cluster.until(lambda: len(cluster.leaders()) == 1 and cluster.leader != 1)
-    cluster.until(lambda: cluster.part_of(cluster.leader).is_ready)
+    cluster.until(lambda: cluster.partition_on(cluster.leader).is_ready)
     leader = cluster.bench(cluster.leader)
     assert leader.fetch(1) == [], "the acks=1 record was lost with its leader"
     again = leader.send_produce(numbered(0))
     cluster.settle()
     assert offset_of(again) == 1
     for number in (2, 3):
-        cluster.join(1, number)
-    cluster.until(lambda: cluster.part_of(1).high_watermark == 2)
-    assert cluster.part_of(1).log.end.offset == 2, "truncated where the logs diverge"
+        cluster.restore_link(1, number)
+    cluster.until(lambda: cluster.partition_on(1).high_watermark == 2)
+    assert cluster.partition_on(1).log.end.offset == 2, "truncated where the logs diverge"
 
 
 def test_acks_0_on_a_follower_is_rejected(cluster: Replicated) -> None:
@@ -152,13 +152,13 @@ def test_acks_0_on_a_follower_is_rejected(cluster: Replicated) -> None:
     assert result.error is not None
     assert (result.error.code, result.error.broker_id) == (NotLeader.error_code, 1)
     assert cluster.bench(2).core.metrics.refused_batches == 1
-    assert cluster.part_of(1).log.end.offset == 0
+    assert cluster.partition_on(1).log.end.offset == 0
 
 
 def test_leader_rejects_batches_during_a_transfer(cluster: Replicated) -> None:
     hold(cluster, 3)
     cluster.produce(b"a")
-    cluster.part_of(1).group.transfer("directory-uuid-3")  # waits until 3 has flushed
+    cluster.partition_on(1).group.transfer("directory-uuid-3")  # waits until 3 has flushed
     reply = cluster.bench(1).send_produce(batch(b"b"))
     cluster.settle()
     assert isinstance(refused(reply), NotLeader)

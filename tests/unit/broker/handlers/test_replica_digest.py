@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.handlers.replica_recovery import MAX_BYTES, PIECE_BYTES
+from ringlog.broker.handlers.replica_recovery import CHUNK_BYTES, MAX_BYTES
 from ringlog.client.errors import InvalidRequest, PartitionDamaged
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.replicas import DigestReplicaRequest, DigestReplicaResponse
@@ -19,7 +19,7 @@ END = len(VALUES)
 def digest(bench: Bench, offset: int = 0, end: int = END, **named: Any) -> DigestReplicaResponse:
     wanted = {"topic": "t", "topic_uuid": b"", "partition": 0, "max_bytes": 1 << 30, **named}
     body = DigestReplicaRequest(offset=offset, end_offset=end, **wanted)
-    return bench.ask(m.ApiKey.DIGEST_REPLICA, body, DigestReplicaResponse)
+    return bench.request(m.ApiKey.DIGEST_REPLICA, body, DigestReplicaResponse)
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def brokers() -> Brokers:
 
 
 def test_equal_replicas_have_equal_digests_despite_different_segments(brokers: Brokers) -> None:
-    brokers.part_of(2).log.roll(1 << 50, if_due=True)
+    brokers.partition_on(2).log.roll(1 << 50, if_due=True)
     found = [digest(brokers.bench(number)) for number in (1, 2, 3)]
     assert found[0].next_offset == found[0].high_watermark == END
     assert found[0].size_bytes > sum(map(len, VALUES))
@@ -43,7 +43,7 @@ def test_request_reads_a_bounded_amount(brokers: Brokers) -> None:
     assert digest(bench, max_bytes=1).next_offset == 1
     bounds = digest(bench, -1)
     assert (bounds.size_bytes, bounds.log_start, bounds.high_watermark) == (0, 0, END)
-    assert PIECE_BYTES < MAX_BYTES
+    assert CHUNK_BYTES < MAX_BYTES
 
 
 def test_nothing_above_the_high_watermark_is_digested(brokers: Brokers) -> None:
@@ -51,7 +51,7 @@ def test_nothing_above_the_high_watermark_is_digested(brokers: Brokers) -> None:
         brokers.bench(number).hold_flushes = True
     brokers.bench(1).send_produce(batch(b"open"))
     brokers.settle()
-    assert brokers.part_of(1).log.end.offset == END + 1
+    assert brokers.partition_on(1).log.end.offset == END + 1
     assert digest(brokers.bench(1), end=1 << 40).next_offset == END
 
 
@@ -66,14 +66,14 @@ def test_batch_that_crosses_the_end_offset_ends_the_request(brokers: Brokers) ->
 def test_replica_being_re_replicated_reports_only_what_it_has(brokers: Brokers) -> None:
     brokers.bench(3).hold_flushes = True
     brokers.refetch(3)
-    brokers.until(lambda: brokers.is_whole(3))
+    brokers.until(lambda: brokers.is_caught_up(3))
     for offset in (0, 5):
         found = digest(brokers.bench(3), offset)
         assert (found.high_watermark, found.next_offset, found.size_bytes) == (0, offset, 0)
 
 
 def test_deleted_records_are_not_an_error(brokers: Brokers) -> None:
-    brokers.part_of(1).delete_records(Offset(4), Waiter())
+    brokers.partition_on(1).delete_records(Offset(4), Waiter())
     brokers.settle()
     found = digest(brokers.bench(1), 0)
     assert (found.log_start, found.next_offset, found.size_bytes) == (4, 0, 0)
@@ -84,7 +84,7 @@ def test_damage_found_by_a_digest_is_handled_like_any_other(brokers: Brokers) ->
     disk.damage(FIRST, 5_000, b"damage")
     with pytest.raises(InvalidRequest, match="being repaired from other"):  # not retriable
         digest(brokers.bench(3))
-    brokers.until(lambda: brokers.mended(3) == 1)
+    brokers.until(lambda: brokers.repaired_segments(3) == 1)
     assert digest(brokers.bench(3)) == digest(brokers.bench(1))
 
 

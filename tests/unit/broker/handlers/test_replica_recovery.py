@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.handlers.replica_recovery import RECORD_PREFIX, WATCH_MS
+from ringlog.broker.handlers.replica_recovery import LEADER_WAIT_MS, RECORD_PREFIX
 from ringlog.client.errors import DiskFull, InvalidRequest, RequestTimedOut
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.replicas import (
@@ -37,7 +37,7 @@ def brokers() -> Brokers:
 def request_for(bench: Bench) -> ForceReplicaRequest:
     """Return a recovery request that matches the current log."""
     look = DigestReplicaRequest("t", b"", 0, -1, 0, 1)
-    found = bench.ask(m.ApiKey.DIGEST_REPLICA, look, DigestReplicaResponse)
+    found = bench.request(m.ApiKey.DIGEST_REPLICA, look, DigestReplicaResponse)
     return ForceReplicaRequest("t", b"", 0, found.last_epoch, found.log_end, "a fire", 10_000)
 
 
@@ -54,18 +54,18 @@ def test_recovery_continues_from_the_replica_and_others_join(brokers: Brokers) -
     done = force(brokers).result(ForceReplicaResponse)
     assert done.voters_before == [brokers.directory_id(number) for number in (1, 2, 3)]
     brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
-    assert brokers.part_of(3).leader_epoch >= done.leader_epoch
+    assert brokers.partition_on(3).leader_epoch >= done.leader_epoch
     assert brokers.produce(b"next") == [END]
     for number in (1, 2):
         brokers.wipe(number)
         brokers.start(number)
     brokers.until(
-        lambda: all(brokers.part_of(n).high_watermark == END + 1 for n in (1, 2)),
+        lambda: all(brokers.partition_on(n).high_watermark == END + 1 for n in (1, 2)),
         patience_ms=2_000_000,
     )
     everybody = {brokers.directory_id(number) for number in (1, 2, 3)}
     brokers.until(
-        lambda: set(brokers.part_of(brokers.leader).group.configuration.voters) == everybody,
+        lambda: set(brokers.partition_on(brokers.leader).group.configuration.voters) == everybody,
         patience_ms=2_000_000,
     )
 
@@ -86,8 +86,8 @@ def test_recovery_survives_a_crash_and_leaves_an_audit_file(brokers: Brokers) ->
 def test_lost_brokers_that_return_become_followers() -> None:
     """They return with their old disks, form a majority of the old voters and have higher terms."""
     brokers = Brokers()
-    brokers.part(1, 3)
-    brokers.part(2, 3)
+    brokers.cut_link(1, 3)
+    brokers.cut_link(2, 3)
     for _ in range(5):
         brokers.kill(1)
         brokers.start(1)
@@ -99,15 +99,15 @@ def test_lost_brokers_that_return_become_followers() -> None:
     force(brokers)
     brokers.until(lambda: brokers.leaders() == [3])
     assert brokers.produce(b"next") == [END]
-    epoch = brokers.part_of(3).leader_epoch
+    epoch = brokers.partition_on(3).leader_epoch
     for number in (1, 2):
         brokers.start(number)
     brokers.advance(2_000_000)
     # Leadership may since have moved to the preferred broker, which has caught up.
-    assert brokers.part_of(brokers.leader).leader_epoch >= epoch
+    assert brokers.partition_on(brokers.leader).leader_epoch >= epoch
     assert served(brokers.bench(brokers.leader)) == [*VALUES, b"next"]
     everybody = {brokers.directory_id(number) for number in (1, 2, 3)}
-    assert set(brokers.part_of(brokers.leader).group.configuration.voters) == everybody
+    assert set(brokers.partition_on(brokers.leader).group.configuration.voters) == everybody
 
 
 def test_partition_with_a_leader_is_not_recovered(brokers: Brokers) -> None:
@@ -117,7 +117,7 @@ def test_partition_with_a_leader_is_not_recovered(brokers: Brokers) -> None:
     brokers.until(lambda: reply.done)
     with pytest.raises(InvalidRequest, match="has a leader"):
         reply.result(ForceReplicaResponse)
-    assert brokers.part_of(3).group.configuration.voters != (brokers.directory_id(3),)
+    assert brokers.partition_on(3).group.configuration.voters != (brokers.directory_id(3),)
 
 
 def test_log_that_changed_since_inspection_is_rejected(brokers: Brokers) -> None:
@@ -130,7 +130,7 @@ def test_log_that_changed_since_inspection_is_rejected(brokers: Brokers) -> None
 def test_recovery_does_not_run_without_its_audit_file(brokers: Brokers) -> None:
     bench = brokers.bench(3)
     reply = bench.send(m.ApiKey.FORCE_REPLICA, request_for(bench))
-    brokers.advance(WATCH_MS - 1_000)
+    brokers.advance(LEADER_WAIT_MS - 1_000)
     assert not reply.done
     bench.disk.fail(Call.WRITE, name=RECORD_PREFIX, code=errno.ENOSPC)
     brokers.until(lambda: reply.done)
@@ -153,8 +153,8 @@ def test_replica_that_discarded_its_log_has_nothing_to_recover() -> None:
 def test_only_records_held_solely_by_the_old_majority_are_lost() -> None:
     """This is the documented cost of an unsafe recovery."""
     brokers = Brokers()
-    brokers.part(1, 3)
-    brokers.part(2, 3)
+    brokers.cut_link(1, 3)
+    brokers.cut_link(2, 3)
     assert brokers.send(batch(b"only 1 and 2 have it")) == [END]
     brokers.kill(1)
     brokers.kill(2)
@@ -175,7 +175,9 @@ def test_intact_replica_restores_a_damaged_majority() -> None:
     assert brokers.leaders() == []
     force(brokers)
     brokers.until(lambda: brokers.leaders() == [3] and brokers.serves(3))
-    brokers.until(lambda: brokers.is_whole(1) and brokers.is_whole(2), patience_ms=2_000_000)
+    brokers.until(
+        lambda: brokers.is_caught_up(1) and brokers.is_caught_up(2), patience_ms=2_000_000
+    )
 
 
 @pytest.mark.parametrize("log_start", [1, 4, END + 1, END + 4])
@@ -199,10 +201,10 @@ def test_old_disks_whose_log_start_has_advanced_are_re_replicated(
     brokers.produce(*[b"next"] * written)
     brokers.start(1)
     brokers.start(2)
-    brokers.until(lambda: len(brokers.part_of(3).group.configuration.voters) == 3)
+    brokers.until(lambda: len(brokers.partition_on(3).group.configuration.voters) == 3)
     brokers.advance(1_000)
     brokers.kill(3)
-    brokers.until(lambda: brokers.leaders() and brokers.part_of(brokers.leader).is_ready)
+    brokers.until(lambda: brokers.leaders() and brokers.partition_on(brokers.leader).is_ready)
     assert served(brokers.bench(brokers.leader)) == VALUES + [b"next"] * written
 
 
@@ -217,13 +219,15 @@ def test_old_disks_keep_a_log_with_the_same_start_as_the_recovered_one(log_start
     force(brokers)
     brokers.start(1)
     brokers.start(2)
-    brokers.until(lambda: len(brokers.part_of(3).group.configuration.voters) == 3)
-    assert (brokers.renewed(1), brokers.renewed(2)) == (0, 0)
-    brokers.until(partial(brokers.leads, 3))
+    brokers.until(lambda: len(brokers.partition_on(3).group.configuration.voters) == 3)
+    assert (brokers.discarded_replicas(1), brokers.discarded_replicas(2)) == (0, 0)
+    brokers.until(partial(brokers.try_to_lead, 3))
     brokers.refetch(2)
     brokers.advance(5_000)
-    assert brokers.is_whole(2)
-    assert brokers.renewed(2) == 1, "entries from before the recovery cause no second discard"
+    assert brokers.is_caught_up(2)
+    assert brokers.discarded_replicas(2) == 1, (
+        "entries from before the recovery cause no second discard"
+    )
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
@@ -231,7 +235,7 @@ def test_recovery_succeeds_only_once_it_is_durable(brokers: Brokers, *, is_in_ti
     bench = brokers.bench(3)
     bench.hold_flushes = True
     reply = bench.send(m.ApiKey.FORCE_REPLICA, request_for(bench))
-    brokers.advance(WATCH_MS + 1_000)
+    brokers.advance(LEADER_WAIT_MS + 1_000)
     assert not reply.done
     bench.hold_flushes = not is_in_time
     brokers.until(lambda: reply.done)

@@ -31,9 +31,9 @@ def copies(brokers: Brokers) -> int:
 
 def test_follower_is_discarded_and_re_replicated(brokers: Brokers) -> None:
     brokers.refetch(3)
-    assert brokers.renewed(3) == 1, "the response follows the discard"
-    brokers.until(lambda: brokers.is_whole(3))
-    brokers.until(lambda: brokers.leads(3))
+    assert brokers.discarded_replicas(3) == 1, "the response follows the discard"
+    brokers.until(lambda: brokers.is_caught_up(3))
+    brokers.until(lambda: brokers.try_to_lead(3))
     assert served(brokers.bench(3)) == VALUES
 
 
@@ -44,9 +44,9 @@ def test_no_other_replica_is_discarded_during_a_refetch(brokers: Brokers) -> Non
         brokers.refetch(2)
     assert copies(brokers) >= 2
     brokers.bench(3).hold_flushes = False
-    brokers.until(lambda: brokers.part_of(3).log.written.offset == len(VALUES))
+    brokers.until(lambda: brokers.partition_on(3).log.written.offset == len(VALUES))
     brokers.refetch(2)
-    assert (brokers.renewed(2), brokers.renewed(3)) == (1, 1)
+    assert (brokers.discarded_replicas(2), brokers.discarded_replicas(3)) == (1, 1)
 
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["a discarded log", "a new data directory"])
@@ -59,11 +59,11 @@ def test_replica_already_being_re_replicated_is_left_alone(brokers: Brokers, is_
     else:
         brokers.bench(3).hold_flushes = True
         brokers.refetch(3)
-    renewed = brokers.renewed(3)
+    renewed = brokers.discarded_replicas(3)
     reply = asked(brokers, 3)
     with pytest.raises(InvalidRequest, match="broker 3 is already re-replicating partition t-0"):
         reply.result(m.Done)
-    assert brokers.renewed(3) == renewed
+    assert brokers.discarded_replicas(3) == renewed
 
 
 def test_down_or_failed_replica_is_rejected_at_once_with_the_cause(brokers: Brokers) -> None:
@@ -111,7 +111,7 @@ def test_nothing_is_discarded_without_a_leader(brokers: Brokers) -> None:
 def test_leader_that_lost_its_log_must_catch_up_first(brokers: Brokers) -> None:
     """One of three replicas is damaged, and an operator asks to refetch the two good ones."""
     brokers.bench(1).hold_flushes = True
-    brokers.part_of(1).on_damaged(DamagedState("a bad sector", path="raft-log"))
+    brokers.partition_on(1).on_damaged(DamagedState("a bad sector", path="raft-log"))
     brokers.until(lambda: brokers.leaders() and brokers.leader != 1)
     with pytest.raises(InvalidRequest, match="no majority is known to hold all"):
         brokers.refetch(5 - brokers.leader)
@@ -131,28 +131,30 @@ def test_refetch_needs_at_least_three_replicas(count: int) -> None:
     cluster.produce(b"precious")
     with pytest.raises(InvalidRequest, match=f"without broker {count}, no majority would have"):
         asked(cluster, count).result(m.Done)
-    assert cluster.part_of(count).log.end.offset == 1
+    assert cluster.partition_on(count).log.end.offset == 1
 
 
 def test_outcome_is_unknown_if_the_follower_does_not_respond(brokers: Brokers) -> None:
     reply = asked(brokers, 3)
-    brokers.until(lambda: is_told(brokers))
-    brokers.part(1, 3)
-    brokers.part(2, 3)
+    brokers.until(lambda: is_order_in_flight(brokers))
+    brokers.cut_link(1, 3)
+    brokers.cut_link(2, 3)
     brokers.until(lambda: reply.done)
     with pytest.raises(RequestTimedOut, match="has not responded yet"):
         reply.result(m.Done)
 
 
-def is_told(brokers: Brokers) -> bool:
+def is_order_in_flight(brokers: Brokers) -> bool:
     """Return True if the leader's discard order to broker 3 is in flight."""
-    return brokers.part_of(1).group.is_given_up("directory-uuid-3")
+    return brokers.partition_on(1).group.is_discarding("directory-uuid-3")
 
 
-def told_of(brokers: Brokers, number: int) -> tuple[str, list[str]]:
+def reported_state(brokers: Brokers, number: int) -> tuple[str, list[str]]:
     """Return a replica's condition and the cluster warnings, as broker 3 reports them."""
     bench = brokers.bench(3)
-    status = bench.ask(m.ApiKey.DESCRIBE_CLUSTER, DescribeClusterRequest(), DescribeClusterResponse)
+    status = bench.request(
+        m.ApiKey.DESCRIBE_CLUSTER, DescribeClusterRequest(), DescribeClusterResponse
+    )
     conditions = bench.core.cluster.routing.conditions(brokers.topic(), 0, brokers.leader)
     return conditions[number - 1], status.warnings
 
@@ -169,8 +171,8 @@ def test_replica_is_reported_while_it_is_re_replicated(
     if not is_damaged:
         brokers.refetch(2)
     brokers.advance(3_000)
-    condition, warnings = told_of(brokers, 2)
+    condition, warnings = reported_state(brokers, 2)
     assert condition == "being fetched anew"
     assert "broker 2 is re-replicating 1 partition, for example t-0" in warnings[0]
     brokers.bench(2).hold_flushes = False
-    brokers.until(lambda: told_of(brokers, 2) == ("following", []), 3_000)
+    brokers.until(lambda: reported_state(brokers, 2) == ("following", []), 3_000)

@@ -30,7 +30,7 @@ def bench() -> Bench:
 
 def metadata(bench: Bench, *names: str) -> dict[str, m.TopicMetadata]:
     body = m.MetadataRequest(list(names) or None)
-    answer = bench.ask(m.ApiKey.METADATA, body, m.MetadataResponse)
+    answer = bench.request(m.ApiKey.METADATA, body, m.MetadataResponse)
     return {topic.name: topic for topic in answer.topics}
 
 
@@ -276,7 +276,7 @@ def test_altering_an_unknown_topic_is_rejected(bench: Bench) -> None:
 
 
 def grow(bench: Bench, total: int, name: str = "t") -> None:
-    bench.ask(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(name, total, 1000), m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(name, total, 1000), m.Done)
 
 
 def test_added_partitions_accept_records_and_survive_a_restart(bench: Bench) -> None:
@@ -327,7 +327,7 @@ def test_describe_lists_all_settings_and_the_stored_data(bench: Bench) -> None:
 def test_metadata_lists_brokers_and_the_requested_topics_in_order(bench: Bench) -> None:
     uuid = bench.create("b", 2)
     bench.create("a")
-    answer = bench.ask(m.ApiKey.METADATA, m.MetadataRequest(["b", "nope"]), m.MetadataResponse)
+    answer = bench.request(m.ApiKey.METADATA, m.MetadataRequest(["b", "nope"]), m.MetadataResponse)
     assert answer.cluster_id == "cluster"
     assert answer.controller_id == 7
     assert answer.brokers == [m.BrokerEndpoint(7, "127.0.0.1:5555")]

@@ -4,8 +4,12 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.broker.handlers.transfer_leader import GIVE_UP_MS, LOOK_MS, TransferLeaderHandler
-from ringlog.broker.peers.replica_states import Holding, HoldingState
+from ringlog.broker.handlers.transfer_leader import (
+    POLL_MS,
+    TRANSFER_TIMEOUT_MS,
+    TransferLeaderHandler,
+)
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -37,7 +41,7 @@ class Led:
         self.elsewhere: BrokerError | None = None
         self.refusal: BrokerError | None = None
         self.asked: list[str] = []
-        self.is_handing_over = False
+        self.is_transferring = False
         self.missing = 0
 
     def find(self, topic: str, topic_uuid: bytes, partition: int) -> "Led":
@@ -50,9 +54,9 @@ class Led:
         if self.refusal is not None:
             raise self.refusal
         self.asked.append(directory)
-        self.is_handing_over = True
+        self.is_transferring = True
 
-    def records_missing_in(self, directory: str) -> int:
+    def lag_of(self, directory: str) -> int:
         assert directory in self.asked
         return self.missing
 
@@ -64,7 +68,7 @@ class World:
         self.shell = Bench()
         self.led = Led()
         self.full: dict[int, ErrorInfo] = {}
-        self.rows: dict[int, Holding] = {}
+        self.rows: dict[int, ReplicaState] = {}
         self._handler = TransferLeaderHandler(
             self.shell,
             1,
@@ -72,7 +76,7 @@ class World:
             topics=lambda: {"t": TOPIC},
             brokers=lambda: BROKERS,
             full=lambda: self.full,
-            rows_of=lambda _topic_uuid: {0: self.rows},
+            states_of=lambda _topic_uuid: {0: self.rows},
         )
 
     def ask(self, broker_id: int) -> FakeReply:
@@ -98,22 +102,22 @@ def test_transfer_to_the_current_leader_succeeds_without_a_transfer(world: World
 def test_client_is_redirected_once_there_is_a_new_leader(world: World) -> None:
     reply = world.ask(2)
     assert world.led.asked == ["directory-2"]
-    world.pass_time(3 * LOOK_MS)
+    world.pass_time(3 * POLL_MS)
     assert not reply.done
     world.led.elsewhere = Busy("neither led here nor elsewhere")
-    world.pass_time(3 * LOOK_MS)
+    world.pass_time(3 * POLL_MS)
     assert not reply.done
     world.led.elsewhere = NotLeader("led by broker 2", broker_id=2, endpoint="127.0.0.1:5002")
-    world.pass_time(LOOK_MS)
-    with pytest.raises(NotLeader) as told:
+    world.pass_time(POLL_MS)
+    with pytest.raises(NotLeader) as reported:
         reply.result(m.Done)
-    assert told.value.broker_id == 2
+    assert reported.value.broker_id == 2
 
 
 def test_client_must_look_up_the_leader_if_the_broker_does_not_know_it(world: World) -> None:
     reply = world.ask(2)
     world.led.elsewhere = LeaderNotAvailable("nobody leads")
-    world.pass_time(LOOK_MS)
+    world.pass_time(POLL_MS)
     with pytest.raises(LeaderNotAvailable):
         reply.result(m.Done)
 
@@ -126,17 +130,17 @@ def test_unfinished_transfer_has_an_unknown_outcome_or_is_retriable(
 ) -> None:
     reply = world.ask(2)
     world.led.elsewhere = elsewhere
-    world.pass_time(GIVE_UP_MS - LOOK_MS)
+    world.pass_time(TRANSFER_TIMEOUT_MS - POLL_MS)
     assert not reply.done
-    world.pass_time(2 * LOOK_MS)
+    world.pass_time(2 * POLL_MS)
     with pytest.raises(error):
         reply.result(m.Done)
 
 
 def test_aborted_transfer_is_reported_immediately(world: World) -> None:
     reply = world.ask(2)
-    world.led.is_handing_over = False
-    world.pass_time(LOOK_MS)
+    world.led.is_transferring = False
+    world.pass_time(POLL_MS)
     with pytest.raises(RequestTimedOut, match="broker 2 did not take over"):
         reply.result(m.Done)
 
@@ -144,10 +148,10 @@ def test_aborted_transfer_is_reported_immediately(world: World) -> None:
 def test_lagging_target_is_reported_with_its_lag(world: World) -> None:
     world.led.missing = 7
     reply = world.ask(2)
-    world.pass_time(LOOK_MS)
+    world.pass_time(POLL_MS)
     world.led.missing = 9  # the leader accepts records again
-    world.led.is_handing_over = False
-    world.pass_time(LOOK_MS)
+    world.led.is_transferring = False
+    world.pass_time(POLL_MS)
     with pytest.raises(InvalidRequest, match=r"broker 2 cannot lead .* still 7 records behind"):
         reply.result(m.Done)
 
@@ -157,7 +161,7 @@ def refused(world: World, refusal: BrokerError) -> None:
 
 
 def down(world: World, says: BrokerError) -> None:
-    world.rows[2] = Holding(TOPIC.topic_uuid, 0, HoldingState.DOWN, error=says.info())
+    world.rows[2] = ReplicaState(TOPIC.topic_uuid, 0, ReplicaStatus.DOWN, error=says.info())
 
 
 def gone(world: World, elsewhere: BrokerError) -> None:
@@ -196,9 +200,9 @@ def test_full_broker_is_rejected_by_name(world: World) -> None:
     world.full[2] = DiskFull("broker 2 has no space for records", hint="free some there").info()
     with pytest.raises(
         DiskFull, match="leadership of partition t-0: broker 2 has no space"
-    ) as told:
+    ) as reported:
         world.ask(2)
-    assert told.value.hint == "free some there; or choose another of brokers 1, 2, 3"
+    assert reported.value.hint == "free some there; or choose another of brokers 1, 2, 3"
     assert world.led.asked == []
     del world.full[2]
     assert not world.ask(2).done
@@ -209,6 +213,8 @@ def test_broker_leads_its_single_replica_partition(world: World) -> None:
     bench = Bench()
     bench.create()
     body = m.TransferLeaderRequest("t", b"", 0, 7, 1000)
-    assert bench.ask(m.ApiKey.TRANSFER_LEADER, body, m.Done) == m.Done()
+    assert bench.request(m.ApiKey.TRANSFER_LEADER, body, m.Done) == m.Done()
     with pytest.raises(InvalidRequest, match="its replicas are on brokers 7"):
-        bench.ask(m.ApiKey.TRANSFER_LEADER, m.TransferLeaderRequest("t", b"", 0, 8, 1000), m.Done)
+        bench.request(
+            m.ApiKey.TRANSFER_LEADER, m.TransferLeaderRequest("t", b"", 0, 8, 1000), m.Done
+        )

@@ -169,7 +169,7 @@ def test_undecodable_header_gets_an_error_response(header: bytes, correlation: i
 def test_request_corrupted_in_transit_is_not_executed() -> None:
     """The correlation ID may be corrupt too, so the error must not match another request."""
     bench = Bench()
-    header = framing.seal(encoded(ApiKey.PRODUCE, PRODUCE), [b"batch"])
+    header = framing.add_checksum(encoded(ApiKey.PRODUCE, PRODUCE), [b"batch"])
     bench.send(header, [b"botch"])
     for bit in range(8 * len(header)):
         flipped = bytearray(header)
@@ -184,7 +184,7 @@ def test_response_has_a_checksum_if_the_request_has_one() -> None:
     bench = Bench()
     header = encoded(ApiKey.METADATA, METADATA)
     bench.send(header)
-    bench.send(framing.seal(header, []))
+    bench.send(framing.add_checksum(header, []))
     assert [answer.checksum is not None for answer, _ in bench.sent] == [False, True]
 
 
@@ -274,7 +274,7 @@ def test_reply_reports_the_available_buffer_space() -> None:
     bench = Bench()
     bench.answers = False
     bench.send(encoded(ApiKey.PRODUCE, PRODUCE))
-    assert bench.calls[0][2].room_bytes == BrokerConfig().max_session_outbound_bytes
+    assert bench.calls[0][2].available_bytes == BrokerConfig().max_session_outbound_bytes
 
 
 def test_client_disconnect_during_a_request_logs_no_warning(

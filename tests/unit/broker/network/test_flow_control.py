@@ -128,7 +128,7 @@ def test_replies_wait_for_a_blocked_peer_and_keep_their_order() -> None:
     network.blocked.add(A)
     for number in range(3):
         assert sessions.send(A, [b"%d" % number])
-    assert sessions.unsettled
+    assert sessions.has_unsent_replies
     assert sessions.send(B, [b"other"])
     assert [peer for peer, _ in network.sent] == [B]
     sessions.sweep()
@@ -150,7 +150,7 @@ def test_queued_responses_are_sent_as_soon_as_the_client_unblocks() -> None:
         sessions.send(A, [b"%d" % number])
     sessions.retry()
     assert not network.sent
-    assert sessions.hopeful
+    assert sessions.should_retry
     network.blocked.clear()
     sessions.retry()
     assert [frames[0] for _, frames in network.sent] == [b"0", b"1"]
@@ -164,7 +164,7 @@ def test_stalled_client_is_only_retried_by_sweeps() -> None:
         sessions.send(A, [b"%d" % number])
     sessions.sweep()
     sessions.send(A, [b"3"])
-    assert not sessions.hopeful
+    assert not sessions.should_retry
     network.blocked.clear()
     network.room = 1
     sessions.retry()
@@ -217,15 +217,15 @@ def test_responses_in_transit_count_until_they_are_sent() -> None:
     sessions, network = make_exact(1000)
     network.tracked = True
     assert sessions.send(A, [bytes(2000)])
-    assert sessions.room_bytes(A) == 0
+    assert sessions.available_bytes(A) == 0
     refusal = sessions.admit(A, 10)
     assert isinstance(refusal, Busy)
     assert "max_session_outbound_bytes" in refusal.hint
     network.transits[0].finished = True
     sessions.sweep()
-    assert sessions.room_bytes(A) == 1000
+    assert sessions.available_bytes(A) == 1000
     assert sessions.admit(A, 10) is None
-    assert not sessions.unsettled
+    assert not sessions.has_unsent_replies
 
 
 def test_full_session_releases_sent_responses_before_dropping_one() -> None:
@@ -242,12 +242,12 @@ def test_total_of_buffered_responses_is_capped() -> None:
     for peer in (A, B):
         assert sessions.send(peer, [bytes(2000)])
     assert isinstance(sessions.admit(A, 10), Busy)
-    assert (sessions.admit(b"peer-c", 10), sessions.room_bytes(b"peer-c")) == (None, 0)
+    assert (sessions.admit(b"peer-c", 10), sessions.available_bytes(b"peer-c")) == (None, 0)
     assert sessions.send(b"peer-d", [bytes(2 * BrokerConfig().max_message_bytes)])
     refusal = sessions.admit(b"peer-c", 10)
     assert isinstance(refusal, Busy)
     assert "max_outbound_bytes" in refusal.hint
-    assert sessions.room_bytes(b"peer-c") == 0
+    assert sessions.available_bytes(b"peer-c") == 0
 
 
 def test_finishing_a_request_twice_fails_an_assertion() -> None:
@@ -268,7 +268,7 @@ def test_stalled_clients_leave_buffer_space_for_others() -> None:
         while sessions.admit(peer, 1) is None and sessions.send(peer, [reply]):
             sessions.finish(peer, 1)
     assert sessions.admit(A, 1) is None
-    assert sessions.room_bytes(b"slow-4") == 0 < sessions.room_bytes(A)
+    assert sessions.available_bytes(b"slow-4") == 0 < sessions.available_bytes(A)
 
 
 def test_queued_response_counts_until_it_is_sent() -> None:
@@ -297,7 +297,7 @@ def test_client_whose_responses_are_all_sent_needs_no_sweep() -> None:
     sessions.send(A, [bytes(100)])
     network.transits[0].finished, network.tracked = True, False
     assert sessions.send(A, [b"small"])
-    assert not sessions.unsettled
+    assert not sessions.has_unsent_replies
 
 
 def test_other_connections_cannot_use_up_the_share_of_a_reading_client() -> None:
@@ -307,26 +307,26 @@ def test_other_connections_cannot_use_up_the_share_of_a_reading_client() -> None
     records = memoryview(bytes(config.fetch_max_bytes))
     for peer in network.blocked:
         for _ in range(3):
-            if room_bytes := sessions.room_bytes(peer):
+            if room_bytes := sessions.available_bytes(peer):
                 sessions.send(peer, [records[:room_bytes]])
-    assert sessions.room_bytes(A) > MIB
+    assert sessions.available_bytes(A) > MIB
 
 
 def test_slow_readers_are_listed_only_when_buffer_space_is_low() -> None:
     sessions, network = make(max_outbound_bytes=4000)
     network.blocked = {A, B}
     sessions.send(A, [bytes(1000)])
-    assert sessions.in_the_way() == []
+    assert sessions.slow_readers() == []
     sessions.send(B, [bytes(1000)])
     sessions.send(b"reads", [bytes(1000)])
-    assert sorted(sessions.in_the_way()) == [A, B]
+    assert sorted(sessions.slow_readers()) == [A, B]
 
 
 def test_last_allowed_batch_and_following_responses_are_not_dropped() -> None:
     sessions, network = make(max_outbound_bytes=8 * MIB)
     network.tracked = True
     for size_bytes in (MIB - 1000, MIB):
-        assert sessions.room_bytes(A) > 0
+        assert sessions.available_bytes(A) > 0
         assert sessions.send(A, [b"header", bytes(size_bytes)])
     assert isinstance(sessions.admit(A, 10), Busy)
     assert sessions.send(A, [b"busy"])
@@ -337,4 +337,4 @@ def test_buffer_space_is_low_from_exactly_half_of_the_limit() -> None:
     sessions, network = make(max_outbound_bytes=4000)
     network.blocked = {A}
     sessions.send(A, [bytes(2000 - REPLY_OVERHEAD_BYTES)])
-    assert sessions.in_the_way() == [A]
+    assert sessions.slow_readers() == [A]

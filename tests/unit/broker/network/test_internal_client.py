@@ -5,10 +5,14 @@ from typing import cast
 
 import pytest
 
-from ringlog.broker.network.internal_client import ClientCourier, NoCourier, own_address
-from ringlog.broker.runtime.interface import Shell
+from ringlog.broker.network.internal_client import (
+    NetworkInternalClient,
+    NullInternalClient,
+    own_address,
+)
+from ringlog.broker.runtime.interface import Runtime
 from ringlog.client.errors import ClientClosed, NoBrokerReachable
-from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import MetadataRequest
 
 
@@ -22,14 +26,14 @@ class Reactor:
         self.calls.append(call)
 
     @property
-    def as_shell(self) -> Shell:
-        return cast("Shell", self)
+    def as_shell(self) -> Runtime:
+        return cast("Runtime", self)
 
 
 def test_null_client_fails_requests_asynchronously() -> None:
-    reactor, answers = Reactor(), list[Answer]()
-    courier = NoCourier(reactor.as_shell)
-    courier.ask(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
+    reactor, answers = Reactor(), list[Response]()
+    courier = NullInternalClient(reactor.as_shell)
+    courier.request(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
     assert answers == []
     reactor.calls.pop()()
     assert isinstance(answers[0].error, NoBrokerReachable)
@@ -37,17 +41,17 @@ def test_null_client_fails_requests_asynchronously() -> None:
 
 
 def test_closed_client_fails_requests_and_starts_nothing() -> None:
-    reactor, answers = Reactor(), list[Answer]()
+    reactor, answers = Reactor(), list[Response]()
     asked: list[str] = []
 
     def bootstrap() -> list[str]:
         asked.append("bootstrap")
         return ["127.0.0.1:1"]
 
-    courier = ClientCourier(reactor.as_shell, bootstrap)
+    courier = NetworkInternalClient(reactor.as_shell, bootstrap)
     assert asked == []
     courier.close()
-    courier.ask(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
+    courier.request(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
     assert answers == []
     reactor.calls.pop()()
     assert isinstance(answers[0].error, ClientClosed)

@@ -10,15 +10,21 @@ import zmq
 
 from ringlog.broker.config.endpoint import ListenFailed
 from ringlog.broker.network.reactor import (
-    LOOK_MS,
-    SKIPPED_FRAMES_PER_TURN,
+    BACKLOG_CHECK_MS,
+    SKIPPED_FRAMES_PER_ITERATION,
     SWEEP_INTERVAL_MS,
     ZERO_COPY_BYTES,
     Reactor,
     monitor_events,
 )
 from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
-from tests.unit.broker.socket_bench import ANY_PORT, PATIENCE_S, SocketBench, is_ended, socket_bench
+from tests.unit.broker.socket_bench import (
+    ANY_PORT,
+    TIMEOUT_S,
+    SocketBench,
+    is_closed_by_peer,
+    socket_bench,
+)
 
 LIMIT = 2 << 20
 """The byte limit for a frame, for a session and for all sessions."""
@@ -74,7 +80,7 @@ def test_both_clocks_count_milliseconds() -> None:
         assert theirs() * 1000 - 2 < ours() < theirs() * 1000 + 1
 
 
-@pytest.mark.parametrize("beyond", [1, 2, 2 * SKIPPED_FRAMES_PER_TURN + 2])
+@pytest.mark.parametrize("beyond", [1, 2, 2 * SKIPPED_FRAMES_PER_ITERATION + 2])
 def test_too_many_frames_are_refused_and_the_next_message_is_read(loop: Loop, beyond: int) -> None:
     most = MAX_PAYLOAD_FRAMES
     for header, count in ((b"a", most), (b"b", most + beyond), (b"c", 0)):
@@ -90,7 +96,7 @@ def test_oversized_message_is_rejected_without_counting_as_a_flood(loop: Loop) -
         loop.dealer.send_multipart([b"a", frame])
         loop.dealer.send_multipart([b"b", frame, b"x", frame])
         assert loop.hear(2) == [(b"a", 1), (b"b", refusal)]
-    loop.bench.turn(LOOK_MS)
+    loop.bench.run_iteration(BACKLOG_CHECK_MS)
     assert loop.connections.flooders == 0
 
 
@@ -112,16 +118,16 @@ def test_low_batch_limit_does_not_limit_headers() -> None:
 def test_flooder_is_closed_and_new_connections_refused_until_its_backlog_is_read(
     loop: Loop,
 ) -> None:
-    loop.bench.turn(LOOK_MS)
+    loop.bench.run_iteration(BACKLOG_CHECK_MS)
     for _ in range(2):
         loop.reactor.stop_receiving()
     for _ in range(4):
         loop.dealer.send_multipart([bytes(MAX_HEADER_BYTES), bytes(LIMIT)])
-    loop.bench.until(lambda: not loop.connections, LOOK_MS)
-    early = loop.bench.stranger(loop.endpoint)
-    loop.bench.until(lambda: is_ended(early))
+    loop.bench.until(lambda: not loop.connections, BACKLOG_CHECK_MS)
+    early = loop.bench.raw_connection(loop.endpoint)
+    loop.bench.until(lambda: is_closed_by_peer(early))
     loop.listen()
-    loop.bench.turn()
+    loop.bench.run_iteration()
     loop.bench.dealer(loop.endpoint).send(b"late")
     assert loop.hear(1) == [(b"late", 0)]
     assert (loop.connections.flooders, loop.connections.refused) == (1, 1)
@@ -129,11 +135,11 @@ def test_flooder_is_closed_and_new_connections_refused_until_its_backlog_is_read
 
 def test_connections_are_capped_and_checked_for_silence(loop: Loop) -> None:
     loop.reactor.limit_connections(1)
-    second = loop.bench.stranger(loop.endpoint)
-    loop.bench.until(lambda: is_ended(second), LOOK_MS)
-    with mock.patch.object(loop.connections, "end_silent") as end_silent:
+    second = loop.bench.raw_connection(loop.endpoint)
+    loop.bench.until(lambda: is_closed_by_peer(second), BACKLOG_CHECK_MS)
+    with mock.patch.object(loop.connections, "close_silent") as end_silent:
         for _ in range(2):
-            loop.bench.turn(loop.bench.config.heartbeat_interval_ms)
+            loop.bench.run_iteration(loop.bench.config.heartbeat_interval_ms)
             end_silent.assert_called_with(loop.bench.now_ms)
 
 
@@ -141,7 +147,7 @@ def test_queued_responses_are_sent_in_order_without_a_timer(loop: Loop) -> None:
     sessions = loop.reactor.sessions
     replies = [[b"%d" % number, b"x"] for number in range(50)]
     assert all(sessions.send(loop.peer, reply) for reply in replies)
-    loop.bench.until(lambda: not sessions.unsettled)
+    loop.bench.until(lambda: not sessions.has_unsent_replies)
     assert [loop.dealer.recv_multipart() for _ in replies] == replies
 
 
@@ -184,7 +190,7 @@ def test_unread_monitor_events_do_not_block_zeromq(loop: Loop) -> None:
     address = (loop.endpoint.host, loop.endpoint.port)
     try:
         for _ in range(1100):  # two events each, which exceeds the default queue of 2000
-            with socket.create_connection(address, PATIENCE_S) as stranger:
+            with socket.create_connection(address, TIMEOUT_S) as stranger:
                 assert stranger.recv(1), "ZeroMQ greets"
     finally:
         told = [kind for kind, _ in monitor_events(loop.reactor._monitor)]

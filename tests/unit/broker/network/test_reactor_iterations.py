@@ -15,7 +15,7 @@ def test_expensive_requests_do_not_starve_timers(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(Reactor, "monotonic_ms", staticmethod(lambda: 50 * len(handled)))
 
     def beat() -> None:
-        turns.append((len(handled), reactor.behind_ms()))
+        turns.append((len(handled), reactor.backlog_age_ms()))
         reactor.call_at(0, beat if len(handled) < 7 else reactor.end)
 
     with closing(Reactor(BrokerConfig())) as reactor, reactor.make_socket(zmq.DEALER) as client:

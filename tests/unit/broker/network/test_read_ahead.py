@@ -2,7 +2,12 @@
 
 import pytest
 
-from ringlog.broker.network.read_ahead import FRAME_BYTES, LOOKS, SAMPLE_FRAMES, ReadAhead
+from ringlog.broker.network.read_ahead import (
+    CONNECTIONS_PER_CHECK,
+    FRAME_BYTES,
+    SAMPLE_FRAMES,
+    ReadAhead,
+)
 from ringlog.client.network.traffic import wire_bytes
 
 LIMIT = 1_000_000
@@ -20,10 +25,10 @@ class World:
             self.read_ahead.opened(descriptor, 0)
 
     def look(self) -> list[tuple[int, int]]:
-        return self.read_ahead.look(lambda descriptor: self.received[descriptor], self.now_ms)
+        return self.read_ahead.check(lambda descriptor: self.received[descriptor], self.now_ms)
 
     def took(self, descriptor: int, size_bytes: int, frames: int = 1) -> bool:
-        return self.read_ahead.took(PEER, descriptor, size_bytes, frames)
+        return self.read_ahead.record_read(PEER, descriptor, size_bytes, frames)
 
 
 @pytest.mark.parametrize(("size", "wire"), [(0, 2), (255, 257), (256, 265), (1 << 20, 1_048_585)])
@@ -49,8 +54,8 @@ def test_messages_of_a_flagged_connection_are_discarded_even_after_it_closes() -
     assert not world.took(5, 10)
     world.read_ahead.closed(5)
     assert not world.took(5, 10)
-    assert world.read_ahead.took(b"another", 5, 10, 1)
-    world.read_ahead.took_all()
+    assert world.read_ahead.record_read(b"another", 5, 10, 1)
+    world.read_ahead.record_drained()
     assert world.took(5, 10)
 
 
@@ -92,7 +97,7 @@ def test_small_frames_count_more_but_only_after_two_samples() -> None:
         world.received = {5: world.read_ahead.taken_bytes + waiting_bytes}
         assert bool(world.look()) == verdict
     world.read_ahead.closed(5)
-    assert world.read_ahead.left_bytes > LIMIT
+    assert world.read_ahead.orphaned_bytes > LIMIT
 
 
 def test_few_small_frames_before_large_ones_are_not_flagged() -> None:
@@ -112,19 +117,21 @@ def test_backlog_of_closed_connections_counts_until_it_is_read() -> None:
     world.look()
     world.read_ahead.closed(5)
     world.read_ahead.closed(6)
-    assert world.read_ahead.left_bytes == 1500
+    assert world.read_ahead.orphaned_bytes == 1500
     world.took(5, 1000)
-    assert world.read_ahead.left_bytes == 500
-    world.read_ahead.took_all()
-    assert world.read_ahead.left_bytes == 0
+    assert world.read_ahead.orphaned_bytes == 500
+    world.read_ahead.record_drained()
+    assert world.read_ahead.orphaned_bytes == 0
 
 
 def test_many_connections_are_checked_round_robin() -> None:
-    count = LOOKS + 10
+    count = CONNECTIONS_PER_CHECK + 10
     world = World(*range(count))
     world.received = dict.fromkeys(range(count), LIMIT + 1)
-    assert [descriptor for descriptor, _ in world.look()] == list(range(LOOKS))
-    assert [descriptor for descriptor, _ in world.look()] == list(range(LOOKS, count))
+    assert [descriptor for descriptor, _ in world.look()] == list(range(CONNECTIONS_PER_CHECK))
+    assert [descriptor for descriptor, _ in world.look()] == list(
+        range(CONNECTIONS_PER_CHECK, count)
+    )
     world.read_ahead.closed(3)
     world.read_ahead.closed(4711)
     assert len(world.read_ahead) == count - 1

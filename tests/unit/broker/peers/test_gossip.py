@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from ringlog.broker.peers.gossip import ROUND_PAUSE_MS, Mesh, PeerIdentity
+from ringlog.broker.peers.gossip import ROUND_PAUSE_MS, Gossip, PeerIdentity
 from ringlog.broker.peers.messages import (
     FORMAT,
     Announce,
@@ -15,24 +15,26 @@ from ringlog.broker.peers.messages import (
     Wish,
     encode,
 )
-from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Holding, HoldingState, Leader
+from ringlog.broker.peers.replica_states import WHOLE_TOPIC, Leader, ReplicaState, ReplicaStatus
 from ringlog.broker.runtime.links import NoPeers
 from ringlog.client.errors import ErrorInfo
 from ringlog.registry.model import BrokerInfo
-from tests.unit.broker.mesh_world import (
+from tests.unit.broker.gossip_world import (
     CLUSTER_ID,
     INTERVAL_MS,
     Faults,
-    Heard,
     Node,
+    RecordingReplicaEvents,
     World,
     joined,
     topic,
 )
 
 
-def row(partition: int, epoch: int = 1, state: HoldingState = HoldingState.LEADING) -> Holding:
-    return Holding(topic(1), partition, state, epoch)
+def row(
+    partition: int, epoch: int = 1, state: ReplicaStatus = ReplicaStatus.LEADING
+) -> ReplicaState:
+    return ReplicaState(topic(1), partition, state, epoch)
 
 
 @pytest.fixture
@@ -50,17 +52,17 @@ def sent(node: Node, kind: type) -> list[object]:
 
 def test_every_broker_sees_the_states_of_all_brokers(world: World) -> None:
     for node in world.nodes:
-        node.hold(row(0, node.broker_id))
+        node.set_state(row(0, node.broker_id))
     world.settle()
     for node in world.nodes:
-        shown = node.mesh.rows_of(topic(1))
+        shown = node.gossip.states_of(topic(1))
         assert {who: found.leader_epoch for who, found in shown[0].items()} == {0: 0, 1: 1, 2: 2}
-        assert node.mesh.leader_of(topic(1), 0) == Leader(2, 2)
-    world.nodes[2].release((topic(1), 0))
+        assert node.gossip.leader_of(topic(1), 0) == Leader(2, 2)
+    world.nodes[2].remove_state((topic(1), 0))
     world.settle()
-    assert world.nodes[0].mesh.leader_of(topic(1), 0) == Leader(1, 1)
-    assert world.nodes[0].mesh.leader_of(topic(1), 7) is None
-    assert world.nodes[0].mesh.rows_of(topic(9)) == {}
+    assert world.nodes[0].gossip.leader_of(topic(1), 0) == Leader(1, 1)
+    assert world.nodes[0].gossip.leader_of(topic(1), 7) is None
+    assert world.nodes[0].gossip.states_of(topic(9)) == {}
 
 
 def test_changes_of_one_iteration_cause_one_message_and_one_callback(world: World) -> None:
@@ -68,12 +70,12 @@ def test_changes_of_one_iteration_cause_one_message_and_one_callback(world: Worl
     before = other.changes
     one.sent.clear()
     for number in range(20):
-        one.hold(row(number))
-    one.hold(Holding(topic(2), WHOLE_TOPIC, HoldingState.GONE))
+        one.set_state(row(number))
+    one.set_state(ReplicaState(topic(2), WHOLE_TOPIC, ReplicaStatus.GONE))
     world.settle()
     assert len(one.sent) == 2
     assert other.changes == before + 1
-    one.hold(row(3))
+    one.set_state(row(3))
     world.settle()
     assert len(one.sent) == 2
 
@@ -81,37 +83,37 @@ def test_changes_of_one_iteration_cause_one_message_and_one_callback(world: Worl
 def test_local_changes_notify_the_core_asynchronously(world: World) -> None:
     node = world.nodes[0]
     before = node.changes
-    node.hold(row(1))
+    node.set_state(row(1))
     assert node.changes == before
     world.settle()
     assert node.changes == before + 1
-    node.hold(row(1))
-    node.mesh.release(topic(5), 1)
+    node.set_state(row(1))
+    node.gossip.remove_state(topic(5), 1)
     world.settle()
     assert node.changes == before + 1
 
 
 def test_errors_are_sent_truncated_and_without_redirects(world: World) -> None:
     error = ErrorInfo(9, "no space \udcff" + "x" * 999, "free some", 3, "host:1", 4)
-    world.nodes[0].mesh.hold(Holding(topic(1), 0, HoldingState.FAILED, -1, error))
+    world.nodes[0].gossip.set_state(ReplicaState(topic(1), 0, ReplicaStatus.FAILED, -1, error))
     world.settle()
-    own = world.nodes[0].mesh.rows_of(topic(1))[0][0]
-    assert world.nodes[1].mesh.rows_of(topic(1))[0][0] == own
+    own = world.nodes[0].gossip.states_of(topic(1))[0][0]
+    assert world.nodes[1].gossip.states_of(topic(1))[0][0] == own
     assert own.error is not None
     assert own.error.endpoint == ""
 
 
 def test_registry_version_is_announced_immediately(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
-    assert other.mesh.version_seen(0) == -1
+    assert other.gossip.version_seen(0) == -1
     before = other.changes
-    one.saw_version(7)
-    assert one.mesh.version_seen(0) == 7
+    one.set_registry_version(7)
+    assert one.gossip.version_seen(0) == 7
     world.settle()
-    assert other.mesh.version_seen(0) == 7
+    assert other.gossip.version_seen(0) == 7
     assert other.changes == before + 1
-    one.saw_version(7)
-    assert other.mesh.version_seen(99) == -1
+    one.set_registry_version(7)
+    assert other.gossip.version_seen(99) == -1
 
 
 def test_local_registry_version_notifies_the_core_once(world: World) -> None:
@@ -119,7 +121,7 @@ def test_local_registry_version_notifies_the_core_once(world: World) -> None:
     one = world.nodes[0]
     before = one.changes
     for _ in range(2):
-        one.saw_version(7)
+        one.set_registry_version(7)
         world.settle()
         assert one.changes == before + 1
 
@@ -129,16 +131,16 @@ def test_local_registry_version_notifies_the_core_once(world: World) -> None:
 
 def test_connected_requires_a_link_and_a_full_announcement(world: World) -> None:
     one = world.nodes[0]
-    assert one.mesh.is_connected(0)
-    assert one.mesh.is_connected(1)
-    assert not one.mesh.is_connected(9)
+    assert one.gossip.is_connected(0)
+    assert one.gossip.is_connected(1)
+    assert not one.gossip.is_connected(9)
     world.cut(0, 1)
-    assert not one.mesh.is_connected(1)
+    assert not one.gossip.is_connected(1)
     world.connect(0, 1)
-    assert not one.mesh.is_connected(1)
+    assert not one.gossip.is_connected(1)
     world.settle()
     # The other broker's link stayed up, so it responds to our Hello with a digest.
-    assert one.mesh.is_connected(1)
+    assert one.gossip.is_connected(1)
 
 
 def test_not_connected_until_the_other_broker_announces() -> None:
@@ -146,105 +148,105 @@ def test_not_connected_until_the_other_broker_announces() -> None:
     world.list_all()
     world.connect(0, 1)
     world.settle()
-    assert not world.nodes[0].mesh.is_connected(1)
-    assert not world.nodes[1].mesh.is_connected(0)
+    assert not world.nodes[0].gossip.is_connected(1)
+    assert not world.nodes[1].gossip.is_connected(0)
     world.connect(1, 0)
     world.settle()
-    assert world.nodes[0].mesh.is_connected(1)
-    assert world.nodes[1].mesh.is_connected(0)
+    assert world.nodes[0].gossip.is_connected(1)
+    assert world.nodes[1].gossip.is_connected(0)
 
 
 def test_lost_link_keeps_the_states_and_notifies_the_core(world: World) -> None:
     one = world.nodes[0]
-    world.nodes[1].hold(row(0))
+    world.nodes[1].set_state(row(0))
     world.settle()
     before = one.changes
     world.cut(0, 1)
     world.settle()
     assert one.changes == before + 1
-    assert one.mesh.leader_of(topic(1), 0) == Leader(1, 1)
+    assert one.gossip.leader_of(topic(1), 0) == Leader(1, 1)
 
 
 def test_silent_broker_is_disconnected_although_the_link_is_up(world: World) -> None:
     one = world.nodes[0]
     world.cut(1, 0)
     world.advance(3 * INTERVAL_MS)
-    assert one.mesh.is_connected(1)
+    assert one.gossip.is_connected(1)
     before = one.changes
     world.advance(2 * INTERVAL_MS)
-    assert not one.mesh.is_connected(1)
+    assert not one.gossip.is_connected(1)
     assert one.changes == before + 1
     world.connect(1, 0)
     world.settle()
-    assert one.mesh.is_connected(1)
+    assert one.gossip.is_connected(1)
 
 
 def test_changes_during_an_outage_are_sent_after_reconnecting(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
-    one.hold(row(0))
-    one.hold(row(1))
+    one.set_state(row(0))
+    one.set_state(row(1))
     world.settle()
     world.cut(0, 1)
-    one.release((topic(1), 0))
-    one.hold(row(2))
+    one.remove_state((topic(1), 0))
+    one.set_state(row(2))
     world.connect(0, 1)
     world.settle()
-    assert other.shown(0) == one.truth
+    assert other.known_states(0) == one.actual_states
 
 
 def test_unregistered_brokers_are_forgotten(world: World) -> None:
     one = world.nodes[0]
-    world.nodes[1].hold(row(0))
+    world.nodes[1].set_state(row(0))
     world.settle()
     before = one.changes
-    one.mesh.set_peers([one.info, world.nodes[2].info])
+    one.gossip.set_peers([one.info, world.nodes[2].info])
     assert one.dialled.keys() == {2}
-    assert one.mesh.rows_of(topic(1)) == {}
-    assert not one.mesh.is_connected(1)
+    assert one.gossip.states_of(topic(1)) == {}
+    assert not one.gossip.is_connected(1)
     world.settle()
     assert one.changes == before + 1
     # The other broker's link stayed up, so it does not start a round by itself.
     world.list_all()
     world.connect_all()
     world.advance(ROUND_PAUSE_MS)
-    assert one.mesh.leader_of(topic(1), 0) == Leader(1, 1)
+    assert one.gossip.leader_of(topic(1), 0) == Leader(1, 1)
 
 
 def test_moved_broker_is_reconnected_at_its_new_address(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     moved = BrokerInfo(1, "", peer_endpoint="elsewhere:1", boot_id=other.boot_id)
-    one.mesh.set_peers([moved, world.nodes[2].info])
+    one.gossip.set_peers([moved, world.nodes[2].info])
     assert one.dialled == {1: "elsewhere:1", 2: "host-2:1"}
-    assert not one.mesh.is_connected(1)
-    one.mesh.set_peers([moved, world.nodes[2].info])  # must not connect twice
+    assert not one.gossip.is_connected(1)
+    one.gossip.set_peers([moved, world.nodes[2].info])  # must not connect twice
     world.connect(0, 1)
     world.settle()
-    assert one.mesh.is_connected(1)
+    assert one.gossip.is_connected(1)
 
 
 def test_no_link_to_self_or_to_brokers_without_an_address() -> None:
     world = World(1)
-    world.nodes[0].mesh.set_peers([world.nodes[0].info, BrokerInfo(5, "host:1")])
+    world.nodes[0].gossip.set_peers([world.nodes[0].info, BrokerInfo(5, "host:1")])
     assert world.nodes[0].dialled == {}
 
 
 def test_single_broker_sees_its_own_states() -> None:
     world = World(0)
     wished: list[str] = []
-    mesh = Mesh(
+    mesh = Gossip(
         PeerIdentity("cluster", 3, "boot", "directory"),
         links=NoPeers(),
-        replicas=Heard(),
+        replicas=RecordingReplicaEvents(),
         shell=world,
         digest_interval_ms=INTERVAL_MS,
         on_change=lambda: None,
-        on_wish=wished.extend,
+        on_topics_requested=wished.extend,
     )
     mesh.set_peers([BrokerInfo(3, "host:1")])
-    mesh.hold(row(0))
+    mesh.set_state(row(0))
     world.advance(3 * INTERVAL_MS)
     assert mesh.leader_of(topic(1), 0) == Leader(3, 1)
-    assert mesh.wish(3, ["orders"])
+    assert mesh.request_topics(3, ["orders"])
     assert wished == []
     world.settle()
     assert wished == ["orders"]
@@ -256,70 +258,70 @@ def test_single_broker_sees_its_own_states() -> None:
 def test_lost_message_is_detected_by_the_next_message(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.faults = Faults(loss=1)
-    one.hold(row(0))
+    one.set_state(row(0))
     world.settle()
     world.faults = Faults()
-    one.hold(row(1))
+    one.set_state(row(1))
     world.advance(ROUND_PAUSE_MS)
-    assert other.shown(0) == one.truth
+    assert other.known_states(0) == one.actual_states
 
 
 def test_lost_message_is_detected_by_the_next_digest(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.faults = Faults(loss=1)
-    one.release((topic(1), 0))
-    one.hold(row(5))
+    one.remove_state((topic(1), 0))
+    one.set_state(row(5))
     world.settle()
     world.faults = Faults()
     world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
-    assert other.shown(0) == one.truth
+    assert other.known_states(0) == one.actual_states
 
 
 def test_resend_request_is_repeated_if_the_round_is_lost(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.faults = Faults(loss=1)
-    one.hold(row(0))
+    one.set_state(row(0))
     world.settle()
     world.faults = Faults()
-    one.hold(row(1))
+    one.set_state(row(1))
     world.settle()
     world.faults = Faults(loss=1)  # lose the requested round, which starts after a pause
     world.advance(ROUND_PAUSE_MS)
     world.faults = Faults()
     world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
-    assert other.shown(0) == one.truth
+    assert other.known_states(0) == one.actual_states
 
 
 def test_brokers_that_missed_each_others_hello_recover(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
     world.cut_all()
     world.faults = Faults(loss=1)
-    one.hold(row(0))
-    other.hold(row(1))
+    one.set_state(row(0))
+    other.set_state(row(1))
     world.connect_all()
     world.settle()
     world.faults = Faults()
     world.advance(3 * INTERVAL_MS + ROUND_PAUSE_MS)
-    assert other.shown(0) == one.truth
-    assert one.shown(1) == other.truth
-    assert one.mesh.is_connected(1)
-    assert other.mesh.is_connected(0)
+    assert other.known_states(0) == one.actual_states
+    assert one.known_states(1) == other.actual_states
+    assert one.gossip.is_connected(1)
+    assert other.gossip.is_connected(0)
 
 
 def test_restarted_broker_keeps_its_old_states_until_its_snapshot_is_complete(
     world: World,
 ) -> None:
     other = world.nodes[1]
-    world.nodes[0].hold(row(0))
+    world.nodes[0].set_state(row(0))
     world.settle()
     one = world.restart(0)
-    one.hold(row(1))
+    one.set_state(row(1))
     world.settle()
-    assert other.shown(0).keys() == {(topic(1), 0)}
+    assert other.known_states(0).keys() == {(topic(1), 0)}
     world.connect_all()
     world.settle()
-    assert other.shown(0) == one.truth
-    assert other.mesh.is_connected(0)
+    assert other.known_states(0) == one.actual_states
+    assert other.gossip.is_connected(0)
 
 
 def test_rounds_are_rate_limited(world: World) -> None:
@@ -328,7 +330,7 @@ def test_rounds_are_rate_limited(world: World) -> None:
     one.sent.clear()
     connection = world.nodes[1].connections[0]
     for _ in range(50):
-        one.mesh.on_message(connection, [encode(Resend(1 << 40))])
+        one.gossip.on_message(connection, [encode(Resend(1 << 40))])
         world.advance(10)
     assert 2 <= len(sent(one, Hello)) <= 500 // ROUND_PAUSE_MS + 1
 
@@ -337,7 +339,7 @@ def test_round_in_progress_satisfies_earlier_resend_requests(world: World) -> No
     one = world.nodes[0]
     world.cut(0, 1)
     world.connect(0, 1)
-    one.mesh.on_message(world.nodes[1].connections[0], [encode(Resend(1))])
+    one.gossip.on_message(world.nodes[1].connections[0], [encode(Resend(1))])
     one.sent.clear()
     world.advance(INTERVAL_MS // 2)
     assert len([1 for who, message in one.sent if who == 1 and isinstance(message, Hello)]) == 1
@@ -346,12 +348,12 @@ def test_round_in_progress_satisfies_earlier_resend_requests(world: World) -> No
 def test_full_link_is_retried_without_delaying_others(world: World) -> None:
     one = world.nodes[0]
     world.faults = Faults(full=1)
-    one.hold(row(0))
+    one.set_state(row(0))
     world.advance(100)
-    assert world.nodes[1].shown(0) == {}
+    assert world.nodes[1].known_states(0) == {}
     world.faults = Faults()
     world.advance(100)
-    assert world.nodes[1].shown(0) == one.truth
+    assert world.nodes[1].known_states(0) == one.actual_states
 
 
 def test_idle_brokers_send_only_digests(world: World) -> None:
@@ -369,19 +371,19 @@ def test_idle_brokers_send_only_digests(world: World) -> None:
 
 def test_topic_request_is_delivered_or_refused_immediately(world: World) -> None:
     one, other = world.nodes[0], world.nodes[1]
-    assert one.mesh.wish(1, ["a", "b"])
+    assert one.gossip.request_topics(1, ["a", "b"])
     world.settle()
-    assert other.wished == ["a", "b"]
-    assert not one.mesh.wish(9, ["c"])
+    assert other.requested_topics == ["a", "b"]
+    assert not one.gossip.request_topics(9, ["c"])
     world.cut(0, 1)
-    assert not one.mesh.wish(1, ["c"])
+    assert not one.gossip.request_topics(1, ["c"])
 
 
 # -- Invalid senders ---------------------------------------------------------------------
 
 
 def refused(node: Node) -> dict[Refusal, int]:
-    return dict(node.mesh.refused)
+    return dict(node.gossip.refused)
 
 
 def hello(broker_id: int = 1, **fields: str) -> Hello:
@@ -412,14 +414,14 @@ def test_invalid_senders_are_rejected_and_counted(
     world: World, message: bytes, refusal: Refusal, count: int
 ) -> None:
     node = world.nodes[0]
-    assert not node.mesh.on_message(b"stranger", [message])
-    assert not node.mesh.on_message(b"stranger", [ROW_OF_A_STRANGER])
+    assert not node.gossip.on_message(b"stranger", [message])
+    assert not node.gossip.on_message(b"stranger", [ROW_OF_A_STRANGER])
     assert refused(node)[refusal] == count
     assert sum(refused(node).values()) == 2
     world.advance(2 * INTERVAL_MS)
-    assert node.mesh.rows_of(topic(1)) == {}
-    assert node.wished == []
-    assert all(node.mesh.is_connected(other) for other in (1, 2))
+    assert node.gossip.states_of(topic(1)) == {}
+    assert node.requested_topics == []
+    assert all(node.gossip.is_connected(other) for other in (1, 2))
 
 
 def test_earlier_incarnation_of_a_broker_is_rejected(world: World) -> None:
@@ -429,24 +431,24 @@ def test_earlier_incarnation_of_a_broker_is_rejected(world: World) -> None:
     world.connect_all()
     world.settle()
     node = world.nodes[0]
-    assert not node.mesh.on_message(old, [ROW_OF_A_STRANGER])
+    assert not node.gossip.on_message(old, [ROW_OF_A_STRANGER])
     assert refused(node) == {Refusal.OTHER_BOOT: 1}
-    assert node.shown(1) == new.truth
+    assert node.known_states(1) == new.actual_states
 
 
 def test_broker_is_accepted_as_soon_as_it_is_registered() -> None:
     world = World(2)
     one, other = world.nodes
-    other.mesh.set_peers([one.info])
-    other.hold(row(0))
+    other.gossip.set_peers([one.info])
+    other.set_state(row(0))
     world.connect(1, 0)
     world.settle()
     assert refused(one)[Refusal.UNLISTED] >= 2
-    one.mesh.set_peers([other.info])
+    one.gossip.set_peers([other.info])
     world.connect(0, 1)
     world.advance(INTERVAL_MS + ROUND_PAUSE_MS)
-    assert one.shown(1) == other.truth
-    assert one.mesh.is_connected(1)
+    assert one.known_states(1) == other.actual_states
+    assert one.gossip.is_connected(1)
 
 
 def test_rejection_logs_are_rate_limited_and_do_not_quote_the_sender(
@@ -455,9 +457,9 @@ def test_rejection_logs_are_rate_limited_and_do_not_quote_the_sender(
     caplog.set_level(logging.WARNING)
     node = world.nodes[0]
     for number in range(100):
-        node.mesh.on_message(b"stranger", [encode(hello(cluster_id=f"\x1b[31m{number}"))])
-        node.mesh.on_message(b"stranger", [b"\xa5evil\n"])
-        node.mesh.on_message(b"stranger", [b"\x93" + bytes([FORMAT + 1, 0, 0])])
+        node.gossip.on_message(b"stranger", [encode(hello(cluster_id=f"\x1b[31m{number}"))])
+        node.gossip.on_message(b"stranger", [b"\xa5evil\n"])
+        node.gossip.on_message(b"stranger", [b"\x93" + bytes([FORMAT + 1, 0, 0])])
     assert len(caplog.records) == 15
     assert "evil" not in caplog.text
     assert "\x1b" not in caplog.text
@@ -470,17 +472,17 @@ def test_rejection_logs_are_rate_limited_and_do_not_quote_the_sender(
 def test_closed_gossip_does_nothing(world: World) -> None:
     node = world.nodes[0]
     connection = world.nodes[1].connections[0]
-    node.mesh.hold(row(1))
-    node.mesh.wish(0, ["x"])
-    node.mesh.close()
+    node.gossip.set_state(row(1))
+    node.gossip.request_topics(0, ["x"])
+    node.gossip.close()
     before = (node.changes, len(node.sent))
-    node.mesh.on_down(1, "cut")
-    node.mesh.on_up(1)
-    node.mesh.hold(row(2))
-    node.mesh.saw_version(99)
-    node.mesh.set_peers([])
-    assert not node.mesh.wish(0, ["y"])
-    assert not node.mesh.on_message(connection, [encode(Resend(1))])
+    node.gossip.on_down(1, "cut")
+    node.gossip.on_up(1)
+    node.gossip.set_state(row(2))
+    node.gossip.set_registry_version(99)
+    node.gossip.set_peers([])
+    assert not node.gossip.request_topics(0, ["y"])
+    assert not node.gossip.on_message(connection, [encode(Resend(1))])
     world.advance(5 * INTERVAL_MS)
     assert (node.changes, len(node.sent)) == before
-    assert node.wished == []
+    assert node.requested_topics == []

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.broker.peers import gossip
-from ringlog.broker.peers.gossip import MAX_CONNECTIONS, Runs, Speakers, check_directory
+from ringlog.broker.peers.gossip import MAX_CONNECTIONS, Incarnations, Senders, check_directory
 from ringlog.broker.peers.messages import Hello, Refusal, RefusedMessage, Resend
 from ringlog.registry.model import BrokerInfo
 
@@ -17,22 +17,22 @@ def info(boot_id: str = "boot-1", directory_id: str = "directory") -> BrokerInfo
 
 
 @pytest.fixture
-def speakers() -> Speakers:
-    return Speakers("cluster", 1)
+def speakers() -> Senders:
+    return Senders("cluster", 1)
 
 
-def refusal_of(speakers: Speakers, connection: bytes, message: Hello | Resend) -> Refusal:
+def refusal_of(speakers: Senders, connection: bytes, message: Hello | Resend) -> Refusal:
     with pytest.raises(RefusedMessage) as caught:
-        speakers.speaker(connection, message)
+        speakers.identify(connection, message)
     return caught.value.refusal
 
 
-def test_hello_identifies_its_connection(speakers: Speakers) -> None:
+def test_hello_identifies_its_connection(speakers: Senders) -> None:
     assert refusal_of(speakers, b"a", Resend(1)) is Refusal.BEFORE_HELLO
-    assert speakers.name(b"a") == "from an unknown sender"
-    assert speakers.speaker(b"a", hello()) == hello()
-    assert speakers.speaker(b"a", Resend(1)) == hello()
-    assert speakers.name(b"a") == "from broker 2"
+    assert speakers.describe(b"a") == "from an unknown sender"
+    assert speakers.identify(b"a", hello()) == hello()
+    assert speakers.identify(b"a", Resend(1)) == hello()
+    assert speakers.describe(b"a") == "from broker 2"
     assert refusal_of(speakers, b"b", Resend(1)) is Refusal.BEFORE_HELLO
 
 
@@ -44,20 +44,20 @@ def test_hello_identifies_its_connection(speakers: Speakers) -> None:
     ],
 )
 def test_rejected_hello_clears_the_previous_identity(
-    speakers: Speakers, message: Hello, refusal: Refusal
+    speakers: Senders, message: Hello, refusal: Refusal
 ) -> None:
-    speakers.speaker(b"a", hello())
+    speakers.identify(b"a", hello())
     assert refusal_of(speakers, b"a", message) is refusal
     assert refusal_of(speakers, b"a", Resend(1)) is Refusal.BEFORE_HELLO
 
 
-def test_least_recently_active_connections_are_forgotten(speakers: Speakers) -> None:
+def test_least_recently_active_connections_are_forgotten(speakers: Senders) -> None:
     for number in range(MAX_CONNECTIONS):
-        speakers.speaker(number.to_bytes(4, "big"), hello())
+        speakers.identify(number.to_bytes(4, "big"), hello())
     first, second = (number.to_bytes(4, "big") for number in (0, 1))
-    speakers.speaker(first, Resend(1))
-    speakers.speaker(b"new", hello())
-    speakers.speaker(first, Resend(1))
+    speakers.identify(first, Resend(1))
+    speakers.identify(b"new", hello())
+    speakers.identify(first, Resend(1))
     assert refusal_of(speakers, second, Resend(1)) is Refusal.BEFORE_HELLO
     assert len(speakers._hellos) == MAX_CONNECTIONS
 
@@ -71,7 +71,12 @@ def test_data_directory_must_match_the_registry_if_it_lists_one() -> None:
 
 
 def take(
-    runs: Runs, boot_id: str, *, is_hello: bool = True, silent: bool = False, listed: str = ""
+    runs: Incarnations,
+    boot_id: str,
+    *,
+    is_hello: bool = True,
+    silent: bool = False,
+    listed: str = "",
 ) -> bool | None:
     """Return whether the incarnation took over, or None if it was rejected."""
     try:
@@ -83,7 +88,7 @@ def take(
 
 
 def test_replaced_incarnation_is_rejected_as_other_boot() -> None:
-    runs = Runs()
+    runs = Incarnations()
     take(runs, "boot-1")
     with pytest.raises(RefusedMessage) as caught:
         runs.take_over(hello(boot_id="boot-0"), info(), is_hello=False, silent=False)
@@ -91,33 +96,33 @@ def test_replaced_incarnation_is_rejected_as_other_boot() -> None:
 
 
 def test_first_incarnation_is_accepted_and_stays_current() -> None:
-    runs = Runs()
-    assert runs.present == ""
+    runs = Incarnations()
+    assert runs.current == ""
     assert take(runs, "boot-1", is_hello=False) is True
     assert take(runs, "boot-1") is False
     assert take(runs, "boot-1", is_hello=False) is False
-    assert runs.present == "boot-1"
+    assert runs.current == "boot-1"
 
 
 def test_new_incarnation_takes_over_with_a_hello_despite_a_stale_registry() -> None:
-    runs = Runs()
+    runs = Incarnations()
     take(runs, "boot-1")
     assert take(runs, "boot-2", is_hello=False, listed="boot-1") is None
     assert take(runs, "boot-2", listed="boot-1") is True
-    assert runs.present == "boot-2"
+    assert runs.current == "boot-2"
 
 
 def test_earlier_incarnation_cannot_return() -> None:
-    runs = Runs()
+    runs = Incarnations()
     take(runs, "boot-1")
     take(runs, "boot-2")
     assert take(runs, "boot-1") is None
     assert take(runs, "boot-1", is_hello=False) is None
-    assert runs.present == "boot-2"
+    assert runs.current == "boot-2"
 
 
 def test_earlier_incarnation_returns_if_registered_or_the_current_one_is_silent() -> None:
-    runs = Runs()
+    runs = Incarnations()
     take(runs, "boot-2")
     take(runs, "boot-1")  # this Hello arrives late
     assert take(runs, "boot-2", is_hello=False, listed="boot-2") is True
@@ -125,16 +130,16 @@ def test_earlier_incarnation_returns_if_registered_or_the_current_one_is_silent(
 
 
 def test_old_incarnations_are_forgotten() -> None:
-    runs = Runs()
-    for number in range(gossip.RUNS_REMEMBERED + 1):
+    runs = Incarnations()
+    for number in range(gossip.MAX_INCARNATIONS + 1):
         take(runs, f"boot-{number}")
     assert take(runs, "boot-1") is None
     assert take(runs, "boot-0") is True
 
 
 def test_two_alternating_incarnations_do_not_evict_an_old_one_from_the_history() -> None:
-    runs = Runs()
-    for boot_id in ["old", *["a", "b"] * gossip.RUNS_REMEMBERED]:
+    runs = Incarnations()
+    for boot_id in ["old", *["a", "b"] * gossip.MAX_INCARNATIONS]:
         assert runs.take_over(hello(boot_id=boot_id), info(), is_hello=True, silent=True)
     with pytest.raises(RefusedMessage):
         runs.take_over(hello(boot_id="old"), info(), is_hello=True, silent=False)

@@ -9,7 +9,7 @@ from ringlog.broker.peers.messages import (
     FORMAT,
     MAX_MESSAGE_BYTES,
     MAX_NAMES,
-    MAX_ROWS,
+    MAX_STATES_PER_MESSAGE,
     Announce,
     Digest,
     Hello,
@@ -21,11 +21,11 @@ from ringlog.broker.peers.messages import (
     decode,
     encode,
 )
-from ringlog.broker.peers.replica_states import MAX_INT, MAX_TEXT, Holding, HoldingState
+from ringlog.broker.peers.replica_states import MAX_INT, MAX_TEXT, ReplicaState, ReplicaStatus
 from ringlog.client.errors import ErrorInfo
 
 TOPIC = b"t" * 16
-ROW = Holding(TOPIC, 3, HoldingState.FAILED, -1, ErrorInfo(5, "cause", "hint"))
+ROW = ReplicaState(TOPIC, 3, ReplicaStatus.FAILED, -1, ErrorInfo(5, "cause", "hint"))
 MESSAGES: list[Message] = [
     Hello("cluster", 1, "boot", "directory", "1.0"),
     Announce(1, 2, 3, True, [ROW], [(TOPIC, -1)]),
@@ -97,8 +97,8 @@ BAD_BODIES = {
     "a round over 63 bits": (1, [2**63, 0, 0, True, [], []]),
     "a version below -1": (1, [0, 0, -2, True, [], []]),
     "a number for a flag": (1, [0, 0, 0, 1, [], []]),
-    "a row too many": (1, [0, 0, 0, True, [[TOPIC, 1, 0]] * (MAX_ROWS + 1), []]),
-    "a key too many": (1, [0, 0, 0, True, [], [[TOPIC, 1]] * (MAX_ROWS + 1)]),
+    "a row too many": (1, [0, 0, 0, True, [[TOPIC, 1, 0]] * (MAX_STATES_PER_MESSAGE + 1), []]),
+    "a key too many": (1, [0, 0, 0, True, [], [[TOPIC, 1]] * (MAX_STATES_PER_MESSAGE + 1)]),
     "a short UUID": (1, [0, 0, 0, True, [[TOPIC[1:], 1, 0]], []]),
     "a long UUID to remove": (1, [0, 0, 0, True, [], [[TOPIC + b"x", 1]]]),
     "a partition below -1": (1, [0, 0, 0, True, [[TOPIC, -2, 0]], []]),
@@ -130,10 +130,17 @@ def test_values_outside_the_bounds_are_refused(body: tuple[int, object]) -> None
 
 def test_values_at_the_bounds_are_accepted() -> None:
     error = ErrorInfo(1, "x" * MAX_TEXT, "x" * MAX_TEXT, -1, "x" * MAX_TEXT)
-    row = Holding(TOPIC, 2**31 - 1, HoldingState.GONE, MAX_INT, error)
+    row = ReplicaState(TOPIC, 2**31 - 1, ReplicaStatus.GONE, MAX_INT, error)
     for message in (
         Hello("c" * 64, 2**31 - 1, "b" * 64, "d" * 64, "v" * 64),
-        Announce(MAX_INT, MAX_INT, MAX_INT, False, [row] * MAX_ROWS, [(TOPIC, -1)] * MAX_ROWS),
+        Announce(
+            MAX_INT,
+            MAX_INT,
+            MAX_INT,
+            False,
+            [row] * MAX_STATES_PER_MESSAGE,
+            [(TOPIC, -1)] * MAX_STATES_PER_MESSAGE,
+        ),
         Wish(["n" * 249] * MAX_NAMES),
     ):
         assert decode([encode(message)]) == message
@@ -142,9 +149,9 @@ def test_values_at_the_bounds_are_accepted() -> None:
 def test_the_largest_message_fits_the_largest_frame() -> None:
     widest = "\U0001f600"
     error = ErrorInfo(2**62, widest * MAX_TEXT, widest * MAX_TEXT)
-    row = Holding(TOPIC, 2**31 - 1, HoldingState.GONE, MAX_INT, error)
-    keys = [(TOPIC, 2**31 - 1)] * MAX_ROWS
-    announce = Announce(MAX_INT, MAX_INT, MAX_INT, True, [row] * MAX_ROWS, keys)
+    row = ReplicaState(TOPIC, 2**31 - 1, ReplicaStatus.GONE, MAX_INT, error)
+    keys = [(TOPIC, 2**31 - 1)] * MAX_STATES_PER_MESSAGE
+    announce = Announce(MAX_INT, MAX_INT, MAX_INT, True, [row] * MAX_STATES_PER_MESSAGE, keys)
     assert len(encode(announce)) <= MAX_MESSAGE_BYTES
     assert len(encode(Wish([widest * 249] * MAX_NAMES))) <= MAX_MESSAGE_BYTES
 

@@ -7,7 +7,7 @@ from types import FrameType
 import pytest
 
 from ringlog.broker.peers import raft_transport
-from ringlog.broker.peers.raft_transport import MESSAGE_ROWS, RETRY_MS, Lost, ReplicaLinks
+from ringlog.broker.peers.raft_transport import MESSAGE_ROWS, RETRY_MS, DropReason, RaftTransport
 from ringlog.registry.model import BrokerInfo
 from ringlog.replication.messages import (
     Accepted,
@@ -48,7 +48,7 @@ def side(clock: Clock) -> Side:
 @pytest.fixture
 def replica(side: Side, clock: Clock) -> RecordingReplica:
     made = RecordingReplica()
-    side.links.join(T, 0, made)
+    side.links.register(T, 0, made)
     clock.advance()
     return made
 
@@ -65,9 +65,9 @@ def test_cost_of_registering_a_replica_is_independent_of_their_number(
 
     def calls_to_join_after(others: int) -> int:
         while len(side.links._replicas) < others:
-            side.links.join(OTHER, len(side.links._replicas), RecordingReplica())
+            side.links.register(OTHER, len(side.links._replicas), RecordingReplica())
         clock.advance()
-        side.links.join(T, others, RecordingReplica())
+        side.links.register(T, others, RecordingReplica())
         calls = 0
 
         def count(_frame: FrameType, event: str, _argument: object) -> None:
@@ -142,7 +142,7 @@ def test_messages_without_a_link_are_not_queued(side: Side, clock: Clock) -> Non
     side.up(PEER, THIRD)
     clock.advance(1000)
     assert side.wire.attempts == 0
-    assert side.links.lost == {Lost.NO_LINK: 4}
+    assert side.links.dropped == {DropReason.NO_LINK: 4}
 
 
 def test_control_link_works_alone_but_bulk_link_does_not(side: Side, clock: Clock) -> None:
@@ -153,33 +153,33 @@ def test_control_link_works_alone_but_bulk_link_does_not(side: Side, clock: Cloc
     clock.advance()
     assert len(side.wire.control[PEER]) == 1
     # A broker only counts as up while its control link is up.
-    assert side.links.lost == {Lost.NO_LINK: 1}
+    assert side.links.dropped == {DropReason.NO_LINK: 1}
 
 
 def test_messages_for_a_full_control_link_are_dropped(side: Side, clock: Clock) -> None:
-    side.wire.control_room = 1
+    side.wire.control_capacity = 1
     for number in range(MESSAGE_ROWS + 5):
         side.links.send(directory(PEER), T, number, HEARTBEAT)
     clock.advance(1000)
     assert len(side.wire.control[PEER]) == 1
-    assert side.links.lost == {Lost.CONTROL_FULL: 5}
-    side.wire.control_room = 1
+    assert side.links.dropped == {DropReason.CONTROL_FULL: 5}
+    side.wire.control_capacity = 1
     side.links.send(directory(PEER), T, 7, HEARTBEAT)
     clock.advance()
     assert decode(side.wire.control[PEER][-1]) == [Addressed(T, 7, HEARTBEAT)]
 
 
 def test_dropped_message_is_counted_once_and_not_as_sent(side: Side, clock: Clock) -> None:
-    side.wire.control_room = 1
+    side.wire.control_capacity = 1
     for number in range(2 * MESSAGE_ROWS + 5):
         side.links.send(directory(PEER), T, number, HEARTBEAT)
     clock.advance()
-    assert side.links.lost == {Lost.CONTROL_FULL: MESSAGE_ROWS + 5}
+    assert side.links.dropped == {DropReason.CONTROL_FULL: MESSAGE_ROWS + 5}
     assert side.links.sent == MESSAGE_ROWS
 
 
 def test_payload_is_queued_while_the_bulk_link_is_full(side: Side, clock: Clock) -> None:
-    side.wire.bulk_room = 0
+    side.wire.bulk_capacity = 0
     side.links.send(directory(PEER), T, 0, APPEND, (b"first",))
     clock.advance()
     side.links.send(directory(PEER), T, 1, APPEND, (b"second",))
@@ -187,11 +187,11 @@ def test_payload_is_queued_while_the_bulk_link_is_full(side: Side, clock: Clock)
     assert side.wire.attempts == 1  # not retried in every iteration
     clock.advance(10 * RETRY_MS)
     assert side.wire.bulk == {}
-    side.wire.bulk_room = 2
+    side.wire.bulk_capacity = 2
     clock.advance(RETRY_MS)
     heard = [row for frames in side.wire.bulk[PEER] for row in decode(frames)]
     assert [(row.partition, row.payload) for row in heard] == [(0, (b"first",)), (1, (b"second",))]
-    assert side.links.lost == {}
+    assert side.links.dropped == {}
     attempts = side.wire.attempts
     clock.advance(100 * RETRY_MS)
     assert side.wire.attempts == attempts
@@ -201,12 +201,12 @@ def test_bulk_queue_is_bounded_per_broker(
     side: Side, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 1000)
-    side.wire.bulk_room = 0
+    side.wire.bulk_capacity = 0
     for number in range(15):
         side.links.send(directory(PEER), T, number, APPEND, (bytes(100),))
     side.links.send(directory(THIRD), T, 0, APPEND, (bytes(100),))
-    assert side.links.lost == {Lost.BULK_FULL: 5}
-    side.wire.bulk_room = 1000
+    assert side.links.dropped == {DropReason.BULK_FULL: 5}
+    side.wire.bulk_capacity = 1000
     clock.advance(RETRY_MS)
     heard = [row.partition for frames in side.wire.bulk[PEER] for row in decode(frames)]
     assert heard == list(range(10))
@@ -214,14 +214,14 @@ def test_bulk_queue_is_bounded_per_broker(
 
 
 def test_queued_messages_are_dropped_when_their_link_goes_down(side: Side, clock: Clock) -> None:
-    side.wire.bulk_room = 0
+    side.wire.bulk_capacity = 0
     side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
     clock.advance()
     side.links.send(directory(PEER), T, 1, APPEND, (b"batch",))
     side.links.send(directory(PEER), T, 2, HEARTBEAT)
     side.down(PEER)
-    assert side.links.lost == {Lost.LINK_ENDED: 3}
-    side.wire.bulk_room = 10
+    assert side.links.dropped == {DropReason.LINK_ENDED: 3}
+    side.wire.bulk_capacity = 10
     side.up(PEER)
     clock.advance(1000)
     assert side.wire.bulk == side.wire.control == {}
@@ -233,7 +233,7 @@ def test_queued_messages_are_dropped_when_their_link_goes_down(side: Side, clock
 def test_message_reaches_only_the_replica_of_its_partition(side: Side, clock: Clock) -> None:
     replicas = {(topic, number): RecordingReplica() for topic in (T, OTHER) for number in (0, 1)}
     for (topic, number), replica in replicas.items():
-        side.links.join(topic, number, replica)
+        side.links.register(topic, number, replica)
     arrive(
         side,
         Addressed(T, 0, APPEND, (b"one", b"two")),
@@ -242,13 +242,13 @@ def test_message_reaches_only_the_replica_of_its_partition(side: Side, clock: Cl
         Addressed(T, 1, APPEND, (b"three",)),
     )
     arrive(side, Addressed(OTHER, 1, ACCEPTED), sender=THIRD)
-    assert {key: replica.heard for key, replica in replicas.items()} == {
+    assert {key: replica.received for key, replica in replicas.items()} == {
         (T, 0): [(directory(PEER), APPEND, (b"one", b"two"))],
         (T, 1): [(directory(PEER), APPEND, (b"three",))],
         (OTHER, 0): [],
         (OTHER, 1): [(directory(PEER), HEARTBEAT, ()), (directory(THIRD), ACCEPTED, ())],
     }
-    assert side.links.lost == {Lost.NO_REPLICA: 1}
+    assert side.links.dropped == {DropReason.NO_REPLICA: 1}
     assert side.links.received == 5
 
 
@@ -260,8 +260,8 @@ def test_messages_from_an_unregistered_directory_are_dropped(
     side: Side, replica: RecordingReplica, sender: int, of: str
 ) -> None:
     arrive(side, Addressed(T, 0, HEARTBEAT), sender=sender, of=of)
-    assert replica.heard == []
-    assert side.links.lost == {Lost.UNLISTED: 1}
+    assert replica.received == []
+    assert side.links.dropped == {DropReason.UNLISTED: 1}
 
 
 def test_messages_to_and_from_a_removed_broker_are_dropped(
@@ -273,9 +273,13 @@ def test_messages_to_and_from_a_removed_broker_are_dropped(
     arrive(side, Addressed(T, 0, HEARTBEAT))
     side.links.send(directory(PEER), T, 0, HEARTBEAT)
     clock.advance(1000)
-    assert replica.heard == []
+    assert replica.received == []
     assert side.wire.attempts == 0
-    assert side.links.lost == {Lost.LINK_ENDED: 2, Lost.UNLISTED: 1, Lost.NO_LINK: 1}
+    assert side.links.dropped == {
+        DropReason.LINK_ENDED: 2,
+        DropReason.UNLISTED: 1,
+        DropReason.NO_LINK: 1,
+    }
     assert replica.peers[-1] == (directory(PEER), False)
 
 
@@ -283,34 +287,34 @@ def test_invalid_messages_are_counted_and_the_rest_delivered(
     side: Side, replica: RecordingReplica, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = RecordingReplica()
-    side.links.join(T, 1, other)
+    side.links.register(T, 1, other)
     replica.refuses = True
     with caplog.at_level(logging.WARNING):
         arrive(side, Addressed(T, 0, HEARTBEAT), Addressed(T, 1, HEARTBEAT))
         for frames in ([], [b""], [b"\x92\x01\xc1"], [b"\x92\x03\x90"], encode([]) + [b"x"]) * 4:
             side.links.on_frames(PEER, directory(PEER), frames)
-    assert other.heard == [(directory(PEER), HEARTBEAT, ())]
-    assert side.links.lost == {Lost.BAD: 21}
+    assert other.received == [(directory(PEER), HEARTBEAT, ())]
+    assert side.links.dropped == {DropReason.BAD: 21}
     assert len(caplog.records) == 5
     assert "Raft message from broker 2" in caplog.text
 
 
 def test_replicas_can_register_and_unregister_inside_a_callback(side: Side, clock: Clock) -> None:
     first, second = RecordingReplica(), RecordingReplica()
-    side.links.join(T, 0, first)
+    side.links.register(T, 0, first)
     clock.advance()
 
     def swap() -> None:
         first.on_any = lambda: None
-        side.links.leave(T, 0)
-        side.links.join(T, 0, second)
+        side.links.unregister(T, 0)
+        side.links.register(T, 0, second)
 
     first.on_any = swap
     arrive(side, Addressed(T, 0, HEARTBEAT), Addressed(T, 0, ACCEPTED))
-    assert first.heard == [(directory(PEER), HEARTBEAT, ())]
-    assert second.heard == [(directory(PEER), ACCEPTED, ())]
-    side.links.leave(T, 0)
-    side.links.leave(T, 0)
+    assert first.received == [(directory(PEER), HEARTBEAT, ())]
+    assert second.received == [(directory(PEER), ACCEPTED, ())]
+    side.links.unregister(T, 0)
+    side.links.unregister(T, 0)
     clock.advance()
     assert second.peers == []
 
@@ -324,7 +328,7 @@ def test_new_replica_is_notified_of_all_reachable_peers_asynchronously(
     side.down(THIRD)
     clock.advance()
     replica = RecordingReplica()
-    side.links.join(T, 0, replica)
+    side.links.register(T, 0, replica)
     assert replica.peers == []
     clock.advance()
     assert replica.peers == [(directory(PEER), True)]
@@ -337,7 +341,7 @@ def test_new_replica_is_notified_of_all_reachable_peers_asynchronously(
 def test_replica_registered_during_a_peer_change_is_notified_once(side: Side, clock: Clock) -> None:
     replica = RecordingReplica()
     side.down(PEER)
-    side.links.join(T, 0, replica)
+    side.links.register(T, 0, replica)
     side.up(PEER)
     side.down(THIRD)
     clock.advance()
@@ -347,7 +351,7 @@ def test_replica_registered_during_a_peer_change_is_notified_once(side: Side, cl
 def test_bulk_link_alone_does_not_make_a_broker_reachable(side: Side, clock: Clock) -> None:
     replica = RecordingReplica()
     side.links.on_down(PEER)
-    side.links.join(T, 0, replica)
+    side.links.register(T, 0, replica)
     clock.advance()
     assert replica.peers == [(directory(THIRD), True)]
     side.links.on_bulk_down(THIRD)
@@ -360,9 +364,9 @@ def test_bulk_link_alone_does_not_make_a_broker_reachable(side: Side, clock: Clo
 
 def test_replica_closed_by_another_callback_is_not_notified(side: Side, clock: Clock) -> None:
     first, second = RecordingReplica(), RecordingReplica()
-    side.links.join(T, 0, first)
-    side.links.join(T, 1, second)
-    first.on_any = lambda: side.links.leave(T, 1)
+    side.links.register(T, 0, first)
+    side.links.register(T, 1, second)
+    first.on_any = lambda: side.links.unregister(T, 1)
     clock.advance()
     assert len(first.peers) == 2
     assert second.peers == []
@@ -373,7 +377,7 @@ def test_directory_mapping_follows_the_registry(
 ) -> None:
     replica.peers.clear()
     wiped = [*listed(ME, THIRD), BrokerInfo(PEER, "", directory_id="wiped")]
-    side.wire.bulk_room = 0
+    side.wire.bulk_capacity = 0
     side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
     side.links.set_brokers(wiped)
     clock.advance(1000)
@@ -381,9 +385,9 @@ def test_directory_mapping_follows_the_registry(
     assert side.links.broker_of("wiped") == PEER
     assert side.links.broker_of(directory(PEER)) is None
     assert side.links.broker_of(directory(ME)) == ME
-    assert side.links.lost == {Lost.LINK_ENDED: 1}
+    assert side.links.dropped == {DropReason.LINK_ENDED: 1}
     arrive(side, Addressed(T, 0, HEARTBEAT), of="wiped")
-    assert replica.heard == [("wiped", HEARTBEAT, ())]
+    assert replica.received == [("wiped", HEARTBEAT, ())]
 
 
 def test_directory_registered_twice_maps_to_one_broker(side: Side, clock: Clock) -> None:
@@ -399,7 +403,7 @@ def test_directory_registered_twice_maps_to_one_broker(side: Side, clock: Clock)
 
 def test_links_can_come_up_before_the_broker_is_registered(clock: Clock) -> None:
     side, replica = Side(ME, clock), RecordingReplica()
-    side.links.join(T, 0, replica)
+    side.links.register(T, 0, replica)
     side.up(PEER)
     clock.advance()
     assert replica.peers == []
@@ -414,9 +418,9 @@ def test_links_can_come_up_before_the_broker_is_registered(clock: Clock) -> None
 def test_standalone_broker_has_no_peers(clock: Clock) -> None:
     side, replica = Side(ME, clock), RecordingReplica()
     side.links.set_brokers(listed(ME))
-    side.links.join(T, 0, replica)
+    side.links.register(T, 0, replica)
     clock.advance()
     assert replica.peers == []
     assert side.links.is_up(directory(ME))
     assert not side.links.is_up(directory(PEER))
-    assert isinstance(side.links, ReplicaLinks)
+    assert isinstance(side.links, RaftTransport)

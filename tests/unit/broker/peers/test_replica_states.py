@@ -5,15 +5,15 @@ import pytest
 
 from ringlog.broker.peers.replica_states import (
     MAX_TEXT,
-    Holding,
-    Holdings,
-    HoldingState,
     Leader,
-    RowSet,
+    ReplicaState,
+    ReplicaStateSet,
+    ReplicaStateTable,
+    ReplicaStatus,
     announced,
     rounded_down,
     rounded_up,
-    row_hash,
+    state_hash,
 )
 from ringlog.client.errors import ErrorInfo
 
@@ -23,24 +23,24 @@ OTHER = b"o" * 16
 
 def row(
     partition: int = 0,
-    state: HoldingState = HoldingState.LEADING,
+    state: ReplicaStatus = ReplicaStatus.LEADING,
     epoch: int = 1,
     error: ErrorInfo | None = None,
     topic: bytes = TOPIC,
-) -> Holding:
-    return Holding(topic, partition, state, epoch, error)
+) -> ReplicaState:
+    return ReplicaState(topic, partition, state, epoch, error)
 
 
 def test_digest_depends_only_on_the_current_states() -> None:
-    rows = RowSet([row(0), row(1), row(2)])
+    rows = ReplicaStateSet([row(0), row(1), row(2)])
     assert not rows.put(row(1))
     assert rows.put(row(1, epoch=2))
     assert rows.drop((TOPIC, 0))
     assert not rows.drop((TOPIC, 0))
     assert rows.put(row(5))
-    again = RowSet([row(5), row(2), row(1, epoch=2)])
+    again = ReplicaStateSet([row(5), row(2), row(1, epoch=2)])
     assert (len(rows), rows.digest) == (len(again), again.digest)
-    for key in list(rows.rows):
+    for key in list(rows.states):
         rows.drop(key)
     assert rows.digest == 0
 
@@ -50,7 +50,7 @@ def test_digest_depends_only_on_the_current_states() -> None:
     [
         row(1),
         row(topic=OTHER),
-        row(state=HoldingState.READY),
+        row(state=ReplicaStatus.READY),
         row(epoch=2),
         row(error=ErrorInfo(1, "cause")),
         row(error=ErrorInfo(2, "cause")),
@@ -58,36 +58,36 @@ def test_digest_depends_only_on_the_current_states() -> None:
     ],
     ids=repr,
 )
-def test_every_field_changes_the_hash(other: Holding) -> None:
-    assert row_hash(other) != row_hash(row())
-    assert row_hash(other) == row_hash(msgspec.structs.replace(other))
+def test_every_field_changes_the_hash(other: ReplicaState) -> None:
+    assert state_hash(other) != state_hash(row())
+    assert state_hash(other) == state_hash(msgspec.structs.replace(other))
 
 
 def test_the_hash_is_the_same_in_every_process_and_version() -> None:
-    assert row_hash(row()) == 0x722D99B33049EA7
-    assert row_hash(row(error=ErrorInfo(1, "cause", "hint"))) == 0x8C9016CD6CD95236
+    assert state_hash(row()) == 0x722D99B33049EA7
+    assert state_hash(row(error=ErrorInfo(1, "cause", "hint"))) == 0x8C9016CD6CD95236
 
 
 def test_states_are_indexed_by_topic_partition_and_broker() -> None:
-    table = Holdings()
+    table = ReplicaStateTable()
     table.put(1, row(0))
-    table.put(2, row(0, HoldingState.READY))
+    table.put(2, row(0, ReplicaStatus.READY))
     table.put(2, row(3))
     table.put(2, row(0, topic=OTHER))
-    assert table.rows_of(TOPIC) == {
-        0: {1: row(0), 2: row(0, HoldingState.READY)},
+    assert table.states_of(TOPIC) == {
+        0: {1: row(0), 2: row(0, ReplicaStatus.READY)},
         3: {2: row(3)},
     }
     table.drop(2, (TOPIC, 3))
-    assert table.rows_of(TOPIC).keys() == {0}
+    assert table.states_of(TOPIC).keys() == {0}
     assert not table.drop(2, (TOPIC, 3))
     assert not table.drop(7, (TOPIC, 0))
 
 
 def test_leader_has_the_highest_epoch_then_the_lowest_id() -> None:
-    table = Holdings()
+    table = ReplicaStateTable()
     assert table.leader_of(TOPIC, 0) is None
-    table.put(3, row(0, HoldingState.READY, 9))
+    table.put(3, row(0, ReplicaStatus.READY, 9))
     assert table.leader_of(TOPIC, 0) is None
     table.put(2, row(0, epoch=4))
     assert table.leader_of(TOPIC, 0) == Leader(2, 4)
@@ -97,27 +97,27 @@ def test_leader_has_the_highest_epoch_then_the_lowest_id() -> None:
     table.put(4, row(0, epoch=5))
     assert table.leader_of(TOPIC, 0) == Leader(3, 5)
     table.drop(4, (TOPIC, 0))
-    table.put(3, row(0, HoldingState.DOWN))
+    table.put(3, row(0, ReplicaStatus.DOWN))
     assert table.leader_of(TOPIC, 0) == Leader(1, 4)
 
 
 def test_replace_drops_missing_states_and_keeps_other_brokers() -> None:
-    table = Holdings()
+    table = ReplicaStateTable()
     table.put(1, row(0))
     table.put(1, row(1))
     table.put(2, row(0))
-    assert table.replace(1, RowSet([row(1, epoch=2), row(2)]))
-    assert table.rows_of(TOPIC) == {0: {2: row(0)}, 1: {1: row(1, epoch=2)}, 2: {1: row(2)}}
-    assert not table.replace(1, RowSet([row(2), row(1, epoch=2)]))
+    assert table.replace(1, ReplicaStateSet([row(1, epoch=2), row(2)]))
+    assert table.states_of(TOPIC) == {0: {2: row(0)}, 1: {1: row(1, epoch=2)}, 2: {1: row(2)}}
+    assert not table.replace(1, ReplicaStateSet([row(2), row(1, epoch=2)]))
 
 
 def test_forget_removes_all_states_of_a_broker() -> None:
-    table = Holdings()
+    table = ReplicaStateTable()
     table.put(1, row(0))
     assert table.forget(1)
-    assert table.rows_of(TOPIC) == {}
+    assert table.states_of(TOPIC) == {}
     assert len(table.of(1)) == 0
-    table.replace(2, RowSet())
+    table.replace(2, ReplicaStateSet())
     assert not table.forget(2)
 
 
@@ -134,7 +134,7 @@ def test_announced_error_is_truncated_encodable_and_without_redirect() -> None:
 
 
 def test_size_is_rounded_to_an_eighth_and_excluded_from_the_hash() -> None:
-    rows = RowSet([row()])
+    rows = ReplicaStateSet([row()])
     digest = rows.digest
     assert rows.put(msgspec.structs.replace(row(), size_bytes=1 << 20))
     assert rows.digest == digest

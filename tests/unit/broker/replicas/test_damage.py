@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.peers.replica_states import HoldingState
-from ringlog.broker.replicas.damage import LOOK_MS, LOST_LOOK_MS
+from ringlog.broker.peers.replica_states import ReplicaStatus
+from ringlog.broker.replicas.damage import LOST_RETRY_MS, POLL_MS
 from ringlog.client.errors import BrokerError, LeaderNotAvailable, PartitionDamaged, UnknownTopic
 from ringlog.client.group_info import for_group
 from ringlog.storage.errors import DamagedLog
-from ringlog.storage.integrity.offline_repair import REPLICATED, apply_repair, plan_repair
+from ringlog.storage.integrity.offline_repair import REPLICATED_REASON, apply_repair, plan_repair
 from ringlog.storage.records.batch import HEADER_SIZE, iter_batches
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.state.durable_marks import DurableMarks
@@ -34,10 +34,14 @@ def damage_now(brokers: Brokers, number: int, path: str = LAST, at: int = DAMAGE
     brokers.bench(number).disk.damage(path, at, b"damage")
 
 
-def is_renewed(brokers: Brokers, number: int) -> bool:
+def is_re_replicated(brokers: Brokers, number: int) -> bool:
     """Return True if the broker has discarded its log once and has caught up again."""
     slot = brokers.bench(number).core.partitions.topics["t"].slots[0]
-    return brokers.renewed(number) == 1 and slot.partition is not None and brokers.is_whole(number)
+    return (
+        brokers.discarded_replicas(number) == 1
+        and slot.partition is not None
+        and brokers.is_caught_up(number)
+    )
 
 
 def test_replicas_keep_their_data_when_all_are_damaged(brokers: Brokers) -> None:
@@ -50,8 +54,8 @@ def test_replicas_keep_their_data_when_all_are_damaged(brokers: Brokers) -> None
         brokers.start(number)
     brokers.advance(30_000)
     for number in (1, 2, 3):
-        assert brokers.renewed(number) == 0
-        assert brokers.file_now(number, FIRST) == before[number]
+        assert brokers.discarded_replicas(number) == 0
+        assert brokers.flushed_file(number, FIRST) == before[number]
 
 
 def test_log_that_does_not_open_is_kept_until_another_replica_leads(brokers: Brokers) -> None:
@@ -60,17 +64,17 @@ def test_log_that_does_not_open_is_kept_until_another_replica_leads(brokers: Bro
     brokers.flip(3, LAST, DAMAGED_AT)
     brokers.start(3)
     brokers.advance(10_000)
-    assert brokers.renewed(3) == 0
-    assert len(brokers.file_now(3, LAST)) > DAMAGED_AT
+    assert brokers.discarded_replicas(3) == 0
+    assert len(brokers.flushed_file(3, LAST)) > DAMAGED_AT
     brokers.start(1)
     brokers.start(2)
-    brokers.until(lambda: is_renewed(brokers, 3))
+    brokers.until(lambda: is_re_replicated(brokers, 3))
 
 
 def everybody_serves(brokers: Brokers) -> None:
     """Check that each broker in turn can lead and serve every record."""
     for number in (1, 2, 3):
-        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.try_to_lead, number), 60_000)
         brokers.until(partial(brokers.serves, number), 60_000)
 
 
@@ -87,8 +91,8 @@ def test_damage_in_different_places_on_all_replicas_loses_nothing(
             brokers.start(number)
     brokers.until(brokers.leaders)
     everybody_serves(brokers)
-    assert [brokers.mended(number) for number in (1, 2, 3)] == [1, 1, 1]
-    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert [brokers.repaired_segments(number) for number in (1, 2, 3)] == [1, 1, 1]
+    assert [brokers.discarded_replicas(number) for number in (1, 2, 3)] == [0, 0, 0]
 
 
 def test_logs_that_do_not_open_keep_batches_that_only_they_have(
@@ -100,10 +104,10 @@ def test_logs_that_do_not_open_keep_batches_that_only_they_have(
         brokers.kill(number)
         brokers.flip(number, LAST, DAMAGED_AT)
         brokers.start(number)
-    brokers.until(lambda: brokers.renewed(2) and brokers.renewed(3))
+    brokers.until(lambda: brokers.discarded_replicas(2) and brokers.discarded_replicas(3))
     assert "above the durable mark" not in caplog.text, "the discarded records were acknowledged"
     everybody_serves(brokers)
-    assert brokers.renewed(1) == 0
+    assert brokers.discarded_replicas(1) == 0
 
 
 def test_batch_lost_on_all_replicas_discards_no_log(brokers: Brokers) -> None:
@@ -114,7 +118,7 @@ def test_batch_lost_on_all_replicas_discards_no_log(brokers: Brokers) -> None:
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1))
     brokers.advance(30_000)
-    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert [brokers.discarded_replicas(number) for number in (1, 2, 3)] == [0, 0, 0]
     assert served(brokers.bench(1), 2) == VALUES[2:]
 
 
@@ -123,8 +127,8 @@ def test_damaged_active_segment_is_rolled_and_repaired(brokers: Brokers) -> None
     for number, at in ((1, DAMAGED_AT), (2, second_at), (3, second_at)):
         damage_now(brokers, number, at=at)
     everybody_serves(brokers)
-    assert [brokers.mended(number) for number in (1, 2, 3)] == [1, 1, 1]
-    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert [brokers.repaired_segments(number) for number in (1, 2, 3)] == [1, 1, 1]
+    assert [brokers.discarded_replicas(number) for number in (1, 2, 3)] == [0, 0, 0]
 
 
 def test_segment_is_repaired_with_two_replicas() -> None:
@@ -134,7 +138,7 @@ def test_segment_is_repaired_with_two_replicas() -> None:
         damage_now(brokers, number, f"t-0/{segment_name(Offset(2 * number))}")
     with pytest.raises(LeaderNotAvailable, match="being repaired from other"):
         served(brokers.bench(1))
-    brokers.until(lambda: brokers.mended(1) == 1)
+    brokers.until(lambda: brokers.repaired_segments(1) == 1)
     assert brokers.leaders() == [1]
     assert served(brokers.bench(1)) == VALUES
 
@@ -146,9 +150,9 @@ def test_failed_repair_is_retried(brokers: Brokers) -> None:
     brokers.advance(10_000)
     brokers.start(2)
     brokers.until(brokers.leaders)
-    brokers.until(partial(brokers.leads, 1))
+    brokers.until(partial(brokers.try_to_lead, 1))
     brokers.until(partial(brokers.serves, 1))
-    assert (brokers.mended(1), brokers.renewed(1)) == (1, 0)
+    assert (brokers.repaired_segments(1), brokers.discarded_replicas(1)) == (1, 0)
 
 
 def test_damaged_leader_continues_until_another_replica_returns(brokers: Brokers) -> None:
@@ -161,12 +165,12 @@ def test_damaged_leader_continues_until_another_replica_returns(brokers: Brokers
         served(brokers.bench(1))
     brokers.advance(10_000)
     assert brokers.leaders() == [1]
-    assert brokers.renewed(1) == 0
+    assert brokers.discarded_replicas(1) == 0
     assert served(brokers.bench(1), 2) == VALUES[2:], "only the damaged segment is unreadable"
     brokers.start(3)
-    brokers.until(lambda: brokers.mended(1) == 1)
+    brokers.until(lambda: brokers.repaired_segments(1) == 1)
     brokers.bench(2).hold_flushes = False
-    brokers.until(lambda: brokers.is_whole(2) and brokers.serves(brokers.leader))
+    brokers.until(lambda: brokers.is_caught_up(2) and brokers.serves(brokers.leader))
 
 
 def test_intact_replica_restarts_before_the_discarded_one_catches_up(
@@ -190,18 +194,18 @@ def test_replica_that_cannot_vote_is_reported_with_a_remedy() -> None:
     brokers.flip(2, LAST, DAMAGED_AT)
     brokers.start(2)
     brokers.bench(2).hold_flushes = True
-    brokers.until(lambda: brokers.renewed(2) == 1)
+    brokers.until(lambda: brokers.discarded_replicas(2) == 1)
     brokers.advance(1_000)
-    assert brokers.row_of(1, 2).error is None, "a leader is restoring it"
+    assert brokers.replica_state(1, 2).error is None, "a leader is restoring it"
     brokers.kill(1)
     brokers.start(1)
     brokers.bench(2).hold_flushes = False
     brokers.advance(60_000)
     for number in (1, 2):
-        with pytest.raises(LeaderNotAvailable) as told:
+        with pytest.raises(LeaderNotAvailable) as reported:
             served(brokers.bench(number))
-        assert "broker 1 (waiting), broker 2 (cannot vote until a leader has" in str(told.value)
-        assert "if all brokers are up, ringlog cluster recover t lets" in str(told.value)
+        assert "broker 1 (waiting), broker 2 (cannot vote until a leader has" in str(reported.value)
+        assert "if all brokers are up, ringlog cluster recover t lets" in str(reported.value)
     force(brokers, number=1)
     brokers.until(partial(brokers.serves, 1))
 
@@ -234,8 +238,8 @@ def test_deleting_the_topic_ends_the_wait_for_a_leader(brokers: Brokers) -> None
         asked += 1
         return UnknownTopic(f"{name} is gone")
 
-    partitions.elsewhere = gone
-    brokers.advance(10 * LOOK_MS)
+    partitions.routing_error = gone
+    brokers.advance(10 * POLL_MS)
     assert asked == 1
 
 
@@ -248,7 +252,7 @@ def test_partition_recovers_from_one_replica_repaired_offline(brokers: Brokers) 
     directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
     refused = plan_repair(directory, marks)
     assert refused is not None
-    assert refused.refusal == REPLICATED
+    assert refused.refusal == REPLICATED_REASON
     plan = plan_repair(directory, marks, replicated=True)
     assert plan is not None
     assert any("bars this replica from elections" in line for line in plan.lines())
@@ -259,13 +263,13 @@ def test_partition_recovers_from_one_replica_repaired_offline(brokers: Brokers) 
     assert brokers.leaders() == [], "it may not vote, and the others cannot be opened"
     force(brokers)
     brokers.until(lambda: brokers.leaders() == [3])
-    brokers.until(lambda: brokers.renewed(1) == brokers.renewed(2) == 1)
-    brokers.until(lambda: brokers.part_of(1).high_watermark == 6, patience_ms=60_000)
+    brokers.until(lambda: brokers.discarded_replicas(1) == brokers.discarded_replicas(2) == 1)
+    brokers.until(lambda: brokers.partition_on(1).high_watermark == 6, patience_ms=60_000)
     assert served(brokers.bench(3)) == VALUES[:6]
     assert brokers.produce(b"more") == [6]
 
 
-def lost_places(brokers: Brokers) -> list[str]:
+def reported_damage(brokers: Brokers) -> list[str]:
     """Return the damage that `ringlog doctor` reports for broker 1."""
     return [str(error) for _, error in brokers.bench(1).core.partitions.damaged()]
 
@@ -276,13 +280,13 @@ def test_reader_is_told_which_offsets_are_lost(brokers: Brokers) -> None:
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1))
     brokers.advance(5_000)
-    with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \(") as told:
+    with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \(") as reported:
         served(brokers.bench(1))
-    assert "seek to offset 1" in told.value.hint
-    assert "reset g t --offset 0=1" in for_group(told.value.hint, "g")
+    assert "seek to offset 1" in reported.value.hint
+    assert "reset g t --offset 0=1" in for_group(reported.value.hint, "g")
     assert served(brokers.bench(1), 1) == VALUES[1:]
-    (place,) = lost_places(brokers)
-    assert place.startswith(told.value.cause)
+    (place,) = reported_damage(brokers)
+    assert place.startswith(reported.value.cause)
     assert "delete-records t --partition 0 --before-offset 2; seek to" in place
 
 
@@ -296,20 +300,20 @@ def test_repair_does_not_wait_for_a_replaced_disk(brokers: Brokers) -> None:
         served(brokers.bench(1))
     brokers.wipe(3)
     brokers.start(3)
-    brokers.until(lambda: "no replica can copy past these" in "".join(lost_places(brokers)))
+    brokers.until(lambda: "no replica can copy past these" in "".join(reported_damage(brokers)))
     with pytest.raises(PartitionDamaged, match=r"are lost, within offsets 0 to 1 \("):
         served(brokers.bench(1))
     brokers.delete_records(2)
-    brokers.until(lambda: brokers.part_of(3).log.end.offset == len(VALUES))
-    group = brokers.part_of(1).group
+    brokers.until(lambda: brokers.partition_on(3).log.end.offset == len(VALUES))
+    group = brokers.partition_on(1).group
     brokers.until(lambda: brokers.directory_id(3) in group.configuration.voters)
 
 
 def test_small_batches_next_to_a_lost_batch_are_served(brokers: Brokers) -> None:
     """The batches are in the last segment, between the same two index entries."""
     brokers.produce(b"a", b"b", b"c")
-    brokers.until(lambda: all(brokers.part_of(n).high_watermark == 11 for n in (1, 2, 3)))
-    places = {header.base_offset: at for at, header in iter_batches(brokers.file_now(1, LAST))}
+    brokers.until(lambda: all(brokers.partition_on(n).high_watermark == 11 for n in (1, 2, 3)))
+    places = {header.base_offset: at for at, header in iter_batches(brokers.flushed_file(1, LAST))}
     for number in (1, 2, 3):
         damage_now(brokers, number, at=places[Offset(9)] + HEADER_SIZE)
     with pytest.raises(LeaderNotAvailable):
@@ -330,20 +334,20 @@ def test_records_are_not_declared_lost_until_every_replica_responds(brokers: Bro
         brokers.advance(1_000)
     brokers.start(3)
     brokers.until(partial(brokers.serves, 1))
-    assert lost_places(brokers) == []
+    assert reported_damage(brokers) == []
 
 
 def test_leader_gossips_its_damage_until_it_is_repaired(brokers: Brokers) -> None:
     brokers.kill(3)
     for number in (1, 2):
         damage_now(brokers, number, FIRST)
-    told = partial(brokers.row_of, 2, 1)
+    reported = partial(brokers.replica_state, 2, 1)
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1))
-    brokers.until(lambda: told().error is not None, 5_000)
-    assert told().state is HoldingState.LEADING
+    brokers.until(lambda: reported().error is not None, 5_000)
+    assert reported().state is ReplicaStatus.LEADING
     brokers.start(3)
-    brokers.until(lambda: told().error is None)
+    brokers.until(lambda: reported().error is None)
 
 
 def test_lost_batch_does_not_block_other_repairs(brokers: Brokers) -> None:
@@ -355,7 +359,7 @@ def test_lost_batch_does_not_block_other_repairs(brokers: Brokers) -> None:
     damage_now(brokers, 1, THIRD)
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1), 4)
-    brokers.until(lambda: brokers.mended(1) == 1)
+    brokers.until(lambda: brokers.repaired_segments(1) == 1)
     assert served(brokers.bench(1), 1) == VALUES[1:]
 
 
@@ -367,10 +371,10 @@ def test_another_broker_serves_damaged_batches_next_to_a_lost_one(brokers: Broke
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1), 1)
     brokers.advance(5_000)
-    with pytest.raises(PartitionDamaged, match="no replica can read offset 0 ") as told:
+    with pytest.raises(PartitionDamaged, match="no replica can read offset 0 ") as reported:
         served(brokers.bench(1), 1)
-    assert "ringlog topic transfer t 0 BROKER" in told.value.hint
-    brokers.until(partial(brokers.leads, 2))
+    assert "ringlog topic transfer t 0 BROKER" in reported.value.hint
+    brokers.until(partial(brokers.try_to_lead, 2))
     assert served(brokers.bench(2), 1) == VALUES[1:]
 
 
@@ -380,25 +384,25 @@ def test_damage_is_forgotten_when_its_segment_is_deleted(brokers: Brokers) -> No
     with pytest.raises(LeaderNotAvailable):
         served(brokers.bench(1))
     brokers.advance(5_000)
-    assert lost_places(brokers)
+    assert reported_damage(brokers)
     brokers.delete_records(2)
-    assert lost_places(brokers) == []
+    assert reported_damage(brokers) == []
 
 
 def test_truncated_damage_has_no_effect(brokers: Brokers) -> None:
     """An isolated leader loses uncommitted batches and then rejoins."""
     partition = brokers.bench(1).core.partitions.topics["t"].slots[0].partition
     assert partition is not None
-    log, logs = partition.log, brokers.bench(1).core.partitions.damaged_logs
+    log, logs = partition.log, brokers.bench(1).core.partitions.damage_handler
     end = log.end.offset
     later = Offset(end + 9)
     error = DamagedLog("it is gone", path="x.log", position=0, first_offset=end, end_offset=later)
-    logs.met(partition, error)
-    assert logs.lacking()
+    logs.on_read_damage(partition, error)
+    assert logs.unrepaired()
     log.truncations += 1
-    assert not logs.lacking()
+    assert not logs.unrepaired()
     brokers.advance(30_000)
-    assert brokers.renewed(1) == 0
+    assert brokers.discarded_replicas(1) == 0
 
 
 @pytest.fixture
@@ -407,11 +411,11 @@ def damaged_below_start() -> Brokers:
     brokers = Brokers(spare=1)
     for closing, values in (((1, 2, 3), (b"a" * 9_000, b"b")), ((2, 3), (b"c",)), ((1,), (b"d",))):
         for number in closing:
-            brokers.part_of(number).close_segment(NOW_MS)
+            brokers.partition_on(number).close_segment(NOW_MS)
         brokers.produce(*values)
     brokers.delete_records(10)
     brokers.advance(1_000)
-    assert [brokers.part_of(number).log.base.offset for number in (1, 2, 3)] == [8, 10, 10]
+    assert [brokers.partition_on(number).log.base.offset for number in (1, 2, 3)] == [8, 10, 10]
     damage_now(brokers, 1, f"t-0/{segment_name(Offset(8))}")
     return brokers
 
@@ -423,19 +427,21 @@ def test_damage_below_the_log_start_does_not_block_an_empty_replica(
     brokers.kill(3)
     brokers.wipe(3)
     brokers.start(3)
-    brokers.until(lambda: brokers.directory_id(3) in brokers.part_of(2).group.configuration.voters)
-    brokers.until(partial(brokers.leads, 3))
+    brokers.until(
+        lambda: brokers.directory_id(3) in brokers.partition_on(2).group.configuration.voters
+    )
+    brokers.until(partial(brokers.try_to_lead, 3))
     assert served(brokers.bench(3), 10) == [b"c", b"d"]
-    assert brokers.renewed(1) == 0
-    (place,) = lost_places(brokers)
+    assert brokers.discarded_replicas(1) == 0
+    (place,) = reported_damage(brokers)
     assert "are lost" not in place
     assert "ringlog cluster refetch t 0" in place
-    brokers.until(partial(brokers.leads, 1))
-    brokers.advance(2 * LOST_LOOK_MS)
+    brokers.until(partial(brokers.try_to_lead, 1))
+    brokers.advance(2 * LOST_RETRY_MS)
     assert brokers.leaders() == [1], "the leader no longer blocks a follower"
     brokers.refetch(3)
     brokers.advance(5_000)
-    assert brokers.part_of(3).high_watermark == 12, "known damage causes no further delay"
+    assert brokers.partition_on(3).high_watermark == 12, "known damage causes no further delay"
 
 
 def test_damage_below_the_log_start_does_not_block_a_plan(damaged_below_start: Brokers) -> None:

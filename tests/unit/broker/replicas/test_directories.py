@@ -6,7 +6,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from ringlog.broker.replicas.directories import LEFT_SUFFIX, Files, deleted_name
+from ringlog.broker.replicas.directories import LEFT_SUFFIX, PartitionDirectories, deleted_name
 from ringlog.storage.errors import DamagedState, FileMissing, WrongDirectory
 from ringlog.storage.fs.interface import MAX_NAME_BYTES
 from ringlog.storage.fs.memory import MemoryDirectory
@@ -28,7 +28,7 @@ class Place:
         self.root = MemoryDirectory()
         self.root.create()
         self.marks = DurableMarks.open(self.root)
-        self.files = Files(self.root, self.marks, memory_bytes=1 << 20)
+        self.files = PartitionDirectories(self.root, self.marks, memory_bytes=1 << 20)
 
     def names(self) -> list[str]:
         return [name for name in self.root.names() if name != "durable-marks"]
@@ -54,7 +54,9 @@ def test_create_can_be_repeated(place: Place) -> None:
 def test_prepared_partition_is_created_with_four_flushes() -> None:
     disk = SimulatedDisk()
     disk.directory().create()
-    files = Files(disk.directory(), DurableMarks.open(disk.directory()), memory_bytes=1 << 20)
+    files = PartitionDirectories(
+        disk.directory(), DurableMarks.open(disk.directory()), memory_bytes=1 << 20
+    )
     many = [msgspec.structs.replace(identity(), partition=number) for number in range(64)]
     before = disk.flush_count
     files.prepare(many, in_memory=False)
@@ -63,7 +65,7 @@ def test_prepared_partition_is_created_with_four_flushes() -> None:
         files.create(one, CONFIG, ["voter"], in_memory=False, now_ms=0)
     assert disk.flush_count - before == 5 + 4 * len(many), "three state files and their directory"
     root = disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
-    again = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
+    again = PartitionDirectories(root, DurableMarks.open(root), memory_bytes=1 << 20)
     for one in many:
         assert again.open(one, CONFIG, in_memory=False, now_ms=0).report.clean
 
@@ -72,7 +74,7 @@ def test_directory_entries_left_unflushed_by_a_kill_are_flushed() -> None:
     def make(disk: SimulatedDisk) -> None:
         root = disk.directory()
         root.create()
-        files = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
+        files = PartitionDirectories(root, DurableMarks.open(root), memory_bytes=1 << 20)
         files.prepare([identity()], in_memory=False)
         files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
 
@@ -86,7 +88,7 @@ def test_directory_entries_left_unflushed_by_a_kill_are_flushed() -> None:
         killed = disk.crash(random.Random(0), CrashMode.KILL)
         make(killed)
         root = killed.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
-        again = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
+        again = PartitionDirectories(root, DurableMarks.open(root), memory_bytes=1 << 20)
         assert again.open(identity(), CONFIG, in_memory=False, now_ms=0).report.clean
 
 
@@ -116,10 +118,10 @@ def test_log_is_discarded_only_if_its_identity_is_readable(place: Place) -> None
     kept.pwrite([b"?" * len(whole)], 0)
     before = directory.names()
     with pytest.raises(DamagedState):
-        place.files.renew(identity(), CONFIG, None, cause=FileMissing("gone"), now_ms=0)
+        place.files.discard_log(identity(), CONFIG, None, cause=FileMissing("gone"), now_ms=0)
     assert directory.names() == before
     kept.pwrite([whole], 0)
-    opened = place.files.renew(identity(), CONFIG, None, cause=FileMissing("gone"), now_ms=0)
+    opened = place.files.discard_log(identity(), CONFIG, None, cause=FileMissing("gone"), now_ms=0)
     assert opened.log.is_blank
     assert opened.state.life == 1
 
@@ -127,23 +129,23 @@ def test_log_is_discarded_only_if_its_identity_is_readable(place: Place) -> None
 def test_deleted_partition_is_renamed_before_removal(place: Place) -> None:
     place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
     for _ in range(2):
-        place.files.put_aside(identity(), in_memory=False)
+        place.files.rename_to_deleted(identity(), in_memory=False)
     assert place.names() == [deleted_name(TopicPartition("t", 0), UUID(int=1))]
     assert place.marks.keys() == []
     for _ in range(2):
-        place.files.remove_aside(identity(), in_memory=False)
+        place.files.remove_renamed(identity(), in_memory=False)
     assert place.names() == []
 
 
 def test_partition_of_another_topic_is_not_renamed(place: Place) -> None:
     place.files.create(identity(1), CONFIG, ["voter"], in_memory=False, now_ms=0)
-    place.files.put_aside(identity(2), in_memory=False)
+    place.files.rename_to_deleted(identity(2), in_memory=False)
     assert place.names() == ["t-0"]
 
 
 def test_leftovers_of_an_interrupted_delete_are_removed(place: Place) -> None:
     place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
-    place.files.put_aside(identity(), in_memory=False)
+    place.files.rename_to_deleted(identity(), in_memory=False)
     place.files.create(identity(2), CONFIG, ["voter"], in_memory=False, now_ms=0)
     place.files.remove_deleted()
     assert place.names() == ["t-0"]
@@ -153,8 +155,8 @@ def test_in_memory_partition_creates_no_directory_on_disk(place: Place) -> None:
     place.files.create(identity(), CONFIG, ["voter"], in_memory=True, now_ms=0)
     assert place.names() == []
     assert place.marks.keys() == []
-    place.files.put_aside(identity(), in_memory=True)
-    place.files.remove_aside(identity(), in_memory=True)
+    place.files.rename_to_deleted(identity(), in_memory=True)
+    place.files.remove_renamed(identity(), in_memory=True)
     with pytest.raises(FileMissing):
         place.files.open(identity(), CONFIG, in_memory=True, now_ms=0)
 
@@ -180,16 +182,16 @@ def test_term_and_vote_survive_leaving_the_group(place: Place) -> None:
     assert (back.state.term, back.state.voted_for, back.state.life) == (7, "other", 1)
     back.log.close()
     place.files.leave(identity(), CONFIG, 3)
-    place.files.forget_left([identity()])
+    place.files.remove_left([identity()])
     assert (place.names(), place.marks.keys()) == ([], [])
 
 
-def left() -> tuple[SimulatedDisk, Files]:
+def left() -> tuple[SimulatedDisk, PartitionDirectories]:
     """Return a disk whose replica has left its Raft group."""
     disk = SimulatedDisk()
     root = disk.directory()
     root.create()
-    files = Files(root, DurableMarks.open(root), memory_bytes=1 << 20)
+    files = PartitionDirectories(root, DurableMarks.open(root), memory_bytes=1 << 20)
     files.create(identity(), CONFIG, ["v", "o"], in_memory=False, now_ms=0).log.close()
     assert files.leave(identity(), CONFIG, 1)
     return disk, files
@@ -200,12 +202,12 @@ def test_removing_a_left_directory_is_atomic_under_power_cuts() -> None:
 
     disk, files = left()
     before = disk.call_count
-    files.forget_left([identity()])
+    files.remove_left([identity()])
     for call in range(1, disk.call_count - before + 1):
         disk, files = left()
         disk.crash_at(disk.call_count + call, after=bool(call % 2))
         with pytest.raises(SimulatedCrash):
-            files.forget_left([identity()])
+            files.remove_left([identity()])
         root = disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
         has_left = any(name.endswith(LEFT_SUFFIX) for name in root.names())
         assert not has_left or DurableMarks.open(root).keys() == [identity().mark_key], call

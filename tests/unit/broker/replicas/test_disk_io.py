@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from ringlog.broker.replicas.disk_io import ShellDisk
+from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.storage.errors import DiskFull
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.log.write_job import LogJob
@@ -26,12 +26,12 @@ def test_save_state_calls_back_once_and_asynchronously(full: bool) -> None:
     directory.create()
     if full:
         bench.disk.fail(Call.WRITE, name="raft-state", code=errno.ENOSPC)
-    told: list[Exception | None] = []
+    reported: list[Exception | None] = []
     state = RaftState(term=LeaderEpoch(7))
-    ShellDisk(bench, IDENTITY, directory).save_state(state, told.append)
-    assert told == []
+    RuntimeDisk(bench, IDENTITY, directory).save_state(state, reported.append)
+    assert reported == []
     bench.settle()
-    (error,) = told
+    (error,) = reported
     if full:
         assert isinstance(error, DiskFull)
     else:
@@ -47,7 +47,7 @@ def test_job_is_flushed_only_on_request(sync: bool) -> None:
     directory = bench.disk.directory().subdirectory("t-0")
     done: list[tuple[LogJob, Exception | None]] = []
     job = partition.close_job()
-    ShellDisk(bench, IDENTITY, directory).store(job, lambda *ended: done.append(ended), sync=sync)
+    RuntimeDisk(bench, IDENTITY, directory).store(job, lambda *ended: done.append(ended), sync=sync)
     assert done == []
     bench.settle()
     assert done == [(job, None)]
@@ -62,7 +62,7 @@ def test_only_reads_for_a_new_replica_are_throttled(is_filling: bool) -> None:
     directory = bench.disk.directory().subdirectory("t-0")
     asked: list[tuple[int, Callable[[], None]]] = []
     read: list[ReadResult | None] = []
-    disk = ShellDisk(bench, IDENTITY, directory, lambda *ask: asked.append(ask))
+    disk = RuntimeDisk(bench, IDENTITY, directory, lambda *ask: asked.append(ask))
     plan = bench.partition().log.plan_read(Offset(0), 1000, end=Offset(1), from_base=True)
     assert plan is not None
     disk.read(plan, lambda result, _error: read.append(result), is_filling=is_filling)

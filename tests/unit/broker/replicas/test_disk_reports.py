@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from ringlog.broker.peers.replica_states import Holding, Holdings
-from ringlog.broker.replicas.disk_reports import SpaceNews
-from ringlog.broker.replicas.disk_space import CALM_MEASUREMENTS, DiskSpace
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStateTable
+from ringlog.broker.replicas.disk_reports import DiskReports
+from ringlog.broker.replicas.disk_space import RECOVERY_MEASUREMENTS, DiskSpace
 from ringlog.client.errors import ErrorCode
 from tests.unit.broker.cluster_bench import ClusterBench
 
@@ -13,14 +13,14 @@ class Table:
     """A fake of broker 1's gossip table that counts announcements."""
 
     def __init__(self) -> None:
-        self.rows = Holdings()
+        self.rows = ReplicaStateTable()
         self.said = 0
 
-    def hold(self, row: Holding) -> None:
+    def hold(self, row: ReplicaState) -> None:
         self.said += self.rows.put(1, row)
 
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, Holding]]:
-        return self.rows.rows_of(topic_uuid)
+    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
+        return self.rows.states_of(topic_uuid)
 
 
 def measured(space: DiskSpace, free_bytes: int, times: int = 1) -> None:
@@ -30,38 +30,38 @@ def measured(space: DiskSpace, free_bytes: int, times: int = 1) -> None:
 
 def test_full_and_recovered_disk_are_each_announced_once() -> None:
     table, space = Table(), DiskSpace(80)
-    news = SpaceNews(table, space, 1)
+    news = DiskReports(table, space, 1)
     measured(space, 80)
-    assert (news.look(), news.is_full(1), table.said) == (False, False, 1)
+    assert (news.publish(), news.is_full(1), table.said) == (False, False, 1)
     for free_bytes in (79, 60, 40):
         measured(space, free_bytes)
-        assert (news.look(), news.is_full(1), table.said) == (True, True, 2)
-    measured(space, 1000, CALM_MEASUREMENTS)
-    assert (news.look(), news.is_full(1), table.said) == (False, False, 3)
+        assert (news.publish(), news.is_full(1), table.said) == (True, True, 2)
+    measured(space, 1000, RECOVERY_MEASUREMENTS)
+    assert (news.publish(), news.is_full(1), table.said) == (False, False, 3)
     assert news.full() == {}
 
 
 def test_fluctuating_free_space_is_announced_once() -> None:
     table, space = Table(), DiskSpace(0)
-    news = SpaceNews(table, space, 1)
+    news = DiskReports(table, space, 1)
     for free_mib in (1024, 1023, 1025, 1023, 1030, 1023):
         measured(space, free_mib << 20)
-        news.look()
+        news.publish()
     assert table.said == 2
     measured(space, 4096 << 20)
-    news.look()
-    assert news.room_bytes(1) == 4096 << 20
+    news.publish()
+    assert news.available_bytes(1) == 4096 << 20
 
 
 def test_free_space_is_announced_when_it_changes_by_an_eighth() -> None:
     table, space = Table(), DiskSpace(1 << 30)
-    news = SpaceNews(table, space, 1)
-    assert news.room_bytes(1) is None
+    news = DiskReports(table, space, 1)
+    assert news.available_bytes(1) is None
     for free_mib in range(17 << 10, 9 << 10, -1):
         measured(space, free_mib << 20)
-        news.look()
+        news.publish()
         left_bytes = (free_mib << 20) - (1 << 30)
-        told_bytes = news.room_bytes(1)
+        told_bytes = news.available_bytes(1)
         assert told_bytes is not None
         assert left_bytes * 7 / 8 <= told_bytes <= left_bytes
     assert table.said <= 10
@@ -69,15 +69,15 @@ def test_free_space_is_announced_when_it_changes_by_an_eighth() -> None:
 
 def test_full_disk_report_names_the_broker_and_the_remedy() -> None:
     space = DiskSpace(80)
-    news = SpaceNews(Table(), space, 1)
+    news = DiskReports(Table(), space, 1)
     measured(space, 79)
-    news.look()
-    (told,) = news.full().values()
-    assert told.code == ErrorCode.DISK_FULL
-    assert "broker 1 has no space for records: about 79 bytes were free" in told.cause
-    assert "when it became full, and disk_reserve_bytes is 80" in told.cause
-    assert "free some space on that broker" in told.hint
-    assert "shows the current figure" in told.hint
+    news.publish()
+    (reported,) = news.full().values()
+    assert reported.code == ErrorCode.DISK_FULL
+    assert "broker 1 has no space for records: about 79 bytes were free" in reported.cause
+    assert "when it became full, and disk_reserve_bytes is 80" in reported.cause
+    assert "free some space on that broker" in reported.hint
+    assert "shows the current figure" in reported.hint
 
 
 def test_one_report_per_broker_reaches_every_broker() -> None:
@@ -86,9 +86,9 @@ def test_one_report_per_broker_reaches_every_broker() -> None:
     cluster.advance(1_500)
     for bench in cluster.brokers.values():
         assert list(bench.core.cluster.space.full()) == [2]
-        assert len(bench.core.cluster.mesh._holdings.of(2)) == 1
+        assert len(bench.core.cluster.gossip._table.of(2)) == 1
     cluster.brokers[2].core._space.reserve_bytes = 0
-    cluster.advance(1_000 * (CALM_MEASUREMENTS + 1))
+    cluster.advance(1_000 * (RECOVERY_MEASUREMENTS + 1))
     assert not any(bench.core.cluster.space.full() for bench in cluster.brokers.values())
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.broker.replicas.disk_space import CALM_MEASUREMENTS, DiskSpace
+from ringlog.broker.replicas.disk_space import RECOVERY_MEASUREMENTS, DiskSpace
 from ringlog.client.errors import DiskFull
 from ringlog.storage.fs.interface import Inodes
 
@@ -91,12 +91,12 @@ def test_unwritten_bytes_count_against_the_reserve() -> None:
 def test_full_disk_recovers_after_several_measurements_with_a_margin() -> None:
     space = DiskSpace(800)
     measured(space, 799)
-    for _ in range(2 * CALM_MEASUREMENTS):
+    for _ in range(2 * RECOVERY_MEASUREMENTS):
         measured(space, 899)  # one byte short of the margin, an eighth of the reserve
     assert is_full(space)
-    for free_bytes in [*[900] * (CALM_MEASUREMENTS - 1), 899]:
+    for free_bytes in [*[900] * (RECOVERY_MEASUREMENTS - 1), 899]:
         measured(space, free_bytes)
-    for _ in range(CALM_MEASUREMENTS - 1):
+    for _ in range(RECOVERY_MEASUREMENTS - 1):
         measured(space, 900)
         assert is_full(space)
     measured(space, 900)
@@ -106,36 +106,36 @@ def test_full_disk_recovers_after_several_measurements_with_a_margin() -> None:
 def test_disk_stays_full_until_the_rejected_batch_fits() -> None:
     space = DiskSpace(800)
     measured(space, 1000)
-    space.refused(500)
-    space.refused(3)
+    space.mark_full(500)
+    space.mark_full(3)
     assert is_full(space)
-    for _ in range(CALM_MEASUREMENTS):
+    for _ in range(RECOVERY_MEASUREMENTS):
         measured(space, 1399)
     assert is_full(space)
-    for _ in range(CALM_MEASUREMENTS - 1):
+    for _ in range(RECOVERY_MEASUREMENTS - 1):
         measured(space, 1400)
-    space.refused(0)
-    for _ in range(CALM_MEASUREMENTS):
+    space.mark_full(0)
+    for _ in range(RECOVERY_MEASUREMENTS):
         assert is_full(space)
         measured(space, 1400)
     assert not is_full(space)
-    space.refused(1)  # the earlier rejected size is forgotten
-    for _ in range(CALM_MEASUREMENTS):
+    space.mark_full(1)  # the earlier rejected size is forgotten
+    for _ in range(RECOVERY_MEASUREMENTS):
         measured(space, 901)
     assert not is_full(space)
 
 
 def test_followers_store_down_to_half_of_the_reserve() -> None:
     space = DiskSpace(100)
-    assert space.why_not_stored() is None, "passes before the first measurement"
+    assert space.follower_error() is None, "passes before the first measurement"
     measured(space, 50)
-    assert space.why_not_stored() is None
+    assert space.follower_error() is None
     with pytest.raises(DiskFull):
         space.check(1)
     space.appended(1, SEGMENT_BYTES)
-    assert "49 bytes are free" in str(space.why_not_stored()), "bytes appended since then count"
+    assert "49 bytes are free" in str(space.follower_error()), "bytes appended since then count"
     measured(space, 49)
-    assert "49 bytes are free" in str(space.why_not_stored())
+    assert "49 bytes are free" in str(space.follower_error())
 
 
 def with_inodes(free: int, total: int = 800, reserve_bytes: int = 512 << 20) -> DiskSpace:
@@ -160,8 +160,8 @@ def test_leaders_stop_at_the_inode_reserve_and_followers_at_half() -> None:
         with_inodes(99).check(1)
     with pytest.raises(DiskFull, match="10 are needed"):
         with_inodes(109).check(1, inodes=10)
-    assert with_inodes(50).why_not_stored() is None
-    assert "49 inodes" in str(with_inodes(49).why_not_stored())
+    assert with_inodes(50).follower_error() is None
+    assert "49 inodes" in str(with_inodes(49).follower_error())
 
 
 def test_inodes_for_possible_new_segments_count_until_measured() -> None:
@@ -180,7 +180,7 @@ def test_disk_without_inodes_recovers_only_with_a_margin() -> None:
     space = with_inodes(99)
     for free in (111, 112):
         assert is_full(space)
-        for _ in range(CALM_MEASUREMENTS):
+        for _ in range(RECOVERY_MEASUREMENTS):
             counted(space, free)
         assert is_full(space) == (free == 111)
 
@@ -190,8 +190,8 @@ def test_group_logs_may_use_all_but_the_last_part_of_the_reserve(
     reserve_bytes: int, last_bytes: int
 ) -> None:
     space = DiskSpace(reserve_bytes)
-    assert space.why_no_commands() is None
+    assert space.group_log_error() is None
     measured(space, last_bytes)
-    assert space.why_no_commands() is None
+    assert space.group_log_error() is None
     space.appended(1, SEGMENT_BYTES)
-    assert f"may not use the last {last_bytes} bytes of" in str(space.why_no_commands())
+    assert f"may not use the last {last_bytes} bytes of" in str(space.group_log_error())

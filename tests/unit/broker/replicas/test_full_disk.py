@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from ringlog.broker.replicas.manager import DISK_FULL_RETRY_MS, DISK_FULL_TOLD_MS
+from ringlog.broker.replicas.manager import DISK_FULL_NOTIFY_MS, DISK_FULL_RETRY_MS
 from ringlog.client.errors import DiskFull, ErrorCode, RequestTimedOut
 from ringlog.client.protocol import messages as m
 from ringlog.storage.errors import DiskFull as StorageFull
@@ -21,7 +21,7 @@ def fail(bench: Bench, name: str, *, times: int = 1) -> None:
 
 def next_life(bench: Bench) -> Bench:
     bench.marks.flush()
-    return bench.next_life(bench.disk.crash(random.Random(0), CrashMode.KILL))
+    return bench.restart_on(bench.disk.crash(random.Random(0), CrashMode.KILL))
 
 
 @pytest.mark.parametrize("name", [".index", ".time", "producers", "durable-marks"])
@@ -73,8 +73,8 @@ def test_add_partitions_fails_on_a_full_disk_and_leaves_no_log_open(name: str) -
     grow = m.AddPartitionsRequest("t", 3, 10_000)
     # The registry already has the change, so the error must not say that nothing was stored.
     with pytest.raises(DiskFull if name == "registry.json" else RequestTimedOut, match="ENOSPC"):
-        bench.ask(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
-    bench.ask(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
+        bench.request(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
+    bench.request(m.ApiKey.ADD_PARTITIONS, grow, m.Done)
     bench.advance(5_000)
     for number in range(3):
         assert bench.produce(batch(), partition=number) == [0]
@@ -102,7 +102,7 @@ def test_delete_topic_on_a_full_disk_reports_that_it_continues() -> None:
     bench.create()
     bench.disk.fail(Call.RENAME, name="t-0", code=errno.ENOSPC)
     with pytest.raises(RequestTimedOut, match=r"ENOSPC.*has started"):
-        bench.ask(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 10_000), m.Done)
+        bench.request(m.ApiKey.DELETE_TOPIC, m.DeleteTopicRequest("t", b"", 10_000), m.Done)
     bench.advance(5_000)
     assert not bench.registry.view().topics
 
@@ -149,7 +149,7 @@ def test_producer_is_told_of_a_full_disk_and_its_retry_is_stored_once() -> None:
     bench.settle()
     bench.advance(DISK_FULL_RETRY_MS)
     assert not reply.done
-    bench.advance(DISK_FULL_TOLD_MS - DISK_FULL_RETRY_MS)
+    bench.advance(DISK_FULL_NOTIFY_MS - DISK_FULL_RETRY_MS)
     (result,) = reply.result(m.ProduceResponse).results
     assert result.error is not None
     assert result.error.code == ErrorCode.REQUEST_TIMED_OUT
@@ -175,7 +175,7 @@ def test_sole_voter_reports_that_it_cannot_store_its_vote(caplog: pytest.LogCapt
     bench.create()
     disk = bench.disk.crash(random.Random(0), CrashMode.KILL)
     disk.fail(Call.WRITE, name="t-0/raft-state", code=errno.ENOSPC)
-    after = bench.next_life(disk)
+    after = bench.restart_on(disk)
     with pytest.raises(DiskFull):
         after.fetch()
     assert "free some space" in caplog.text

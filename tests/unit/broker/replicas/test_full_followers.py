@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.broker.replicas.disk_space import CALM_MEASUREMENTS
+from ringlog.broker.replicas.disk_space import RECOVERY_MEASUREMENTS
 from ringlog.client.errors import DiskFull, OffsetNotAvailable, RequestTimedOut
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
@@ -11,7 +11,7 @@ from ringlog.replication.messages import Append, Message, Payload
 from ringlog.replication.raft import Raft
 from ringlog.storage.types import Offset
 from tests.unit.broker.core_bench import FakeReply, batch
-from tests.unit.broker.plans_bench import apply, four, held_by, plan
+from tests.unit.broker.plans_bench import apply, four_brokers, held_by, plan
 from tests.unit.broker.replicated import Replicated, Waiter
 
 HELD, END = 4, 7
@@ -30,14 +30,14 @@ def fallen_behind(value: bytes = b"v") -> Replicated:
             set_reserve(cluster, 3, 1 << 60)
         cluster.produce(value if offset >= HELD else b"v")
         for number in cluster.brokers:
-            cluster.part_of(number).close_segment(cluster.bench(number).now_ms())
+            cluster.partition_on(number).close_segment(cluster.bench(number).now_ms())
     cluster.advance(1_000)
     return cluster
 
 
 def delete(cluster: Replicated, before: int) -> None:
     waiter = Waiter()
-    cluster.part_of(cluster.leader).delete_records(Offset(before), waiter)
+    cluster.partition_on(cluster.leader).delete_records(Offset(before), waiter)
     cluster.until(lambda: waiter.ends)
     assert waiter.ends == [None]
 
@@ -46,13 +46,13 @@ def segments(cluster: Replicated, number: int) -> list[int]:
     """Return the base offsets of the segment files that contain records."""
     directory = cluster.bench(number).disk.directory().subdirectory("t-0")
     bases = [int(name[:-4]) for name in directory.names() if name.endswith(".log")]
-    return sorted(base for base in bases if base < cluster.part_of(number).log.written.offset)
+    return sorted(base for base in bases if base < cluster.partition_on(number).log.written.offset)
 
 
 def assert_it_catches_up(cluster: Replicated, log_start: int) -> None:
     set_reserve(cluster, 3, 0)
-    log = cluster.part_of(3).log
-    cluster.until(lambda: log.durable == cluster.part_of(cluster.leader).log.end)
+    log = cluster.partition_on(3).log
+    cluster.until(lambda: log.durable == cluster.partition_on(cluster.leader).log.end)
     assert log.log_start == log_start
 
 
@@ -71,8 +71,8 @@ def test_full_follower_deletes_records_after_a_leader_change_and_restart(
     log_start: int, is_restarted: bool
 ) -> None:
     cluster = fallen_behind()
-    cluster.part_of(1).group.transfer("directory-uuid-2")
-    cluster.until(lambda: cluster.leaders() == [2] and cluster.part_of(2).is_ready)
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
+    cluster.until(lambda: cluster.leaders() == [2] and cluster.partition_on(2).is_ready)
     if is_restarted:
         cluster.kill(3)
         delete(cluster, log_start)
@@ -121,13 +121,13 @@ def test_full_leader_stores_batches_it_already_accepted_and_deletes_records() ->
     set_reserve(cluster, 1, 1 << 60)
     cluster.bench(1).hold_flushes = False
     cluster.until(lambda: first.done and second.done)
-    assert cluster.part_of(1).high_watermark == 2
+    assert cluster.partition_on(1).high_watermark == 2
     delete(cluster, 2)
     assert segments(cluster, 1) == []
 
 
 def test_replica_on_a_full_disk_can_be_moved_away() -> None:
-    cluster = four()
+    cluster = four_brokers()
     set_reserve(cluster, 2, 1 << 60)
     cluster.produce(b"c")
     cluster.advance(1_500)
@@ -143,7 +143,7 @@ ABOVE_HALF = 3 << 39
 """A reserve that leaves a simulated disk below the reserve, but above half of it."""
 
 
-def troubles(cluster: Replicated) -> list[str]:
+def problems(cluster: Replicated) -> list[str]:
     """Return the problems that the brokers report, which must be the same on all of them."""
     replies = [
         bench.send(m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest())
@@ -178,12 +178,12 @@ def test_without_a_majority_with_space_records_are_rejected_but_deletes_commit(
     cluster.advance(500)
     with pytest.raises(DiskFull, match=f"t-0 .* no disk space on {named}"):
         cluster.bench(1).produce(batch(b"b"), acks=1)
-    assert cluster.part_of(1).log.end.offset == 1
-    assert troubles(cluster) == [f"t-0 rejects records: no disk space on {named}"]
+    assert cluster.partition_on(1).log.end.offset == 1
+    assert problems(cluster) == [f"t-0 rejects records: no disk space on {named}"]
     delete(cluster, 1)
     set_reserve(cluster, full[-1], 0)
-    cluster.advance(1_000 * (CALM_MEASUREMENTS + 1))
-    assert (troubles(cluster), cluster.produce(b"b")) == ([], [1])
+    cluster.advance(1_000 * (RECOVERY_MEASUREMENTS + 1))
+    assert (problems(cluster), cluster.produce(b"b")) == ([], [1])
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_no_disk_full_error_when_a_majority_is_missing_for_another_reason(
         cluster.kill(number)
     cluster.settle()
     cluster.bench(1).produce(batch(b"a"), acks=1)
-    assert cluster.part_of(1).log.end.offset == 1
+    assert cluster.partition_on(1).log.end.offset == 1
 
 
 def test_new_leader_reports_that_it_waits_for_a_full_follower() -> None:
@@ -208,14 +208,14 @@ def test_new_leader_reports_that_it_waits_for_a_full_follower() -> None:
     cluster.kill(1)
     cluster.until(lambda: cluster.leaders() == [2])
     cluster.advance(1_000)
-    told = "not confirmed yet.* no disk space on broker 3; free some there, or restart"
-    with pytest.raises(OffsetNotAvailable, match=told):
-        cluster.part_of(2).readable_from(Offset(0))
-    with pytest.raises(OffsetNotAvailable, match=told):
+    reported = "not confirmed yet.* no disk space on broker 3; free some there, or restart"
+    with pytest.raises(OffsetNotAvailable, match=reported):
+        cluster.partition_on(2).readable_from(Offset(0))
+    with pytest.raises(OffsetNotAvailable, match=reported):
         cluster.bench(2).offset_at(m.EARLIEST)
-    assert troubles(cluster) == ["t-0 rejects records: no disk space on broker 3"]
+    assert problems(cluster) == ["t-0 rejects records: no disk space on broker 3"]
     set_reserve(cluster, 3, 0)
-    cluster.until(lambda: cluster.part_of(2).is_ready, 2_000)
+    cluster.until(lambda: cluster.partition_on(2).is_ready, 2_000)
 
 
 def test_follower_does_not_claim_to_know_why_records_were_deleted(
@@ -237,7 +237,7 @@ def test_full_replica_is_not_described_as_following() -> None:
     cluster = Replicated()
 
     def condition() -> str:
-        answer = cluster.bench(1).ask(
+        answer = cluster.bench(1).request(
             m.ApiKey.DESCRIBE_TOPIC, m.DescribeTopicRequest("t"), m.DescribeTopicResponse
         )
         row = answer.partitions[0]
@@ -269,11 +269,11 @@ def test_delete_blocked_by_a_full_follower_names_it(is_asked_before: bool) -> No
         assert not reply.done, "a slow disk is not a full one"
         cluster.kill(2)
     cluster.advance(2_000)
-    told = "no disk space on broker 3; free some there, or restart.* delete a topic"
-    with pytest.raises(RequestTimedOut, match=told):
+    reported = "no disk space on broker 3; free some there, or restart.* delete a topic"
+    with pytest.raises(RequestTimedOut, match=reported):
         reply.result(m.DeleteRecordsResponse)
     set_reserve(cluster, 3, 0)
-    cluster.until(lambda: cluster.part_of(1).log.log_start == END)
+    cluster.until(lambda: cluster.partition_on(1).log.log_start == END)
 
 
 @pytest.mark.parametrize("before", [m.LATEST, END])
@@ -298,10 +298,10 @@ def test_lowering_retention_succeeds_but_frees_nothing_and_status_says_so() -> N
     reply = cluster.bench(cluster.shared.controller_id).send(m.ApiKey.ALTER_TOPIC, body)
     cluster.settle()
     reply.result(m.Done)
-    cluster.part_of(1).retain(cluster.bench(1).now_ms())
+    cluster.partition_on(1).apply_retention(cluster.bench(1).now_ms())
     cluster.advance(2_000)
     assert segments(cluster, 3) == list(range(HELD))
-    status = cluster.bench(1).ask(
+    status = cluster.bench(1).request(
         m.ApiKey.DESCRIBE_CLUSTER, c.DescribeClusterRequest(), c.DescribeClusterResponse
     )
     (warning,) = (text for text in status.warnings if "no space" in text)

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.peers.replica_states import HoldingState
+from ringlog.broker.peers.replica_states import ReplicaStatus
 from ringlog.client.errors import LeaderNotAvailable, PartitionDamaged
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from ringlog.replication.raft import Raft
@@ -34,7 +34,7 @@ def flip(cluster: Replicated, number: int, path: str, at: int = 100) -> None:
 
 def content(cluster: Replicated, number: int) -> bytes:
     """Return the committed batches of one replica."""
-    partition = cluster.part_of(number)
+    partition = cluster.partition_on(number)
     found = partition.log.read(Offset(0), 1 << 20, end=partition.high_watermark)
     return found.data if found is not None else b""
 
@@ -50,7 +50,7 @@ def test_damaged_replica_is_discarded_and_re_replicated(cluster: Replicated, pat
     cluster.until(partial(holds, cluster, 3, 3))
     assert cluster.bench(3).core.metrics.renewed_replicas == 1
     assert content(cluster, 3) == content(cluster, 1)
-    assert cluster.row(1, 3) is HoldingState.FOLLOWING
+    assert cluster.replica_status(1, 3) is ReplicaStatus.FOLLOWING
 
 
 def test_damaged_leader_is_repaired_and_keeps_leading(cluster: Replicated) -> None:
@@ -89,7 +89,7 @@ def test_followers_are_damaged_in_turn_and_then_the_leader_restarts(
         assert cluster.bench(number).core.metrics.renewed_replicas == 1
     cluster.kill(1)
     cluster.start(1)
-    cluster.until(lambda: any(cluster.part_of(n).is_ready for n in range(1, count + 1)))
+    cluster.until(lambda: any(cluster.partition_on(n).is_ready for n in range(1, count + 1)))
     assert cluster.produce(b"d") == [3]
 
 
@@ -100,7 +100,7 @@ def test_replica_that_lost_its_raft_state_stays_offline(
     cluster._disks[3].directory().subdirectory("t-0").unlink("raft-state")
     cluster.start(3)
     cluster.advance(3_000)
-    assert cluster.row(1, 3) is HoldingState.DOWN
+    assert cluster.replica_status(1, 3) is ReplicaStatus.DOWN
     ((_key, error),) = cluster.bench(3).core.partitions.damaged()
     assert "raft-state" in error.cause
     (line,) = [row.getMessage() for row in caplog.records if "and offline" in row.message]
@@ -115,7 +115,7 @@ def test_missing_directory_that_acknowledged_records_is_not_recreated(cluster: R
     cluster._disks[3].directory().remove_tree("t-0")
     cluster.start(3)
     cluster.advance(3_000)
-    assert cluster.row(1, 3) is HoldingState.DOWN
+    assert cluster.replica_status(1, 3) is ReplicaStatus.DOWN
     assert cluster.produce(b"d") == [3]
 
 
@@ -135,8 +135,8 @@ def test_broker_with_an_empty_disk_rejoins_as_a_learner(cluster: Replicated) -> 
     cluster.kill(3)
     cluster.wipe(3)
     cluster.start(3)
-    cluster.until(lambda: cluster.part_of(3).high_watermark == 3)
-    configuration = cluster.part_of(1).group.configuration
+    cluster.until(lambda: cluster.partition_on(3).high_watermark == 3)
+    configuration = cluster.partition_on(1).group.configuration
     assert configuration.voters == tuple(f"directory-uuid-{n}" for n in (1, 2, 3))
     assert configuration.learners == ("directory-uuid-3-1",)
     assert content(cluster, 3) == content(cluster, 1)
@@ -157,7 +157,7 @@ def test_damage_while_handling_a_raft_message_does_not_stop_the_broker(
 
     monkeypatch.setattr(Raft, "on_message", damaged)
     assert cluster.produce(b"d") == [3]
-    cluster.until(lambda: cluster.part_of(2).high_watermark == 4)
+    cluster.until(lambda: cluster.partition_on(2).high_watermark == 4)
     assert cluster.bench(2).core.metrics.renewed_replicas == 1
 
 
@@ -169,7 +169,7 @@ def test_directory_not_in_the_assignment_creates_an_empty_replica() -> None:
     cluster.settle()
     (share,) = (
         share
-        for share in cluster.bench(2).core.cluster._hosting._shares.values()
+        for share in cluster.bench(2).core.cluster._lifecycle._local_topics.values()
         if share.topic.name == "u"
     )
     partition = share.slots[0].partition

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from ringlog.broker.replicas.loader import PartitionNews
+from ringlog.broker.replicas.loader import PartitionEventLogger
 from ringlog.storage.log.segment_recovery import RecoveryReport
 from ringlog.storage.types import LOG_BEGIN, Offset, Position, TopicPartition
 from tests.unit.broker.cluster.test_controller import create
@@ -28,7 +28,7 @@ def lines(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
 
 
 def test_recoveries_without_truncation_share_one_line(caplog: pytest.LogCaptureFixture) -> None:
-    news = PartitionNews(lambda: 0)
+    news = PartitionEventLogger(lambda: 0)
     for number in range(50):
         news.opened(TopicPartition("t", number), WHOLE)
     news.opened(TopicPartition("t", 50), CLEAN)
@@ -41,7 +41,7 @@ def test_recoveries_without_truncation_share_one_line(caplog: pytest.LogCaptureF
 
 
 def test_truncation_is_logged_as_a_readable_warning(caplog: pytest.LogCaptureFixture) -> None:
-    news = PartitionNews(lambda: 0)
+    news = PartitionEventLogger(lambda: 0)
     news.opened(TopicPartition("t", 3), CUT)
     news.started()
     assert lines(caplog, logging.INFO) == []
@@ -58,12 +58,12 @@ def test_messages_contain_no_position_repr() -> None:
 
 def test_log_start_changes_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     now_ms = 0
-    news = PartitionNews(lambda: now_ms)
+    news = PartitionEventLogger(lambda: now_ms)
     for number in range(100):
         news.log_start_moved(TopicPartition("t", number), Offset(9), cause="retention")
-    told = lines(caplog, logging.INFO)
-    assert told[0] == "partition t-0: retention removed the records below offset 9"
-    assert len(told) == 5
+    reported = lines(caplog, logging.INFO)
+    assert reported[0] == "partition t-0: retention removed the records below offset 9"
+    assert len(reported) == 5
     now_ms = 60_000
     news.log_start_moved(TopicPartition("t", 7), Offset(10), cause="a request")
     assert lines(caplog, logging.WARNING) == [
@@ -113,5 +113,5 @@ def test_re_replication_is_not_logged_as_retention(
     slot = next(iter(cluster.brokers[victim].core.partitions.slots()))
     assert slot.partition is not None
     assert not slot.partition.log.is_blank
-    told = lines(caplog, logging.INFO)
-    assert [line for line in told if "removed the records" in line] == []
+    reported = lines(caplog, logging.INFO)
+    assert [line for line in reported if "removed the records" in line] == []

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.replicas.damage import LOST_LOOK_MS
+from ringlog.broker.replicas.damage import LOST_RETRY_MS
 from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.errors import AccessRefused, DamagedLog, RemovedFile
 from ringlog.storage.integrity.offline_repair import apply_repair, plan_repair
@@ -71,10 +71,10 @@ def test_damaged_closed_segment_is_restored(loss: str, *, is_killed: bool) -> No
     LOSSES[loss](brokers)
     brokers.start(3)
     for number in (3, 1, 2):
-        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.try_to_lead, number), 60_000)
         brokers.until(partial(brokers.serves, number), 60_000)
-    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
-    assert brokers.file_now(3, FIRST) == brokers.file_now(1, FIRST)
+    assert [brokers.discarded_replicas(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert brokers.flushed_file(3, FIRST) == brokers.flushed_file(1, FIRST)
     assert brokers.produce(b"more") is not None
 
 
@@ -95,7 +95,7 @@ def test_producer_state_is_rebuilt_after_the_repair(*, is_lost_on_all: bool) -> 
     sent = sent_by(7)
     (offset,) = brokers.send(sent)
     later = brokers.send(sent_by(8)) + brokers.produce(*VALUES[:2])
-    segment = brokers.part_of(3).log.closed_segment(Offset(offset))
+    segment = brokers.partition_on(3).log.closed_segment(Offset(offset))
     assert segment is not None
     path = f"t-0/{segment_name(segment.segment.base_offset)}"
     if is_lost_on_all:
@@ -105,10 +105,10 @@ def test_producer_state_is_rebuilt_after_the_repair(*, is_lost_on_all: bool) -> 
     remove(brokers, *PRODUCERS)
     brokers.flip(3, path, 5_000)
     brokers.start(3)
-    brokers.until(partial(brokers.leads, 3), 60_000)
-    brokers.until(lambda: brokers.part_of(3).log.knows_producers, 60_000)
+    brokers.until(partial(brokers.try_to_lead, 3), 60_000)
+    brokers.until(lambda: brokers.partition_on(3).log.knows_producers, 60_000)
     assert brokers.send(sent) == ([later[-1] + 1] if is_lost_on_all else [offset])
-    assert [brokers.renewed(number) for number in (1, 2, 3)] == [0, 0, 0]
+    assert [brokers.discarded_replicas(number) for number in (1, 2, 3)] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -117,14 +117,14 @@ def test_scrub_finds_and_restores_a_deleted_file(
 ) -> None:
     """The file is still open, so it can be restored even with a single replica."""
     brokers = Brokers(count)
-    closed = brokers.part_of(1).log.closed_segment(SECOND)
+    closed = brokers.partition_on(1).log.closed_segment(SECOND)
     assert closed is not None
-    removed = [closed.segment.file(closed.place).name]
+    removed = [closed.segment.file(closed.files).name]
     monkeypatch.setattr(SimulatedFile, "has_name", lambda file: file.name not in removed)
-    monkeypatch.setattr(SimulatedFile, "put_back", lambda file: removed.remove(file.name))
+    monkeypatch.setattr(SimulatedFile, "restore_name", lambda file: removed.remove(file.name))
     with pytest.raises(RemovedFile) as met:
         SegmentCheck(closed).run()
-    brokers.bench(1).core.partitions.damage(brokers.part_of(1), met.value)
+    brokers.bench(1).core.partitions.damage(brokers.partition_on(1), met.value)
     assert brokers.serves(1)
     brokers.settle()
     assert not removed
@@ -149,9 +149,9 @@ def test_segment_unproven_on_all_replicas_is_accepted_by_offline_repair() -> Non
         brokers.start(number)
     brokers.until(lambda: len(brokers.leaders()) == 1)
     brokers.advance(5_000)
-    with pytest.raises(PartitionDamaged, match=r"cannot verify that offsets 2 to 4 ") as told:
+    with pytest.raises(PartitionDamaged, match=r"cannot verify that offsets 2 to 4 ") as reported:
         served(brokers.bench(brokers.leader))
-    assert "--repair --replicated" in told.value.hint
+    assert "--repair --replicated" in reported.value.hint
     brokers.kill(3)
     root = brokers.disk(3).directory()
     directory, marks = root.subdirectory("t-0"), DurableMarks.open(root)
@@ -159,9 +159,11 @@ def test_segment_unproven_on_all_replicas_is_accepted_by_offline_repair() -> Non
     assert plan is not None
     apply_repair(directory, marks, plan)
     brokers.start(3)
-    brokers.until(lambda: brokers.mended(1) == brokers.mended(2) == 1, 2 * LOST_LOOK_MS)
+    brokers.until(
+        lambda: brokers.repaired_segments(1) == brokers.repaired_segments(2) == 1, 2 * LOST_RETRY_MS
+    )
     for number in (1, 2, 3):
-        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.try_to_lead, number), 60_000)
         brokers.until(partial(brokers.serves, number), 60_000)
 
 
@@ -170,14 +172,14 @@ def test_open_log_that_must_be_discarded_keeps_its_closed_segments() -> None:
     brokers = Brokers()
     for number in (1, 2):
         brokers.bench(number).disk.damage(FIRST, 5_000, b"damage")
-    part = brokers.part_of(3)
+    part = brokers.partition_on(3)
     error = DamagedLog(
         "met", path=FIRST, position=0, first_offset=SECOND, end_offset=Offset(SECOND + 2)
     )
-    brokers.bench(3).core.partitions.damaged_logs.end(part, error)
-    brokers.until(lambda: brokers.renewed(3) == 1)
+    brokers.bench(3).core.partitions.damage_handler.close_partition(part, error)
+    brokers.until(lambda: brokers.discarded_replicas(3) == 1)
     for number in (1, 2, 3):
-        brokers.until(partial(brokers.leads, number), 60_000)
+        brokers.until(partial(brokers.try_to_lead, number), 60_000)
         brokers.until(partial(brokers.serves, number), 60_000)
 
 
@@ -185,15 +187,15 @@ def test_deleted_file_is_reported_even_though_it_is_restored(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     brokers = Brokers(1)
-    closed = brokers.part_of(1).log.closed_segment(SECOND)
+    closed = brokers.partition_on(1).log.closed_segment(SECOND)
     assert closed is not None
     monkeypatch.setattr(SimulatedFile, "has_name", lambda _file: False)
     with pytest.raises(RemovedFile) as met:
         SegmentCheck(closed).run()
     partitions = brokers.bench(1).core.partitions
-    partitions.damage(brokers.part_of(1), met.value)
+    partitions.damage(brokers.partition_on(1), met.value)
     brokers.settle()
-    assert len(partitions.damage_notes.rows()) == 1
+    assert len(partitions.damage_history.entries()) == 1
     assert segment_name(SECOND) in caplog.text
     assert "restored the deleted file" in caplog.text
 
@@ -204,7 +206,7 @@ def test_directory_in_place_of_a_file_does_not_stop_the_broker(
 ) -> None:
     """The directory is found by a scrub, or during a repair of that segment."""
     brokers = Brokers()
-    closed = brokers.part_of(1).log.closed_segment(Offset(0))
+    closed = brokers.partition_on(1).log.closed_segment(Offset(0))
     assert closed is not None
 
     def refuse(_file: SimulatedFile) -> None:
@@ -212,16 +214,16 @@ def test_directory_in_place_of_a_file_does_not_stop_the_broker(
 
     with monkeypatch.context() as patch:
         patch.setattr(SimulatedFile, "has_name", lambda _file: False)
-        patch.setattr(SimulatedFile, "put_back", refuse)
+        patch.setattr(SimulatedFile, "restore_name", refuse)
         if is_damaged:
             brokers.bench(1).disk.damage(FIRST, 5_000, b"damage")
         else:
             with pytest.raises(RemovedFile) as met:
                 SegmentCheck(closed).run()
-            brokers.bench(1).core.partitions.damage(brokers.part_of(1), met.value)
+            brokers.bench(1).core.partitions.damage(brokers.partition_on(1), met.value)
         assert brokers.serves(1) != is_damaged
         brokers.advance(20_000)
     assert 0 < caplog.text.count("the path is a directory; move it away") < 3
     brokers.advance(5_000)
     assert brokers.serves(1)
-    assert brokers.renewed(1) == 0
+    assert brokers.discarded_replicas(1) == 0

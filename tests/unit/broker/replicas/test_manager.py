@@ -2,13 +2,13 @@
 
 import pytest
 
-from ringlog.broker.replicas.manager import Partitions, unknown_topic
+from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.client.errors import Busy, PartitionDamaged, StaleTopic, UnknownPartition, UnknownTopic
 from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.storage.errors import DamagedLog, LogDirFailed
 from ringlog.storage.types import Offset
 from tests.unit.broker.core_bench import NOW_MS, Bench, batch
-from tests.unit.broker.groups.group_bench import prepared
+from tests.unit.broker.groups.fake_coordinator import prepared
 from tests.unit.broker.replicated import Waiter
 
 
@@ -19,7 +19,7 @@ def bench() -> Bench:
     return bench
 
 
-def host(bench: Bench) -> Partitions:
+def host(bench: Bench) -> PartitionManager:
     return bench.core.partitions
 
 
@@ -106,17 +106,17 @@ def test_counts_include_damaged_partitions(bench: Bench) -> None:
 
 
 def test_listener_is_notified_of_leader_changes_and_closing(bench: Bench) -> None:
-    told: list[tuple[str, bool]] = []
+    reported: list[tuple[str, bool]] = []
     partitions = host(bench)
-    partitions.on_term = lambda part: told.append((str(part.key), part.closed_by is None))
+    partitions.on_term = lambda part: reported.append((str(part.key), part.closed_by is None))
     bench.create("u")
-    assert ("u-0", True) in told
-    told.clear()
+    assert ("u-0", True) in reported
+    reported.clear()
     partitions.damage(bench.partition("u"), PartitionDamaged("planted"))
-    assert told == [("u-0", False)]
-    told.clear()
+    assert reported == [("u-0", False)]
+    reported.clear()
     bench.delete("t")
-    assert set(told) == {("t-0", False), ("t-1", False)}
+    assert set(reported) == {("t-0", False), ("t-1", False)}
 
 
 def test_log_start_changes_of_internal_topics_are_not_logged(

@@ -13,7 +13,7 @@ class Waiter:
     def __init__(self) -> None:
         self.ends: list[BrokerError | None] = []
 
-    def ended(self, error: BrokerError | None) -> None:
+    def on_complete(self, error: BrokerError | None) -> None:
         self.ends.append(error)
 
 
@@ -148,7 +148,7 @@ def test_retention_skips_a_closed_partition(bench: Bench) -> None:
         bench.produce(sized(10_000))
     partition = bench.partition()
     partition.close(StaleTopic("gone"))
-    partition.retain(NOW_MS)
+    partition.apply_retention(NOW_MS)
     bench.settle()
     assert partition.log.log_start == 0
 
@@ -160,7 +160,7 @@ def test_same_log_start_is_proposed_only_once(bench: Bench) -> None:
     partition = bench.partition()
     own = partition.log.end.own
     for _ in range(5):
-        partition.retain(NOW_MS)
+        partition.apply_retention(NOW_MS)
     assert partition.log.end.own == own + 1
     bench.settle()
     assert partition.log.log_start == 3

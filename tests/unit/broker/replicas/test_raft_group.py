@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.broker.peers.replica_states import HoldingState
+from ringlog.broker.peers.replica_states import ReplicaStatus
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -34,9 +34,9 @@ def refused(reply: FakeReply) -> BrokerError:
 def test_preferred_broker_leads_a_new_partition_immediately() -> None:
     cluster = Replicated()
     assert cluster.leaders() == [1]
-    assert cluster.part_of(1).leader_epoch == 1
-    assert [cluster.row(2, n) for n in (1, 2, 3)] == [
-        HoldingState.LEADING, HoldingState.FOLLOWING, HoldingState.FOLLOWING,
+    assert cluster.partition_on(1).leader_epoch == 1
+    assert [cluster.replica_status(2, n) for n in (1, 2, 3)] == [
+        ReplicaStatus.LEADING, ReplicaStatus.FOLLOWING, ReplicaStatus.FOLLOWING,
     ]  # fmt: skip
 
 
@@ -49,7 +49,7 @@ def test_batch_is_acknowledged_once_a_majority_has_flushed_it(cluster: Replicate
     cluster.bench(3).hold_flushes = False
     cluster.settle()
     assert [ok(row).base_offset for row in reply.result(m.ProduceResponse).results] == [0]
-    assert cluster.part_of(2).log.end.offset == 1  # appended but not flushed
+    assert cluster.partition_on(2).log.end.offset == 1  # appended but not flushed
 
 
 def test_only_the_leader_serves_and_followers_redirect_to_it(cluster: Replicated) -> None:
@@ -67,24 +67,26 @@ def test_failover_loses_no_acknowledged_record(
 ) -> None:
     assert cluster.produce(b"a", b"b") == [0, 1]
     cluster.kill(1, expired=False)
-    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready, 3_000)
+    cluster.until(
+        lambda: cluster.leaders() and cluster.partition_on(cluster.leader).is_ready, 3_000
+    )
     assert cluster.produce(b"c") == [2]
     assert cluster.bench(cluster.leader).fetch(0) == [0, 1, 2]
     cluster.start(1)
-    cluster.until(lambda: cluster.part_of(1).high_watermark == 3)
-    assert cluster.part_of(1).log.end.offset == 3
+    cluster.until(lambda: cluster.partition_on(1).high_watermark == 3)
+    assert cluster.partition_on(1).log.end.offset == 3
 
 
 def test_produce_on_an_isolated_leader_has_an_unknown_outcome(cluster: Replicated) -> None:
-    cluster.part(1, 2)
-    cluster.part(1, 3)
+    cluster.cut_link(1, 2)
+    cluster.cut_link(1, 3)
     reply = cluster.bench(1).send_produce(batch(b"lost"), timeout_ms=60_000)
     cluster.until(lambda: len(cluster.leaders()) == 1 and cluster.leader != 1)
     assert isinstance(refused(reply), RequestTimedOut)
     assert cluster.produce(b"kept") == [0]
-    cluster.join(1, 2)
-    cluster.join(1, 3)
-    cluster.until(lambda: cluster.part_of(1).high_watermark == 1)
+    cluster.restore_link(1, 2)
+    cluster.restore_link(1, 3)
+    cluster.until(lambda: cluster.partition_on(1).high_watermark == 1)
     assert _bytes_at(cluster, 1) == _bytes_at(cluster, cluster.leader)
 
 
@@ -132,7 +134,7 @@ def test_nothing_is_read_before_the_term_start_entry_commits(cluster: Replicated
 
 def test_waiting_fetch_is_redirected_to_the_next_leader(cluster: Replicated) -> None:
     fetch = cluster.bench(1).send_fetch(0, max_wait_ms=600_000)
-    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
     cluster.until(lambda: fetch.done, 2_000)
     error = fetch.result(m.FetchResponse).results[0].error
     assert error is not None
@@ -141,28 +143,28 @@ def test_waiting_fetch_is_redirected_to_the_next_leader(cluster: Replicated) -> 
 
 def test_leadership_transfer_needs_no_timeout(cluster: Replicated) -> None:
     cluster.produce(b"a")
-    cluster.part_of(1).group.transfer("directory-uuid-3")
+    cluster.partition_on(1).group.transfer("directory-uuid-3")
     cluster.settle()  # no time passes
     assert cluster.leader == 3
     assert cluster.produce(b"b") == [1]
     with pytest.raises(Busy):
-        cluster.part_of(3).group.transfer("directory-uuid-9")
+        cluster.partition_on(3).group.transfer("directory-uuid-9")
     with pytest.raises(NotLeader):
-        cluster.part_of(1).group.transfer("directory-uuid-2")
+        cluster.partition_on(1).group.transfer("directory-uuid-2")
 
 
 def test_transfer_to_an_unreachable_replica_is_rejected(cluster: Replicated) -> None:
-    cluster.part(1, 2)
+    cluster.cut_link(1, 2)
     cluster.settle()
     with pytest.raises(Busy, match="cannot reach it"):
-        cluster.part_of(1).group.transfer("directory-uuid-2")
-    assert cluster.part_of(1).group.successor() == "directory-uuid-3"
+        cluster.partition_on(1).group.transfer("directory-uuid-2")
+    assert cluster.partition_on(1).group.successor() == "directory-uuid-3"
 
 
 def test_leader_rejects_records_during_a_transfer(cluster: Replicated) -> None:
     cluster.bench(2).hold_flushes = True
     cluster.produce(b"a")
-    cluster.part_of(1).group.transfer("directory-uuid-2")
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
     error = refused(_produce_at(cluster, 1))
     assert isinstance(error, NotLeader)
     assert "is transferring leadership" in error.cause
@@ -183,24 +185,24 @@ def test_followers_leave_retention_to_the_leader(cluster: Replicated) -> None:
     cluster.produce(b"a")
     years = [NOW_MS + number * 365 * 86_400_000 for number in (10, 20)]
     for now_ms in years:  # the first call rolls the segment, the second deletes it
-        cluster.part_of(2).retain(now_ms)
+        cluster.partition_on(2).apply_retention(now_ms)
         cluster.settle()
-    assert [cluster.part_of(n).log.log_start for n in (1, 2, 3)] == [0, 0, 0]
+    assert [cluster.partition_on(n).log.log_start for n in (1, 2, 3)] == [0, 0, 0]
     for now_ms in years:
-        cluster.part_of(1).retain(now_ms)
+        cluster.partition_on(1).apply_retention(now_ms)
         cluster.settle()
     cluster.advance(500)
-    assert [cluster.part_of(n).log.log_start for n in (1, 2, 3)] == [1, 1, 1]
+    assert [cluster.partition_on(n).log.log_start for n in (1, 2, 3)] == [1, 1, 1]
 
 
 def test_isolated_leader_cannot_confirm_leadership(cluster: Replicated) -> None:
     sure, unsure = Waiter(), Waiter()
-    cluster.part_of(1).confirm(sure)
+    cluster.partition_on(1).confirm(sure)
     cluster.settle()
     assert sure.ends == [None]
-    cluster.part(1, 2)
-    cluster.part(1, 3)
-    cluster.part_of(1).confirm(unsure)
+    cluster.cut_link(1, 2)
+    cluster.cut_link(1, 3)
+    cluster.partition_on(1).confirm(unsure)
     cluster.advance(500)
     assert unsure.ends == []
     cluster.until(lambda: unsure.ends)
@@ -209,7 +211,10 @@ def test_isolated_leader_cannot_confirm_leadership(cluster: Replicated) -> None:
 
 def test_every_replica_knows_the_leader(cluster: Replicated) -> None:
     for bench in cluster.brokers.values():
-        assert bench.core.cluster._hosting.slots_of(UUID)[0].known_leader == ("directory-uuid-1", 1)
+        assert bench.core.cluster._lifecycle.slots_of(UUID)[0].known_leader == (
+            "directory-uuid-1",
+            1,
+        )
 
 
 def test_shutdown_transfers_leadership_first(cluster: Replicated) -> None:
@@ -226,7 +231,7 @@ def test_acknowledged_records_survive_a_power_cut_on_all_brokers(cluster: Replic
     cluster.crash_all(CrashMode.LOSE_ALL)
     for number in (1, 2, 3):
         cluster.start(number)
-    cluster.until(lambda: cluster.leaders() and cluster.part_of(cluster.leader).is_ready)
+    cluster.until(lambda: cluster.leaders() and cluster.partition_on(cluster.leader).is_ready)
     assert cluster.bench(cluster.leader).fetch(0) == [0, 1, 2]
 
 
@@ -234,7 +239,7 @@ def test_lagging_followers_are_served_from_disk(cluster: Replicated) -> None:
     cluster.kill(3)
     cluster.produce(*[b"x" * 100_000 for _ in range(60)])
     cluster.start(3)
-    cluster.until(lambda: cluster.part_of(3).high_watermark == 60)
+    cluster.until(lambda: cluster.partition_on(3).high_watermark == 60)
 
 
 def _produce_at(cluster: Replicated, number: int) -> FakeReply:
@@ -244,7 +249,7 @@ def _produce_at(cluster: Replicated, number: int) -> FakeReply:
 
 
 def _bytes_at(cluster: Replicated, number: int) -> bytes:
-    partition = cluster.part_of(number)
+    partition = cluster.partition_on(number)
     found = partition.log.read(Offset(0), 1 << 20, end=partition.high_watermark)
     assert found is not None
     return found.data
@@ -255,13 +260,13 @@ def test_lone_leader_of_two_serves_reads_and_rejects_records() -> None:
     cluster.produce(b"a")
     cluster.kill(2)
     cluster.advance(10_000)
-    assert (cluster.leader, cluster.part_of(1).is_ready) == (1, True)
+    assert (cluster.leader, cluster.partition_on(1).is_ready) == (1, True)
     assert cluster.bench(1).fetch(0) == [0]
-    with pytest.raises(NotLeader, match="cannot reach the other replica") as told:
+    with pytest.raises(NotLeader, match="cannot reach the other replica") as reported:
         cluster.bench(1).produce(batch(b"refused"))
-    assert "once that replica is back" in told.value.hint
+    assert "once that replica is back" in reported.value.hint
     cluster.start(2)
-    cluster.until(lambda: cluster.part_of(1).group._raft.leads)
+    cluster.until(lambda: cluster.partition_on(1).group._raft.leads)
     assert cluster.produce(b"b") == [1]
 
 

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from ringlog.broker.replicas.scrubber import SETTLE_MS, STATE_NAME
+from ringlog.broker.replicas.scrubber import STARTUP_DELAY_MS, STATE_NAME
 from ringlog.client.errors import PartitionDamaged
 from ringlog.client.protocol import messages as m
 from ringlog.storage.errors import AccessRefused, LogDirFailed
@@ -52,7 +52,7 @@ def test_pass_reads_each_closed_segment_once_and_the_next_waits() -> None:
     assert bench.core.metrics.scrubbed_bytes == closed_bytes(bench) > 200_000
     bench.advance(HOUR_MS)
     assert bench.core.metrics.scrubbed_bytes == 2 * closed_bytes(bench)
-    answer = bench.ask(
+    answer = bench.request(
         m.ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
     )
     assert answer.checked_ms > NOW_MS + HOUR_MS // 2
@@ -60,7 +60,7 @@ def test_pass_reads_each_closed_segment_once_and_the_next_waits() -> None:
 
 def test_rate_limit_is_respected() -> None:
     bench = filled(scrub_bytes_per_second=1000)
-    bench.advance(2 * SETTLE_MS)
+    bench.advance(2 * STARTUP_DELAY_MS)
     begun = bench.core.metrics.scrubbed_bytes
     bench.advance(100_000)
     assert 0 < bench.core.metrics.scrubbed_bytes - begun <= 100_000 + 65_536
@@ -77,12 +77,12 @@ def test_damage_is_reported_and_takes_a_sole_replica_offline() -> None:
     flip(bench, f"a-0/{segment_name(Offset(0))}")
     bench.advance(HOUR_MS)
     assert bench.core.metrics.scrub_damage == 1
-    answer = bench.ask(
+    answer = bench.request(
         m.ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
     )
-    (told,) = answer.damaged
-    assert "byte 0" in told
-    assert "offsets 0 to " in told
+    (reported,) = answer.damaged
+    assert "byte 0" in reported
+    assert "offsets 0 to " in reported
     with pytest.raises(PartitionDamaged):
         bench.fetch(5, topic="a")
     assert bench.fetch(5, topic="b")
@@ -95,10 +95,10 @@ def test_damaged_replica_is_repaired_before_a_client_reads_it() -> None:
     cluster.settle()
     for _ in range(4):
         cluster.produce(b"x" * 30_000)
-    cluster.until(lambda: cluster.part_of(3).high_watermark == 4)
+    cluster.until(lambda: cluster.partition_on(3).high_watermark == 4)
     flip(cluster.bench(3), f"t-0/{segment_name(Offset(0))}")
-    cluster.advance(2 * SETTLE_MS)
-    cluster.until(lambda: cluster.part_of(3).high_watermark == 4)
+    cluster.advance(2 * STARTUP_DELAY_MS)
+    cluster.until(lambda: cluster.partition_on(3).high_watermark == 4)
     assert cluster.bench(3).core.metrics.mended_segments == 1
     assert cluster.bench(3).core.metrics.renewed_replicas == 0
 
@@ -119,7 +119,7 @@ def test_fast_growing_partition_does_not_starve_the_others(*, restarts: bool) ->
     flip(bench, f"b-0/{segment_name(Offset(0))}")
     # Allow time to scrub one or two segments, while three are added.
     for _ in range(8):
-        bench.advance(3 * SETTLE_MS)
+        bench.advance(3 * STARTUP_DELAY_MS)
         if bench.core.metrics.scrub_damage:
             return
         for _ in range(6):

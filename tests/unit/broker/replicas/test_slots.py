@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.broker.config.topic import parse_settings
-from ringlog.broker.replicas.slots import HostedTopic, Slot, identity_of
+from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot, identity_of
 from ringlog.client.errors import Busy
 from ringlog.registry.model import Assignment, Moving
 from tests.unit.broker.core_bench import Bench
@@ -11,8 +11,8 @@ from tests.unit.broker.core_bench import Bench
 UUID = bytes(range(16))
 
 
-def slot_of(assignment: Assignment) -> Slot:
-    return Slot(identity_of("t", UUID, 3, 17), assignment=assignment, broker_id=1)
+def slot_of(assignment: Assignment) -> ReplicaSlot:
+    return ReplicaSlot(identity_of("t", UUID, 3, 17), assignment=assignment, broker_id=1)
 
 
 def test_new_slot_reports_that_it_is_being_opened() -> None:

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.replicas.leadership import HAND_OVER_PAUSE_MS, HAND_OVER_REST_MS
+from ringlog.broker.replicas.leadership import SHUTDOWN_LINGER_MS, SHUTDOWN_POLL_MS
 from ringlog.client.errors import BrokerStopping, NotLeader, error_from
 from ringlog.client.protocol import messages as m
 from tests.unit.broker.core_bench import Bench, FakeReply, batch
@@ -26,12 +26,12 @@ def test_clients_are_redirected_before_the_broker_exits() -> None:
     cluster.settle()
     cluster.advance(100)
     assert cluster.leader != 1
-    told = refusal_of(bench.send_produce(batch(b"on")))
-    assert isinstance(told, NotLeader)
-    assert told.broker_id == cluster.leader
+    reported = refusal_of(bench.send_produce(batch(b"on")))
+    assert isinstance(reported, NotLeader)
+    assert reported.broker_id == cluster.leader
     assert not stopped, "the broker must stay up to redirect clients"
     assert cluster.produce(b"on") == [1]
-    cluster.advance(HAND_OVER_REST_MS)
+    cluster.advance(SHUTDOWN_LINGER_MS)
     assert stopped
 
 
@@ -41,12 +41,12 @@ def test_leadership_that_returns_during_shutdown_is_transferred_again() -> None:
     cluster.bench(1).core.stop(lambda: stopped.append(True))
     cluster.settle()
     cluster.advance(100)
-    cluster.part_of(cluster.leader).group.transfer("directory-uuid-1")
+    cluster.partition_on(cluster.leader).group.transfer("directory-uuid-1")
     cluster.settle()
     assert not stopped
     cluster.advance(100)
     assert cluster.leader != 1
-    cluster.advance(2 * HAND_OVER_REST_MS)
+    cluster.advance(2 * SHUTDOWN_LINGER_MS)
     assert stopped
 
 
@@ -55,7 +55,7 @@ def test_brokers_that_stop_together_do_not_transfer_leadership_forever() -> None
     stopped: list[int] = []
     for number in (1, 2):
         cluster.bench(number).core.stop(partial(stopped.append, number))
-        cluster.advance(HAND_OVER_PAUSE_MS)
+        cluster.advance(SHUTDOWN_POLL_MS)
     for _ in range(2_000 // 50):
         cluster.advance(50)
         for number in set(stopped) & set(cluster.brokers):
@@ -89,5 +89,5 @@ def test_shutdown_without_a_transfer_target_is_not_delayed(count: int) -> None:
     cluster.settle()
     stopped: list[bool] = []
     cluster.bench(1).core.stop(lambda: stopped.append(True))
-    cluster.advance(HAND_OVER_REST_MS // 2)
+    cluster.advance(SHUTDOWN_LINGER_MS // 2)
     assert stopped

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.replicas.loader import OnDone, Opener
-from ringlog.broker.replicas.slots import HostedTopic, Slot
+from ringlog.broker.replicas.loader import OnDone, PartitionLoader
+from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.replicas import RefetchReplicaRequest
 from ringlog.registry.model import TopicInfo, TopicState
@@ -15,7 +15,7 @@ from ringlog.storage.types import Offset
 from tests.faults.brokers import FIRST, VALUES, Brokers
 from tests.unit.broker.core_bench import batch
 from tests.unit.broker.handlers.test_replica_recovery import force
-from tests.unit.broker.plans_bench import apply, cancel, plan, row, send_apply, state
+from tests.unit.broker.plans_bench import apply, cancel, current_assignment, plan, send_apply, state
 
 SLOWLY = 65_536
 
@@ -36,9 +36,9 @@ def test_broker_starts_with_a_partial_log_in_which_it_was_the_sole_voter() -> No
     brokers.kill(1)
     brokers.start(1)
     brokers.advance(3_000)
-    group = brokers.part_of(1).group
+    group = brokers.partition_on(1).group
     assert group.configuration.voters == (group.me,)
-    assert brokers.bench(1).core.cluster._hosting._idle is None, "startup must have finished"
+    assert brokers.bench(1).core.cluster._lifecycle._idle is None, "startup must have finished"
 
 
 def test_copy_of_records_older_than_a_recovery_survives_leader_changes_and_restarts() -> None:
@@ -58,9 +58,9 @@ def test_copy_of_records_older_than_a_recovery_survives_leader_changes_and_resta
     brokers.kill(4)
     brokers.start(4)
     other = 1 if brokers.leader == 3 else 3
-    brokers.until(lambda: bool(brokers.leaders()) and brokers.leads(other))
+    brokers.until(lambda: bool(brokers.leaders()) and brokers.try_to_lead(other))
     brokers.until(lambda: state(brokers, plan_id) == "done", 60_000)
-    assert brokers.renewed(4) == 0
+    assert brokers.discarded_replicas(4) == 0
 
 
 @pytest.mark.parametrize("end", ["deleted", "stopped", "moved"])
@@ -82,7 +82,7 @@ def test_replica_can_be_removed_while_it_waits_to_be_discarded(end: str) -> None
     slow.hold_flushes = False
     brokers.advance(5_000)
     assert slow.failure is None
-    assert brokers.renewed(2) == 0
+    assert brokers.discarded_replicas(2) == 0
     assert stopped or not slow.disk.directory().subdirectory("t-0").exists("start-state")
 
 
@@ -115,7 +115,7 @@ def test_replica_can_move_away_and_back_while_a_worker_discards_it(
     if is_back_first:
         held.pop()()
     brokers.until(lambda: state(brokers, plan_id) == "done")
-    brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
+    brokers.until(lambda: brokers.try_to_lead(2) and brokers.serves(2))
 
 
 def hint_of(brokers: Brokers, number: int) -> str:
@@ -141,7 +141,7 @@ def test_damaged_copy_of_a_sole_replica_gives_a_working_hint() -> None:
 
 def test_unreplicated_batch_lost_by_one_of_two_replicas_gives_a_working_hint() -> None:
     brokers = Brokers(2)
-    brokers.part(1, 2)
+    brokers.cut_link(1, 2)
     for _ in range(4):
         brokers.bench(1).send_produce(batch(b"u" * 25_000))
         brokers.settle()
@@ -154,7 +154,7 @@ def test_unreplicated_batch_lost_by_one_of_two_replicas_gives_a_working_hint() -
     brokers.kill(1)
     brokers.advance(10_000)
     force(brokers, number=2)
-    brokers.come_back(1)
+    brokers.restart_as_leader(1)
     brokers.produce(b"x")
 
 
@@ -166,35 +166,37 @@ def test_one_of_two_replicas_catches_up_however_soon_it_returns_empty(away_ms: i
     brokers.advance(away_ms)
     brokers.start(2)
     brokers.advance(10_000)
-    brokers.until(lambda: brokers.leads(2) and brokers.serves(2))
+    brokers.until(lambda: brokers.try_to_lead(2) and brokers.serves(2))
 
 
 def test_replica_can_be_discarded_before_the_rest_of_its_topic_is_open(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     brokers = Brokers()
-    two = TopicInfo("u", b"u" * 16, TopicState.CREATING, {}, (row(brokers),) * 2, 1)
+    two = TopicInfo("u", b"u" * 16, TopicState.CREATING, {}, (current_assignment(brokers),) * 2, 1)
     brokers.registries[brokers.shared.controller_id].create_topic(two)
     brokers.advance(2_000)
     brokers.kill(2)
     held: list[Callable[[], None]] = []
-    at_once = Opener.open
+    at_once = PartitionLoader.open
 
     def slowly(
-        me: Opener, topic: HostedTopic, slot: Slot, *, create: bool, on_done: OnDone
+        me: PartitionLoader, topic: HostedTopic, slot: ReplicaSlot, *, create: bool, on_done: OnDone
     ) -> None:
         held.append(partial(at_once, me, topic, slot, create=create, on_done=on_done))
         if slot.identity.partition == 0:
             held.pop()()
 
-    monkeypatch.setattr(Opener, "open", slowly)
+    monkeypatch.setattr(PartitionLoader, "open", slowly)
     brokers.start(2)
     brokers.advance(1_000)
-    brokers.bench(1).core.partitions.find("u", b"", 0).group.give_up(brokers.directory_id(2), 0)
+    brokers.bench(1).core.partitions.find("u", b"", 0).group.order_discard(
+        brokers.directory_id(2), 0
+    )
     brokers.advance(1_000)
     held.pop()()
     brokers.advance(3_000)
-    assert brokers.renewed(2) == 1
+    assert brokers.discarded_replicas(2) == 1
     assert not any(slot.failure for slot in brokers.bench(2).core.partitions.slots())
 
 
@@ -204,7 +206,7 @@ def test_sole_voter_that_learns_of_a_recovery_does_not_block_startup() -> None:
     brokers.advance(3_000)
     brokers.kill(1)
     brokers.advance(10_000)
-    brokers.part(2, 3)  # hide this from the controller
+    brokers.cut_link(2, 3)  # hide this from the controller
     force(brokers)
     brokers.start(1)
     brokers.bench(1).hold_flushes = True

@@ -48,7 +48,7 @@ def test_busy_connection_does_not_starve_others(bench: Bench, body: m.Message) -
     assert fetched(other) == [0]
     bench.settle()
     assert all(reply.body is not None for reply in many)
-    assert not bench.core._turns._waiting
+    assert not bench.core._fair_queue._waiting
 
 
 def test_connections_alternate_and_the_pool_queue_stays_short(bench: Bench) -> None:
@@ -73,7 +73,7 @@ def test_lookups_of_a_closed_connection_are_skipped(bench: Bench) -> None:
     many = [send(bench, SEARCH, b"gone") for _ in range(20)]
     other = [send(bench, SEARCH, b"other") for _ in range(2)]
     for reply in many:
-        reply.is_awaited = False
+        reply.is_connected = False
     with mock.patch.object(offsets, "_look_up", wraps=offsets._look_up) as look_up:
         bench.settle()
     assert look_up.call_count == 1 + len(other)
@@ -109,7 +109,7 @@ def test_queued_fetch_uses_the_log_and_buffer_space_at_the_time_it_runs(bench: B
     send(bench, SEARCH, b"one")
     first = bench.calls.popleft()
     late, full = send(bench, FETCH, b"one"), send(bench, FETCH, b"one")
-    full.room_bytes = 0
+    full.available_bytes = 0
     bench.produce(batch())
     first()
     bench.settle()

@@ -26,7 +26,7 @@ class WatchedFile:
         self.truncate = file.truncate
         self.size_bytes = file.size_bytes
         self.has_name = file.has_name
-        self.put_back = file.put_back
+        self.restore_name = file.restore_name
         self.close = file.close
 
     def sync(self) -> None:

@@ -1,6 +1,6 @@
 """Tests for the LRU cache of computed values."""
 
-from ringlog.broker.runtime.memo import MOST, Kept
+from ringlog.broker.runtime.memo import MAX_ENTRIES, Memo
 
 
 class Finder:
@@ -15,7 +15,7 @@ class Finder:
 
 
 def test_value_is_reused_only_for_equal_inputs() -> None:
-    kept: Kept[tuple[int, str], int] = Kept()
+    kept: Memo[tuple[int, str], int] = Memo()
     finder = Finder()
     given = [kept.get("t", grounds, finder.find) for grounds in ((1, "a"), (1, "a"), (2, "a"))]
     assert given == [1, 1, 2]
@@ -23,11 +23,11 @@ def test_value_is_reused_only_for_equal_inputs() -> None:
 
 
 def test_least_recently_used_entry_is_evicted() -> None:
-    kept: Kept[int, int] = Kept()
+    kept: Memo[int, int] = Memo()
     finder = Finder()
-    for number in range(MOST):
+    for number in range(MAX_ENTRIES):
         kept.get(str(number), 0, finder.find)
     assert kept.get("0", 0, finder.find) == 1
     kept.get("one more", 0, finder.find)
     assert kept.get("0", 0, finder.find) == 1
-    assert kept.get("1", 0, finder.find) == MOST + 2
+    assert kept.get("1", 0, finder.find) == MAX_ENTRIES + 2

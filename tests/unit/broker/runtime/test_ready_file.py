@@ -10,14 +10,14 @@ from ringlog.broker.runtime.ready_file import ReadyFile
 def test_file_contains_the_address_until_it_is_removed(tmp_path: Path) -> None:
     path = tmp_path / "ready"
     ready = ReadyFile(str(path))
-    ready.withdraw()
+    ready.remove()
     (tmp_path / "ready.tmp").write_text("left by a crash, and longer than an address")
     ready.announce("127.0.0.1:12345")
     assert path.read_text(encoding="utf-8") == "127.0.0.1:12345\n"
     ready.announce("127.0.0.1:1")
     assert path.read_text(encoding="utf-8") == "127.0.0.1:1\n"
     assert [entry.name for entry in tmp_path.iterdir()] == ["ready"]
-    ready.withdraw()
+    ready.remove()
     assert list(tmp_path.iterdir()) == []
 
 
@@ -33,5 +33,5 @@ def test_empty_path_creates_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.chdir(tmp_path)
     ready = ReadyFile("")
     ready.announce("x")
-    ready.withdraw()
+    ready.remove()
     assert list(tmp_path.iterdir()) == []

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from ringlog.broker.runtime import stdio
-from ringlog.broker.runtime.stdio import Outlet
+from ringlog.broker.runtime.stdio import BackgroundWriter
 
 PATIENCE_S = 20
 
@@ -39,7 +39,7 @@ def test_oldest_lines_are_dropped_and_replaced_by_a_count(
     monkeypatch.setattr(stdio, "MAX_BYTES", 1000)
     with full_pipe() as (reader, writer):
         os.set_blocking(writer.fileno(), is_blocking)
-        outlet = Outlet(writer)
+        outlet = BackgroundWriter(writer)
         for number in range(1000):
             outlet.write(f"{number}\n")
         outlet.flush()
@@ -57,7 +57,7 @@ def test_oldest_lines_are_dropped_and_replaced_by_a_count(
 
 def test_lines_lost_to_a_full_disk_are_reported_when_writing_resumes(tmp_path: Path) -> None:
     with (tmp_path / "log").open("w", encoding="ascii") as file:
-        outlet = Outlet(file)
+        outlet = BackgroundWriter(file)
         with mock.patch("os.write", side_effect=OSError(errno.ENOSPC, "full")):
             for text in ("a\nb\n", "c\n"):
                 outlet.write(text)
@@ -69,7 +69,7 @@ def test_lines_lost_to_a_full_disk_are_reported_when_writing_resumes(tmp_path: P
 
 
 def program(text: str) -> list[str]:
-    begin = "import sys; from ringlog.broker.runtime import stdio; stdio.divert()\n"
+    begin = "import sys; from ringlog.broker.runtime import stdio; stdio.install()\n"
     return [sys.executable, "-c", begin + text]
 
 

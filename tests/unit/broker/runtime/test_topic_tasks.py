@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from ringlog.broker.runtime.fair_queue import JOBS_PER_THREAD
-from ringlog.broker.runtime.topic_tasks import SLICE, TopicTurns, run_in_slices
+from ringlog.broker.runtime.topic_tasks import SLICE, TopicQueues, run_in_slices
 from ringlog.client.protocol import messages as m
 from tests.unit.broker.core_bench import Bench, FakeReply
 
@@ -20,7 +20,7 @@ def send_create(bench: Bench, name: str, partitions: int) -> FakeReply:
 
 def test_topics_alternate_and_a_failed_job_frees_its_slot() -> None:
     bench, ran, ended = Bench(), list[str](), mock.Mock()
-    turns = TopicTurns(bench, threads=1)
+    turns = TopicQueues(bench, threads=1)
     for _ in range(JOBS_PER_THREAD):
         turns.run("c", mock.Mock(side_effect=KeyError), ended)
     for name in ("a1", "a2", "a3", "b1", "b2"):

@@ -59,9 +59,9 @@ def test_unresponsive_leader_uses_a_third_of_the_timeout(
 
 
 def test_moved_leader_is_followed_once(cluster: ScriptedCluster, admin: Admin) -> None:
-    cluster.seen_led[2][1] = cluster.seen_led[3][1] = 3
+    cluster.leaders_seen_by[2][1] = cluster.leaders_seen_by[3][1] = 3
     assert [row.size_bytes for row in admin.describe_topic("t").partitions] == [100, 300, 300, 200]
-    cluster.seen_led[3][1] = 2
+    cluster.leaders_seen_by[3][1] = 2
     row = admin.describe_topic("t").partitions[1]
     assert isinstance(row.error, NotLeader)
     assert "leader changed" in row.error.cause

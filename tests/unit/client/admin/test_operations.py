@@ -17,7 +17,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.network.metadata_refresh import ELECTION_MS
 from ringlog.client.network.operations import Steps, T
-from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Answer, Route
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
 from ringlog.client.protocol.messages import (
     CreateTopicRequest,
     CreateTopicResponse,
@@ -38,14 +38,14 @@ def topic_of(partitions: int) -> MetadataResponse:
     return MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, rows)])
 
 
-def play(steps: Steps[T], *answers: Answer) -> tuple[T, list[tuple[Route, Message]]]:
+def play(steps: Steps[T], *responses: Response) -> tuple[T, list[tuple[Route, Message]]]:
     """Run an operation with scripted responses, and return its result and its requests."""
     asked = []
-    waiting = list(answers)
+    waiting = list(responses)
     try:
         wanted = next(steps)
         while True:
-            ((route, body),) = wanted.questions  # type: ignore[misc]  # no frames
+            ((route, body),) = wanted.requests  # type: ignore[misc]  # no frames
             asked.append((route, body))
             assert wanted.timeout_ms >= 5_000
             wanted = steps.send([waiting.pop(0)])
@@ -55,8 +55,8 @@ def play(steps: Steps[T], *answers: Answer) -> tuple[T, list[tuple[Route, Messag
 
 
 def test_create_topic_goes_to_the_controller_with_a_request_id() -> None:
-    answer = Answer(CreateTopicResponse(b"u" * 16, 3))
-    made, asked = play(CALLS.create_topic("t", 2), answer)
+    response = Response(CreateTopicResponse(b"u" * 16, 3))
+    made, asked = play(CALLS.create_topic("t", 2), response)
     ((route, body),) = asked
     assert route == AT_CONTROLLER
     assert isinstance(body, CreateTopicRequest)
@@ -65,30 +65,30 @@ def test_create_topic_goes_to_the_controller_with_a_request_id() -> None:
 
 
 def test_delete_topic_gets_extra_time_per_partition() -> None:
-    _, asked = play(CALLS.delete_topic("t"), Answer(topic_of(100)), Answer(Done()))
+    _, asked = play(CALLS.delete_topic("t"), Response(topic_of(100)), Response(Done()))
     assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 10_000))
 
 
 def test_delete_succeeds_if_the_topic_is_gone_after_a_lost_response() -> None:
-    gone = Answer(error=UnknownTopic("no t"), lost=True)
-    play(CALLS.delete_topic("t"), Answer(topic_of(1)), gone)
+    gone = Response(error=UnknownTopic("no t"), lost=True)
+    play(CALLS.delete_topic("t"), Response(topic_of(1)), gone)
     with pytest.raises(UnknownTopic):
-        play(CALLS.delete_topic("t"), Answer(topic_of(1)), Answer(error=UnknownTopic("no t")))
+        play(CALLS.delete_topic("t"), Response(topic_of(1)), Response(error=UnknownTopic("no t")))
 
 
 def test_topic_that_is_not_online_can_be_deleted() -> None:
     error = UnknownTopic("topic 't' is creating").info()
     there = MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, [], error)])
-    _, asked = play(CALLS.delete_topic("t"), Answer(there), Answer(Done()))
+    _, asked = play(CALLS.delete_topic("t"), Response(there), Response(Done()))
     assert asked[-1] == (AT_CONTROLLER, DeleteTopicRequest("t", b"u" * 16, 5_000))
 
 
 def test_add_partitions_checks_the_controller_after_a_lost_response() -> None:
-    refused = Answer(error=InvalidPartitions("it has 3"), lost=True)
-    _, asked = play(CALLS.add_partitions("t", 3), refused, Answer(topic_of(3)))
+    refused = Response(error=InvalidPartitions("it has 3"), lost=True)
+    _, asked = play(CALLS.add_partitions("t", 3), refused, Response(topic_of(3)))
     assert [route for route, _ in asked] == [AT_CONTROLLER, AT_CONTROLLER]
     with pytest.raises(InvalidPartitions):
-        play(CALLS.add_partitions("t", 3), refused, Answer(topic_of(4)))
+        play(CALLS.add_partitions("t", 3), refused, Response(topic_of(4)))
 
 
 @pytest.mark.parametrize(
@@ -96,9 +96,9 @@ def test_add_partitions_checks_the_controller_after_a_lost_response() -> None:
 )
 def test_change_without_a_response_has_an_unknown_outcome(error: RinglogError) -> None:
     with pytest.raises(OutcomeUnknown, match="may have been carried out"):
-        play(CALLS.alter_topic("t", {}), Answer(error=error, lost=True))
+        play(CALLS.alter_topic("t", {}), Response(error=error, lost=True))
     with pytest.raises(type(error)):
-        play(CALLS.alter_topic("t", {}), Answer(error=error, sent=False))
+        play(CALLS.alter_topic("t", {}), Response(error=error, sent=False))
 
 
 @pytest.mark.parametrize("kind", [InvalidRequest, PartitionDamaged])
@@ -106,9 +106,9 @@ def test_transfer_rejected_after_a_lost_response_has_an_unknown_outcome(
     kind: type[RinglogError],
 ) -> None:
     for lost, error in ((True, OutcomeUnknown), (False, kind)):
-        refused = Answer(error=kind("broker 2 cannot lead"), lost=lost)
+        refused = Response(error=kind("broker 2 cannot lead"), lost=lost)
         with pytest.raises(error, match="broker 2 cannot lead"):
-            play(CALLS.transfer_leader("t", 0, 2), Answer(topic_of(1)), refused)
+            play(CALLS.transfer_leader("t", 0, 2), Response(topic_of(1)), refused)
 
 
 def test_transfer_of_a_leaderless_partition_waits_for_one_election() -> None:
@@ -118,19 +118,19 @@ def test_transfer_of_a_leaderless_partition_waits_for_one_election() -> None:
     there.topics[0].partitions[0].error = nobody.info()
     steps = CALLS.transfer_leader("t", 0, 2)
     next(steps)
-    wanted = steps.send([Answer(there)])
+    wanted = steps.send([Response(there)])
     assert wanted.timeout_ms == ELECTION_MS
     with pytest.raises(LeaderNotAvailable, match="broker 1 is away"):
-        steps.send([Answer(error=DeadlineExceeded("late"), sent=False)])
+        steps.send([Response(error=DeadlineExceeded("late"), sent=False)])
 
 
 def test_read_only_call_without_a_response_is_a_plain_timeout() -> None:
     with pytest.raises(DeadlineExceeded):
-        play(CALLS.list_topics(), Answer(error=DeadlineExceeded("late"), lost=True))
-    names, asked = play(CALLS.list_topics(), Answer(topic_of(1)))
+        play(CALLS.list_topics(), Response(error=DeadlineExceeded("late"), lost=True))
+    names, asked = play(CALLS.list_topics(), Response(topic_of(1)))
     assert (names, asked) == (["t"], [(ANY_BROKER, MetadataRequest(None))])
 
 
 def test_none_resets_a_setting_to_its_default() -> None:
-    _, ((_, body),) = play(CALLS.alter_topic("t", {"a": None, "b": True}), Answer(Done()))
+    _, ((_, body),) = play(CALLS.alter_topic("t", {"a": None, "b": True}), Response(Done()))
     assert body.config == {"a": None, "b": "true"}  # type: ignore[attr-defined]  # an AlterTopicRequest

@@ -277,5 +277,5 @@ def test_clients_retry_metadata_while_a_topic_is_being_created(
     elif call == "subscribe":
         Consumer("t", bootstrap_servers=broker.address).close()
     else:
-        admin._run(admin._calls._known("t"))
+        admin._run(admin._calls._require_topic("t"))
     assert [one.topics for one in refused] == [["t"], ["t"]]

@@ -81,13 +81,13 @@ def test_former_controller_redirects_to_the_new_one(cluster: ScriptedCluster, ad
 def test_add_partitions_is_confirmed_with_the_controller_after_a_timeout(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
-    answers: list[object] = [RequestTimedOut("who knows"), InvalidPartitions("4 is not more")]
+    responses: list[object] = [RequestTimedOut("who knows"), InvalidPartitions("4 is not more")]
     script = cluster.brokers[2].script
     assert script is not None
 
     def once(request: RequestHeader, count: int) -> object:
         if request.api_key == ApiKey.ADD_PARTITIONS:
-            return answers[min(count, 1)]
+            return responses[min(count, 1)]
         return script(request, count)
 
     cluster.brokers[2].script = once
@@ -203,8 +203,8 @@ def test_refetch_of_a_leaderless_partition_fails_immediately(
     rows = [PartitionMetadata(0, -1, 1, [1, 2, 3], error)]
     endpoints = [BrokerEndpoint(one, b.address) for one, b in cluster.brokers.items()]
     for number in cluster.brokers:
-        told = MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
-        cluster.answers[number, ApiKey.METADATA] = told
+        reported = MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
+        cluster.answers[number, ApiKey.METADATA] = reported
     with pytest.raises(LeaderNotAvailable, match="nobody leads t-0"):
         admin.refetch_replica("t", 0, 1)
 

@@ -11,7 +11,7 @@ from ringlog.client.aio.consumer import AsyncConsumer
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.producer import AsyncBatchProducer
 
-TWINS: list[tuple[type, type]] = [
+CLASS_PAIRS: list[tuple[type, type]] = [
     (Admin, AsyncAdmin),
     (BatchProducer, AsyncBatchProducer),
     (Delivery, AsyncDelivery),
@@ -24,7 +24,7 @@ PROTOCOLS = {
 }
 """Special methods and their async equivalents."""
 
-ANSWERED_AT_ONCE: dict[type, set[str]] = {
+NEVER_AWAITED: dict[type, set[str]] = {
     AsyncDelivery: {"done", "add_done_callback"},
     AsyncBatchProducer: {"health"},
     AsyncConsumer: {
@@ -53,17 +53,19 @@ def shape(function: object) -> list[tuple[str, object, object, str]]:
     """Return the name, kind, default and type of each parameter."""
     assert callable(function)
     parameters = inspect.signature(function).parameters.values()
-    return [(one.name, one.kind, one.default, twin(one.annotation)) for one in parameters]
+    return [
+        (one.name, one.kind, one.default, async_annotation(one.annotation)) for one in parameters
+    ]
 
 
-def twin(annotation: object) -> str:
+def async_annotation(annotation: object) -> str:
     """Return an annotation as it should appear in the asyncio class."""
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
     text = re.sub(r"[\w.]+\.", "", text)
     return NAMES.sub(r"Async\1", re.sub(r"\bAsync", "", text))
 
 
-PAIRS = pytest.mark.parametrize(("sync", "twin_cls"), TWINS, ids=lambda cls: cls.__name__)
+PAIRS = pytest.mark.parametrize(("sync", "twin_cls"), CLASS_PAIRS, ids=lambda cls: cls.__name__)
 
 
 @PAIRS
@@ -84,13 +86,15 @@ def test_parameters_defaults_and_return_types_match(sync: type, twin_cls: type) 
             continue
         assert other is not None
         assert shape(other) == shape(method), name
-        results = [twin(inspect.signature(one).return_annotation) for one in (method, other)]  # type: ignore[arg-type]  # callable
+        results = [
+            async_annotation(inspect.signature(one).return_annotation) for one in (method, other)
+        ]  # type: ignore[arg-type]  # callable
         assert results[0] == results[1], name
 
 
 @PAIRS
 def test_methods_that_may_wait_are_coroutines(sync: type, twin_cls: type) -> None:
-    at_once = ANSWERED_AT_ONCE.get(twin_cls, set()) | {"on_forked", "__aiter__"}
+    at_once = NEVER_AWAITED.get(twin_cls, set()) | {"on_forked", "__aiter__"}
     for name, method in surface(twin_cls).items():
         if inspect.isfunction(method):
             assert inspect.iscoroutinefunction(method) == (name not in at_once), name

@@ -59,7 +59,7 @@ def test_closing_a_loop_closes_its_clients(
 ) -> None:
     with new_loop() as loop:
         client = loop.run_until_complete(start(broker.address))
-        context = client._client._maker._context
+        context = client._client._transport_factory._context
     assert context is not None
     assert context.closed
     if not isinstance(client, AsyncAdmin):
@@ -74,7 +74,7 @@ def test_close_in_another_loop_releases_all_resources(broker: ScriptedBroker, st
     with new_loop() as loop:
         client = loop.run_until_complete(start(broker.address))
         asyncio.run(client.close())
-        assert not client._client._maker.is_open
+        assert not client._client._transport_factory.is_open
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
@@ -103,7 +103,7 @@ def test_internal_coroutine_that_never_runs_does_nothing_and_does_not_warn(
 ) -> None:
     """The garbage collector may finalize the coroutine before the object that would close it."""
     lock = asyncio.Lock()
-    work = waiting.begun(lock.acquire)
+    work = waiting.started_coroutine(lock.acquire)
     del work
     assert not lock.locked()
     assert not recwarn
@@ -112,13 +112,13 @@ def test_internal_coroutine_that_never_runs_does_nothing_and_does_not_warn(
 def test_pending_records_fail_with_their_loop_and_new_ones_are_rejected(
     broker: ScriptedBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told: list[AsyncDelivery] = []
+    notified: list[AsyncDelivery] = []
     with new_loop() as loop:
         client = loop.run_until_complete(producer(broker.address))
         delivery = loop.run_until_complete(client.send("t", b"open"))
         delivery.add_done_callback(lambda _: sys.exit(3))
-        delivery.add_done_callback(told.append)
-    assert told == [delivery]
+        delivery.add_done_callback(notified.append)
+    assert notified == [delivery]
     assert "its event loop was closed" in str(asyncio.run(delivery.exception()))
     assert "ended with 1 undelivered records" in caplog.text
     assert "sys.exit(3) in a delivery callback: its event loop is closed" in caplog.text
@@ -174,7 +174,7 @@ def test_generator_cleanup_runs_before_clients_close_unless_it_hangs(
 ) -> None:
     kept: list[object] = []
     if hangs:
-        monkeypatch.setattr(shutdown, "GOODBYES_S", 0)
+        monkeypatch.setattr(shutdown, "LEAVE_GROUPS_S", 0)
 
     async def generator() -> AsyncGenerator[None]:
         async with await producer(broker.address) as client:

@@ -21,12 +21,12 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.fetch.fetcher import Lost
-from ringlog.client.network.operations import Waits
+from ringlog.client.network.operations import Operation
 from ringlog.client.protocol.messages import ApiKey
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
-FAR_S = 20
+TIMEOUT_S = 20
 T, ZERO, ONE = TopicPartition("t", 0), TopicPartition("two", 0), TopicPartition("two", 1)
 
 
@@ -48,8 +48,8 @@ def reading(broker: ScriptedBroker, *topics: str, **settings: object) -> AsyncCo
 async def take(consumer: AsyncConsumer, count: int) -> list[Record]:
     records: list[Record] = []
     while len(records) < count:
-        got = await consumer.poll(FAR_S, count - len(records))
-        assert got, f"{len(records)} of {count} records within {FAR_S} s"
+        got = await consumer.poll(TIMEOUT_S, count - len(records))
+        assert got, f"{len(records)} of {count} records within {TIMEOUT_S} s"
         records += got
     return records
 
@@ -63,7 +63,7 @@ def counted(consumer: AsyncConsumer) -> list[str]:
     subscribed: list[str] = []
     real = consumer._do_subscribe
 
-    def noted(topics: tuple[str, ...], *functions: None) -> Waits[None]:
+    def noted(topics: tuple[str, ...], *functions: None) -> Operation[None]:
         subscribed.extend(topics)
         return real(topics, *functions)
 
@@ -99,7 +99,7 @@ async def test_unknown_topic_leaks_nothing(broker: ScriptedBroker) -> None:
         await consumer.__aenter__()
     with pytest.raises(ClientClosed):
         await consumer.poll()
-    assert consumer._client._wires == {}
+    assert consumer._client._transports == {}
     with pytest.raises(InvalidArgument):
         reading(broker, "")
 
@@ -129,16 +129,16 @@ async def test_subscribe_or_assign_replaces_the_current_topics(broker: ScriptedB
 async def test_callbacks_may_be_coroutine_functions(
     broker: ScriptedBroker,
 ) -> None:
-    told: list[object] = []
+    notified: list[object] = []
     async with reading(broker) as consumer:
 
         async def on_assign(new: list[TopicPartition]) -> None:
             # The callback may also call the consumer.
-            told.append([await consumer.position(*one) for one in new])
+            notified.append([await consumer.position(*one) for one in new])
 
-        await consumer.subscribe("two", on_assign, told.append)
+        await consumer.subscribe("two", on_assign, notified.append)
         await consumer.subscribe("t")
-        assert told == [[0, 0], [ZERO, ONE]]
+        assert notified == [[0, 0], [ZERO, ONE]]
 
 
 @looped
@@ -196,7 +196,7 @@ async def test_a_cancelled_poll_loses_no_record(broker: ScriptedBroker) -> None:
         seen = offsets(await take(consumer, 1))
         cancelled = 0
         for rounds in (0, 1, 2, 3, 4, 5, 1, 2, 3):
-            task = asyncio.create_task(consumer.poll(FAR_S, 1))
+            task = asyncio.create_task(consumer.poll(TIMEOUT_S, 1))
             for _ in range(rounds):
                 await asyncio.sleep(0)
             task.cancel()
@@ -206,9 +206,9 @@ async def test_a_cancelled_poll_loses_no_record(broker: ScriptedBroker) -> None:
                 seen += offsets(task.result())
         assert cancelled >= 3
         while len(seen) < 10:
-            seen += offsets(await consumer.poll(FAR_S))
+            seen += offsets(await consumer.poll(TIMEOUT_S))
         assert seen == list(range(10))
-        assert len(consumer._word.crowd) == 0
+        assert len(consumer._condition.waiting_tasks) == 0
 
 
 @looped
@@ -265,7 +265,7 @@ async def test_continuous_polling_yields_to_other_tasks(
 
         task = asyncio.create_task(other())
         for _ in range(9):
-            await consumer.poll(FAR_S, 1)
+            await consumer.poll(TIMEOUT_S, 1)
         assert turns >= 9
         task.cancel()
         await asyncio.wait([task])
@@ -284,7 +284,7 @@ async def test_deserializer_error_is_raised_and_skips_no_record(
         assert offsets(await take(consumer, 3)) == [0, 1, 2]
         for _ in range(2):
             with pytest.raises(DeserializationFailed):
-                await consumer.poll(FAR_S)
+                await consumer.poll(TIMEOUT_S)
         consumer.seek("t", 0, 4)
         assert offsets(await take(consumer, 6)) == [4, 5, 6, 7, 8, 9]
 
@@ -309,7 +309,7 @@ async def test_offset_out_of_range_raises_without_a_reset_policy(broker: Scripte
     async with reading(broker, "t", auto_offset_reset="none") as consumer:
         consumer.seek("t", 0, 99)
         with pytest.raises(OffsetOutOfRange):
-            await consumer.poll(FAR_S)
+            await consumer.poll(TIMEOUT_S)
         assert consumer.health().state == "stuck"
 
 
@@ -404,8 +404,8 @@ async def test_ack_and_commit_reject_a_list_of_records(broker: ScriptedBroker) -
 @looped
 async def test_close_ends_all_waits_immediately(broker: ScriptedBroker) -> None:
     consumer = reading(broker, "empty")
-    polls = [asyncio.create_task(consumer.poll(FAR_S)) for _ in range(3)]
-    while len(consumer._word.crowd) < 3:
+    polls = [asyncio.create_task(consumer.poll(TIMEOUT_S)) for _ in range(3)]
+    while len(consumer._condition.waiting_tasks) < 3:
         await asyncio.sleep(0.001)
     await consumer.close()
     for poll in polls:
@@ -477,14 +477,14 @@ async def test_new_partitions_are_passed_to_on_assign(
     broker: ScriptedBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
-    told: list[TopicPartition] = []
+    notified: list[TopicPartition] = []
     async with reading(broker, metadata_max_age_ms=50) as consumer:
-        await consumer.subscribe("t", told.extend)
+        await consumer.subscribe("t", notified.extend)
         broker.topics["t"] = 2
         broker.fill("t", 1, 3)
-        while len(told) < 2:
+        while len(notified) < 2:
             await consumer.poll(0.02)
-        assert told == [T, TopicPartition("t", 1)]
+        assert notified == [T, TopicPartition("t", 1)]
 
 
 @looped

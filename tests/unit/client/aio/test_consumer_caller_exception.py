@@ -4,7 +4,7 @@ import asyncio
 import inspect
 from unittest.mock import create_autospec
 
-from ringlog.client.aio.consumer import knows_its_error
+from ringlog.client.aio.consumer import captures_caller_exception
 from ringlog.client.network import shutdown
 from tests.looped import looped
 
@@ -13,9 +13,9 @@ class Closing:
     def __init__(self) -> None:
         self.heard: list[BaseException | None] = []
 
-    @knows_its_error
+    @captures_caller_exception
     async def close(self) -> None:
-        self.heard.append(shutdown.error_in_flight())
+        self.heard.append(shutdown.current_exception())
 
 
 @looped

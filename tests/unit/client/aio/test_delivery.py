@@ -20,7 +20,7 @@ class Hurried:
     def __init__(self) -> None:
         self.batches: list[Batch] = []
 
-    def hurry(self, batch: Batch) -> None:
+    def expedite(self, batch: Batch) -> None:
         self.batches.append(batch)
 
 

@@ -12,7 +12,7 @@ from ringlog.client.errors import ClientClosed, UnknownTopic
 from tests.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
-FAR_S = 10
+TIMEOUT_S = 10
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ async def not_entered(broker: ScriptedBroker, topic: str) -> AsyncIterator[Async
 
 async def poll_briefly(consumer: AsyncConsumer) -> list[Record]:
     """Poll, and cancel after two event-loop iterations, before any response can arrive."""
-    task = asyncio.create_task(consumer.poll(FAR_S))
+    task = asyncio.create_task(consumer.poll(TIMEOUT_S))
     for _ in range(2):
         await asyncio.sleep(0)
     task.cancel()
@@ -43,7 +43,7 @@ async def poll_briefly(consumer: AsyncConsumer) -> list[Record]:
 
 
 async def first_records(consumer: AsyncConsumer) -> list[Record]:
-    until_s = time.monotonic() + FAR_S
+    until_s = time.monotonic() + TIMEOUT_S
     while not (records := await poll_briefly(consumer)) and time.monotonic() < until_s:
         await asyncio.sleep(0.001)
     return records
@@ -99,7 +99,7 @@ async def test_failed_subscribe_keeps_the_constructor_topics(broker: ScriptedBro
     async with not_entered(broker, "t") as consumer:
         with pytest.raises(UnknownTopic):
             await consumer.subscribe("none")
-        assert len(await consumer.poll(FAR_S)) == 3
+        assert len(await consumer.poll(TIMEOUT_S)) == 3
 
 
 @looped
@@ -109,7 +109,7 @@ async def test_cancelled_subscribe_keeps_the_constructor_topics(broker: Scripted
         await asyncio.sleep(0)
         task.cancel()
         await asyncio.wait([task])
-        assert len(await consumer.poll(FAR_S)) == 3
+        assert len(await consumer.poll(TIMEOUT_S)) == 3
 
 
 @looped
@@ -121,10 +121,13 @@ async def test_health_reports_the_error_until_the_subscription_succeeds(
         assert consumer._subscribing is not None
         await asyncio.wait([consumer._subscribing])
         unasked = consumer.health()
-        with pytest.raises(UnknownTopic) as told:
+        with pytest.raises(UnknownTopic) as notified:
             await consumer.poll()
         for health in (unasked, consumer.health()):
-            assert (health.state, health.why) == ("stuck", f"not subscribed: {told.value.cause}")
+            assert (health.state, health.why) == (
+                "stuck",
+                f"not subscribed: {notified.value.cause}",
+            )
         broker.topics["late"] = 1
         await consumer.poll()
         assert consumer.health().state == "ok"
@@ -138,7 +141,7 @@ async def test_poll_during_subscribe_reads_the_resulting_subscription(
 ) -> None:
     broker.fill("other", 0, 3)
     async with not_entered(broker, "t") as consumer:
-        poll = asyncio.create_task(consumer.poll(FAR_S))
+        poll = asyncio.create_task(consumer.poll(TIMEOUT_S))
         for _ in range(2 if is_poll_first else 0):
             await asyncio.sleep(0)
         with suppress(UnknownTopic):
@@ -161,14 +164,14 @@ async def test_subscription_is_kept_when_on_assign_raises(
     broker: ScriptedBroker, kind: type[Exception]
 ) -> None:
     async def on_assign(partitions: list[TopicPartition]) -> None:
-        await asyncio.wait_for(consumer.position(partitions[0]), FAR_S)  # must not block
+        await asyncio.wait_for(consumer.position(partitions[0]), TIMEOUT_S)  # must not block
         raise kind("its own")
 
     broker.fill("other", 0, 3)
     async with not_entered(broker, "t") as consumer:
         with pytest.raises(kind, match="its own"):
             await consumer.subscribe("other", on_assign)
-        assert {one.topic for one in await consumer.poll(FAR_S)} == {"other"}
+        assert {one.topic for one in await consumer.poll(TIMEOUT_S)} == {"other"}
 
 
 @looped
@@ -177,5 +180,5 @@ async def test_calls_waiting_for_a_subscribe_fail_on_close(broker: ScriptedBroke
         calls = consumer.subscribe("other"), consumer.lag(), consumer.subscribe("t")
         tasks = [asyncio.create_task(one) for one in calls]
         await asyncio.sleep(0)
-    ends = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), FAR_S)
+    ends = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), TIMEOUT_S)
     assert [type(one) for one in ends] == [ClientClosed] * 3

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from ringlog.client.aio.io_loop import CALLS_AT_ONCE, AsyncClient
+from ringlog.client.aio.io_loop import MAX_CONCURRENT_CALLS, AsyncClient
 from ringlog.client.errors import (
     ClientClosed,
     ClientForked,
@@ -18,9 +18,9 @@ from ringlog.client.errors import (
     RinglogError,
     UnsupportedVersion,
 )
-from ringlog.client.network.engine import MESSAGES_PER_ROUND, monotonic_ms
-from ringlog.client.network.requests import ANY_BROKER, Answer, AtAddress, AtLeader, Request
-from ringlog.client.network.zmq_transport import Wire
+from ringlog.client.network.engine import MESSAGES_PER_ITERATION, monotonic_ms
+from ringlog.client.network.requests import ANY_BROKER, AtAddress, AtLeader, Request, Response
+from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol.messages import (
     ApiKey,
     InitProducerIdRequest,
@@ -67,7 +67,7 @@ async def test_calls_complete_without_a_thread_per_call() -> None:
         before = set(threading.enumerate())
         answers = await asyncio.gather(*(client.call(ANY_BROKER, ID) for _ in range(300)))
         assert set(threading.enumerate()) == before
-        ids = {answer.expect(InitProducerIdResponse).producer_id for answer in answers}
+        ids = {response.expect(InitProducerIdResponse).producer_id for response in answers}
         assert len(ids) == 300
         await client.close()
 
@@ -77,9 +77,9 @@ async def test_responses_beyond_the_read_limit_of_one_iteration_all_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The responses are queued before the loop polls, so the descriptor signals only once."""
-    count = 3 * MESSAGES_PER_ROUND
+    count = 3 * MESSAGES_PER_ITERATION
     # Treat the responses as unexpected, because expected ones are exempt from the read limit.
-    monkeypatch.setattr(Wire, "owed", property(lambda _: 0, lambda *_: None))
+    monkeypatch.setattr(Transport, "outstanding", property(lambda _: 0, lambda *_: None))
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
@@ -147,8 +147,8 @@ async def test_disconnect_immediately_fails_a_call_without_retries() -> None:
     while ApiKey.INIT_PRODUCER_ID not in broker.seen:
         await asyncio.sleep(0.005)
     broker.close()
-    answer = await asyncio.wait_for(call, 60)
-    assert (answer.sent, answer.lost) == (True, True)
+    response = await asyncio.wait_for(call, 60)
+    assert (response.sent, response.lost) == (True, True)
     await client.close()
 
 
@@ -157,8 +157,8 @@ async def test_call_times_out_at_its_deadline() -> None:
     with ScriptedBroker({}) as broker:
         broker.script = lambda request, _: "drop" if request.api_key else None
         client = client_of(broker.address)
-        answer = await client.call(ANY_BROKER, ID, timeout_ms=50)
-        assert isinstance(answer.error, DeadlineExceeded)
+        response = await client.call(ANY_BROKER, ID, timeout_ms=50)
+        assert isinstance(response.error, DeadlineExceeded)
         await client.close()
 
 
@@ -198,7 +198,7 @@ async def test_close_fails_pending_calls_and_rejects_new_ones() -> None:
 async def test_close_cancels_a_connection_attempt() -> None:
     client = client_of("no-such-host.invalid:1", bootstrap_timeout_ms=60_000)
     call = asyncio.create_task(client.call(ANY_BROKER, ID))
-    while not client._dials:
+    while not client._connect_tasks:
         await asyncio.sleep(0)
     await client.close()
     assert isinstance((await call).error, ClientClosed)
@@ -210,11 +210,11 @@ async def test_cancelled_connection_attempt_is_retried() -> None:
     with ScriptedBroker({}) as broker:
         client = client_of(broker.address, connect_timeout_ms=60_000)
         answered = asyncio.get_running_loop().create_future()
-        on_done = lambda answer, _now_ms: answered.set_result(answer)  # noqa: E731 short callback
+        on_done = lambda response, _now_ms: answered.set_result(response)  # noqa: E731 short callback
         client.submit(Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=on_done))
-        while not client._dials:
+        while not client._connect_tasks:
             await asyncio.sleep(0)
-        for task in client._dials:
+        for task in client._connect_tasks:
             task.cancel()
         (await asyncio.wait_for(answered, 30)).expect(InitProducerIdResponse)
         await client.close()
@@ -229,18 +229,18 @@ async def test_cancelled_close_still_closes_the_client() -> None:
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
-        assert client._wires == {}
+        assert client._transports == {}
         with pytest.raises(ClientClosed):
             client.post(lambda _: None)
-        assert client._left is not None
-        await client._left
+        assert client._context_closed is not None
+        await client._context_closed
 
 
 @looped
 async def test_unused_client_closes_cleanly() -> None:
     client = client_of("127.0.0.1:1")
     await client.close()
-    assert client._left is None
+    assert client._context_closed is None
     with pytest.raises(ClientClosed):
         await client.call(ANY_BROKER, ID)
 
@@ -265,14 +265,14 @@ class Bomb:
     """An agent that raises in the I/O iteration once it is armed."""
 
     armed = False
-    ended = 0
+    on_complete = 0
 
-    def turn(self, _now_ms: int) -> None:
+    def tick(self, _now_ms: int) -> None:
         if self.armed:
             raise RuntimeError("boom")
 
     def on_client_ended(self, _error: RinglogError) -> None:
-        self.ended += 1
+        self.on_complete += 1
         raise RuntimeError("boom again")
 
 
@@ -298,11 +298,11 @@ async def test_internal_error_fails_all_calls_immediately(
             client.post(fail)
         case _:
             client.submit(Request(AtAddress("a:1"), ID, timeout_ms=1, on_done=fail))
-    answers: list[Answer] = await asyncio.wait_for(asyncio.gather(*calls), 60)
+    answers: list[Response] = await asyncio.wait_for(asyncio.gather(*calls), 60)
     assert all(isinstance(one.error, InternalError) for one in answers)
     assert "boom" in caplog.text
-    assert bomb.ended
-    assert other.ended, "an error in one agent must not stop the next from closing"
+    assert bomb.on_complete
+    assert other.on_complete, "an error in one agent must not stop the next from closing"
     with pytest.raises(InternalError):
         client.post(fail)
     await client.close()
@@ -348,13 +348,13 @@ async def test_idle_client_does_not_poll() -> None:
         client = client_of(broker.address)
         await client.call(ANY_BROKER, ID)
         rounds: list[int] = []
-        settle = client._settle
+        settle = client._run_due
 
         def counted(now_ms: int) -> int | None:
             rounds.append(now_ms)
             return settle(now_ms)
 
-        client._settle = counted  # type: ignore[method-assign]  # spy
+        client._run_due = counted  # type: ignore[method-assign]  # spy
         await asyncio.sleep(0.2)
         assert len(rounds) < 5
         await client.close()
@@ -366,7 +366,7 @@ async def test_earlier_deadline_reschedules_the_timer() -> None:
     client.post(lambda _: None)
     await asyncio.sleep(0)
     taken = asyncio.Event()
-    client._round = taken.set  # type: ignore[method-assign]  # spy
+    client._run_iteration = taken.set  # type: ignore[method-assign]  # spy
     now_ms = monotonic_ms()
     for later_ms in (60_000, 20, 70_000):
         client._arm(now_ms + later_ms, now_ms)
@@ -383,7 +383,7 @@ async def test_concurrent_calls_are_limited_and_queued_calls_keep_their_deadline
         try:
             first = [
                 asyncio.create_task(client.call(ANY_BROKER, ID, timeout_ms=60_000))
-                for _ in range(CALLS_AT_ONCE)
+                for _ in range(MAX_CONCURRENT_CALLS)
             ]
             await asyncio.sleep(0)
             late = await client.call(ANY_BROKER, MetadataRequest([]), timeout_ms=20)
@@ -422,7 +422,7 @@ async def test_blocked_loop_is_logged_only_if_work_was_pending(
         for step in [*steps.split(), "round"]:
             match step:
                 case "open":
-                    client.open_work = ["a batch"]
+                    client.pending_work = ["a batch"]
                 case "post":
                     client.post(lambda _: None)
                 case "stall":
@@ -437,8 +437,8 @@ async def test_blocked_loop_is_logged_only_if_work_was_pending(
 async def test_close_returns_in_a_loop_that_threads_cannot_wake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ringlog.client.aio.io_loop.LEAVING_S", 0.01)
+    monkeypatch.setattr("ringlog.client.aio.io_loop.CLOSE_WAIT_S", 0.01)
     client = client_of("127.0.0.1:1")
-    client._left = asyncio.get_running_loop().create_future()
+    client._context_closed = asyncio.get_running_loop().create_future()
     await asyncio.wait_for(client.close(), 10)
-    assert not client._left.done()
+    assert not client._context_closed.done()

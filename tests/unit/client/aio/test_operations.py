@@ -5,81 +5,81 @@ from functools import partial
 
 import pytest
 
-from ringlog.client.aio.operations import LoopChanged, run
-from ringlog.client.network.engine import Question, monotonic_ms
-from ringlog.client.network.operations import T, Told, Until, Waits, ask
-from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.aio.operations import AsyncMonitor, run
+from ringlog.client.network.engine import RequestSpec, monotonic_ms
+from ringlog.client.network.operations import Operation, RunCallback, T, WaitUntil, send_request
+from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import Done, MetadataRequest
 from tests.looped import looped
 
 
 class Answering:
     async def call_all(
-        self, questions: list[Question], *, timeout_ms: int, retry: bool = True
-    ) -> list[Answer]:
+        self, requests: list[RequestSpec], *, timeout_ms: int, retry: bool = True
+    ) -> list[Response]:
         await asyncio.sleep(0)
-        return [Answer(Done(), address="a:1") for _ in questions]
+        return [Response(Done(), address="a:1") for _ in requests]
 
 
-async def go(call: Waits[T], changed: LoopChanged | None = None) -> T:
-    return await run(Answering(), changed or LoopChanged(), call)
+async def go(call: Operation[T], changed: AsyncMonitor | None = None) -> T:
+    return await run(Answering(), changed or AsyncMonitor(), call)
 
 
 @looped
 async def test_responses_are_returned_and_callbacks_are_awaited() -> None:
-    told: list[int] = []
+    notified: list[int] = []
 
     async def slow() -> None:
         await asyncio.sleep(0)
-        told.append(2)
+        notified.append(2)
 
-    def call() -> Waits[str]:
-        yield Told(partial(told.append, 1))
-        yield Told(slow)
-        answer = yield from ask(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
-        return answer.address
+    def call() -> Operation[str]:
+        yield RunCallback(partial(notified.append, 1))
+        yield RunCallback(slow)
+        response = yield from send_request(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
+        return response.address
 
     assert await go(call()) == "a:1"
-    assert told == [1, 2]
+    assert notified == [1, 2]
 
 
 @looped
 async def test_lock_is_held_during_a_call_and_released_while_it_waits() -> None:
-    changed = LoopChanged()
+    changed = AsyncMonitor()
     is_mine: list[bool] = []
 
-    def call() -> Waits[None]:
+    def call() -> Operation[None]:
         with changed:
             with changed:
                 pass
-            is_mine.append(changed.is_mine)
-            yield Until(monotonic_ms() + 60_000)
-            is_mine.append(changed.is_mine)
+            is_mine.append(changed.is_owned)
+            yield WaitUntil(monotonic_ms() + 60_000)
+            is_mine.append(changed.is_owned)
 
     task = asyncio.create_task(go(call(), changed))
-    while not len(changed.crowd):
+    while not len(changed.waiting_tasks):
         await asyncio.sleep(0)
-    is_mine.append(changed.is_mine)
+    is_mine.append(changed.is_owned)
     changed.notify_all()
     await task
-    assert [*is_mine, changed.is_mine] == [True, False, True, False]
+    assert [*is_mine, changed.is_owned] == [True, False, True, False]
 
 
 @looped
 async def test_wait_ends_on_timeout_or_notification() -> None:
-    changed = LoopChanged()
+    changed = AsyncMonitor()
     is_so: list[bool] = []
 
-    def call(until_ms: int) -> Waits[bool]:
+    def call(until_ms: int) -> Operation[bool]:
         with changed:
             while not is_so and monotonic_ms() < until_ms:
-                yield Until(until_ms)
+                yield WaitUntil(until_ms)
             return bool(is_so)
 
     assert not await go(call(monotonic_ms() + 2), changed)
     assert not await go(call(0), changed)
     task = asyncio.create_task(go(call(monotonic_ms() + 60_000), changed))
-    while not len(changed.crowd):
+    while not len(changed.waiting_tasks):
         await asyncio.sleep(0)
     is_so.append(True)
     changed.notify_all()
@@ -88,24 +88,24 @@ async def test_wait_ends_on_timeout_or_notification() -> None:
 
 @looped
 async def test_cancellation_is_raised_inside_the_operation() -> None:
-    changed, seen = LoopChanged(), []
+    changed, seen = AsyncMonitor(), []
 
-    def call() -> Waits[None]:
+    def call() -> Operation[None]:
         try:
             with changed:
-                yield Until(monotonic_ms() + 60_000)
+                yield WaitUntil(monotonic_ms() + 60_000)
         except BaseException as error:
             seen.append(type(error))
             raise
 
     task = asyncio.create_task(go(call(), changed))
-    while not len(changed.crowd):
+    while not len(changed.waiting_tasks):
         await asyncio.sleep(0)
     task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
     assert seen == [asyncio.CancelledError]
-    assert len(changed.crowd) == 0
+    assert len(changed.waiting_tasks) == 0
 
 
 @looped
@@ -113,9 +113,9 @@ async def test_operation_can_catch_the_error_of_an_async_callback() -> None:
     async def fail() -> None:
         raise ValueError
 
-    def call() -> Waits[str]:
+    def call() -> Operation[str]:
         try:
-            yield Told(fail)
+            yield RunCallback(fail)
         except ValueError:
             return "caught"
         return ""
@@ -124,12 +124,12 @@ async def test_operation_can_catch_the_error_of_an_async_callback() -> None:
 
 
 def test_operation_is_closed_when_its_loop_is_gone() -> None:
-    changed, ended = LoopChanged(), list[bool]()
+    changed, ended = AsyncMonitor(), list[bool]()
 
-    def call() -> Waits[None]:
+    def call() -> Operation[None]:
         try:
             with changed:
-                yield Until(monotonic_ms() + 60_000)
+                yield WaitUntil(monotonic_ms() + 60_000)
         finally:
             ended.append(True)
 
@@ -149,15 +149,15 @@ def test_operation_is_closed_when_its_loop_is_gone() -> None:
 
 @looped
 async def test_closing_the_coroutine_closes_the_operation() -> None:
-    changed, ended = LoopChanged(), list[bool]()
+    changed, ended = AsyncMonitor(), list[bool]()
 
-    def call() -> Waits[None]:
+    def call() -> Operation[None]:
         try:
             with changed:
-                yield Until(monotonic_ms() + 60_000)
+                yield WaitUntil(monotonic_ms() + 60_000)
         finally:
             ended.append(True)
-            yield Told(print)
+            yield RunCallback(print)
 
     going = go(call(), changed)
     going.send(None)
@@ -168,12 +168,12 @@ async def test_closing_the_coroutine_closes_the_operation() -> None:
 
 def test_blocking_wait_is_rejected() -> None:
     with pytest.raises(AssertionError):
-        LoopChanged().wait(1)
+        AsyncMonitor().wait(1)
 
 
 @looped
 async def test_notification_right_after_the_lock_is_released_is_not_missed() -> None:
-    class Overtaken(LoopChanged):  # type: ignore[misc]  # typeshed marks RLock as final
+    class Overtaken(AsyncMonitor):  # type: ignore[misc]  # typeshed marks RLock as final
         def release(self) -> None:
             super().release()
             self.notify_all()
@@ -181,4 +181,4 @@ async def test_notification_right_after_the_lock_is_released_is_not_missed() -> 
     changed = Overtaken()
     with changed:
         async with asyncio.timeout(5):
-            await changed.word(monotonic_ms() + 60_000)
+            await changed.wait_async(monotonic_ms() + 60_000)

@@ -12,7 +12,7 @@ import pytest
 from ringlog.client.aio import producer as producer_module
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.producer import AsyncBatchProducer
-from ringlog.client.aio.waiting import ended
+from ringlog.client.aio.waiting import wait_for_completion
 from ringlog.client.errors import (
     BufferFull,
     ClientClosed,
@@ -131,7 +131,7 @@ async def test_concurrent_tasks_share_one_metadata_lookup(broker: ScriptedBroker
             *(producer.send("nope", b"x") for _ in range(20)), return_exceptions=True
         )
         assert all(isinstance(one, UnknownTopic) for one in failed)
-        assert producer._intake.looks.under_way == {}
+        assert producer._send_path.lookups.in_progress == {}
 
 
 @pytest.mark.parametrize(
@@ -166,11 +166,13 @@ def full(**settings: int) -> dict[str, int]:
 async def test_send_waits_for_buffer_space_and_then_raises(broker: ScriptedBroker) -> None:
     broker.script = silent
     producer = AsyncBatchProducer(broker.address, **full(max_block_ms=50))  # type: ignore[arg-type]  # kwargs
-    await ended(producer._intake.looks.join("t")[0], 20)  # the lookup may take over 50 ms
+    await wait_for_completion(
+        producer._send_path.lookups.join("t")[0], 20
+    )  # the lookup may take over 50 ms
     await producer.send("t", b"x" * 900)
     with pytest.raises(BufferFull, match="max_block_ms = 50"):
         await producer.send("t", b"x" * 900)
-    assert producer._accumulator.room.waiting == 0
+    assert producer._accumulator.pool.waiting == 0
     with pytest.raises(DeadlineExceeded, match="abandoned"):
         await producer.close(timeout=0.05)
 
@@ -182,7 +184,7 @@ async def test_freed_buffer_space_goes_to_a_waiting_send(broker: ScriptedBroker)
         sends = [asyncio.create_task(producer.send("t", b"%900d" % n)) for n in range(40)]
         deliveries = await asyncio.gather(*sends)
         await asyncio.gather(*deliveries)
-        assert producer._accumulator.room.used_bytes == 0
+        assert producer._accumulator.pool.used_bytes == 0
     assert len(broker.values("t")) == 40
 
 
@@ -192,13 +194,13 @@ async def test_cancelled_send_does_not_queue_its_record(broker: ScriptedBroker) 
     producer = AsyncBatchProducer(broker.address, **full(buffer_memory=2048))  # type: ignore[arg-type]  # kwargs
     first = await producer.send("t", b"x" * 1500)
     waiting = [asyncio.create_task(producer.send("t", b"no" * 400)) for _ in range(3)]
-    while producer._accumulator.room.waiting < 3:
+    while producer._accumulator.pool.waiting < 3:
         await asyncio.sleep(0)
     for task in waiting:
         task.cancel()
     await asyncio.wait(waiting)
-    assert producer._accumulator.room.waiting == 0
-    assert [batch.taken() for batch in producer._accumulator.live] == [1]
+    assert producer._accumulator.pool.waiting == 0
+    assert [batch.claimed() for batch in producer._accumulator.live] == [1]
     with pytest.raises(DeadlineExceeded):
         await producer.close(timeout=0)
     assert isinstance(await first.exception(), DeliveryUnknown | ClientClosed)
@@ -315,7 +317,7 @@ async def test_close_wakes_sends_waiting_for_buffer_space(broker: ScriptedBroker
     producer = AsyncBatchProducer(broker.address, **full())  # type: ignore[arg-type]  # kwargs
     await producer.send("t", b"x" * 900)
     waiting = asyncio.create_task(producer.send("t", b"x" * 900))
-    while not producer._accumulator.room.waiting:
+    while not producer._accumulator.pool.waiting:
         await asyncio.sleep(0)
     with pytest.raises(DeadlineExceeded):
         await producer.close(timeout=0)
@@ -337,7 +339,7 @@ async def test_cancelled_close_abandons_records_and_releases_resources(
     await asyncio.wait([closing])
     assert closing.cancelled()
     assert isinstance(await delivery.exception(timeout=1), DeliveryUnknown)
-    assert producer._client._wires == {}
+    assert producer._client._transports == {}
 
 
 @looped

@@ -21,7 +21,7 @@ async def test_send_queued_after_a_large_record_proceeds_when_that_is_cancelled(
             large = asyncio.create_task(producer.send("t", bytes(7_000)))
             small = asyncio.create_task(producer.send("t", b"small"))
             await asyncio.sleep(0)
-            assert producer._accumulator.room.waiting == 2
+            assert producer._accumulator.pool.waiting == 2
             large.cancel()
             await asyncio.wait_for(small, 5)
         finally:
@@ -60,11 +60,11 @@ async def test_sends_waiting_for_buffer_space_keep_their_order_and_wait_once() -
         settings = {"batch_bytes": 4_096, "buffer_memory": 16_384}
         async with AsyncBatchProducer(broker.address, **settings) as producer:  # type: ignore[arg-type]  # kwargs
             await (await producer.send("t", b"first"))
-            room = producer._accumulator.room
+            room = producer._accumulator.pool
             with mock.patch.object(room, "enter", wraps=room.enter) as enter:
                 sends = [asyncio.create_task(producer.send("t", one)) for one in values[:60]]
                 for value in values[60:]:
-                    while room.asking:
+                    while room.queued:
                         await asyncio.sleep(0)
                     sends.append(asyncio.create_task(producer.send("t", value)))
                 await asyncio.gather(*sends)
@@ -78,14 +78,14 @@ async def test_send_cancelled_as_it_is_granted_space_passes_the_space_on() -> No
         async with AsyncBatchProducer(
             broker.address, batch_bytes=1_024, buffer_memory=8_192
         ) as one:
-            room = one._accumulator.room
+            room = one._accumulator.pool
             await (await one.send("t", b"first"))
             room.used_bytes += 8_000
             sends = [asyncio.create_task(one.send("t", name * 5_000)) for name in (b"a", b"b")]
             await asyncio.sleep(0)
             room.used_bytes -= 8_000
             room.grant()
-            assert (len(room.granted), len(room.asking)) == (1, 1)
+            assert (len(room.granted), len(room.queued)) == (1, 1)
             sends[0].cancel()
             await (await asyncio.wait_for(sends[1], 20))
             assert room.free_bytes == 8_192
@@ -96,7 +96,7 @@ async def test_send_cancelled_as_it_is_granted_space_passes_the_space_on() -> No
 async def test_new_send_does_not_overtake_a_send_that_was_just_woken() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         async with AsyncBatchProducer(broker.address) as producer:
-            room = producer._accumulator.room
+            room = producer._accumulator.pool
             await (await producer.send("t", b"first"))
             room.used_bytes += 1 << 30
             earlier = asyncio.create_task(producer.send("t", b"earlier"))
@@ -116,7 +116,7 @@ async def test_gathered_sends_keep_their_order_when_a_yield_is_always_due() -> N
             await (await producer.send("t", b"first"))
 
             async def send(value: bytes) -> None:
-                producer._turn_s = float("inf") if int(value) % 2 else 0.0
+                producer._next_yield_s = float("inf") if int(value) % 2 else 0.0
                 await producer.send("t", value, key=b"k")
 
             await asyncio.gather(*map(send, values))

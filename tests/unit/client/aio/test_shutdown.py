@@ -14,7 +14,7 @@ from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.network import shutdown
 from tests.looped import looped
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 class Client:
@@ -28,7 +28,7 @@ class Client:
         self.closed = asyncio.Event()
         at_loop_end.watch(self)
 
-    def open_records(self) -> int:
+    def pending_records(self) -> int:
         return 7
 
     def on_loop_closed(self) -> None:
@@ -52,7 +52,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the clients that other tests have registered."""
     monkeypatch.setattr(shutdown, "members", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "producers", weakref.WeakSet())
-    monkeypatch.setattr(at_loop_end, "members", weakref.WeakKeyDictionary())
+    monkeypatch.setattr(at_loop_end, "consumers", weakref.WeakKeyDictionary())
     monkeypatch.setattr(at_loop_end, "producers", weakref.WeakKeyDictionary())
 
 
@@ -65,11 +65,11 @@ def test_consumers_close_first_and_one_failure_does_not_stop_the_rest(
     async def main() -> None:
         producer, member = Client(log, "producer"), Client(log, "member", fails=True)
         at_loop_end.producers[producer] = producer
-        at_loop_end.members[member] = member
+        at_loop_end.consumers[member] = member
         kept.extend((producer, member))
 
     asyncio.run(main())
-    assert log == [("member", shutdown.GOODBYES_S), ("producer", shutdown.DRAIN_S)]
+    assert log == [("member", shutdown.LEAVE_GROUPS_S), ("producer", shutdown.DRAIN_S)]
     assert "of the application's on_revoke" in caplog.text
 
 
@@ -106,8 +106,8 @@ def test_clients_of_other_loops_are_not_closed() -> None:
 async def test_abandoned_client_is_closed_in_the_background_with_a_warning() -> None:
     client = Client([], "left")
     with pytest.warns(ResourceWarning, match="was not closed"):
-        at_loop_end.abandoned(client, at_loop_end.members, client)
-    await asyncio.wait_for(client.closed.wait(), PATIENCE_S)
+        at_loop_end.close_abandoned(client, at_loop_end.consumers, client)
+    await asyncio.wait_for(client.closed.wait(), TIMEOUT_S)
 
 
 def test_client_abandoned_as_the_loop_ends_keeps_its_records_despite_cancellation() -> None:
@@ -117,8 +117,8 @@ def test_client_abandoned_as_the_loop_ends_keeps_its_records_despite_cancellatio
     async def main() -> None:
         client = Client(log, "producer")
         with pytest.warns(ResourceWarning):
-            at_loop_end.abandoned(client, at_loop_end.producers, client, client.flush)
-        async with asyncio.timeout(PATIENCE_S):
+            at_loop_end.close_abandoned(client, at_loop_end.producers, client, client.flush)
+        async with asyncio.timeout(TIMEOUT_S):
             while not log:
                 await asyncio.sleep(0)
 
@@ -137,7 +137,7 @@ def test_clients_of_a_loop_in_another_thread_are_closed_at_exit() -> None:
         at_loop_end.producers[client] = client
         return client
 
-    client = asyncio.run_coroutine_threadsafe(made(), loop).result(PATIENCE_S)
+    client = asyncio.run_coroutine_threadsafe(made(), loop).result(TIMEOUT_S)
     shutdown.close_all()
     assert client.closed.is_set()
     loop.call_soon_threadsafe(loop.stop)
@@ -198,7 +198,7 @@ def test_exit_just_as_the_loop_ends_still_closes_all_clients(rounds: int) -> Non
         async def close(self, timeout: float | None = None) -> None:
             closed.append(timeout is not None)
 
-        def open_records(self) -> int:
+        def pending_records(self) -> int:
             return 0
 
         def on_loop_closed(self) -> None:
@@ -208,7 +208,7 @@ def test_exit_just_as_the_loop_ends_still_closes_all_clients(rounds: int) -> Non
         if left:
             asyncio.get_running_loop().call_soon(exit_after, left - 1)
         else:
-            at_loop_end.call_back(sys.exit)
+            at_loop_end.run_callback(sys.exit)
 
     async def main() -> None:
         client.loop = asyncio.get_running_loop()

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from ringlog.client.aio.operations import LoopChanged
+from ringlog.client.aio.operations import AsyncMonitor
 from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.record import Record
 from tests.looped import looped
-from tests.unit.client.group.crew_world import Ready, record
+from tests.unit.client.group.scheduler_world import PrefetchedRecords, record
 
 
 class Notes:
@@ -33,18 +33,20 @@ class World:
     """`count` records from offset 0, optionally all with one key, and workers to handle them."""
 
     def __init__(self, count: int, key: bytes | None = None) -> None:
-        self.changed = LoopChanged()
-        self.ready = Ready(*(record(offset, key) for offset in range(count)), changed=self.changed)
+        self.changed = AsyncMonitor()
+        self.ready = PrefetchedRecords(
+            *(record(offset, key) for offset in range(count)), changed=self.changed
+        )
         self.notes = Notes()
 
     def workers(self, handler: Callable[[Record], object], concurrency: int = 1) -> AsyncWorkers:
-        return AsyncWorkers(self.notes, handler, concurrency, self.ready.crew)
+        return AsyncWorkers(self.notes, handler, concurrency, self.ready.scheduler)
 
     async def handle(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
         """Run the workers until every record has been started or the workers stop."""
-        async with self.workers(handler, concurrency) as crew:
-            while self.ready.ahead and not crew.is_over:
-                await self.changed.crowd.wait(20)
+        async with self.workers(handler, concurrency) as scheduler:
+            while self.ready.prefetched and not scheduler.is_over:
+                await self.changed.waiting_tasks.wait(20)
 
 
 @looped
@@ -71,7 +73,7 @@ async def test_a_handler_may_be_a_plain_function() -> None:
 @looped
 async def test_records_with_one_key_stay_in_order_without_blocking_others() -> None:
     world = World(2, b"a")
-    world.ready.ahead.extend([record(5, b"b"), record(6)])
+    world.ready.prefetched.extend([record(5, b"b"), record(6)])
     busy = asyncio.Event()
 
     async def handle(record: Record) -> None:
@@ -115,7 +117,7 @@ async def test_records_of_cancelled_workers_are_neither_acked_nor_nacked(*, swal
     assert task.cancelled()
     assert (world.notes.acked, world.notes.nacked) == ([], {})
     assert [one.offset for one in world.ready.back] == [0, 1, 2, 3, 4]
-    assert world.ready.ahead.running == 0
+    assert world.ready.prefetched.running == 0
 
 
 @looped
@@ -138,7 +140,7 @@ async def test_error_in_the_block_finishes_running_handlers_and_starts_no_more()
 
     async def handle(_record: Record) -> None:
         begun.set()
-        await world.changed.crowd.wait(20)
+        await world.changed.waiting_tasks.wait(20)
 
     async def work() -> None:
         async with world.workers(handle):
@@ -275,17 +277,17 @@ async def test_cancellation_that_arrives_as_the_handler_returns_is_ignored() -> 
 @looped
 async def test_worker_cancelled_while_idle_handles_the_next_record(*, is_woken: bool) -> None:
     world, tasks = World(1), []
-    async with world.workers(lambda _record: tasks.append(own_task())) as crew:
+    async with world.workers(lambda _record: tasks.append(own_task())) as scheduler:
         for _ in range(5):
             await asyncio.sleep(0)
-        world.ready.ahead.extend([record(1)])
+        world.ready.prefetched.extend([record(1)])
         if is_woken:
-            crew.wake_one()
+            scheduler.wake_one()
         tasks[0].cancel()
         for _ in range(5):
             await asyncio.sleep(0)
             if not is_woken:
-                crew.wake_one()
+                scheduler.wake_one()
         assert world.notes.acked == [0, 1]
 
 
@@ -396,7 +398,7 @@ async def test_records_are_taken_and_returned_with_the_lock_held() -> None:
     world, begun, held = World(1), asyncio.Event(), []
 
     def note(_: object) -> bool:
-        held.append(world.changed.is_mine)
+        held.append(world.changed.is_owned)
         return True
 
     async def handle(_: Record) -> None:

@@ -18,10 +18,10 @@ from ringlog.client.errors import (
     UnknownPartition,
 )
 from ringlog.client.network.engine import monotonic_ms
-from ringlog.client.network.network_client import Session
+from ringlog.client.network.network_client import NetworkClient
 from ringlog.client.protocol.group_admin import DescribeGroupRequest
 from ringlog.client.protocol.messages import ApiKey, ListOffsetsPartition, ListOffsetsResult
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
@@ -50,7 +50,7 @@ def test_a_replay_has_the_settings_of_its_consumer_but_no_group() -> None:
     consumer = Consumer(
         group_id="g", fetch_min_bytes=7, fetch_max_bytes=9, bootstrap_servers="127.0.0.1:1"
     )
-    config = consumer._reader_config()
+    config = consumer._replay_config()
     assert (config.group, config.auto_offset_reset, config.fetch_max_bytes) == (None, "none", 9)
     assert config.fetch_min_bytes == 1, "replayed records already exist"
     consumer.close(0)
@@ -117,12 +117,12 @@ def test_lag_raises_if_a_partition_has_no_initial_offset(
     monkeypatch: pytest.MonkeyPatch, said: type[BrokerError], raised: type[Exception]
 ) -> None:
     world = World(partitions=2)
-    honest = world.broker._look
+    honest = world.broker._list_offset
 
     def find(row: ListOffsetsPartition) -> ListOffsetsResult:
         return ListOffsetsResult(-1, -1, said("away").info()) if row.partition else honest(row)
 
-    monkeypatch.setattr(world.broker, "_look", find)
+    monkeypatch.setattr(world.broker, "_list_offset", find)
     with world.broker, world.consumer() as consumer:
         with contextlib.suppress(PartitionDamaged):
             consumer.poll(FAR_S)
@@ -191,7 +191,7 @@ def test_health_reports_that_no_broker_is_connected(
     with world.broker, world.consumer() as consumer:
         assert consumer.poll(FAR_S)
         # Fetch health takes precedence, so a late fetch response would be reported instead.
-        monkeypatch.setattr("ringlog.client.consumer.core.PATIENCE_MS", 3_600_000)
-        monkeypatch.setattr(Session, "out_of_reach", NoBrokerReachable("all are gone"))
+        monkeypatch.setattr("ringlog.client.consumer.core.LEADER_CHECK_MS", 3_600_000)
+        monkeypatch.setattr(NetworkClient, "unreachable_error", NoBrokerReachable("all are gone"))
         health = consumer.health()
     assert (health.state, health.why) == ("waiting", "all are gone")

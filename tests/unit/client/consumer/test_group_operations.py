@@ -23,7 +23,7 @@ from ringlog.client.errors import (
 from ringlog.client.network import shutdown
 from ringlog.client.record import Record
 from tests.looped import looped
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.interruptions import interrupt_everywhere
 
 ZERO = TopicPartition("t", 0)
@@ -70,7 +70,7 @@ def test_commit_refused_for_one_partition_succeeds_for_the_others() -> None:
             consumer.commit({TopicPartition("t", 1): 50, ZERO: 7})
         assert consumer.committed("t", 0) == 7
         assert consumer._group is not None
-        assert consumer._group.core.holdings[ZERO].committed == 7
+        assert consumer._group.core.partitions[ZERO].committed == 7
 
 
 WRONG: dict[str, Callable[[Consumer, object], object]] = {
@@ -204,7 +204,7 @@ async def test_a_handler_that_exits_ends_the_run_of_an_async_consumer(world: Wor
 
     async def handler(record: Record) -> None:
         if record.offset == 9:
-            while not consumer._word.crowd:
+            while not consumer._condition.waiting_tasks:
                 await asyncio.sleep(0)
             consumer.ack(record)
             raise Ended
@@ -450,9 +450,9 @@ def test_reentrant_acknowledgements_are_deferred_and_reentrant_waits_are_rejecte
             assert consumer.ack(records[2])
             assert consumer.extend(records[3], 60_000)
             assert consumer.health().state == "ok"
-            assert {block.marks.count(0) for block in consumer._marks.partitions[ZERO].blocks} == {
-                4
-            }
+            assert {
+                block.marks.count(0) for block in consumer._in_flight.partitions[ZERO].blocks
+            } == {4}
             with pytest.raises(InvalidArgument, match="interrupted another call"):
                 consumer.commit()
         consumer.commit()
@@ -468,7 +468,7 @@ def test_close_from_an_interrupting_signal_handler_does_not_wait(
     assert consumer.ack(record)
     with consumer._changed:
         consumer.close()
-        (leaving,) = shutdown._leaving
+        (leaving,) = shutdown._background_closes
         assert not leaving.is_set()
     assert leaving.wait(FAR_S)
     with pytest.raises(ClientClosed):

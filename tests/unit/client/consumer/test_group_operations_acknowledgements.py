@@ -17,7 +17,7 @@ from ringlog.client.network import shutdown
 from ringlog.client.protocol.groups import FAILING, LEAVING, Acquired, AcquireResponse, Gap
 from ringlog.client.record import Record
 from tests.looped import looped
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.group.scripted_coordinator import UUID
 
 
@@ -121,7 +121,7 @@ def test_error_is_charged_only_if_the_record_is_known(world: World, most: int, p
 
     with pytest.raises(ValueError, match=str(most)):
         read()
-    assert world.goodbye() == ((LEAVING, {0: 2}) if most == 1 else (FAILING, {}))
+    assert world.leave_request() == ((LEAVING, {0: 2}) if most == 1 else (FAILING, {}))
 
 
 def test_thread_that_ends_without_closing_its_consumer_counts_as_failed(world: World) -> None:
@@ -146,7 +146,7 @@ def test_thread_that_ends_without_closing_its_consumer_counts_as_failed(world: W
     while world.coordinator.members:
         assert time.monotonic() < deadline
         time.sleep(0.005)
-    assert world.goodbye() == (LEAVING, {2: 2})
+    assert world.leave_request() == (LEAVING, {2: 2})
 
 
 def test_sys_exit_while_handling_an_error_counts_as_a_failure(world: World) -> None:
@@ -161,23 +161,23 @@ def test_sys_exit_while_handling_an_error_counts_as_a_failure(world: World) -> N
 
     with pytest.raises(SystemExit):
         read()
-    assert world.goodbye() == (LEAVING, {0: 2})
+    assert world.leave_request() == (LEAVING, {0: 2})
 
 
 def test_clean_exit_fails_no_record(world: World) -> None:
     """This covers returning, `sys.exit`, and an error raised before the consumer was created."""
     with pytest.raises(SystemExit), world.consumer() as consumer:
         sys.exit(len(consumer.poll(FAR_S)))
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
     with world.consumer() as consumer:
         assert consumer.poll(FAR_S)
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
     try:
         raise ValueError("before")
     except ValueError:
         with world.consumer() as consumer:
             assert consumer.poll(FAR_S)
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
 
 
 def test_undeserializable_record_fails_even_if_the_error_is_caught(
@@ -197,7 +197,7 @@ def test_undeserializable_record_fails_even_if_the_error_is_caught(
     with pytest.raises(DeserializationFailed), world.consumer(value_deserializer=strict) as one:
         one.run(lambda _: None)
     assert ledger.retries == {3: 3}
-    assert world.goodbye()[0] == LEAVING
+    assert world.leave_request()[0] == LEAVING
 
 
 def test_ack_policy_after_gives_a_batch_the_time_of_all_its_records(world: World) -> None:
@@ -233,20 +233,20 @@ def test_deserialization_error_is_raised_once_per_delivery_and_needs_an_ack(
         return value
 
     world.coordinator.settings.ack_timeout_ms = 250
-    spoiled: list[Record] = []
+    undecodable: list[Record] = []
     with world.consumer(value_deserializer=strict) as consumer:
-        while len(spoiled) < 3:
+        while len(undecodable) < 3:
             try:
                 for record in consumer.poll(FAR_S):
                     assert consumer.ack(record)
             except DeserializationFailed as error:
-                spoiled.append(error.record)
-                if len(spoiled) == 1:
+                undecodable.append(error.record)
+                if len(undecodable) == 1:
                     consumer.nack(error.record, delay_ms=0)
-        assert consumer.reject(spoiled[-1])
-        assert not consumer.ack(spoiled[-1])
+        assert consumer.reject(undecodable[-1])
+        assert not consumer.ack(undecodable[-1])
         consumer.commit()
-    assert [one.attempt for one in spoiled] == [1, 2, 3]
+    assert [one.attempt for one in undecodable] == [1, 2, 3]
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.parked) == (10, [3])
     assert set(ledger.acks.values()) == {1}
@@ -267,13 +267,13 @@ async def test_reentrant_acknowledgements_of_an_async_consumer_are_deferred(worl
     """This is the situation of a signal handler that was not registered with the event loop."""
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         records = await consumer.poll(FAR_S, 4)
-        with consumer._word:
+        with consumer._condition:
             assert consumer.nack(records[1], delay_ms=60_000, reason="later")
             assert consumer.ack(records[2])
             assert consumer.extend(records[3], 60_000)
             assert {
                 block.marks.count(0)
-                for block in next(iter(consumer._marks.partitions.values())).blocks
+                for block in next(iter(consumer._in_flight.partitions.values())).blocks
             } == {4}
         await consumer.commit()
         ledger = world.coordinator.ledger()
@@ -352,10 +352,10 @@ def test_handlers_are_ordered_by_the_raw_key(world: World, make: Callable[[bytes
     with world.consumer(key_deserializer=make) as consumer:
         consumer._run(consumer._do_fill())
         with consumer._changed:
-            turns = [consumer._ahead.next(None, bool, 0, in_sequence=False) for _ in range(3)]
-            for turn in filter(None, turns):
-                consumer._ahead.done(turn)
-    assert [turn.record.offset for turn in filter(None, turns)] == [0, 5]
+            turns = [consumer._prefetched.next(None, bool, 0, in_sequence=False) for _ in range(3)]
+            for job in filter(None, turns):
+                consumer._prefetched.done(job)
+    assert [job.record.offset for job in filter(None, turns)] == [0, 5]
 
 
 def test_shared_mode_rejects_every_seek_and_suggests_a_reset(world: World) -> None:

@@ -14,7 +14,7 @@ from ringlog.client.network import shutdown
 from ringlog.client.protocol.groups import FAILING, LEAVING
 from ringlog.client.record import Record
 from tests.looped import looped
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 
 
 def fail_with_the_first_of_two(consumer: Consumer) -> None:
@@ -22,7 +22,7 @@ def fail_with_the_first_of_two(consumer: Consumer) -> None:
     consumer.nack(first, reason="bad")
 
 
-def fail_behind_the_first_of_two(consumer: Consumer) -> None:
+def fail_after_the_first_of_two(consumer: Consumer) -> None:
     first, _ = consumer.poll(FAR_S, 2)
     consumer.ack(first)
 
@@ -38,7 +38,7 @@ def fail_with_the_second_and_leave_the_first(consumer: Consumer) -> None:
     ("work", "failed"),
     [
         (fail_with_the_first_of_two, {0: 2}),
-        (fail_behind_the_first_of_two, {}),
+        (fail_after_the_first_of_two, {}),
         (fail_with_the_second_and_leave_the_first, {1: 2}),
     ],
 )
@@ -54,7 +54,7 @@ def test_record_left_unacknowledged_is_only_a_suspect(
 
     with pytest.raises(ValueError, match="boom"):
         read()
-    assert world.goodbye() == (FAILING, failed)
+    assert world.leave_request() == (FAILING, failed)
 
 
 def end_program(consumer: Consumer, error: BaseException) -> None:
@@ -73,7 +73,7 @@ def test_main_thread_error_is_not_charged_to_another_threads_record(world: World
     polling.start()
     polling.join()
     end_program(consumer, ValueError("of the main thread"))
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
 
 
 def test_error_outside_run_is_not_charged_to_its_handlers(world: World) -> None:
@@ -94,7 +94,7 @@ def test_error_outside_run_is_not_charged_to_its_handlers(world: World) -> None:
     finally:
         goes_on.set()
         running.join()
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
 
 
 @looped
@@ -117,7 +117,7 @@ async def test_error_outside_run_is_not_charged_to_the_handlers_it_cancels(world
 
     with pytest.raises(ExceptionGroup):
         await work()
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
 
 
 @looped

@@ -13,10 +13,10 @@ import pytest
 from ringlog.client import AsyncConsumer, BatchProducer, Consumer, TopicPartition
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.group.io_driver import GroupAgent
-from ringlog.client.network.operations import Waits
+from ringlog.client.network.operations import Operation
 from ringlog.client.record import Record
 from tests.looped import looped
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.interruptions import interrupt_everywhere
 
 ZERO = TopicPartition("t", 0)
@@ -95,7 +95,7 @@ async def test_close_stores_acknowledgements_that_need_several_requests(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "ringlog.client.group.ack_batches.PORTION_BYTES", 500
+        "ringlog.client.group.ack_batches.CHUNK_BYTES", 500
     )  # fits one or two acknowledgements
     with world.consumer() as consumer:
         for record in consumer.poll(FAR_S):
@@ -155,21 +155,23 @@ async def test_refused_acknowledgements_are_reported_and_leave_time_to_leave_the
 ) -> None:
     world = World(partitions=2)
     world.broker.fill("t", 1, 10)
-    world.coordinator.untold = {0}
+    world.coordinator.busy_partitions = {0}
     deadlines: list[int] = []
     wait_until = GroupAgent.wait_until
 
-    def until_refused(group: GroupAgent, done: Callable[[], bool], until_ms: int) -> Waits[bool]:
+    def until_refused(
+        group: GroupAgent, done: Callable[[], bool], until_ms: int
+    ) -> Operation[bool]:
         """Time out as soon as everything that can be stored has been stored."""
         core = group.core
         deadlines.append(until_ms)
 
         def is_up() -> bool:
             is_stored = world.coordinator.ledger(1).committed == 10
-            return not core.member.is_gone and is_stored and core.line.trouble is not None
+            return not core.member.is_gone and is_stored and core.coordinator.last_error is not None
 
         yield from wait_until(group, lambda: done() or is_up(), until_ms)
-        core.line.trouble = None  # as a response for another partition would
+        core.coordinator.last_error = None  # as a response for another partition would
         return done()
 
     async def call(result: Any) -> Any:
@@ -194,19 +196,19 @@ async def test_refused_acknowledgements_are_reported_and_leave_time_to_leave_the
 @pytest.mark.parametrize("kind", ["member", "reader", "producer"])
 def test_reentrant_close_does_not_wait_for_the_outer_close(world: World, kind: str) -> None:
     """`timeout` causes this by sending SIGTERM to both its child and the process group."""
-    made: list[Consumer | BatchProducer] = []
+    deserialized: list[Consumer | BatchProducer] = []
     address = world.broker.address
 
     def begin() -> None:
         if kind == "producer":
-            made[:] = [producer := BatchProducer(address)]
+            deserialized[:] = [producer := BatchProducer(address)]
             producer.send("t", b"x")
         else:
             group_id = "g" if kind == "member" else None
-            made[:] = [Consumer("t", bootstrap_servers=address, group_id=group_id)]
+            deserialized[:] = [Consumer("t", bootstrap_servers=address, group_id=group_id)]
 
     def close() -> None:
-        made[0].close(600)
+        deserialized[0].close(600)
 
     assert interrupt_everywhere(close, close, begin=begin) > 20
     assert not world.coordinator.members

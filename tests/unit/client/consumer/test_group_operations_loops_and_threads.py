@@ -12,7 +12,7 @@ from ringlog.client.consumer import group_operations
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.groups import LEAVING
 from ringlog.client.record import Record
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 
 
 def member(world: World) -> AsyncConsumer:
@@ -84,7 +84,7 @@ def test_repeatedly_cancelled_close_still_flushes_and_leaves(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An anyio cancel scope cancels every await in this way."""
-    monkeypatch.setattr(group_operations, "LAST_WORD_MS", FAR_S * 1000)
+    monkeypatch.setattr(group_operations, "LEAVE_GRACE_MS", FAR_S * 1000)
 
     async def main() -> None:
         consumer = member(world)
@@ -97,4 +97,4 @@ def test_repeatedly_cancelled_close_still_flushes_and_leaves(
 
     asyncio.run(main())
     assert world.coordinator.ledger().committed == 3
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})

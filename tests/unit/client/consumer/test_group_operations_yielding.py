@@ -10,11 +10,11 @@ import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncConsumer
 from ringlog.client.aio.io_loop import CONNECTING_S, AsyncClient
-from ringlog.client.aio.waiting import TURN_S
-from ringlog.client.network.dial import Progress
+from ringlog.client.aio.waiting import YIELD_INTERVAL_S
+from ringlog.client.network.probe import ProbeState
 from ringlog.client.runtime.config import ClientConfig
 from tests.looped import looped
-from tests.unit.client.group.calls_world import World
+from tests.unit.client.group.consumer_world import World
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -30,7 +30,7 @@ class Work:
         self._in_a_row += 1
         self.most_in_a_row = max(self.most_in_a_row, self._in_a_row)
         asyncio.get_running_loop().call_soon(setattr, self, "_in_a_row", 0)
-        time.sleep(TURN_S * 1.1)
+        time.sleep(YIELD_INTERVAL_S * 1.1)
 
 
 @pytest.mark.parametrize("way", ["alone", "in a group", "replay"])
@@ -71,7 +71,7 @@ async def test_producer_yields_to_the_loop_after_a_few_slow_records(
 async def test_producer_returns_to_the_fast_path_when_work_is_fast_again(world: World) -> None:
     async with AsyncBatchProducer(world.broker.address, linger_ms=60_000) as producer:
         await producer.send("t", b"slow")
-        producer._turn_s = float("inf")
+        producer._next_yield_s = float("inf")
         await producer.send("t", b"quick")
         assert producer._plain_type is bytes
 
@@ -84,12 +84,12 @@ async def test_pending_connection_gets_several_loop_iterations_after_slow_work(
 ) -> None:
     client, sleep = AsyncClient(ClientConfig(("a:1",))), AsyncMock(wraps=asyncio.sleep)
     if is_connecting:
-        client._probes["a:1"] = Progress()
+        client._probes["a:1"] = ProbeState()
     monkeypatch.setattr(asyncio, "sleep", sleep)
     monkeypatch.setattr("ringlog.client.aio.io_loop.clock_s", iter([0, 0, 60, 60]).__next__)
-    await client.let_others_run()
+    await client.yield_to_loop()
     if not blocks:
         await asyncio.sleep(0)
-    await client.let_others_run()
+    await client.yield_to_loop()
     pauses = [call.args[0] for call in sleep.await_args_list if call.args[0]]
     assert pauses == ([CONNECTING_S] if is_connecting and blocks else [])

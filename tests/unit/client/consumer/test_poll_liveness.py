@@ -9,10 +9,10 @@ from typing import TypeVar, cast
 import pytest
 
 from ringlog.client.consumer import poll_liveness
-from ringlog.client.consumer.poll_liveness import Presence
+from ringlog.client.consumer.poll_liveness import PollLiveness
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.group.health import health_in_group
-from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.health import Health
 from ringlog.client.protocol.groups import FAILING, LEAVING, GroupHeartbeatRequest
 from ringlog.client.record import Record
@@ -29,22 +29,24 @@ class Watched:
     def __init__(self) -> None:
         self.world, self.client = joined(ack_timeout_ms=TIME_MS)
         agent = SimpleNamespace(changed=contextlib.nullcontext(), wake=lambda: None)
-        self.presence = Presence(self.client.core, self.client.ahead, cast("FetchAgent", agent))
-        turn = self.client.turn
+        self.presence = PollLiveness(
+            self.client.core, self.client.prefetched, cast("FetchAgent", agent)
+        )
+        step = self.client.turn
 
         def turn_both() -> bool:
-            self.presence.turn(self.world.now_ms)
-            return turn()
+            self.presence.tick(self.world.now_ms)
+            return step()
 
         self.client.turn = turn_both  # type: ignore[method-assign]  # run both, as the I/O thread does
 
     def poll(self, most: int = 1) -> list[Record]:
-        held = self.client.core.held
+        in_flight = self.client.core.in_flight
         with self.presence:
-            held.listing = listing = Listing(self.world.now_ms)
+            in_flight.poll_batch = poll_batch = PollBatch(self.world.now_ms)
             records = self.client.take(most)
-            held.listing = None
-        listing.is_single = len(records) == 1
+            in_flight.poll_batch = None
+        poll_batch.is_single = len(records) == 1
         return records
 
     def is_in(self, after_ms: int) -> bool:
@@ -52,16 +54,16 @@ class Watched:
         return bool(self.world.coordinator.members)
 
     def goodbyes(self) -> list[int]:
-        heard = self.world.coordinator.heard
+        heard = self.world.coordinator.requests
         epochs = [one.member_epoch for one in heard if isinstance(one, GroupHeartbeatRequest)]
         return [epoch for epoch in epochs if epoch in {LEAVING, FAILING}]
 
 
 @pytest.fixture
 def watched(monkeypatch: pytest.MonkeyPatch) -> Watched:
-    made = Watched()
-    monkeypatch.setattr(poll_liveness, "monotonic_ms", lambda: made.world.now_ms)
-    return made
+    deserialized = Watched()
+    monkeypatch.setattr(poll_liveness, "monotonic_ms", lambda: deserialized.world.now_ms)
+    return deserialized
 
 
 def in_thread(call: Callable[[], T]) -> T:
@@ -122,8 +124,8 @@ def test_acks_and_extensions_from_other_threads_keep_the_member_in(watched: Watc
     for record in (first, second):
         assert watched.is_in(TIME_MS - 100)
         watched.client.ack(record)
-    held = watched.client.core.held
-    assert held.extend(third, watched.world.now_ms, 3 * TIME_MS)
+    in_flight = watched.client.core.in_flight
+    assert in_flight.extend(third, watched.world.now_ms, 3 * TIME_MS)
     assert watched.is_in(3 * TIME_MS - 100)
     assert not watched.is_in(200)
 
@@ -159,9 +161,9 @@ def test_successive_threads_are_recognized_even_if_the_first_gap_was_too_long(
 def test_batch_acked_as_a_whole_gets_the_time_of_all_its_records(watched: Watched) -> None:
     def poll_list() -> None:
         assert len(watched.poll(4)) == 4
-        (block,) = watched.client.core.held.partitions[ZERO].blocks
-        assert block.listing is not None
-        block.listing.since_ms += 3 * TIME_MS  # as `Group.poll` does for such batches
+        (block,) = watched.client.core.in_flight.partitions[ZERO].blocks
+        assert block.poll_batch is not None
+        block.poll_batch.since_ms += 3 * TIME_MS  # as `Group.poll` does for such batches
 
     in_thread(poll_list)
     assert watched.is_in(4 * TIME_MS - 100)

@@ -8,10 +8,10 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from ringlog.client.consumer.poller import GroupSide, Poller
+from ringlog.client.consumer.poller import GroupHooks, Poller
 from ringlog.client.consumer.record_decoder import Sink
 from ringlog.client.errors import ClientClosed, DeserializationFailed, PartitionDamaged
-from ringlog.client.fetch.fetcher import BehindEnd, Lost
+from ringlog.client.fetch.fetcher import BeyondEnd, Lost
 from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.client.runtime.signal_safe import Monitor
 from ringlog.storage.types import TopicPartition
@@ -38,7 +38,10 @@ class PollerWorld(AgentWorld):
         self.run()
 
     def poll(self, most: int = 500, wait_ms: int = 0) -> list[int]:
-        return [one.offset for one in self.go(self.poller.poll(most, monotonic_ms() + wait_ms))]
+        return [
+            one.offset
+            for one in self.run_operation(self.poller.poll(most, monotonic_ms() + wait_ms))
+        ]
 
 
 def test_buffered_records_return_at_once_and_a_timeout_returns_none() -> None:
@@ -50,8 +53,8 @@ def test_buffered_records_return_at_once_and_a_timeout_returns_none() -> None:
 
 def test_group_learns_how_long_an_empty_poll_waited() -> None:
     world = PollerWorld()
-    group = world.poller.group = create_autospec(GroupSide, instance=True)
-    group.attention = group.is_idle = False
+    group = world.poller.group = create_autospec(GroupHooks, instance=True)
+    group.has_events = group.is_idle = False
     assert world.poll()
     group.waited.assert_not_called()
     assert world.poll(wait_ms=200) == []
@@ -107,7 +110,7 @@ def test_last_record_time_changes_only_with_records() -> None:
 
 def test_error_is_raised_only_when_no_record_precedes_it() -> None:
     world = PollerWorld()
-    world.slot().halt(PartitionDamaged("bad"))
+    world.partition_state().halt(PartitionDamaged("bad"))
     assert len(world.poll()) == 10
     with pytest.raises(PartitionDamaged):
         world.poll()
@@ -142,7 +145,7 @@ def test_close_from_a_callback_is_noticed_before_waiting() -> None:
 
     world = PollerWorld(on_lost=close)
     world.poll()
-    world.fetcher.lost.append(Lost(world.place(), 0, 5))
+    world.fetcher.lost.append(Lost(world.topic_partition(), 0, 5))
     with pytest.raises(ClientClosed):
         world.poll(wait_ms=FAR_S * 1000)
 
@@ -166,11 +169,11 @@ def test_records_arriving_just_after_an_empty_take_are_noticed_before_waiting(
 
 def test_fill_prefetches_records_once() -> None:
     world = PollerWorld()
-    world.go(world.poller.fill(monotonic_ms()))
-    world.go(world.poller.fill(monotonic_ms()))
-    assert world.poller.ahead.first_of(world.place()) == 0
-    assert world.slot().position == 10
-    assert world.poller.ahead.pop().offset == 0
+    world.run_operation(world.poller.fill(monotonic_ms()))
+    world.run_operation(world.poller.fill(monotonic_ms()))
+    assert world.poller.prefetched.first_offset(world.topic_partition()) == 0
+    assert world.partition_state().position == 10
+    assert world.poller.prefetched.pop().offset == 0
     assert world.poll(3) == [1, 2, 3]
     assert world.poll() == [4, 5, 6, 7, 8, 9]
 
@@ -179,17 +182,17 @@ def test_fill_takes_nothing_while_records_are_prefetched() -> None:
     world = PollerWorld()
     world.leader.append(0, 1_000)
     world.run()
-    world.go(world.poller.fill(monotonic_ms()))
-    assert world.slot().position == 500
-    world.go(world.poller.fill(monotonic_ms()))
-    assert world.slot().position == 500
+    world.run_operation(world.poller.fill(monotonic_ms()))
+    assert world.partition_state().position == 500
+    world.run_operation(world.poller.fill(monotonic_ms()))
+    assert world.partition_state().position == 500
 
 
 def test_fill_returns_on_timeout() -> None:
     world = PollerWorld()
     world.poll()
-    world.go(world.poller.fill(monotonic_ms()))
-    assert not world.poller.ahead
+    world.run_operation(world.poller.fill(monotonic_ms()))
+    assert not world.poller.prefetched
 
 
 # -- Events ----------------------------------------------------------------------------------
@@ -203,7 +206,7 @@ def test_lost_ranges_are_reported_before_records_and_survive_a_callback_error() 
         raise RuntimeError("no")
 
     world = PollerWorld(on_lost=on_lost)
-    events = [Lost(world.place(), 0, 5), Lost(world.place(), 7, 9)]
+    events = [Lost(world.topic_partition(), 0, 5), Lost(world.topic_partition(), 7, 9)]
     world.fetcher.lost += events
     for count in (1, 2):
         with pytest.raises(RuntimeError, match="no"):
@@ -214,20 +217,20 @@ def test_lost_ranges_are_reported_before_records_and_survive_a_callback_error() 
 
 def test_added_partitions_are_reported_once_or_dropped_without_a_callback() -> None:
     world = PollerWorld()
-    world.agent.gained = [world.place(7)]
+    world.agent.new_partitions = [world.topic_partition(7)]
     world.poll()
     told: list[list[TopicPartition]] = []
     world.poller.on_assign = told.append
     world.poll()
-    world.agent.gained = [world.place(8), world.place(9)]
+    world.agent.new_partitions = [world.topic_partition(8), world.topic_partition(9)]
     world.poll()
-    assert told == [[world.place(8), world.place(9)]]
+    assert told == [[world.topic_partition(8), world.topic_partition(9)]]
 
 
 def test_a_callback_may_poll() -> None:
     inner: list[int] = []
     world = PollerWorld(on_lost=lambda _event: inner.extend(world.poll(4)))
-    world.fetcher.lost.append(Lost(world.place(), 0, 5))
+    world.fetcher.lost.append(Lost(world.topic_partition(), 0, 5))
     assert world.poll() == [4, 5, 6, 7, 8, 9]
     assert inner == [0, 1, 2, 3]
 
@@ -236,7 +239,7 @@ def test_an_event_alone_does_not_end_the_wait() -> None:
     told: list[Lost] = []
     world = PollerWorld(on_lost=told.append)
     world.poll()
-    world.fetcher.lost.append(Lost(world.place(), 0, 5))
+    world.fetcher.lost.append(Lost(world.topic_partition(), 0, 5))
     world.leader.append(0, 1)
     later = threading.Timer(0.01, world.run)
     later.start()
@@ -247,7 +250,10 @@ def test_an_event_alone_does_not_end_the_wait() -> None:
 
 def test_without_a_callback_a_lost_range_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     world = PollerWorld()
-    world.fetcher.lost += [Lost(world.place(), 3, 7), BehindEnd(world.place(), 90, 10)]
+    world.fetcher.lost += [
+        Lost(world.topic_partition(), 3, 7),
+        BeyondEnd(world.topic_partition(), 90, 10),
+    ]
     with caplog.at_level(logging.WARNING):
         world.poll()
     assert [one.getMessage() for one in caplog.records] == [
@@ -322,9 +328,9 @@ def test_threads_that_poll_and_iterate_get_each_record_once() -> None:
     def iterate() -> None:
         while len(seen) < 3_010:
             try:
-                seen.append(world.poller.ahead.pop().offset)
+                seen.append(world.poller.prefetched.pop().offset)
             except IndexError:
-                world.go(world.poller.fill(monotonic_ms() + 1))
+                world.run_operation(world.poller.fill(monotonic_ms() + 1))
 
     threads = [threading.Thread(target=work) for work in (poll, iterate, poll, iterate)]
     for thread in threads:

@@ -9,7 +9,7 @@ import pytest
 from ringlog.client import Consumer, TopicPartition
 from ringlog.client.errors import InvalidArgument, UnknownPartition
 from ringlog.client.runtime.signal_safe import Monitor
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 T = TopicPartition("t", 0)
@@ -24,7 +24,7 @@ def consumer() -> Iterator[Consumer]:
             "t", bootstrap_servers=broker.address, auto_offset_reset="earliest"
         ) as running:
             assert next(iter(running)).offset == 0
-            assert running._ahead
+            assert running._prefetched
             yield running
 
 
@@ -35,7 +35,7 @@ def test_position_does_not_pass_prefetched_records(consumer: Consumer) -> None:
 
 def test_seek_drops_prefetched_records(consumer: Consumer) -> None:
     consumer.seek("t", 0, 7)
-    assert not consumer._ahead
+    assert not consumer._prefetched
     assert next(iter(consumer)).offset == 7
     consumer.seek_to_beginning()
     assert next(iter(consumer)).offset == 0

@@ -7,7 +7,11 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from ringlog.client.consumer.record_decoder import MAX_LEFT, UNPACKED_BYTES, HandOut
+from ringlog.client.consumer.record_decoder import (
+    MAX_DECODED_BATCHES,
+    UNPACKED_BYTES,
+    RecordDecoder,
+)
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
 from ringlog.client.fetch.partition_state import Chunk
 from ringlog.client.protocol.messages import FetchResult
@@ -23,51 +27,53 @@ def filled(partitions: int = 1, records: int = 10, **settings: object) -> FetchW
     for number in range(partitions):
         world.leader.append(number, records)
     world.assign(*range(partitions))
-    world.go_on()
+    world.exchange()
     return world
 
 
 def test_records_are_decoded_completely_and_advance_the_position() -> None:
     world = FetchWorld()
     world.assign(0)
-    world.go_on(1)
+    world.exchange(1)
     data = encode_batch([b"v"], keys=[b"k"], headers=[[("h", b"1")]], timestamps=7)
-    world.reply(world.one(), fetched(FetchResult(1, 0, 0), frames=[data]))
+    world.reply(world.only_request(), fetched(FetchResult(1, 0, 0), frames=[data]))
     assert world.take() == [Record("t", 0, 0, 7, b"k", b"v", (("h", b"1"),))]
-    assert world.slot().position == 1
+    assert world.partition_state().position == 1
     assert world.fetcher.buffered_bytes == 0
 
 
 def test_take_limits_the_bytes_it_decompresses() -> None:
     world = FetchWorld()
     world.assign(0)
-    world.go_on(1)
+    world.exchange(1)
     value = random.Random(0).randbytes(1024) * (UNPACKED_BYTES // 4096)
     data = b"".join(encode_batch([value], base_offset=at, compression="lz4") for at in range(6))
-    world.reply(world.one(), fetched(FetchResult(6, 0, 0), frames=[data]))
+    world.reply(world.only_request(), fetched(FetchResult(6, 0, 0), frames=[data]))
     assert [world.offsets(), world.offsets()] == [[0, 1, 2, 3], [4, 5]]
 
 
 def test_batch_can_be_delivered_in_parts() -> None:
     world = filled()
     for first in (0, 4, 8):
-        assert world.slot().position == first
+        assert world.partition_state().position == first
         offsets = world.offsets(4)
         assert offsets == list(range(first, min(first + 4, 10)))
-    assert world.slot().position == 10
+    assert world.partition_state().position == 10
     assert world.take() == []
 
 
 def test_decoded_batches_are_limited_and_partitions_still_get_equal_shares() -> None:
-    count = MAX_LEFT + 3
+    count = MAX_DECODED_BATCHES + 3
     world = filled(count, 20)
     had, most_left = [0] * count, 0
     for _ in range(count * 10):
         had[world.take(2)[0].partition] += 2
-        slots = world.fetcher.slots.values()
-        most_left = max(most_left, sum(bool(one.chunks and one.chunks[0].batch) for one in slots))
-        assert len(set(had[:MAX_LEFT])) <= 2
-    assert most_left == MAX_LEFT + 1
+        fetch_states = world.fetcher.states.values()
+        most_left = max(
+            most_left, sum(bool(one.chunks and one.chunks[0].batch) for one in fetch_states)
+        )
+        assert len(set(had[:MAX_DECODED_BATCHES])) <= 2
+    assert most_left == MAX_DECODED_BATCHES + 1
     assert had == [20] * count
 
 
@@ -80,7 +86,7 @@ def test_partition_with_large_batches_gets_no_larger_share(
     for _ in range(200):
         world.leader.append(1, 1)
     world.assign(0, 1)
-    world.go_on()
+    world.exchange()
     had = [0, 0]
     while had[1] < 200:
         for one in world.take(most):
@@ -102,7 +108,7 @@ def test_one_take_spans_batches_and_partitions() -> None:
         world.leader.append(number, 3)
         world.leader.append(number, 2)
     world.assign(0, 1)
-    world.go_on()
+    world.exchange()
     assert [(one.partition, one.offset) for one in world.take(7)] == [
         *((0, offset) for offset in range(3)),
         *((1, offset) for offset in range(3)),
@@ -112,8 +118,8 @@ def test_one_take_spans_batches_and_partitions() -> None:
 
 def test_records_below_the_offset_asked_for_are_left_out() -> None:
     world = filled()
-    world.fetcher.seek(world.slot(), 6)
-    world.go_on(1)
+    world.fetcher.seek(world.partition_state(), 6)
+    world.exchange(1)
     assert world.offsets() == [6, 7, 8, 9]
 
 
@@ -127,12 +133,12 @@ def changed(batch: bytes, **fields: int) -> bytes:
 def test_batch_without_deliverable_records_is_skipped() -> None:
     world = FetchWorld()
     world.assign(0)
-    world.fetcher.seek(world.slot(), 4)
+    world.fetcher.seek(world.partition_state(), 4)
     # A compacted batch: its header ends at offset 7, but only offset 3 remains.
     data = changed(encode_batch([b"a"], base_offset=3), last_offset_delta=4)
-    world.reply(world.one(), fetched(FetchResult(9, 0, 0), frames=[data]))
+    world.reply(world.only_request(), fetched(FetchResult(9, 0, 0), frames=[data]))
     assert world.take() == []
-    assert world.slot().position == 8
+    assert world.partition_state().position == 8
     assert world.fetcher.buffered_bytes == 0
 
 
@@ -145,7 +151,7 @@ def corrupt(number: int = 0) -> FetchWorld:
     base, count, good = world.leader.batches[number][1]
     world.leader.batches[number][1] = base, count, good[:-2] + bytes([good[-2] ^ 1]) + good[-1:]
     world.assign(0, 1)
-    world.go_on()
+    world.exchange()
     return world
 
 
@@ -159,15 +165,15 @@ def test_a_corrupt_batch_halts_its_partition_before_any_of_its_records() -> None
     assert "CRC-32C" in error.cause
     assert error.hint.startswith("nothing of it was handed out: seek there to read it again")
     assert error.__cause__ is not None
-    assert world.slot().position == 3
+    assert world.partition_state().position == 3
 
 
 def test_error_names_a_missing_codec() -> None:
     world = FetchWorld()
     world.assign(0)
-    world.go_on(1)
+    world.exchange(1)
     data = changed(encode_batch([b"v"]), attributes=2)
-    world.reply(world.one(), fetched(FetchResult(1, 0, 0), frames=[data]))
+    world.reply(world.only_request(), fetched(FetchResult(1, 0, 0), frames=[data]))
     assert world.take() == []
     error = world.fetcher.take_error()
     assert isinstance(error, CorruptRecord)
@@ -204,9 +210,9 @@ def test_deserializer_error_repeats_until_a_seek() -> None:
         assert caught.value.record.value == b"0:3"
         assert caught.value.hint.startswith("seek to offset 4 to skip it")
         assert isinstance(caught.value.__cause__, ValueError)
-        assert world.slot().position == 3
-    world.fetcher.seek(world.slot(), 4)
-    world.go_on(1)
+        assert world.partition_state().position == 3
+    world.fetcher.seek(world.partition_state(), 4)
+    world.exchange(1)
     assert world.offsets() == [4, 5, 6, 7, 8, 9]
 
 
@@ -225,7 +231,7 @@ def test_key_deserializer_error_behaves_like_a_value_error() -> None:
     world = FetchWorld(key=picky(b""))
     world.leader.append(0, 1)
     world.assign(0)
-    world.go_on()
+    world.exchange()
     with pytest.raises(DeserializationFailed, match="AssertionError"):
         world.take()
 
@@ -244,21 +250,21 @@ def meddling(act: Callable[[FetchWorld], object]) -> FetchWorld:
 
 
 def test_a_seek_by_a_deserializer_is_not_undone() -> None:
-    world = meddling(lambda world: world.fetcher.seek(world.slot(), 7))
+    world = meddling(lambda world: world.fetcher.seek(world.partition_state(), 7))
     assert world.take() == []
-    assert world.slot().position == 7
-    world.go_on(1)
+    assert world.partition_state().position == 7
+    world.exchange(1)
     assert world.offsets() == [7, 8, 9]
 
 
 def test_a_pause_by_a_deserializer_holds_the_record_back() -> None:
     def pause(world: FetchWorld) -> None:
-        world.slot().paused = True
+        world.partition_state().paused = True
 
     world = meddling(pause)
     assert world.take() == []
-    assert world.slot().position == 0
-    world.slot().paused = False
+    assert world.partition_state().position == 0
+    world.partition_state().paused = False
     assert world.offsets() == list(range(10))
 
 
@@ -283,16 +289,16 @@ def test_a_seek_while_a_corrupt_batch_is_decoded_wins() -> None:
         def __enter__(self) -> None:
             self.entries += 1
             if self.entries == 2:
-                world.fetcher.seek(world.slot(0), 0)
+                world.fetcher.seek(world.partition_state(0), 0)
 
         def __exit__(self, *_: object) -> None:
             return
 
-    world.slot(1).paused = True
-    hand_out = HandOut(world.fetcher, Seeking(), None, None)
+    world.partition_state(1).paused = True
+    hand_out = RecordDecoder(world.fetcher, Seeking(), None, None)
     assert hand_out.take(10, list[Record]().extend) == 0
     assert world.fetcher.take_error() is None
-    assert world.slot(0).position == 0
+    assert world.partition_state(0).position == 0
 
 
 def test_the_lock_is_not_held_while_a_deserializer_runs() -> None:
@@ -306,7 +312,7 @@ def test_the_lock_is_not_held_while_a_deserializer_runs() -> None:
             held[0] -= 1
 
     world = filled()
-    hand_out = HandOut(
+    hand_out = RecordDecoder(
         world.fetcher, Counting(), None, lambda _value: during.add(("deserialize", held[0]))
     )
     assert hand_out.take(10, lambda _records: during.add(("sink", held[0]))) == 10
@@ -316,8 +322,8 @@ def test_the_lock_is_not_held_while_a_deserializer_runs() -> None:
 def test_partly_consumed_batch_is_dropped_after_a_seek() -> None:
     world = filled(2)
     world.take(3)
-    world.fetcher.seek(world.slot(0), 9)
-    world.go_on(1)
+    world.fetcher.seek(world.partition_state(0), 9)
+    world.exchange(1)
     assert sorted((one.partition, one.offset) for one in world.take()) == [
         (0, 9),
         *((1, offset) for offset in range(10)),
@@ -335,25 +341,28 @@ def test_chunk_of_an_unassigned_partition_is_not_touched() -> None:
 
 
 def test_few_compressed_batches_stay_decoded_for_suspended_partitions() -> None:
-    numbers = range(3 * MAX_LEFT)
+    numbers = range(3 * MAX_DECODED_BATCHES)
     world = FetchWorld(len(numbers))
     world.assign(*numbers)
-    world.go_on(1)
+    world.exchange(1)
     data = b"".join(
         encode_batch([b"v" * 99] * 3, base_offset=at, compression="lz4") for at in (0, 3)
     )
-    while due := [one for one in world.ask() if not one.slots[0].chunks]:
+    while due := [one for one in world.due_requests() if not one.states[0].chunks]:
         for request in due:
-            rows = [FetchResult(6, 0, 0)] * len(request.slots)
+            rows = [FetchResult(6, 0, 0)] * len(request.states)
             world.reply(request, fetched(*rows, frames=[data]))
-    slots = [world.slot(number) for number in numbers]
+    fetch_states = [world.partition_state(number) for number in numbers]
     for count in 2, 1, 1:  # stop inside a batch, at its end, and inside the next
-        for slot in slots:
-            for other in slots:
-                other.paused = other is not slot
-            first = slot.position
+        for fetch_state in fetch_states:
+            for other in fetch_states:
+                other.paused = other is not fetch_state
+            first = fetch_state.position
             assert world.offsets(count) == list(range(first, first + count))
-        assert sum(bool(slot.chunks[0].batch) for slot in slots) == MAX_LEFT + 1
-    for slot in slots:
-        slot.paused = False
-    assert sorted(world.offsets()) == [4] * len(slots) + [5] * len(slots)
+        assert (
+            sum(bool(fetch_state.chunks[0].batch) for fetch_state in fetch_states)
+            == MAX_DECODED_BATCHES + 1
+        )
+    for fetch_state in fetch_states:
+        fetch_state.paused = False
+    assert sorted(world.offsets()) == [4] * len(fetch_states) + [5] * len(fetch_states)

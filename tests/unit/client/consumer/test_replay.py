@@ -5,7 +5,7 @@ from typing import cast
 
 import pytest
 
-from ringlog.client.consumer.core import Reader
+from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.replay import Bound, Replay
 from ringlog.client.errors import (
     CorruptRecord,
@@ -16,7 +16,7 @@ from ringlog.client.errors import (
     RinglogError,
 )
 from ringlog.client.health import Health
-from ringlog.client.network.operations import T, Waits
+from ringlog.client.network.operations import Operation, T
 from ringlog.client.protocol.messages import LATEST
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -44,12 +44,12 @@ class ListReader:
     def __exit__(self, *_: object) -> None:
         self.closed = True
 
-    def _learn(self, topics: list[str]) -> Waits[list[TopicPartition]]:
+    def _learn(self, topics: list[str]) -> Operation[list[TopicPartition]]:
         yield from ()
         assert topics == ["t"]
         return [TopicPartition("t", 1), TopicPartition("t", 0)]
 
-    def _do_assign(self, _partitions: object) -> Waits[None]:
+    def _do_assign(self, _partitions: object) -> Operation[None]:
         yield from ()
 
     def _known_positions(self) -> dict[TopicPartition, int]:
@@ -57,14 +57,14 @@ class ListReader:
 
     def _do_find_each(
         self, partitions: Iterable[TopicPartition], target: int
-    ) -> Waits[dict[TopicPartition, int]]:
+    ) -> Operation[dict[TopicPartition, int]]:
         yield from ()
         found = self.tops if target == LATEST else self.starts
         return {one: found[one.partition] for one in partitions}
 
     def _do_find_times(
         self, times: Mapping[TopicPartition, int]
-    ) -> Waits[dict[TopicPartition, int | None]]:
+    ) -> Operation[dict[TopicPartition, int | None]]:
         yield from ()
         found: dict[TopicPartition, int | None] = {}
         for one, time_ms in times.items():
@@ -75,7 +75,7 @@ class ListReader:
     def seek(self, _topic: str, partition: int, offset: int) -> None:
         self.positions[partition] = offset
 
-    def _do_position(self, _topic: str, partition: int) -> Waits[int]:
+    def _do_position(self, _topic: str, partition: int) -> Operation[int]:
         yield from ()
         return self.positions[partition]
 
@@ -88,7 +88,7 @@ class ListReader:
     def health(self) -> Health:
         return Health("waiting", 0, "t-0: nobody leads it", "")
 
-    def _do_poll(self, _timeout: float, _most: int) -> Waits[list[Record]]:
+    def _do_poll(self, _timeout: float, _most: int) -> Operation[list[Record]]:
         yield from ()
         self.polls += 1
         for number in {0, 1} - self.paused:
@@ -109,17 +109,17 @@ def replay(
     start: Bound = None, end: Bound = None, *, reader: ListReader | None = None
 ) -> Generator[Record, None, None]:
     """Run a replay the way `Consumer.replay` does."""
-    return drive(Replay("t", start, end, patience_ms=3_000), reader or ListReader())
+    return drive(Replay("t", start, end, timeout_ms=3_000), reader or ListReader())
 
 
 def drive(replay: Replay, reader: ListReader) -> Generator[Record, None, None]:
     with reader:
-        done(replay.begin(cast("Reader", reader)))
-        while (records := done(replay.go_on(cast("Reader", reader)))) is not None:
+        done(replay.begin(cast("ConsumerCore", reader)))
+        while (records := done(replay.next_records(cast("ConsumerCore", reader)))) is not None:
             yield from records
 
 
-def done(call: Waits[T]) -> T:
+def done(call: Operation[T]) -> T:
     """Run an operation that never waits, and return its result."""
     try:
         next(call)
@@ -256,10 +256,10 @@ def test_each_record_restarts_the_progress_timeout() -> None:
     ],
 )
 def test_seek_hint_is_rewritten_in_terms_of_start(error: RinglogError, advice: str) -> None:
-    replay, cause = Replay("t", {0: 7}, {0: 4}, patience_ms=1), ValueError()
-    reader = cast("Reader", ListReader())
+    replay, cause = Replay("t", {0: 7}, {0: 4}, timeout_ms=1), ValueError()
+    reader = cast("ConsumerCore", ListReader())
     done(replay.begin(reader))
-    with pytest.raises(type(error)) as raised, replay._pointing_at_start(reader):
+    with pytest.raises(type(error)) as raised, replay._rewriting_hints(reader):
         raise error from cause
     assert advice in raised.value.hint
     assert raised.value.__cause__ is cause

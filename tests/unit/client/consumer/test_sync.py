@@ -323,9 +323,9 @@ def test_lag_is_measured_from_the_delivered_position(broker: ScriptedBroker) -> 
 def test_lag_does_not_omit_a_partition_without_a_position(broker: ScriptedBroker) -> None:
     with reading(broker, "two") as consumer:
         with consumer._changed:
-            slot = consumer._fetcher.slots[ONE]
-            consumer._fetcher.look_for(slot, 0)
-            slot.halt(PartitionDamaged("bad"))
+            fetch_state = consumer._fetcher.states[ONE]
+            consumer._fetcher.seek_to_target(fetch_state, 0)
+            fetch_state.halt(PartitionDamaged("bad"))
         with pytest.raises(PartitionDamaged, match="the lag of two-1 is not known: bad"):
             consumer.lag()
         with pytest.raises(PartitionDamaged):
@@ -446,17 +446,17 @@ def test_health_names_the_problem(broker: ScriptedBroker) -> None:
 def test_forked_child_is_refused_and_the_parent_continues(broker: ScriptedBroker) -> None:
     with reading(broker, "t") as consumer:
         take(consumer, 1)
-        held, done = threading.Event(), threading.Event()
+        in_flight, done = threading.Event(), threading.Event()
 
         def hold() -> None:
             with consumer._changed, consumer._poller._taking:
-                held.set()
+                in_flight.set()
                 done.wait(FAR_S)
 
         # In the child, these locks are held by a thread that does not exist.
         holder = threading.Thread(target=hold)
         holder.start()
-        held.wait(FAR_S)
+        in_flight.wait(FAR_S)
         child = os.fork()
         if child == 0:
             signal.alarm(10)

@@ -7,19 +7,19 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.client.consumer.scheduler import Crew
+from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from ringlog.client.runtime.signal_safe import Monitor
-from tests.unit.client.group.crew_world import Ready, record
+from tests.unit.client.group.scheduler_world import PrefetchedRecords, record
 
 FAR_S = 20
 
 
-class Judge:
+class RecordingConsumer:
     def __init__(self) -> None:
         self.said: list[tuple[str, int, object]] = []
         self.counts = True
@@ -34,29 +34,34 @@ class Judge:
 
 
 def handle_all(
-    ready: Ready, judge: Judge, handler: Callable[[Record], object], concurrency: int = 1
+    ready: PrefetchedRecords,
+    consumer: RecordingConsumer,
+    handler: Callable[[Record], object],
+    concurrency: int = 1,
 ) -> None:
     """Run the workers until every record has been started or the run ends."""
-    with Workers(judge, handler, concurrency, ready.crew) as crew, ready.changed:
-        while ready.ahead and not crew.is_over:
+    with Workers(consumer, handler, concurrency, ready.scheduler) as scheduler, ready.changed:
+        while ready.prefetched and not scheduler.is_over:
             ready.changed.wait(FAR_S)
 
 
 def test_handler_return_acks_and_exception_nacks_with_its_reason() -> None:
-    judge = Judge()
+    consumer = RecordingConsumer()
 
     def handler(one: Record) -> None:
         if one.offset == 1:
             raise ValueError("no")
 
-    handle_all(Ready(*map(record, range(3))), judge, handler)
-    assert judge.said == [("ack", 0, None), ("nack", 1, "ValueError: no"), ("ack", 2, None)]
+    handle_all(PrefetchedRecords(*map(record, range(3))), consumer, handler)
+    assert consumer.said == [("ack", 0, None), ("nack", 1, "ValueError: no"), ("ack", 2, None)]
 
 
 def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    handle_all(Ready(*map(record, range(20))), Judge(), lambda one: one.offset / 0)
+    handle_all(
+        PrefetchedRecords(*map(record, range(20))), RecordingConsumer(), lambda one: one.offset / 0
+    )
     assert caplog.text.count("one.offset / 0") == 5
     assert "t-0: the handler raised an exception at offset 0, attempt 1" in caplog.text
 
@@ -68,34 +73,37 @@ def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
 def test_last_attempt_is_logged_despite_the_rate_limit(
     caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_said: bool
 ) -> None:
-    ready, judge = Ready(*map(record, range(9)), record(9, attempt=2)), Judge()
+    ready, consumer = (
+        PrefetchedRecords(*map(record, range(9)), record(9, attempt=2)),
+        RecordingConsumer(),
+    )
     ready.core.member.in_force = GroupSettings(max_attempts=2, dead_letter_topic=topic)
-    judge.counts = counts
-    handle_all(ready, judge, lambda one: one.offset / 0)
+    consumer.counts = counts
+    handle_all(ready, consumer, lambda one: one.offset / 0)
     assert caplog.text.count("the last") == is_said
     assert ("9, attempt 2, the last allowed by max_attempts=2" in caplog.text) == is_said
 
 
 def test_handler_returning_a_coroutine_fails_its_record() -> None:
-    judge = Judge()
-    ready = Ready(*map(record, range(3)))
+    consumer = RecordingConsumer()
+    ready = PrefetchedRecords(*map(record, range(3)))
     with pytest.raises(InvalidArgument, match="never awaited"):
-        handle_all(ready, judge, lambda _one: asyncio.sleep(0))
-    assert judge.said == [("nack", 0, "the handler returned a coroutine")]
+        handle_all(ready, consumer, lambda _one: asyncio.sleep(0))
+    assert consumer.said == [("nack", 0, "the handler returned a coroutine")]
     assert ready.left() == [1, 2]
 
 
 def test_handler_returning_a_generator_fails_its_record() -> None:
-    judge = Judge()
+    consumer = RecordingConsumer()
     with pytest.raises(InvalidArgument, match="never iterated"):
-        handle_all(Ready(record(0)), judge, lambda one: (one for _ in range(1)))
-    assert judge.said == [("nack", 0, "the handler returned a generator")]
+        handle_all(PrefetchedRecords(record(0)), consumer, lambda one: (one for _ in range(1)))
+    assert consumer.said == [("nack", 0, "the handler returned a generator")]
 
 
 def test_records_of_a_key_stay_in_order() -> None:
     keys = (b"a", b"b", b"c")
     order: dict[str, list[int]] = defaultdict(list)
-    ready = Ready(*(record(offset, keys[offset % 3]) for offset in range(300)))
+    ready = PrefetchedRecords(*(record(offset, keys[offset % 3]) for offset in range(300)))
     # Records queued for a key are finished before the end, by the same worker.
     everything = threading.Semaphore(0)
 
@@ -103,14 +111,14 @@ def test_records_of_a_key_stay_in_order() -> None:
         order[str(one.key)].append(one.offset)
         everything.release()
 
-    with Workers(Judge(), handler, 4, ready.crew):
+    with Workers(RecordingConsumer(), handler, 4, ready.scheduler):
         assert all(everything.acquire(timeout=FAR_S) for _ in range(300))
     assert [len(one) for one in order.values()] == [100] * 3
     assert all(one == sorted(one) for one in order.values())
 
 
 def test_slow_record_blocks_only_its_own_key() -> None:
-    ready = Ready(*(record(offset, b"%d" % (offset % 5)) for offset in range(50)))
+    ready = PrefetchedRecords(*(record(offset, b"%d" % (offset % 5)) for offset in range(50)))
     others, everything = threading.Semaphore(0), threading.Semaphore(0)
     seen: list[int] = []
 
@@ -121,7 +129,7 @@ def test_slow_record_blocks_only_its_own_key() -> None:
         others.release()
         everything.release()
 
-    with Workers(Judge(), handler, 2, ready.crew):
+    with Workers(RecordingConsumer(), handler, 2, ready.scheduler):
         assert all(everything.acquire(timeout=FAR_S) for _ in range(50))
     assert sorted(seen) == list(range(50))
     assert sorted(seen[:40]) == [one for one in range(50) if one % 5]
@@ -129,14 +137,19 @@ def test_slow_record_blocks_only_its_own_key() -> None:
 
 def test_records_without_a_key_are_handled_concurrently() -> None:
     together = threading.Barrier(3)
-    handle_all(Ready(*map(record, range(3))), Judge(), lambda _one: together.wait(FAR_S), 3)
+    handle_all(
+        PrefetchedRecords(*map(record, range(3))),
+        RecordingConsumer(),
+        lambda _one: together.wait(FAR_S),
+        3,
+    )
     assert not together.broken
 
 
 def test_polling_error_lets_running_handlers_finish_and_starts_no_more() -> None:
-    judge, changed = Judge(), Monitor()
-    ready = Ready(changed=changed)
-    crews: list[Crew] = []
+    consumer, changed = RecordingConsumer(), Monitor()
+    ready = PrefetchedRecords(changed=changed)
+    crews: list[HandlerScheduler] = []
     begun = threading.Event()
 
     def handler(_one: Record) -> None:
@@ -146,31 +159,31 @@ def test_polling_error_lets_running_handlers_finish_and_starts_no_more() -> None
                 assert changed.wait(FAR_S)
 
     def read() -> None:
-        with Workers(judge, handler, 1, ready.crew) as crew:
-            crews.append(crew)
+        with Workers(consumer, handler, 1, ready.scheduler) as scheduler:
+            crews.append(scheduler)
             with changed:
-                ready.ahead.extend([record(offset) for offset in range(5)])
-                crew.wake_one()
+                ready.prefetched.extend([record(offset) for offset in range(5)])
+                scheduler.wake_one()
             assert begun.wait(FAR_S)
             raise RuntimeError("the broker is gone")
 
     with pytest.raises(RuntimeError):
         read()
-    assert judge.said == [("ack", 0, None)]
+    assert consumer.said == [("ack", 0, None)]
     assert ready.left() == [1, 2, 3, 4]
 
 
 def test_hung_handler_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
-    judge, begun, goes_on = Judge(), threading.Event(), threading.Event()
-    ready = Ready(record(0), max_processing_ms=1)
+    consumer, begun, goes_on = RecordingConsumer(), threading.Event(), threading.Event()
+    ready = PrefetchedRecords(record(0), max_processing_ms=1)
 
     def handler(_one: Record) -> None:
         begun.set()
         goes_on.wait(FAR_S)
 
-    with Workers(judge, handler, 1, ready.crew):
+    with Workers(consumer, handler, 1, ready.scheduler):
         assert begun.wait(FAR_S)
-    assert judge.said == []
+    assert consumer.said == []
     assert "1 of its handlers" in caplog.text
     goes_on.set()
 
@@ -181,34 +194,34 @@ class Silent(Exception):
 
 
 def test_unprintable_exception_is_reported_by_its_type() -> None:
-    judge = Judge()
+    consumer = RecordingConsumer()
 
     def handler(_one: Record) -> None:
         raise Silent
 
-    handle_all(Ready(record(0), record(1)), judge, handler)
-    assert judge.said == [("nack", at, f"{__name__}.Silent") for at in (0, 1)]
+    handle_all(PrefetchedRecords(record(0), record(1)), consumer, handler)
+    assert consumer.said == [("nack", at, f"{__name__}.Silent") for at in (0, 1)]
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyboardInterrupt()])
 @pytest.mark.parametrize("concurrency", [1, 3])
 def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> None:
-    judge = Judge()
-    ready = Ready(*(record(offset, b"k") for offset in range(9)))
+    consumer = RecordingConsumer()
+    ready = PrefetchedRecords(*(record(offset, b"k") for offset in range(9)))
 
     def handler(one: Record) -> None:
         if one.offset == 1:
             raise error
 
     def read() -> None:
-        with Workers(judge, handler, concurrency, ready.crew) as crew, ready.changed:
-            while not crew.is_over:
+        with Workers(consumer, handler, concurrency, ready.scheduler) as scheduler, ready.changed:
+            while not scheduler.is_over:
                 ready.changed.wait(FAR_S)
 
     with pytest.raises(type(error)) as raised:
         read()
     assert raised.value is error
-    assert judge.said == [("ack", 0, None), ("nack", 1, reason_of(error))]
+    assert consumer.said == [("ack", 0, None), ("nack", 1, reason_of(error))]
     assert ready.left() == list(range(2, 9))
 
 
@@ -216,7 +229,7 @@ def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> 
 def test_failed_thread_start_stops_all_workers_and_loses_no_record(
     monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
-    judge, ready = Judge(), Ready(*map(record, range(50)))
+    consumer, ready = RecordingConsumer(), PrefetchedRecords(*map(record, range(50)))
     started: list[threading.Thread] = []
     handled: list[Record] = []
     start = threading.Thread.start
@@ -230,16 +243,16 @@ def test_failed_thread_start_stops_all_workers_and_loses_no_record(
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start_within_limit)
         with pytest.raises(RinglogError, match=f"no thread can be started: .* {most} of the 3"):
-            handle_all(ready, judge, handled.append, 3)
+            handle_all(ready, consumer, handled.append, 3)
     assert not any(thread.is_alive() for thread in started)
-    assert ready.core.stock.handlers == 0
-    assert sorted(judge.said) == sorted(("ack", one.offset, None) for one in handled)
-    handle_all(ready, judge, handled.append, 3)
+    assert ready.core.backlog.handlers == 0
+    assert sorted(consumer.said) == sorted(("ack", one.offset, None) for one in handled)
+    handle_all(ready, consumer, handled.append, 3)
     assert sorted(one.offset for one in handled) == list(range(50))
 
 
 def test_thread_of_a_handler_that_closes_exits_after_its_ack() -> None:
-    judge, ready = Judge(), Ready(*map(record, range(3)))
+    consumer, ready = RecordingConsumer(), PrefetchedRecords(*map(record, range(3)))
     threads: list[threading.Thread] = []
     closes = threading.Event()
 
@@ -248,8 +261,8 @@ def test_thread_of_a_handler_that_closes_exits_after_its_ack() -> None:
         ready.is_open = False
         closes.set()
 
-    with Workers(judge, close, 1, ready.crew, closes.is_set):
+    with Workers(consumer, close, 1, ready.scheduler, closes.is_set):
         assert closes.wait(FAR_S)
         threads[0].join(FAR_S)
         assert not threads[0].is_alive()
-    assert (judge.said, ready.left()) == ([("ack", 0, None)], [1, 2])
+    assert (consumer.said, ready.left()) == ([("ack", 0, None)], [1, 2])

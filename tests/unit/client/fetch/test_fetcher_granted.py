@@ -36,13 +36,13 @@ class OpenGate:
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
         return len(records), records
 
-    def hand(self, records: list[Record], spoiled: list[tuple[Record, str]]) -> None:
+    def mark_delivered(self, records: list[Record], failed: list[tuple[Record, str]]) -> None:
         pass
 
     def checkpoint(self) -> Callable[[], None]:
         return lambda: None
 
-    def tell(self, record: Record) -> None:
+    def mark_failed(self, record: Record) -> None:
         pass
 
 
@@ -51,9 +51,9 @@ def granted(known: MetadataResponse) -> FetchWorld:
     world = FetchWorld()
     world.leader.append(0, 3)
     world.metadata.apply(known)
-    slot = world.fetcher.add(TopicPartition("t", 0), NEW)
-    slot.gate = OpenGate()
-    slot.start_at(0)
+    state = world.fetcher.add(TopicPartition("t", 0), NEW)
+    state.gate = OpenGate()
+    state.start_at(0)
     return world
 
 
@@ -61,14 +61,14 @@ def granted(known: MetadataResponse) -> FetchWorld:
 def test_group_partition_waits_out_stale_metadata(known: MetadataResponse) -> None:
     world = granted(known)
     for _ in range(3):
-        assert world.ask() == []
+        assert world.due_requests() == []
         assert world.fetcher.stale_topics == {"t"}
         world.metadata.apply(known)
     assert world.fetcher.take_error() is None
     world.metadata.apply(with_topic(NEW))
-    assert world.one().body.partitions[0].topic_uuid == NEW
-    world.slot().fetching = False
-    world.go_on(1)
+    assert world.only_request().body.partitions[0].topic_uuid == NEW
+    world.partition_state().fetching = False
+    world.exchange(1)
     assert world.offsets() == [0, 1, 2]
 
 
@@ -79,21 +79,21 @@ def test_group_partition_is_retried_on_a_broker_that_does_not_know_it_yet(
 ) -> None:
     world = granted(with_topic(NEW))
     if is_looking:
-        world.slot().look_for(EARLIEST)
-    world.refuse(world.one(), error)
-    assert world.slot().trouble is error
+        world.partition_state().resolve(EARLIEST)
+    world.refuse(world.only_request(), error)
+    assert world.partition_state().current_error is error
     assert world.fetcher.stale_topics == {"t"}
-    assert world.one().body.partitions[0].topic_uuid == NEW
+    assert world.only_request().body.partitions[0].topic_uuid == NEW
     assert world.fetcher.take_error() is None
 
 
 def test_seek_in_a_group_partition_keeps_the_topic_uuid() -> None:
     world = granted(with_topic(NEW))
-    world.fetcher.seek(world.slot(), 1)
+    world.fetcher.seek(world.partition_state(), 1)
     world.metadata.apply(with_topic(b"x" * 16))
-    assert world.ask() == []
+    assert world.due_requests() == []
     world.metadata.apply(with_topic(NEW))
-    assert world.one().body.partitions[0].topic_uuid == NEW
+    assert world.only_request().body.partitions[0].topic_uuid == NEW
 
 
 @pytest.mark.parametrize("by_metadata", [True, False])
@@ -107,15 +107,15 @@ def test_damaged_group_partition_raises_once_and_is_retried_until_repaired(
             topic = topic_metadata(1, uuid=NEW)
             topic.partitions[0] = PartitionMetadata(0, -1, 1, [0], damage.info())
             world.metadata.apply(MetadataResponse("c", 0, [], [topic]))
-            assert world.ask() == []
+            assert world.due_requests() == []
             assert world.fetcher.stale_topics == {"t"}
         else:
-            world.refuse(world.one(), damage)
+            world.refuse(world.only_request(), damage)
     assert isinstance(world.fetcher.take_error(), PartitionDamaged)
     assert world.fetcher.take_error() is None
-    health = health_of(world.fetcher.slots.values(), None, 0)
+    health = health_of(world.fetcher.states.values(), None, 0)
     assert (health.state, health.why) == ("stuck", "t-0: flipped")
     world.metadata.apply(with_topic(NEW))
-    world.go_on(1)
+    world.exchange(1)
     assert world.offsets() == [0, 1, 2]
-    assert health_of(world.fetcher.slots.values(), None, 0).state == "ok"
+    assert health_of(world.fetcher.states.values(), None, 0).state == "ok"

@@ -4,7 +4,7 @@ import random
 
 from ringlog.client.errors import LeaderNotAvailable, NoBrokerReachable
 from ringlog.client.fetch.health import health_of
-from ringlog.client.fetch.requests import Outgoing
+from ringlog.client.fetch.requests import LeaderRequest
 from ringlog.client.network.redirects import MAX_HOPS
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
@@ -26,35 +26,36 @@ def fetching(*numbers: int) -> FetchWorld:
         world.leader.append(number, 4)
     learn(world)
     world.assign(*numbers)
-    world.go_on(1)
+    world.exchange(1)
     return world
 
 
 def learn(world: FetchWorld, error: LeaderNotAvailable | None = None) -> None:
     """Update the metadata with the actual leaders. With `error`, t-0 has no leader."""
     rows = [
-        PartitionMetadata(number, *led[-1], [0, 1]) for number, led in enumerate(world.leader.led)
+        PartitionMetadata(number, *led[-1], [0, 1])
+        for number, led in enumerate(world.leader.leader_history)
     ]
     if error is not None:
         rows[0].leader, rows[0].error = -1, error.info()
     world.metadata.apply(MetadataResponse("c", 0, BROKERS, [TopicMetadata("t", UUID, rows)]))
 
 
-def now(world: FetchWorld) -> list[Outgoing]:
+def now(world: FetchWorld) -> list[LeaderRequest]:
     """Return the requests that are due without advancing the clock."""
-    return world.fetcher.turn(world.now_ms, world.metadata)
+    return world.fetcher.build_requests(world.now_ms, world.metadata)
 
 
 def test_moved_partition_is_fetched_from_the_new_leader_immediately() -> None:
     world = fetching(0)
     world.leader.move(0, 2)
-    world.reply(world.one())
+    world.reply(world.only_request())
     (request,) = now(world)
-    assert (request.broker_id, request.slots) == (2, [world.slot()])
+    assert (request.broker_id, request.states) == (2, [world.partition_state()])
     assert world.fetcher.stale_topics == set()
     world.reply(request)
     assert world.offsets() == [0, 1, 2, 3]
-    assert world.slot().trouble is None
+    assert world.partition_state().current_error is None
 
 
 def test_offset_lookup_follows_a_redirect() -> None:
@@ -63,7 +64,7 @@ def test_offset_lookup_follows_a_redirect() -> None:
     learn(world)
     world.leader.move(0, 2)
     world.assign(0)
-    world.reply(world.one())
+    world.reply(world.only_request())
     (look,) = now(world)
     assert look.broker_id == 2
     assert isinstance(look.body, ListOffsetsRequest)
@@ -79,48 +80,48 @@ def test_redirect_affects_only_the_moved_partition() -> None:
     world.leader.move(1, 0)
     learn(world)
     world.leader.move(0, 2)
-    (both,) = world.ask()
+    (both,) = world.due_requests()
     assert both.broker_id == 0
     world.reply(both)
-    (moved,) = [one for one in now(world) if world.slot(0) in one.slots]
-    assert (moved.broker_id, moved.slots) == (2, [world.slot(0)])
-    assert world.slot(1).chunks, "the other partition keeps its data"
+    (moved,) = [one for one in now(world) if world.partition_state(0) in one.states]
+    assert (moved.broker_id, moved.states) == (2, [world.partition_state(0)])
+    assert world.partition_state(1).chunks, "the other partition keeps its data"
 
 
 def test_redirect_loop_backs_off_after_max_hops() -> None:
     world = fetching(0)
     for _ in range(3):
         asked_at_once = 0
-        due = world.ask()
+        due = world.due_requests()
         while due:
             asked_at_once += 1
-            world.leader.led[0] = [(1 - due[0].broker_id, 1)]
+            world.leader.leader_history[0] = [(1 - due[0].broker_id, 1)]
             world.reply(due[0])
             due = now(world)
         assert asked_at_once == 1 + MAX_HOPS
     assert world.fetcher.next_deadline_ms(world.now_ms) is not None
-    (again,) = world.ask()
-    world.leader.led[0] = [(again.broker_id, 1)]
+    (again,) = world.due_requests()
+    world.leader.leader_history[0] = [(again.broker_id, 1)]
     world.reply(again)
     assert world.offsets() == [0, 1, 2, 3]
 
 
 def test_stale_redirect_is_ignored_and_refreshes_metadata() -> None:
     world = fetching(0)
-    world.leader.led[0] += [(0, 2), (0, 3)]
+    world.leader.leader_history[0] += [(0, 2), (0, 3)]
     learn(world)
-    request = world.one()
-    world.leader.led[0] = [(1, 2)]
+    request = world.only_request()
+    world.leader.leader_history[0] = [(1, 2)]
     world.reply(request)
     assert now(world) == []
     assert world.fetcher.stale_topics == {"t"}
-    assert world.one().broker_id == 0
+    assert world.only_request().broker_id == 0
 
 
 def test_not_leader_without_a_hint_refreshes_metadata() -> None:
     world = fetching(0)
-    request = world.one()
-    world.leader.led[0] = [(-1, 1)]
+    request = world.only_request()
+    world.leader.leader_history[0] = [(-1, 1)]
     world.reply(request)
     assert now(world) == []
     assert world.fetcher.stale_topics == {"t"}
@@ -128,7 +129,7 @@ def test_not_leader_without_a_hint_refreshes_metadata() -> None:
 
 def test_new_leader_in_the_metadata_ends_the_backoff() -> None:
     world = fetching(0)
-    world.refuse(world.one(), NoBrokerReachable("broker0:1: connection refused"))
+    world.refuse(world.only_request(), NoBrokerReachable("broker0:1: connection refused"))
     assert now(world) == []
     world.leader.move(0, 1)
     learn(world)
@@ -138,32 +139,32 @@ def test_new_leader_in_the_metadata_ends_the_backoff() -> None:
 
 def test_dead_or_hung_leader_does_not_block_other_partitions() -> None:
     world = fetching(0, 1)
-    silent, living = world.ask()
+    silent, living = world.due_requests()
     assert (silent.broker_id, living.broker_id) == (0, 1)
     world.reply(living)
     for _ in range(10):
         world.leader.append(1, 3)
         for request in now(world):
-            assert request.slots == [world.slot(1)]
+            assert request.states == [world.partition_state(1)]
             world.reply(request)
         assert {record.partition for record in world.take()} == {1}
     world.refuse(silent, NoBrokerReachable("broker0:1: connection refused"))
     for _ in range(10):
         world.leader.append(1, 3)
         for request in now(world):
-            assert request.slots == [world.slot(1)]
+            assert request.states == [world.partition_state(1)]
             world.reply(request)
         assert len(world.take()) >= 3
 
 
 def test_offline_leader_appears_in_health_and_reading_resumes_on_its_return() -> None:
     world = fetching(0)
-    world.refuse(world.one(), NoBrokerReachable("broker0:1: connection refused"))
+    world.refuse(world.only_request(), NoBrokerReachable("broker0:1: connection refused"))
     away = LeaderNotAvailable("broker 0 holds t-0 and is away", hint="start broker 0")
     learn(world, away)
     world.now_ms += 2_000
     assert now(world) == []
-    health = health_of(world.fetcher.slots.values(), None, 0)
+    health = health_of(world.fetcher.states.values(), None, 0)
     assert (health.state, health.hint) == ("waiting", "start broker 0")
     assert "broker 0 holds t-0 and is away" in health.why
     assert world.fetcher.stale_topics == {"t"}
@@ -171,7 +172,7 @@ def test_offline_leader_appears_in_health_and_reading_resumes_on_its_return() ->
     (request,) = now(world)
     world.reply(request)
     assert world.offsets() == [0, 1, 2, 3]
-    assert health_of(world.fetcher.slots.values(), None, 0).state == "ok"
+    assert health_of(world.fetcher.states.values(), None, 0).state == "ok"
 
 
 def test_fetcher_reaches_the_leader_despite_arbitrary_redirects() -> None:
@@ -181,7 +182,7 @@ def test_fetcher_reaches_the_leader_despite_arbitrary_redirects() -> None:
         for broker_id in (1, 2, 1):
             world.leader.move(0, broker_id)
         for _ in range(10):
-            for request in world.ask():
+            for request in world.due_requests():
                 world.reply(request, world.leader.answer(request, draw))
             if world.fetcher.stale_topics:
                 learn(world)

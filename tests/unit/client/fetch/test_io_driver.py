@@ -13,9 +13,9 @@ from ringlog.client.errors import (
     StaleTopic,
 )
 from ringlog.client.fetch.health import health_of
-from ringlog.client.fetch.partition_state import ARRIVING_MS, SlotState
+from ringlog.client.fetch.partition_state import ARRIVING_GRACE_MS, FetchStatus
 from ringlog.client.network import flow_control
-from ringlog.client.network.requests import PATIENCE_MS, Answer, AtBroker
+from ringlog.client.network.requests import LEADER_CHECK_MS, AtBroker, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
     FetchRequest,
@@ -59,15 +59,15 @@ def test_offset_lookups_time_out_sooner_than_fetches() -> None:
     world = AgentWorld(2)
     world.assign(0, 1)
     world.turn()
-    looks = world.asked()
-    assert [request.route for request in looks] == [AtBroker(0), AtBroker(1)]
-    assert all(isinstance(request.body, ListOffsetsRequest) for request in looks)
-    assert {request.timeout_ms for request in looks} == {1_000}
-    assert not any(request.retry for request in looks)
-    for request in looks:
+    lookups = world.take_requests()
+    assert [request.route for request in lookups] == [AtBroker(0), AtBroker(1)]
+    assert all(isinstance(request.body, ListOffsetsRequest) for request in lookups)
+    assert {request.timeout_ms for request in lookups} == {1_000}
+    assert not any(request.retry for request in lookups)
+    for request in lookups:
         world.answer(request)
     world.turn()
-    fetches = world.asked()
+    fetches = world.take_requests()
     assert all(isinstance(request.body, FetchRequest) for request in fetches)
     assert {request.timeout_ms for request in fetches} == {3_500}
     assert not any(request.retry for request in fetches)
@@ -77,16 +77,16 @@ def test_response_wakes_waiters() -> None:
     world = AgentWorld()
     world.assign(0)
     world.turn()
-    (look,) = world.asked()
+    (look,) = world.take_requests()
     with is_woken(world):
         world.answer(look)
-    assert world.slot().state is SlotState.READY
+    assert world.partition_state().status is FetchStatus.READY
 
 
 def test_error_without_a_response_wakes_waiters() -> None:
     world = AgentWorld()
     world.assign(0)
-    world.slot().halt(PartitionDamaged("bad"))
+    world.partition_state().halt(PartitionDamaged("bad"))
     with is_woken(world):
         world.turn()
 
@@ -103,9 +103,9 @@ def test_stale_topics_are_refreshed_once() -> None:
     world = AgentWorld()
     world.assign(0)
     world.turn()
-    world.answer(world.asked()[0], NotLeader("moved"))
+    world.answer(world.take_requests()[0], NotLeader("moved"))
     world.turn()
-    world.agent.turn(world.now_ms)
+    world.agent.tick(world.now_ms)
     assert world.session.refreshed == ["t"]
 
 
@@ -113,58 +113,58 @@ def test_next_deadline_is_the_end_of_the_first_backoff() -> None:
     world = AgentWorld(2)
     world.assign(0, 1)
     world.turn()
-    one, two = world.asked()
+    one, two = world.take_requests()
     world.answer(one, Busy("full"))
     world.answer(two, Busy("full"))
-    due_ms = min(world.slot(number).not_before_ms for number in (0, 1))
-    assert world.agent.turn(world.now_ms) == due_ms
+    due_ms = min(world.partition_state(number).not_before_ms for number in (0, 1))
+    assert world.agent.tick(world.now_ms) == due_ms
     world.run()
-    next_ms = world.agent.turn(world.now_ms)
+    next_ms = world.agent.tick(world.now_ms)
     assert next_ms is not None
-    assert next_ms > world.now_ms + PATIENCE_MS, "only the overdue check remains"
+    assert next_ms > world.now_ms + LEADER_CHECK_MS, "only the overdue check remains"
 
 
 def test_next_deadline_is_when_a_response_becomes_overdue() -> None:
     world = AgentWorld()
     world.assign(0)
-    assert world.turn() == world.now_ms + PATIENCE_MS
-    (look,) = world.asked()
+    assert world.turn() == world.now_ms + LEADER_CHECK_MS
+    (look,) = world.take_requests()
     world.answer(look)
-    assert world.agent.turn(world.now_ms) == world.now_ms + 500 + PATIENCE_MS
+    assert world.agent.tick(world.now_ms) == world.now_ms + 500 + LEADER_CHECK_MS
 
 
 def test_each_metadata_response_triggers_another_refresh_while_a_leader_is_missing() -> None:
     world = AgentWorld()
     world.assign(0)
     world.turn()
-    world.answer(world.asked()[0], NoBrokerReachable("gone"))
+    world.answer(world.take_requests()[0], NoBrokerReachable("gone"))
     for number in range(1, 5):
         world.session.metadata_answers += 1
-        world.agent.turn(world.now_ms)
+        world.agent.tick(world.now_ms)
         assert world.session.refreshed == ["t"] * number, "the election can end at any time"
 
 
 def test_offset_finders_run_alongside_the_fetcher() -> None:
     world = AgentWorld(2)
     world.leader.append(1, 5)
-    finder = world.fetcher.finder({world.place(1): 2_000})
+    finder = world.fetcher.offset_finder({world.topic_partition(1): 2_000})
     world.agent.finders.append(finder)
     world.turn()
-    (look,) = world.asked()
+    (look,) = world.take_requests()
     with is_woken(world):
         world.answer(look)
-    assert finder.slots[world.place(1)].found == 2
-    assert world.fetcher.slots == {}
+    assert finder.states[world.topic_partition(1)].found == 2
+    assert world.fetcher.states == {}
 
 
 def test_a_finder_backs_off_and_refreshes_like_the_fetcher() -> None:
     world = AgentWorld()
-    finder = world.fetcher.finder({world.place(): EARLIEST})
+    finder = world.fetcher.offset_finder({world.topic_partition(): EARLIEST})
     world.agent.finders.append(finder)
     world.turn()
-    world.answer(world.asked()[0], NotLeader("moved"))
-    due_ms = finder.slots[world.place()].not_before_ms
-    assert world.agent.turn(world.now_ms) == due_ms
+    world.answer(world.take_requests()[0], NotLeader("moved"))
+    due_ms = finder.states[world.topic_partition()].not_before_ms
+    assert world.agent.tick(world.now_ms) == due_ms
     assert world.session.refreshed == ["t"]
 
 
@@ -180,10 +180,10 @@ def test_new_partitions_of_a_subscribed_topic_start_at_the_earliest_offset() -> 
     world.agent.subscribed = ("t",)
     world.run()
     grown(world, 3)
-    assert world.agent.gained == [world.place(1), world.place(2)]
-    assert world.slot(1).target_ms == EARLIEST
+    assert world.agent.new_partitions == [world.topic_partition(1), world.topic_partition(2)]
+    assert world.partition_state(1).target_ms == EARLIEST
     grown(world, 3)
-    assert len(world.agent.gained) == 2
+    assert len(world.agent.new_partitions) == 2
 
 
 def test_new_partitions_do_not_restart_halted_ones_or_clear_their_errors() -> None:
@@ -191,9 +191,9 @@ def test_new_partitions_do_not_restart_halted_ones_or_clear_their_errors() -> No
     world.assign(0)
     world.agent.subscribed = ("t",)
     world.run()
-    world.agent.fetcher.fail(world.slot(0), StaleTopic("made again"))
+    world.agent.fetcher.fail(world.partition_state(0), StaleTopic("made again"))
     grown(world, 2)
-    assert world.agent.gained == [world.place(1)]
+    assert world.agent.new_partitions == [world.topic_partition(1)]
     assert isinstance(world.agent.fetcher.take_error(), StaleTopic)
 
 
@@ -201,8 +201,8 @@ def test_manual_assignment_gains_no_partitions() -> None:
     world = AgentWorld()
     world.assign(0)
     grown(world, 3)
-    assert world.agent.gained == []
-    assert list(world.fetcher.slots) == [world.place(0)]
+    assert world.agent.new_partitions == []
+    assert list(world.fetcher.states) == [world.topic_partition(0)]
 
 
 def test_unknown_or_unassigned_topic_gains_no_partitions() -> None:
@@ -210,8 +210,8 @@ def test_unknown_or_unassigned_topic_gains_no_partitions() -> None:
     world.assign(0)
     world.agent.subscribed = ("t", "u", "v")
     grown(world, 2, topic="u")
-    assert world.agent.gained == []
-    assert TopicPartition("u", 0) not in world.fetcher.slots
+    assert world.agent.new_partitions == []
+    assert TopicPartition("u", 0) not in world.fetcher.states
 
 
 def test_metadata_is_checked_only_after_a_response() -> None:
@@ -221,14 +221,14 @@ def test_metadata_is_checked_only_after_a_response() -> None:
     world.turn()
     world.metadata.apply(MetadataResponse("c", 0, [], [topic_metadata(3)]))
     world.turn()
-    assert world.agent.gained == []
+    assert world.agent.new_partitions == []
 
 
 def test_wake_runs_an_event_loop_iteration() -> None:
     world = AgentWorld()
     world.assign(0)
     world.agent.wake()
-    assert world.slot().state is SlotState.READY
+    assert world.partition_state().status is FetchStatus.READY
 
 
 def test_forked_child_gets_an_unlocked_condition() -> None:
@@ -239,16 +239,16 @@ def test_forked_child_gets_an_unlocked_condition() -> None:
 
 
 def test_slow_response_reduces_the_fetch_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow_control, "LEAST_BYTES", 7)
+    monkeypatch.setattr(flow_control, "MIN_BYTES", 7)
     world = AgentWorld()
     world.assign(0)
     world.run(1)
     world.turn()
-    (late,) = world.asked()
+    (late,) = world.take_requests()
     world.now_ms += 3_500
     world.answer(late, Busy("late"))
     world.turn()
-    _, following = world.asked()
+    _, following = world.take_requests()
     assert isinstance(following.body, FetchRequest)
     assert following.body.max_bytes == 7
 
@@ -257,23 +257,23 @@ def test_slow_response_reduces_the_fetch_size(monkeypatch: pytest.MonkeyPatch) -
 def test_high_latency_alone_does_not_reduce_the_fetch_size(
     monkeypatch: pytest.MonkeyPatch, *, is_behind_records: bool
 ) -> None:
-    monkeypatch.setattr(flow_control, "LEAST_BYTES", 7)
+    monkeypatch.setattr(flow_control, "MIN_BYTES", 7)
     world = AgentWorld()
     world.assign(0)
     world.run(1)
     world.turn()
     world.now_ms += 3_500
-    world.answer(world.asked()[0], Busy("late"))
+    world.answer(world.take_requests()[0], Busy("late"))
     world.turn()
-    trip, fetch = world.asked()
+    trip, fetch = world.take_requests()
     world.now_ms += 3_000
     if is_behind_records:
-        fetch.on_done(Answer(frames=[b"x"], error=Busy("late")), world.now_ms)
-    trip.on_done(Answer(), world.now_ms)
+        fetch.on_done(Response(frames=[b"x"], error=Busy("late")), world.now_ms)
+    trip.on_done(Response(), world.now_ms)
     if not is_behind_records:
         world.answer(fetch, Busy("late"))
     world.turn()
-    following = world.asked()[-1].body
+    following = world.take_requests()[-1].body
     assert isinstance(following, FetchRequest)
     assert (following.max_bytes == 7) == is_behind_records
 
@@ -284,7 +284,7 @@ def test_queued_responses_are_handled_before_new_requests() -> None:
     for has_answers, count in ((True, 0), (False, 1)):
         world.session.has_answers = has_answers
         world.turn()
-        assert len(world.asked()) == count
+        assert len(world.take_requests()) == count
 
 
 @pytest.mark.parametrize("is_arriving", [False, True])
@@ -293,10 +293,10 @@ def test_response_in_transit_is_not_reported_as_missing(*, is_arriving: bool) ->
     world.assign(0)
     world.run(1)
     world.turn()
-    (fetch,), slot = world.asked(), world.slot()
-    assert fetch.on_look is not None
-    fetch.on_look(is_arriving)
-    why = health_of([slot], None, 0, slot.late_ms).why
+    (fetch,), state = world.take_requests(), world.partition_state()
+    assert fetch.on_transfer_check is not None
+    fetch.on_transfer_check(is_arriving)
+    why = health_of([state], None, 0, state.overdue_ms).why
     assert ("is slow" if is_arriving else "no response") in why
-    assert slot.is_unreadable(slot.silent_ms) != is_arriving
-    assert slot.is_unreadable(slot.silent_ms + ARRIVING_MS), "the grace period is limited"
+    assert state.is_unreadable(state.stalled_ms) != is_arriving
+    assert state.is_unreadable(state.stalled_ms + ARRIVING_GRACE_MS), "the grace period is limited"

@@ -3,19 +3,24 @@
 import pytest
 
 from ringlog.client.fetch import requests
-from ringlog.client.fetch.partition_state import Slot
-from ringlog.client.fetch.requests import FetchLimits, fetch_request, in_requests, look_request
+from ringlog.client.fetch.partition_state import FetchState
+from ringlog.client.fetch.requests import (
+    FetchLimits,
+    fetch_request,
+    list_offsets_request,
+    request_groups,
+)
 from ringlog.client.protocol.messages import EARLIEST, LATEST, FetchRequest, ListOffsetsRequest
 from ringlog.storage.types import TopicPartition
 
 LIMITS = FetchLimits(1, 500, 5_000, 1_000, 100_000)
 
 
-def slots(count: int) -> list[Slot]:
-    made = [Slot(TopicPartition("t", number)) for number in range(count)]
-    for place, slot in enumerate(made):
-        slot.topic_uuid = b"u"
-        slot.start_at(10 * place)
+def slots(count: int) -> list[FetchState]:
+    made = [FetchState(TopicPartition("t", number)) for number in range(count)]
+    for index, state in enumerate(made):
+        state.topic_uuid = b"u"
+        state.start_at(10 * index)
     return made
 
 
@@ -26,8 +31,8 @@ def test_fetch_has_one_entry_per_partition_at_its_fetch_offset() -> None:
     rows = [(row.partition, row.offset, row.max_bytes) for row in request.body.partitions]
     assert rows == [(0, 0, 1_000), (1, 10, 1_000)]
     assert (request.broker_id, request.max_bytes) == (7, 2_000)
-    assert all((slot.fetching, slot.asked_of) == (True, 7) for slot in two)
-    assert request.versions == [slot.version for slot in two]
+    assert all((state.fetching, state.request_broker) == (True, 7) for state in two)
+    assert request.versions == [state.version for state in two]
 
 
 @pytest.mark.parametrize(
@@ -48,18 +53,18 @@ def test_fetch_requests_the_granted_bytes_within_its_limits(
 def test_backlog_with_a_small_share_does_not_wait_for_min_bytes(
     granted: int, end: int, min_bytes: int
 ) -> None:
-    (slot,) = slots(1)
-    slot.high_watermark = end
-    body = fetch_request(1, {slot: granted}, LIMITS._replace(min_bytes=800)).body
+    (state,) = slots(1)
+    state.high_watermark = end
+    body = fetch_request(1, {state: granted}, LIMITS._replace(min_bytes=800)).body
     assert isinstance(body, FetchRequest)
     assert body.min_bytes == min_bytes
 
 
 def test_offset_lookup_requests_the_log_end_before_the_target() -> None:
     two = slots(2)
-    two[0].look_for(EARLIEST)
-    two[1].look_for(77)
-    request = look_request(7, two)
+    two[0].resolve(EARLIEST)
+    two[1].resolve(77)
+    request = list_offsets_request(7, two)
     assert isinstance(request.body, ListOffsetsRequest)
     rows = [(row.partition, row.timestamp_ms) for row in request.body.partitions]
     assert rows == [(0, LATEST), (0, EARLIEST), (1, LATEST), (1, 77)]
@@ -71,5 +76,5 @@ def test_partitions_over_the_limit_go_into_the_next_request(
 ) -> None:
     monkeypatch.setattr(requests, "MAX_PARTITIONS_PER_REQUEST", 2)
     three = slots(3)
-    assert list(in_requests(three)) == [three[:2], three[2:]]
-    assert list(in_requests(three[:2])) == [three[:2]]
+    assert list(request_groups(three)) == [three[:2], three[2:]]
+    assert list(request_groups(three[:2])) == [three[:2]]

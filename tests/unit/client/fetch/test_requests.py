@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from ringlog.client.fetch.partition_state import Chunk, Fetched, Slot
-from ringlog.client.fetch.requests import FetchLimits, Outgoing, Room
+from ringlog.client.fetch.partition_state import Chunk, FetchedData, FetchState
+from ringlog.client.fetch.requests import FetchBudget, FetchLimits, LeaderRequest
 from ringlog.client.protocol.messages import (
     FetchRequest,
     MetadataResponse,
@@ -35,7 +35,7 @@ class Backlog(FetchWorld):
         super().__init__(busy + 1, limits=limits)
         self.quiet = busy
         self.had: Counter[int] = Counter()
-        self.waiting: list[Outgoing] = []
+        self.waiting: list[LeaderRequest] = []
         self.silent: set[int] = set()
         self.fetched_bytes = self.most_bytes = 0
         for number in range(busy):
@@ -45,16 +45,16 @@ class Backlog(FetchWorld):
     def settle(self) -> None:
         """Exchange requests and responses until none is left, as on a fast connection."""
         for _ in range(50):
-            self.waiting += self.fetcher.turn(self.now_ms, self.metadata)
+            self.waiting += self.fetcher.build_requests(self.now_ms, self.metadata)
             answers = [(one, self.leader.answer(one)) for one in self.waiting]
             before, self.waiting = len(answers), []
-            for request, answer in answers:
-                is_held = not answer.frames or request.broker_id in self.silent
+            for request, response in answers:
+                is_held = not response.frames or request.broker_id in self.silent
                 if is_held and isinstance(request.body, FetchRequest):
                     self.waiting.append(request)
                 else:
-                    self.reply(request, answer)
-                    self.fetched_bytes += sum(map(len, answer.frames))
+                    self.reply(request, response)
+                    self.fetched_bytes += sum(map(len, response.frames))
             self.most_bytes = max(self.most_bytes, self.fetcher.buffered_bytes)
             if len(self.waiting) == before:
                 return
@@ -97,8 +97,8 @@ def test_each_of_a_thousand_partitions_gets_its_share() -> None:
     world = Backlog(999, batches=3, buffer_batches=2_000)
     world.assign(*range(1_000))
     world.settle()
-    assert [number for number in range(1_000) if not world.slot(number).chunks] == [999]
-    assert world.slot(999).fetching
+    assert [number for number in range(1_000) if not world.partition_state(number).chunks] == [999]
+    assert world.partition_state(999).fetching
     assert world.most_bytes <= world.buffer_bytes
 
 
@@ -107,8 +107,8 @@ def test_single_backlog_among_idle_partitions_is_fetched_in_large_chunks() -> No
     for _ in range(60):
         wide.leader.append(0, TURN, padding=100)
     wide.assign(*range(100))
-    wide.go_on(3)
-    assert 4_500 < len(wide.slot().chunks[1].data) <= 5_000
+    wide.exchange(3)
+    assert 4_500 < len(wide.partition_state().chunks[1].data) <= 5_000
 
 
 def test_newly_assigned_partitions_get_space_immediately() -> None:
@@ -118,8 +118,11 @@ def test_newly_assigned_partitions_get_space_immediately() -> None:
     assert world.fetcher.buffered_bytes > world.buffer_bytes * 0.9
     world.assign(*range(9))
     world.settle()
-    assert min(world.slot(number).held_bytes for number in range(8)) > 3 * world.batch_bytes
-    assert world.slot(0).epoch_before == 1
+    assert (
+        min(world.partition_state(number).reserved_bytes for number in range(8))
+        > 3 * world.batch_bytes
+    )
+    assert world.partition_state(0).previous_epoch == 1
     world.read(8)
     assert len(world.had) == 8
     world.read(390)
@@ -130,7 +133,7 @@ def test_partition_with_a_closed_gate_stays_within_its_share() -> None:
     world = Backlog(4, batches=50, buffer_batches=40)
     world.assign(*range(5))
     for number in range(3):
-        world.slot(number).is_shut = True
+        world.partition_state(number).is_gate_closed = True
     world.read(20)
     assert world.had == {3: 20 * TURN}
     assert world.turns_until_a_new_record_comes() <= 2
@@ -141,7 +144,10 @@ def test_partitions_with_batches_larger_than_their_share_alternate(on_one_broker
     world = Backlog(12, batches=6, buffer_batches=3, records=3 * TURN)
     for number in range(13):
         world.leader.move(number, int(number < on_one_broker))
-    rows = [PartitionMetadata(at, *led[-1], [0, 1]) for at, led in enumerate(world.leader.led)]
+    rows = [
+        PartitionMetadata(at, *led[-1], [0, 1])
+        for at, led in enumerate(world.leader.leader_history)
+    ]
     world.metadata.apply(MetadataResponse("c", 0, [], [TopicMetadata("t", UUID, rows)]))
     world.assign(*range(13))
     for _ in range(8):
@@ -160,22 +166,24 @@ def test_unresponsive_broker_leaves_space_for_the_others(buffer_batches: float) 
     world.read(100)
 
 
-def holding(*chunks: int, had: int = 0, batch_bytes: int = 0) -> Slot:
+def holding(*chunks: int, had: int = 0, batch_bytes: int = 0) -> FetchState:
     """Return a partition that has a backlog and buffered chunks of these sizes."""
-    slot = Slot(TopicPartition("t", 0))
-    slot.start_at(0)
-    slot.chunks.extend(Chunk(slot, 0, Fetched(memoryview(bytes(size)))) for size in chunks)
-    slot.had, slot.batch_bytes, slot.asked_of = had, batch_bytes, 0
-    return slot
+    state = FetchState(TopicPartition("t", 0))
+    state.start_at(0)
+    state.chunks.extend(Chunk(state, 0, FetchedData(memoryview(bytes(size)))) for size in chunks)
+    state.delivered, state.batch_bytes, state.request_broker = had, batch_bytes, 0
+    return state
 
 
-def granted(due: list[Slot], *others: Slot, batch_bytes: int = 0) -> list[int | None]:
+def granted(due: list[FetchState], *others: FetchState, batch_bytes: int = 0) -> list[int | None]:
     """Return the grants from an 800-byte buffer, with all partitions on one broker."""
-    limits, slots = FetchLimits(1, 500, 800, 800, 800), [*due, *others]
-    used = sum(slot.held_bytes for slot in slots)
-    room = Room(limits, slots, dict.fromkeys(due, 0), used_bytes=used, batch_bytes=batch_bytes)
-    sizes = room.grant().get(0, {})
-    return [sizes.get(slot) for slot in due]
+    limits, states = FetchLimits(1, 500, 800, 800, 800), [*due, *others]
+    used = sum(state.reserved_bytes for state in states)
+    budget = FetchBudget(
+        limits, states, dict.fromkeys(due, 0), used_bytes=used, batch_bytes=batch_bytes
+    )
+    sizes = budget.grant().get(0, {})
+    return [sizes.get(state) for state in due]
 
 
 def test_share_of_a_partition_that_is_not_due_stays_reserved() -> None:

@@ -4,16 +4,16 @@ import contextlib
 import itertools
 import random
 
-from ringlog.client.consumer.record_decoder import HandOut
+from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import RinglogError, UnknownTopic
-from ringlog.client.fetch.fetcher import OWNER, Fetcher
-from ringlog.client.fetch.requests import Outgoing
-from ringlog.client.group.coordinator_client import Ask
+from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
+from ringlog.client.fetch.requests import LeaderRequest
+from ringlog.client.group.coordinator_client import CoordinatorRequest
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member
 from ringlog.client.group.rebalance_listener import Notice
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import AcquireRequest, GroupHeartbeatRequest, GroupSettings
 from ringlog.client.protocol.messages import (
     EARLIEST,
@@ -48,20 +48,20 @@ class Client:
             rng=rng,
         )
         self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=Backoff(), rng=rng)
-        self.ranges = Fetcher(LIMITS, reset=OWNER, backoff=Backoff(), rng=rng)
+        self.ranges = Fetcher(LIMITS, reset=RESET_BY_OWNER, backoff=Backoff(), rng=rng)
         self.core = GroupCore(
             self.member, self.fetcher, self.ranges, reset_ms=reset_ms, request_timeout_ms=3_000
         )
         lock = contextlib.nullcontext()
-        self.sources = [HandOut(one, lock, None, None) for one in (self.ranges, self.fetcher)]
-        self.ahead = self.core.stock.ahead
-        self.core.stock.list_size = 500
-        self.parked: list[tuple[Ask, int]] = []
+        self.sources = [RecordDecoder(one, lock, None, None) for one in (self.ranges, self.fetcher)]
+        self.prefetched = self.core.backlog.prefetched
+        self.core.backlog.poll_size = 500
+        self.outstanding: list[tuple[CoordinatorRequest, int]] = []
         """The requests that are awaiting a response, with their send times."""
         self.notices: list[Notice] = []
         self.lost = False
         """Whether all requests go unanswered."""
-        self.asked: list[Message] = []
+        self.requests: list[Message] = []
 
     def join(self, *topics: str) -> None:
         names = topics or ("t",)
@@ -71,73 +71,73 @@ class Client:
     def turn(self) -> bool:
         """Run one I/O loop iteration. Return True if any response was delivered."""
         world = self.world
-        asks = self.core.turn(world.now_ms)
+        requests = self.core.step(world.now_ms)
         fetches = [
             (fetcher, request)
             for fetcher in (self.fetcher, self.ranges)
-            for request in fetcher.turn(world.now_ms, world.metadata)
+            for request in fetcher.build_requests(world.now_ms, world.metadata)
         ]
         for fetcher, request in fetches:
             answer = world.leader.answer(request)
             is_heard = request.broker_id not in world.silent
-            if is_heard and (answer.frames or not is_held_back(answer)):
-                fetcher.on_answer(request, answer, world.now_ms)
+            if is_heard and (answer.frames or not would_long_poll(answer)):
+                fetcher.on_response(request, answer, world.now_ms)
             else:
                 world.waiting.append((fetcher, request))
-        held, self.parked = self.parked, []
-        self.asked += [ask.body for ask in asks]
+        in_flight, self.outstanding = self.outstanding, []
+        self.requests += [ask.body for ask in requests]
         done = bool(fetches and not all(one in world.waiting for one in fetches))
-        for ask, asked_ms in held + [(ask, world.now_ms) for ask in asks]:
+        for ask, asked_ms in in_flight + [(ask, world.now_ms) for ask in requests]:
             answer_now = self.answer(ask)
             waited_ms = world.now_ms - asked_ms
             if answer_now is None and not self.lost and waited_ms >= wait_of(ask):
-                answer_now = Answer(world.coordinator.nothing_new(ask.body))
+                answer_now = Response(world.coordinator.nothing_new(ask.body))
             if answer_now is None:
-                self.parked.append((ask, asked_ms))
+                self.outstanding.append((ask, asked_ms))
             else:
                 done = True
-                ask.on_answer(answer_now, world.now_ms)
+                ask.on_response(answer_now, world.now_ms)
         return done
 
-    def answer(self, ask: Ask) -> Answer | None:
+    def answer(self, ask: CoordinatorRequest) -> Response | None:
         body = ask.body
         if self.lost:
             return None
         if isinstance(body, MetadataRequest):
             error = UnknownTopic("not made yet").info() if self.world.coordinator.missing else None
             rows = [TopicMetadata(name, b"", [], error) for name in body.topics or []]
-            return Answer(MetadataResponse("c", 0, [], rows))
-        said = self.world.coordinator.serve(body)
-        if isinstance(said, RinglogError):
-            return Answer(error=said)
-        return None if said is None else Answer(said)
+            return Response(MetadataResponse("c", 0, [], rows))
+        response = self.world.coordinator.serve(body)
+        if isinstance(response, RinglogError):
+            return Response(error=response)
+        return None if response is None else Response(response)
 
     # -- Application calls -------------------------------------------------------------------
 
-    def attend(self) -> list[Notice]:
+    def handle_events(self) -> list[Notice]:
         """Handle all pending events, as a thread that is waiting in `poll` would."""
-        self.core.held.ask()
-        self.core.stock.ask()
-        told = []
-        while self.core.attention:
-            notice = self.core.take_notice(self.ahead)
+        self.core.in_flight.note_request()
+        self.core.backlog.note_request()
+        reported = []
+        while self.core.has_events:
+            notice = self.core.take_notice(self.prefetched)
             if notice is None:
                 continue
-            for holding in notice.revoked:
-                holding.is_reported = True
-            told.append(notice)
-        self.notices += told
+            for assigned in notice.revoked:
+                assigned.is_revocation_reported = True
+            reported.append(notice)
+        self.notices += reported
         self.world.run()
-        return told
+        return reported
 
     def take(self, most: int = 1_000) -> list[Record]:
         """Return the records that a poll would return now."""
-        self.attend()
+        self.handle_events()
         records: list[Record] = []
         for source in self.sources:
             source.take(most - len(records), records.extend)
         if records:
-            self.core.held.current = records[-1]
+            self.core.in_flight.current = records[-1]
         self.world.run()
         return records
 
@@ -152,26 +152,26 @@ class Client:
     def fill(self, most: int = 500) -> None:
         """Prefetch records as an iteration would."""
         for source in self.sources:
-            source.take(most, self.ahead.extend)
+            source.take(most, self.prefetched.extend)
 
     def ack(self, *records: Record) -> None:
         for record in records:
-            assert self.core.held.ack(record), record
+            assert self.core.in_flight.ack(record), record
         self.world.run()
 
     def fail(self, record: Record, kind: int = 0, delay_ms: int = -1, reason: str = "bad") -> None:
-        assert self.core.held.fail(record, kind, delay_ms, reason)
+        assert self.core.in_flight.fail(record, kind, delay_ms, reason)
         self.core.failed(record)
         self.world.run()
 
 
-def is_held_back(answer: Answer) -> bool:
+def would_long_poll(answer: Response) -> bool:
     """Return True if this fetch response has no error, so a leader without data would wait."""
     body = answer.body
     return isinstance(body, FetchResponse) and not any(row.error for row in body.results)
 
 
-def wait_of(ask: Ask) -> int:
+def wait_of(ask: CoordinatorRequest) -> int:
     """Return the request's long-poll time in ms."""
     return ask.body.wait_ms if isinstance(ask.body, GroupHeartbeatRequest | AcquireRequest) else 0
 
@@ -185,7 +185,7 @@ class GroupWorld:
         self.coordinator = Coordinator({"t": partitions}, **settings)
         self.now_ms = 1_000
         self.clients: list[Client] = []
-        self.waiting: list[tuple[Fetcher, Outgoing]] = []
+        self.waiting: list[tuple[Fetcher, LeaderRequest]] = []
         self.silent: set[int] = set()
         """The brokers whose responses are withheld until the next `append`."""
 
@@ -199,7 +199,7 @@ class GroupWorld:
         self.coordinator.ends["t", partition] = self.leader.end[partition]
         waiting, self.waiting = self.waiting, []
         for fetcher, request in waiting:
-            fetcher.on_answer(request, self.leader.answer(request), self.now_ms)
+            fetcher.on_response(request, self.leader.answer(request), self.now_ms)
         self.run()
 
     def run(self, ms: int = 0) -> None:
@@ -220,10 +220,10 @@ class GroupWorld:
     def _end_waits(self) -> None:
         """Complete the long-polling fetches before the client would consider them late."""
         for fetcher, request in list(self.waiting):
-            is_due = any(slot.late_ms <= self.now_ms for slot in request.slots)
+            is_due = any(fetch_state.overdue_ms <= self.now_ms for fetch_state in request.states)
             if is_due and request.broker_id not in self.silent:
                 self.waiting.remove((fetcher, request))
-                fetcher.on_answer(request, self.leader.answer(request), self.now_ms)
+                fetcher.on_response(request, self.leader.answer(request), self.now_ms)
 
 
 def joined(records: int = 10, partitions: int = 1, **settings: object) -> tuple[GroupWorld, Client]:

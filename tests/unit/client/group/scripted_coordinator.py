@@ -14,13 +14,13 @@ from ringlog.client.protocol.group_admin import (
     MemberDescription,
 )
 from ringlog.client.protocol.groups import (
+    END_ISOLATION,
     FAILING,
-    GIVEN_BACK,
     JOINING,
     LEAVING,
-    NO_CARE,
     NO_OFFSET,
     REJECT,
+    RELEASED,
     Acquired,
     AcquireRequest,
     AcquireResponse,
@@ -66,7 +66,7 @@ class Ledger:
         self.acks: Counter[int] = Counter()
         self.careful_until = 0
         self.alone: list[int] = []
-        self.lot = 1
+        self.isolation_size = 1
         """The size of an isolation batch. A retry is always isolated alone."""
         self.keeps_care = False
         self.handed_end = 0
@@ -83,7 +83,7 @@ class Ledger:
             for offset in range(failure.start, failure.end):
                 attempt = self.retries.get(offset, 1)
                 self.leased.pop(offset, None)
-                if failure.kind == GIVEN_BACK:
+                if failure.kind == RELEASED:
                     continue
                 if failure.attempt == attempt:
                     self.reasons.append(failure.reason)
@@ -100,9 +100,9 @@ class Ledger:
         alone_end = NO_OFFSET
         if row.alone >= 0:
             self.alone.append(row.alone)
-            most = 1 if row.alone in self.retries else self.lot
+            most = 1 if row.alone in self.retries else self.isolation_size
             alone_end = min(row.alone + most, self.careful_until)
-        if row.alone == NO_CARE and not self.keeps_care:
+        if row.alone == END_ISOLATION and not self.keeps_care:
             self.careful_until = 0
         result = SettleResult(self.committed, retries, parking, is_full=False, alone_end=alone_end)
         result.keeps_care = self.keeps_care
@@ -135,9 +135,9 @@ class Joined:
         self.topics = request.topics or []
         self.owned: set[Place] = set()
         """The partitions that the member reported as owned."""
-        self.told: set[Place] = set()
+        self.maybe_owned: set[Place] = set()
         """The partitions that the member may believe it owns."""
-        self.has_heard: set[Place] | None = None
+        self.last_assignment: set[Place] | None = None
         """The last assignment sent to the member."""
 
 
@@ -162,7 +162,7 @@ class Coordinator:
         """A fixed mapping from partition to member id that overrides round-robin assignment."""
         self.refusal: BrokerError | None = None
         """The error to return for every heartbeat."""
-        self.untold: set[int] = set()
+        self.busy_partitions: set[int] = set()
         """The partitions whose acks are refused with a retriable error."""
         self.settle_errors: list[BrokerError] = []
         """The errors to return for the next partitions in settle requests."""
@@ -175,7 +175,7 @@ class Coordinator:
         self.full: set[Place] = set()
         self.ends: dict[Place, int] = {}
         self.prepared: list[PrepareGroupRequest] = []
-        self.heard: list[Message] = []
+        self.requests: list[Message] = []
         self.owners_seen: list[dict[Place, set[str]]] = []
 
     def ledger(self, partition: int = 0, topic: str = "t") -> Ledger:
@@ -189,7 +189,7 @@ class Coordinator:
         ledger.retries.clear()
         for member in self.members.values():
             member.owned.discard(("t", partition))
-            member.has_heard = None
+            member.last_assignment = None
 
     def target(self) -> dict[Place, str]:
         if self.pinned is not None:
@@ -202,13 +202,13 @@ class Coordinator:
         """Return the members that may believe they own each partition."""
         found: dict[Place, set[str]] = {}
         for member_id, member in self.members.items():
-            for place in member.told:
+            for place in member.maybe_owned:
                 found.setdefault(place, set()).add(member_id)
         return found
 
     def serve(self, body: Message) -> Message | BrokerError | None:
         """Return the response to a request, or None to keep it waiting as a long poll."""
-        self.heard.append(body)
+        self.requests.append(body)
         match body:
             case GroupHeartbeatRequest():
                 return self.heartbeat(body)
@@ -241,7 +241,7 @@ class Coordinator:
                 "",
                 one.epoch,
                 one.topics,
-                [PartitionSet(t, UUID, [n]) for t, n in one.told],
+                [PartitionSet(t, UUID, [n]) for t, n in one.maybe_owned],
                 0,
             )
             for name, one in self.members.items()
@@ -255,14 +255,14 @@ class Coordinator:
         if isinstance(body, AcquireRequest):
             return AcquireResponse([])
         assert isinstance(body, GroupHeartbeatRequest), "no other request long-polls"
-        return self.said(self.members[body.member_id], None)
+        return self.heartbeat_response(self.members[body.member_id], None)
 
     def heartbeat(self, body: GroupHeartbeatRequest) -> Message | BrokerError | None:
         if self.refusal is not None:
             return self.refusal
         if body.member_epoch in {LEAVING, FAILING}:
             self.members.pop(body.member_id, None)
-            return self.said(Joined(body), None)
+            return self.heartbeat_response(Joined(body), None)
         if body.member_epoch == JOINING:
             assert body.settings is not None, "a join request carries the settings"
             self.members.setdefault(body.member_id, Joined(body))
@@ -273,15 +273,15 @@ class Coordinator:
             member.topics = body.topics
         if body.owned is not None:
             member.owned = {(one.topic, number) for one in body.owned for number in one.partitions}
-            member.told &= member.owned | self.given(body.member_id, member)
+            member.maybe_owned &= member.owned | self.given(body.member_id, member)
         given = self.given(body.member_id, member)
-        if body.owned is None and given == member.has_heard and body.wait_ms > 0:
+        if body.owned is None and given == member.last_assignment and body.wait_ms > 0:
             return None
-        member.has_heard = given
-        member.told |= given
+        member.last_assignment = given
+        member.maybe_owned |= given
         member.epoch += 1
         self.owners_seen.append(self.owners())
-        return self.said(member, given)
+        return self.heartbeat_response(member, given)
 
     def given(self, member_id: str, member: Joined) -> set[Place]:
         """Return the member's target partitions that no other member may still own."""
@@ -290,13 +290,15 @@ class Coordinator:
             place
             for other_id, other in self.members.items()
             if other_id != member_id
-            for place in other.told
+            for place in other.maybe_owned
         }
         places = {place for place, owner in self.target().items() if shared or owner == member_id}
         mine = {place for place in places if place[0] in member.topics}
         return mine if shared else mine - others
 
-    def said(self, member: Joined, given: set[Place] | None) -> GroupHeartbeatResponse:
+    def heartbeat_response(
+        self, member: Joined, given: set[Place] | None
+    ) -> GroupHeartbeatResponse:
         grants = None
         if given is not None:
             grants = [
@@ -319,9 +321,9 @@ class Coordinator:
         for row in body.partitions:
             place = ("t", row.partition)
             error = self.settle_errors.pop(0) if self.settle_errors else None
-            if row.acked and row.partition in self.untold:
+            if row.acked and row.partition in self.busy_partitions:
                 error = Busy("its leader has not told of its end")
-            if place not in self.members[body.member_id].told:
+            if place not in self.members[body.member_id].maybe_owned:
                 error = FencedMember("it is another's")
             ledger = self.ledger(row.partition)
             if error is not None:
@@ -355,12 +357,12 @@ class Coordinator:
         asked = self.members[body.member_id].acquires
         if id(body) not in asked:
             asked[id(body)] = body
-            held = {row.partition: row.ranges for row in body.held or ()}
+            in_flight = {row.partition: row.ranges for row in body.held or ()}
             for (_, number), ledger in self.ledgers.items():
                 ledger.leased = {
                     at: who
                     for at, who in ledger.leased.items()
-                    if who != body.member_id or holds(held.get(number, []), at)
+                    if who != body.member_id or holds(in_flight.get(number, []), at)
                 }
         return next(reversed(asked)) == id(body)
 

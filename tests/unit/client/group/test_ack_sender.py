@@ -6,14 +6,14 @@ import pytest
 
 from ringlog.client.errors import Busy, InvalidRequest, LogDiverged, StaleTopic
 from ringlog.client.fetch.partition_state import DIVERGED_ATTEMPTS
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import size_of
 from ringlog.client.protocol.groups import NACK, SettleRequest, SettleResponse, SettleResult
 from tests.unit.client.group.group_world import ZERO, Client, joined
 
 
 def acked_rows(client: Client) -> list[list[int]]:
-    bodies = [one for one in client.asked if isinstance(one, SettleRequest)]
+    bodies = [one for one in client.requests if isinstance(one, SettleRequest)]
     return [row.acked for one in bodies for row in one.partitions if row.acked]
 
 
@@ -21,14 +21,14 @@ def test_acks_refused_by_a_busy_coordinator_are_resent_with_newer_ones() -> None
     world, client = joined(10)
     records = client.take()
     world.coordinator.settle_errors = [Busy("full")]
-    client.core.held.ack(records[0])
+    client.core.in_flight.ack(records[0])
     world.run(100)
-    client.core.held.ack(records[1])
+    client.core.in_flight.ack(records[1])
     world.run(500)
     assert acked_rows(client)[0] == [0, 1]
     assert acked_rows(client)[-1] == [0, 2]
     assert world.coordinator.ledger().committed == 2
-    assert client.core.line.trouble is None
+    assert client.core.coordinator.last_error is None
 
 
 def test_permanently_refused_ack_is_dropped_with_a_warning(
@@ -53,9 +53,9 @@ def test_malformed_response_is_treated_as_lost() -> None:
         return SettleResponse([])
 
     world.coordinator.settle = shorter  # type: ignore[method-assign]  # patch this instance
-    client.core.held.ack(record)
+    client.core.in_flight.ack(record)
     world.run(60)
-    assert client.core.line.trouble is not None
+    assert client.core.coordinator.last_error is not None
     world.coordinator.settle = serve  # type: ignore[method-assign]  # restore
     world.run(500)
     assert world.coordinator.ledger().committed == 1
@@ -64,18 +64,18 @@ def test_malformed_response_is_treated_as_lost() -> None:
 def test_response_for_a_lost_partition_is_ignored() -> None:
     world, client = joined(3)
     (record, *_) = client.take()
-    client.core.held.ack(record)
+    client.core.in_flight.ack(record)
     world.now_ms += 60
-    client.core.holdings[ZERO].careful_until = 99
-    (ask,) = client.core.turn(world.now_ms)
+    client.core.partitions[ZERO].suspect_end = 99
+    (ask,) = client.core.step(world.now_ms)
     assert isinstance(ask.body, SettleRequest)
     world.coordinator.members.clear()
     client.member.forget("gone")
-    client.parked = [(one, world.now_ms) for one in client.core.turn(world.now_ms)]
-    assert ZERO not in client.core.holdings
+    client.outstanding = [(one, world.now_ms) for one in client.core.step(world.now_ms)]
+    assert ZERO not in client.core.partitions
     results = [world.coordinator.ledger().settle(row, 4) for row in ask.body.partitions]
-    ask.on_answer(Answer(SettleResponse(results)), world.now_ms)
-    assert client.core.held._careful == set()
+    ask.on_response(Response(SettleResponse(results)), world.now_ms)
+    assert client.core.in_flight._with_suspects == set()
     world.run(4_000)
     assert client.core.is_joined
 
@@ -84,20 +84,20 @@ def test_stale_topic_error_waits_for_the_coordinator_to_notice() -> None:
     world, client = joined(3)
     (record, *_) = client.take()
     world.coordinator.settle_errors = [StaleTopic("made anew")]
-    client.core.held.ack(record)
+    client.core.in_flight.ack(record)
     world.run(60)
     assert client.core.assignment == {ZERO}
 
 
 def settle_bodies(client: Client) -> list[SettleRequest]:
-    return [one for one in client.asked if isinstance(one, SettleRequest)]
+    return [one for one in client.requests if isinstance(one, SettleRequest)]
 
 
 def test_acks_too_large_for_one_request_are_split_and_all_stored() -> None:
     world, client = joined(1_000, partitions=2)
     records = client.take(2_000)
     for record in records:
-        assert client.core.held.fail(record, NACK, -1, "E" * 2_000)
+        assert client.core.in_flight.fail(record, NACK, -1, "E" * 2_000)
     wanted = client.core.flush(world.now_ms)
     world.run()
     assert client.core.is_flushed(wanted)
@@ -109,10 +109,10 @@ def test_acks_too_large_for_one_request_are_split_and_all_stored() -> None:
 def test_delivery_stops_while_acks_exceed_one_request() -> None:
     world, client = joined(2_000)
     for record in client.take(1_000):
-        assert client.core.held.fail(record, NACK, 60_000, "E" * 2_000)
+        assert client.core.in_flight.fail(record, NACK, 60_000, "E" * 2_000)
     client.lost = True
     world.run(60)
-    assert client.core.holdings[ZERO].is_behind
+    assert client.core.partitions[ZERO].has_ack_backlog
     assert client.offsets() == []
     client.lost = False
     world.run(60)
@@ -137,7 +137,7 @@ def test_oldest_ack_is_sent_alone_when_the_coordinator_is_at_its_limit() -> None
 
     world.coordinator.settle = full  # type: ignore[method-assign, assignment]  # patch this instance
     for record in client.take():
-        assert client.core.held.fail(record, NACK, 0, "bad")
+        assert client.core.in_flight.fail(record, NACK, 0, "bad")
     for _ in range(40):
         world.run(1_000)
         client.ack(*client.take())
@@ -148,19 +148,19 @@ def test_oldest_ack_is_sent_alone_when_the_coordinator_is_at_its_limit() -> None
 def test_log_divergence_is_reported_to_the_coordinator_before_the_application() -> None:
     world, client = joined(3)
     client.take()
-    holding = client.core.holdings[ZERO]
-    assert holding.slot is not None
-    end, epoch = holding.slot.read_to
-    client.asked.clear()
-    holding.slot.tell_once(LogDiverged("others have their offsets"))
-    assert holding.slot.error is None
+    assigned = client.core.partitions[ZERO]
+    assert assigned.fetch_state is not None
+    end, epoch = assigned.fetch_state.read_to
+    client.requests.clear()
+    assigned.fetch_state.report_once(LogDiverged("others have their offsets"))
+    assert assigned.fetch_state.error is None
     world.run(500)
-    (body,) = [one for one in client.asked if isinstance(one, SettleRequest)]
+    (body,) = [one for one in client.requests if isinstance(one, SettleRequest)]
     assert [(row.acked, row.read) for row in body.partitions] == [([], ((epoch, end),))]
-    assert holding.commit_row(end).read == ((epoch, end),)
-    holding.slot.attempts = DIVERGED_ATTEMPTS
-    holding.slot.tell_once(error := LogDiverged("no coordinator has mended that"))
-    assert holding.slot.error is error
+    assert assigned.commit_entry(end).read == ((epoch, end),)
+    assigned.fetch_state.attempts = DIVERGED_ATTEMPTS
+    assigned.fetch_state.report_once(error := LogDiverged("no coordinator has mended that"))
+    assert assigned.fetch_state.error is error
 
 
 def test_no_late_ack_warning_if_the_application_acked_nothing(
@@ -177,12 +177,12 @@ def test_no_late_ack_warning_if_the_application_acked_nothing(
 def test_refused_partitions_are_sent_in_a_separate_request() -> None:
     world, client = joined(3, partitions=2)
     records = client.take()
-    world.coordinator.untold = {0}
+    world.coordinator.busy_partitions = {0}
     for offset in range(2):
-        client.asked.clear()
+        client.requests.clear()
         client.ack(*(one for one in records if one.offset == offset))
         world.run(400)
-    bodies = [one for one in client.asked if isinstance(one, SettleRequest)]
+    bodies = [one for one in client.requests if isinstance(one, SettleRequest)]
     assert {tuple(row.partition for row in one.partitions) for one in bodies} == {(0,), (1,)}
 
 
@@ -191,13 +191,13 @@ def test_flushed_acks_follow_an_outstanding_request_without_delay() -> None:
     first, second, third = client.take()
     client.lost, wanted = True, {}
     for record in (first, second):
-        client.core.held.ack(record)
+        client.core.in_flight.ack(record)
         wanted = client.core.flush(world.now_ms)
         client.turn()
     client.lost = False
     while client.turn():
         pass
     assert client.core.is_flushed(wanted)
-    client.core.held.ack(third)
+    client.core.in_flight.ack(third)
     client.turn()
     assert acked_rows(client) == [[0, 1], [1, 2]], "unflushed acks are still batched"

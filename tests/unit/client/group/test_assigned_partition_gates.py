@@ -1,6 +1,6 @@
 """A stopped partition uses no buffer space, and resumes when the cause is gone."""
 
-from ringlog.client.group.assigned_partition import LOOK_MS
+from ringlog.client.group.assigned_partition import PROGRESS_CHECK_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 
@@ -9,7 +9,7 @@ def test_a_paused_partition_is_not_fetched() -> None:
     client.core.paused.add(ZERO)
     world.append(3)  # completes the waiting fetch
     world.append(3)
-    assert client.fetcher.slots[ZERO].fetch_from == 3
+    assert client.fetcher.states[ZERO].fetch_from == 3
     client.core.paused.clear()
     assert client.offsets() == list(range(6))
 
@@ -26,9 +26,9 @@ def test_full_partition_delivers_only_its_gaps_and_polls_until_there_is_space() 
     client.ack(oldest)
     world.append(2)
     assert client.later(1_000) == []
-    assert (client.core.next_deadline_ms(world.now_ms) or 2**62) <= world.now_ms + LOOK_MS
+    assert (client.core.next_deadline_ms(world.now_ms) or 2**62) <= world.now_ms + PROGRESS_CHECK_MS
     world.coordinator.full.clear()
-    assert client.later(LOOK_MS) == [(4, 1), (5, 1)]
+    assert client.later(PROGRESS_CHECK_MS) == [(4, 1), (5, 1)]
 
 
 def test_shared_mode_finds_the_initial_offset_without_fetching() -> None:
@@ -36,7 +36,7 @@ def test_shared_mode_finds_the_initial_offset_without_fetching() -> None:
     world.append(3)
     client = world.client()
     client.join()
-    assert client.core.holdings[ZERO].begun
+    assert client.core.partitions[ZERO].is_initialized
     assert client.fetcher._batch_bytes == 0
 
 
@@ -48,7 +48,7 @@ def test_read_ahead_stops_during_isolation_and_resumes_after() -> None:
     ledger.committed, ledger.careful_until = 0, 1
     client = world.client()
     client.join()
-    chunks = client.fetcher.slots[ZERO].chunks
+    chunks = client.fetcher.states[ZERO].chunks
     assert len(chunks) == 1
     assert client.offsets() == [0]
     assert len(chunks) == 2, "although that record is unacknowledged"

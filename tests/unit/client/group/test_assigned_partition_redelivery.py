@@ -2,11 +2,16 @@
 
 import pytest
 
-from ringlog.client.group.key_order import Due
-from ringlog.client.group.poll_timeout import Listing
-from ringlog.client.protocol.groups import GIVEN_BACK, NACK, REJECT, Retry
+from ringlog.client.group.key_order import Redelivery
+from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.protocol.groups import NACK, REJECT, RELEASED, Retry
 from tests.unit.client.group.group_world import ZERO
-from tests.unit.client.group.test_assigned_partition import hand, holding_of, passing, record
+from tests.unit.client.group.test_assigned_partition import (
+    assigned_partition,
+    deliver,
+    passing,
+    record,
+)
 from tests.unit.client.group.test_order import next_owner, read_all
 
 
@@ -18,54 +23,60 @@ def test_new_owner_starts_with_the_record_left_by_a_crash(order: str, careful_un
 
 
 def test_first_deliveries_wait_only_for_the_oldest_inherited_retry() -> None:
-    assert holding_of(retries=[Retry(0, 1, 2, 0)]).is_blocked
-    assert not holding_of(retries=[Retry(0, 1, 2, 500)]).is_blocked
-    assert not holding_of(retries=[Retry(1, 2, 2, 0)]).is_blocked
+    assert assigned_partition(retries=[Retry(0, 1, 2, 0)]).is_blocked
+    assert not assigned_partition(retries=[Retry(0, 1, 2, 500)]).is_blocked
+    assert not assigned_partition(retries=[Retry(1, 2, 2, 0)]).is_blocked
 
 
 def test_position_passes_only_retries_that_failed_on_this_member() -> None:
-    holding = holding_of(retries=[Retry(0, 1, 3, 0), Retry(1, 4, 2, 500)])
-    assert holding.first_unseen(5) == 0
-    holding.come_again(Due(0, 1, 4, 9_000))
-    assert holding.first_unseen(5) == 1
-    assert holding.first_unseen(0) == 0, "at the seek target"
+    assigned = assigned_partition(retries=[Retry(0, 1, 3, 0), Retry(1, 4, 2, 500)])
+    assert assigned.first_unseen(5) == 0
+    assigned.schedule_redelivery(Redelivery(0, 1, 4, 9_000))
+    assert assigned.first_unseen(5) == 1
+    assert assigned.first_unseen(0) == 0, "at the seek target"
 
 
 def test_position_advances_past_a_retry_delivered_at_the_seek_target() -> None:
     world, client = next_owner("continue", {0: 2}, {})
-    client.core.sought(ZERO, ())
-    client.fetcher.seek(client.fetcher.slots[ZERO], 0)
+    client.core.start_seek(ZERO, ())
+    client.fetcher.seek(client.fetcher.states[ZERO], 0)
     world.run(100)
     assert client.offsets(1) == [0]
-    assert client.core.holdings[ZERO].first_unseen(client.fetcher.slots[ZERO].position) == 1
+    assert client.core.partitions[ZERO].first_unseen(client.fetcher.states[ZERO].position) == 1
 
 
 def test_rejected_record_does_not_block_its_key() -> None:
-    holding = holding_of(order="key")
-    hand(holding, record(0, b"a"))
-    holding._held.fail(record(0), REJECT, -1, "")
-    holding.note_failures()
-    assert passing(holding, [record(1, b"a")]) == (1, [1])
+    assigned = assigned_partition(order="key")
+    deliver(assigned, record(0, b"a"))
+    assigned._in_flight.fail(record(0), REJECT, -1, "")
+    assigned.note_failures()
+    assert passing(assigned, [record(1, b"a")]) == (1, [1])
 
 
 @pytest.mark.parametrize(("max_attempts", "delay_ms"), [(2, 0), (1, -1)])
 def test_record_that_stopped_the_program_is_retried_at_once_while_attempts_remain(
     max_attempts: int, delay_ms: int
 ) -> None:
-    holding = holding_of()
-    hand(holding, record(0))
-    holding._held.current = record(0)
-    assert holding._held.give_up("boom", max_attempts)
-    assert [one.delay_ms for one in holding.handed.failures] == [delay_ms]
+    assigned = assigned_partition()
+    deliver(assigned, record(0))
+    assigned._in_flight.current = record(0)
+    assert assigned._in_flight.fail_current("boom", max_attempts)
+    assert [one.delay_ms for one in assigned.deliveries.failures] == [delay_ms]
 
 
 def test_time_spent_on_a_taken_back_record_costs_no_attempt() -> None:
-    holding, rows = holding_of(order="key"), [record(0, b"a"), record(1, b"a"), record(2, b"b")]
-    holding._held.listing = Listing(0)
-    hand(holding, *rows)
-    holding._held.fail(rows[0], NACK, -1, "")
-    holding.note_failures()
-    assert [offset for _, offset in holding.take_overtaking()] == [1]
+    assigned, rows = (
+        assigned_partition(order="key"),
+        [record(0, b"a"), record(1, b"a"), record(2, b"b")],
+    )
+    assigned._in_flight.poll_batch = PollBatch(0)
+    deliver(assigned, *rows)
+    assigned._in_flight.fail(rows[0], NACK, -1, "")
+    assigned.note_failures()
+    assert [offset for _, offset in assigned.take_overtaking()] == [1]
     for now_ms in (0, 100):
-        holding._held.collect(now_ms, 100, 10_000)
-    assert [(one.start, one.kind) for one in holding.failing] == [(0, NACK), (2, GIVEN_BACK)]
+        assigned._in_flight.collect(now_ms, 100, 10_000)
+    assert [(one.start, one.kind) for one in assigned.unstored_failures] == [
+        (0, NACK),
+        (2, RELEASED),
+    ]

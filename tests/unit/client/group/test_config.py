@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client import AsyncConsumer, Consumer
 from ringlog.client.errors import InvalidArgument, InvalidGroup
-from ringlog.client.group.config import GroupConfig, group_settings, refuse_without_group
+from ringlog.client.group.config import GroupConfig, group_settings, reject_group_settings
 from ringlog.client.protocol.groups import GroupSettings
 
 
@@ -23,10 +23,10 @@ def test_unknown_ack_policy_lists_the_valid_values() -> None:
 
 
 def test_group_settings_require_a_group() -> None:
-    refuse_without_group(GroupSettings(), "manual")
+    reject_group_settings(GroupSettings(), "manual")
     for settings, policy in ((GroupSettings(max_attempts=3), "manual"), (GroupSettings(), "after")):
         with pytest.raises(InvalidArgument, match="requires a consumer group"):
-            refuse_without_group(settings, policy)
+            reject_group_settings(settings, policy)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS, reason_of, sendable
 
 
-class Unkind(Exception):
+class UnprintableError(Exception):
     def __str__(self) -> str:
         raise SystemExit
 
@@ -16,7 +16,7 @@ class Unkind(Exception):
 def test_exception_is_formatted_with_its_message_or_only_its_type() -> None:
     assert reason_of(ValueError("no")) == "ValueError: no"
     assert reason_of(TimeoutError()) == "TimeoutError"
-    assert reason_of(Unkind()) == f"{__name__}.Unkind"
+    assert reason_of(UnprintableError()) == f"{__name__}.Unkind"
     assert reason_of(re.error("bad")) == f"re.{re.error.__name__}: bad"
 
 
@@ -27,7 +27,9 @@ def test_reason_is_one_short_line_with_the_cause_and_without_the_record() -> Non
     assert "rates.csv" in reason_of(FileNotFoundError(2, "No such file", "rates.csv"))
     assert reason_of(ValueError("two\n  lines")) == "ValueError: two lines"
     assert len(reason_of(ValueError("x" * 10_000))) == MAX_REASON_CHARACTERS
-    of_tasks = ExceptionGroup("unhandled errors in a TaskGroup", [KeyError("id"), Unkind()])
+    of_tasks = ExceptionGroup(
+        "unhandled errors in a TaskGroup", [KeyError("id"), UnprintableError()]
+    )
     assert reason_of(of_tasks) == f"ExceptionGroup: KeyError: 'id'; {__name__}.Unkind"
 
 

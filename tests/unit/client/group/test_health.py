@@ -3,11 +3,11 @@
 import pytest
 
 from ringlog.client.errors import Busy, DiskFull, InvalidGroup, OffsetOutOfRange
-from ringlog.client.group.health import health_in_group, side_slots
+from ringlog.client.group.health import health_in_group, range_fetch_states
 from ringlog.client.group.membership import Health as Told
-from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.health import Health
-from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.protocol.groups import (
     AcquireRequest,
     CommitOffsetsRequest,
@@ -24,10 +24,10 @@ def test_problems_are_reported_in_order_of_severity() -> None:
     world, client = joined(3)
     core, is_lapsed = client.core, False
     records = client.take()
-    core.member.unwell_ms = core.line.trouble_ms = 1 << 60
+    core.member.unhealthy_since_ms = core.coordinator.error_since_ms = 1 << 60
 
-    def says(reading: Health = OK) -> tuple[str, str]:
-        found = health_in_group(core, reading, world.now_ms)
+    def says(range_reader: Health = OK) -> tuple[str, str]:
+        found = health_in_group(core, range_reader, world.now_ms)
         # After a lapse, the problem dates from the last confirmed heartbeat.
         assert found.since_ms == (client.core.member.confirmed_ms if is_lapsed else 5)
         return found.state, found.why
@@ -35,12 +35,12 @@ def test_problems_are_reported_in_order_of_severity() -> None:
     assert says() == ("ok", "")
     core.member.health = Told("waiting", "a retry", "wait")
     assert says() == ("waiting", "a retry")
-    core.line.trouble = Busy("full")
+    core.coordinator.last_error = Busy("full")
     assert says() == ("waiting", "full")
-    core.holdings[ZERO].is_full = True
+    core.partitions[ZERO].is_full = True
     assert "too many acknowledged ranges" in says()[1]
     assert "ack, nack or reject" in health_in_group(core, OK, world.now_ms).hint
-    core.held.take_back(records)
+    core.in_flight.take_back(records)
     assert says() == ("waiting", "a retry"), "the coordinator knows how long the wait is"
     core.member.health = Told()
     assert "automatically" in health_in_group(core, OK, world.now_ms).hint
@@ -49,7 +49,7 @@ def test_problems_are_reported_in_order_of_severity() -> None:
     is_lapsed = True
     assert says()[0] == "waiting"
     assert "has not confirmed this member" in says()[1]
-    core.member.trouble = Busy("no answer")
+    core.member.last_error = Busy("no answer")
     assert says() == ("waiting", "no answer")
     core.member.health, is_lapsed = Told("stuck", "no dead letters", "make room"), False
     assert says() == ("stuck", "no dead letters")
@@ -65,8 +65,8 @@ def test_silent_coordinator_is_reported_long_before_the_session_lapses() -> None
     assert member.confirmed_ms is not None
     # Both the last answered heartbeat and the next one are long polls.
     due_ms = member.confirmed_ms + 2 * member.wait_ms
-    assert health_in_group(client.core, OK, due_ms + PATIENCE_MS) == OK
-    late_ms = due_ms + PATIENCE_MS + 1
+    assert health_in_group(client.core, OK, due_ms + LEADER_CHECK_MS) == OK
+    late_ms = due_ms + LEADER_CHECK_MS + 1
     assert not member.is_lapsed(late_ms)
     found = health_in_group(client.core, OK, late_ms)
     assert found.state == "waiting"
@@ -126,9 +126,9 @@ def test_member_without_a_partition_is_ok_and_says_why_it_is_idle() -> None:
 def test_unacknowledged_poll_batch_is_reported_until_an_ack_arrives() -> None:
     world, client = joined(3, ack_timeout_ms=1_000)
     core = client.core
-    core.held.listing = Listing(world.now_ms)
+    core.in_flight.poll_batch = PollBatch(world.now_ms)
     records = client.take()
-    core.held.listing = None
+    core.in_flight.poll_batch = None
     world.run(1_200)
     assert "not acknowledged" in health_in_group(core, OK, world.now_ms).why
     client.ack(records[1])
@@ -144,12 +144,12 @@ def test_lost_connection_is_reported_before_a_heartbeat_is_missed() -> None:
 
 def test_health_includes_retry_fetches() -> None:
     world, client = joined(3)
-    assert side_slots(client.core) == []
+    assert range_fetch_states(client.core) == []
     client.fail(client.take()[0], delay_ms=0)
     world.run(100)
-    (slot,) = side_slots(client.core)
-    slot.trouble = OffsetOutOfRange("retention was faster")
-    assert side_slots(client.core) == []
+    (fetch_state,) = range_fetch_states(client.core)
+    fetch_state.current_error = OffsetOutOfRange("retention was faster")
+    assert range_fetch_states(client.core) == []
 
 
 def refuse(patch: pytest.MonkeyPatch, world: GroupWorld, kind: type) -> None:

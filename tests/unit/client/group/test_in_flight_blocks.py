@@ -1,20 +1,29 @@
 """The in-flight blocks of one partition, and the acknowledgements collected from them."""
 
-from ringlog.client.group.in_flight_blocks import ACKED, FAILED, OPEN, TAKEN, Block, Handed
-from ringlog.client.protocol.groups import GIVEN_BACK, NACK
+from ringlog.client.group.in_flight_blocks import (
+    ACKED,
+    FAILED,
+    OPEN,
+    TAKEN,
+    Block,
+    PartitionDeliveries,
+)
+from ringlog.client.protocol.groups import NACK, RELEASED
 from ringlog.storage.types import TopicPartition
 
 ZERO = TopicPartition("t", 0)
 
 
 def block(base: int, marks: list[int]) -> Block:
-    made = Block(ZERO, base, len(marks), attempt=1, serial=1, listing=None, of_ranges=True)
+    made = Block(
+        ZERO, base, len(marks), attempt=1, serial=1, poll_batch=None, from_range_reader=True
+    )
     made.marks[:] = bytes(marks)
     return made
 
 
-def handed(*blocks: Block) -> Handed:
-    made = Handed(ZERO)
+def handed(*blocks: Block) -> PartitionDeliveries:
+    made = PartitionDeliveries(ZERO)
     made.blocks += blocks
     return made
 
@@ -42,8 +51,8 @@ def test_forget_affects_only_unacknowledged_records_in_its_range() -> None:
 def test_only_unacknowledged_records_are_returned_to_the_group() -> None:
     one = handed(block(0, [OPEN, ACKED, OPEN, OPEN]))
     one.fail(one.blocks[0], 0, 1, NACK, "bad")
-    one.give_back(one.blocks[0])
+    one.return_block(one.blocks[0])
     assert [(each.start, each.end, each.kind) for each in one.failures] == [
         (0, 1, NACK),
-        (2, 4, GIVEN_BACK),
+        (2, 4, RELEASED),
     ]

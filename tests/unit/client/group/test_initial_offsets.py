@@ -10,7 +10,7 @@ from tests.unit.client.group.group_world import Client, GroupWorld
 
 
 def begins(client: Client) -> list[tuple[int, int]]:
-    bodies = [one for one in client.asked if isinstance(one, CommitOffsetsRequest)]
+    bodies = [one for one in client.requests if isinstance(one, CommitOffsetsRequest)]
     assert all(one.only_first for one in bodies)
     return [(row.partition, row.offset) for one in bodies for row in one.partitions]
 
@@ -22,18 +22,18 @@ def test_resolved_partitions_share_one_request() -> None:
     client = world.client(reset_ms=LATEST)
     client.join()
     assert sorted(begins(client)) == [(0, 4), (1, 4), (2, 4)]
-    assert [one.committed for one in client.core.holdings.values()] == [4, 4, 4]
+    assert [one.committed for one in client.core.partitions.values()] == [4, 4, 4]
 
 
 def test_too_many_partitions_for_one_request_are_split(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(chunking, "PORTION_BYTES", 100)
+    monkeypatch.setattr(chunking, "CHUNK_BYTES", 100)
     client = GroupWorld(20).client()
     client.join()
     assert sorted(begins(client)) == [(partition, 0) for partition in range(20)]
-    assert len([one for one in client.asked if isinstance(one, CommitOffsetsRequest)]) > 2
-    assert all(one.begun for one in client.core.holdings.values())
+    assert len([one for one in client.requests if isinstance(one, CommitOffsetsRequest)]) > 2
+    assert all(one.is_initialized for one in client.core.partitions.values())
 
 
 def test_member_adopts_the_initial_offset_that_another_stored_first() -> None:
@@ -62,15 +62,15 @@ def test_seek_survives_a_concurrent_initial_commit(reset_ms: int, committed: int
 
     def seek_meanwhile(body: CommitOffsetsRequest) -> object:
         if body.only_first:
-            ((partition, slot),) = client.fetcher.slots.items()
-            client.core.sought(partition, [])
-            client.fetcher.seek(slot, 4)
+            ((partition, fetch_state),) = client.fetcher.states.items()
+            client.core.start_seek(partition, [])
+            client.fetcher.seek(fetch_state, 4)
         return serve(body)
 
     world.coordinator.commit = seek_meanwhile  # type: ignore[method-assign, assignment]  # patch this instance
     client.join()
     if reset_ms == EARLIEST:
-        assert [one._got for one in client.core.holdings.values()] == [4]
+        assert [one._received_end for one in client.core.partitions.values()] == [4]
     assert client.offsets() == list(range(4, 9))
     assert world.coordinator.ledger().committed == committed
 

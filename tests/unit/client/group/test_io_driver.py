@@ -7,13 +7,13 @@ from typing import cast
 import pytest
 
 from ringlog.client.errors import GroupTaken
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.coordinator_client import Ask
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.coordinator_client import CoordinatorRequest
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.rebalance_listener import Callbacks, Notice
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.runtime.signal_safe import Monitor
 from ringlog.storage.types import TopicPartition
@@ -27,16 +27,16 @@ class World(AgentWorld):
 
     def __init__(self) -> None:
         super().__init__()
-        self.asks: list[Ask] = []
+        self.asks: list[CoordinatorRequest] = []
         self.notice: Notice | None = None
         self.was_locked: list[bool] = []
         self.core = SimpleNamespace(
             turn=self.take_asks,
             next_deadline_ms=lambda now_ms: now_ms + 7,
             take_notice=lambda _ahead: self.notice,
-            member=SimpleNamespace(is_taken=lambda _topics: True),
-            woke=False,
-            attention=True,
+            member=SimpleNamespace(is_accepted=lambda _topics: True),
+            needs_wakeup=False,
+            has_events=True,
             is_idle=False,
             held=SimpleNamespace(hurried=False),
         )
@@ -44,13 +44,13 @@ class World(AgentWorld):
             cast("Client", self.client), self.agent, cast("GroupCore", self.core)
         )
 
-    def take_asks(self, _now_ms: int) -> list[Ask]:
+    def take_asks(self, _now_ms: int) -> list[CoordinatorRequest]:
         self.was_locked.append(is_locked(self))
-        asks, self.asks = self.asks, []
-        return asks
+        requests, self.asks = self.asks, []
+        return requests
 
     def attend(self) -> None:
-        self.go(self.group.attend(Ahead()))
+        self.run_operation(self.group.take_event(PrefetchQueue()))
 
 
 def is_locked(world: AgentWorld) -> bool:
@@ -72,24 +72,24 @@ def is_locked(world: AgentWorld) -> bool:
 
 def test_requests_are_sent_and_responses_handled_under_the_lock() -> None:
     world = World()
-    answers: list[tuple[Answer, int, bool]] = []
+    answers: list[tuple[Response, int, bool]] = []
 
-    def on_answer(answer: Answer, now_ms: int) -> None:
+    def on_answer(answer: Response, now_ms: int) -> None:
         answers.append((answer, now_ms, is_locked(world)))
 
-    world.asks = [Ask(ANY_BROKER, MetadataRequest(), 900, on_answer)]
-    assert world.group.turn(100) == 107
+    world.asks = [CoordinatorRequest(ANY_BROKER, MetadataRequest(), 900, on_answer)]
+    assert world.group.tick(100) == 107
     assert world.was_locked == [True]
-    (request,) = world.asked()
+    (request,) = world.take_requests()
     assert (request.route, request.timeout_ms) == (ANY_BROKER, 900)
-    answer = Answer()
+    answer = Response()
     request.on_done(answer, 111)
     assert answers == [(answer, 111, True)]
 
 
 def test_waiting_threads_are_woken_when_the_core_asks() -> None:
     world = World()
-    world.core.woke = True
+    world.core.needs_wakeup = True
     woken = threading.Event()
     changed = world.agent.changed
 
@@ -103,45 +103,47 @@ def test_waiting_threads_are_woken_when_the_core_asks() -> None:
     other = threading.Thread(target=wait)
     other.start()
     assert started.wait(20)
-    world.group.turn(0)
+    world.group.tick(0)
     other.join(20)
     assert woken.is_set()
-    assert world.core.woke is False
+    assert world.core.needs_wakeup is False
 
 
 def test_callbacks_run_in_order_before_a_partition_is_released() -> None:
     world = World()
-    told: list[object] = []
-    holdings = [SimpleNamespace(partition=each, is_reported=False) for each in (ONE, ZERO)]
+    reported: list[object] = []
+    partitions = [
+        SimpleNamespace(partition=each, is_revocation_reported=False) for each in (ONE, ZERO)
+    ]
     callbacks = Callbacks(
-        lambda which: told.append(("in", which, is_locked(world))),
-        lambda which: told.append(
-            ("out", which, is_locked(world), [each.is_reported for each in holdings])
+        lambda which: reported.append(("in", which, is_locked(world))),
+        lambda which: reported.append(
+            ("out", which, is_locked(world), [each.is_revocation_reported for each in partitions])
         ),
     )
-    world.group.callbacks.offer(("t",), callbacks)
-    world.notice = Notice([ONE, ZERO], holdings)  # type: ignore[arg-type]  # stubs
+    world.group.callbacks.register(("t",), callbacks)
+    world.notice = Notice([ONE, ZERO], partitions)  # type: ignore[arg-type]  # stubs
     world.attend()
-    assert told == [
+    assert reported == [
         ("in", [ZERO, ONE], False),
         ("out", [ZERO, ONE], False, [False, False]),
     ]
-    assert [each.is_reported for each in holdings] == [True, True]
+    assert [each.is_revocation_reported for each in partitions] == [True, True]
     assert world.core.held.hurried
 
 
 def test_callback_exception_propagates_without_delaying_the_release() -> None:
     world = World()
-    holding = SimpleNamespace(partition=ZERO, is_reported=False)
+    assigned = SimpleNamespace(partition=ZERO, is_revocation_reported=False)
 
     def fail(_which: list[TopicPartition]) -> None:
         raise ValueError("mine")
 
-    world.group.callbacks.offer(("t",), Callbacks(on_revoke=fail))
-    world.notice = Notice([], [holding])  # type: ignore[list-item]  # stub
+    world.group.callbacks.register(("t",), Callbacks(on_revoke=fail))
+    world.notice = Notice([], [assigned])  # type: ignore[list-item]  # stub
     with pytest.raises(ValueError, match="mine"):
         world.attend()
-    assert holding.is_reported
+    assert assigned.is_revocation_reported
 
 
 def test_group_error_is_raised_and_no_event_is_a_no_op() -> None:
@@ -150,35 +152,37 @@ def test_group_error_is_raised_and_no_event_is_a_no_op() -> None:
     world.notice = Notice([], [], GroupTaken("in use"))
     with pytest.raises(GroupTaken):
         world.attend()
-    assert (world.group.attention, world.group.is_idle) == (True, False)
+    assert (world.group.has_events, world.group.is_idle) == (True, False)
 
 
 def test_wait_ends_when_the_condition_holds_or_the_client_fails() -> None:
     world = World()
-    world.deaf = True
+    world.drop_requests = True
 
     def wait(until_ms: int) -> bool:
         with world.agent.changed:
-            return world.go(world.group.wait_until(lambda: world.core.woke, until_ms))
+            return world.run_operation(
+                world.group.wait_until(lambda: world.core.needs_wakeup, until_ms)
+            )
 
     assert wait(0) is False
-    world.core.woke = True
+    world.core.needs_wakeup = True
     assert wait(0) is True
 
 
 def test_next_step_is_soon_if_due_within_a_tick_and_nothing_is_urgent() -> None:
     world = World()
-    world.core.held.wants_turn = False
-    assert not world.group.turns_soon(1_000), "none is due"
-    world.group.turn(1_000)
-    assert world.group.turns_soon(1_000)
-    assert not world.group.turns_soon(900)
-    world.core.held.wants_turn = True
-    assert not world.group.turns_soon(1_000)
+    world.core.held.needs_step = False
+    assert not world.group.steps_soon(1_000), "none is due"
+    world.group.tick(1_000)
+    assert world.group.steps_soon(1_000)
+    assert not world.group.steps_soon(900)
+    world.core.held.needs_step = True
+    assert not world.group.steps_soon(1_000)
 
 
 def test_step_is_skipped_while_responses_are_waiting() -> None:
     world = World()
     world.session.has_answers = True
-    world.group.turn(0)
+    world.group.tick(0)
     assert world.was_locked == []

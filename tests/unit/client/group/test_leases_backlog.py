@@ -2,14 +2,20 @@
 
 import pytest
 
-from ringlog.client.consumer.scheduler import Crew
-from ringlog.client.group.leases import ACQUIRE_RECORDS, FORGET_MS, PATIENCE_MS, PERIOD_MS, Stock
+from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.group.leases import (
+    ACQUIRE_RECORDS,
+    FORGET_MS,
+    INACTIVE_AFTER_MS,
+    PERIOD_MS,
+    LeaseBacklog,
+)
 from ringlog.client.group.member import TICK_MS
 from ringlog.client.protocol.groups import AcquireRequest
-from tests.property.test_crew import Word
+from tests.property.test_handler_scheduler import NoOpSync
 from tests.unit.client.group.group_world import Client, GroupWorld, joined
 
-AWAY_MS = PATIENCE_MS + PERIOD_MS + 100
+INACTIVE_MS = INACTIVE_AFTER_MS + PERIOD_MS + 100
 """The time after which an inactive application's backlog has been returned."""
 
 
@@ -20,11 +26,11 @@ def leased(client: Client) -> list[int]:
 
 def step(client: Client) -> int | None:
     """Take and ack one record as an iteration would. Return None if none is available."""
-    client.core.stock.list_size = 0
-    if not client.ahead:
-        client.attend()
+    client.core.backlog.poll_size = 0
+    if not client.prefetched:
+        client.handle_events()
         client.fill()
-    taken = client.ahead.take(1)
+    taken = client.prefetched.take(1)
     client.ack(*taken)
     return taken[0].offset if taken else None
 
@@ -42,22 +48,22 @@ def test_other_members_get_the_unstarted_leases_of_a_hung_application(polls: boo
     assert (client.offsets(10) if polls else [step(client) for _ in range(10)]) == list(range(10))
     client.fill(0 if polls else 3)
     assert leased(client)[-1] > 13
-    world.run(AWAY_MS)
+    world.run(INACTIVE_MS)
     world.append(5)
     assert leased(client) == (list(range(10)) if polls else [])
     other = world.client()
     other.join()
     assert other.later(0) == [(offset, 1) for offset in range(10, 45)]
-    other.core.paused.update(other.core.holdings)
+    other.core.paused.update(other.core.partitions)
     world.run()
     world.append(1)
     assert client.offsets() + client.offsets() == [45]  # after the records it fetched but returned
 
 
 def test_timed_out_record_is_not_leased_to_the_hung_member_again() -> None:
-    world, client = joined(1, group_mode="shared", ack_timeout_ms=AWAY_MS)
+    world, client = joined(1, group_mode="shared", ack_timeout_ms=INACTIVE_MS)
     assert client.offsets() == [0]
-    world.run(AWAY_MS + 200)
+    world.run(INACTIVE_MS + 200)
     assert world.coordinator.ledger().retries == {0: 2}
     assert leased(client) == []
 
@@ -77,14 +83,14 @@ def test_slow_records_spread_over_the_members() -> None:
 
 def test_fast_records_get_full_leases_which_return_in_order_when_work_slows() -> None:
     world, client = joined(2_500, group_mode="shared")
-    client.core.stock.list_size, count = 0, 0
-    client.attend()
+    client.core.backlog.poll_size, count = 0, 0
+    client.handle_events()
     while count < 1_000:
         client.fill()
-        taken = client.ahead.take(500)
+        taken = client.prefetched.take(500)
         client.ack(*taken)
         count += len(taken)
-    asked = [one.max_records for one in client.asked if isinstance(one, AcquireRequest)]
+    asked = [one.max_records for one in client.requests if isinstance(one, AcquireRequest)]
     assert (asked[0], asked[-1]) == (1, ACQUIRE_RECORDS)
     assert len(asked) < 15
     for offset in range(count, count + 8):
@@ -98,32 +104,32 @@ def test_fast_records_get_full_leases_which_return_in_order_when_work_slows() ->
 
 def test_nothing_is_leased_while_every_handler_is_busy() -> None:
     world, client = joined(10, group_mode="shared")
-    crew = Crew(client.core, client.ahead, Word(), Word(), 1)
-    client.attend()
+    scheduler = HandlerScheduler(client.core, client.prefetched, NoOpSync(), NoOpSync(), 1)
+    client.handle_events()
     client.fill()
-    assert crew.next(None, world.now_ms) is not None
+    assert scheduler.next(None, world.now_ms) is not None
     for _ in range(3):
-        world.run(AWAY_MS)
-        client.attend()
+        world.run(INACTIVE_MS)
+        client.handle_events()
         assert leased(client) == [0]
-    crew.end()
-    client.attend()
+    scheduler.end()
+    client.handle_events()
     assert leased(client) == [0, 1]
 
 
 def test_application_that_polls_rarely_without_waiting_gets_records() -> None:
-    stock = Stock()
+    backlog = LeaseBacklog()
     for now_ms in (0, 5_000):
-        assert stock.ask()
-        stock.look(0, now_ms)
-        stock.leased(1)
-        back = [stock.look(1, at) for at in range(now_ms, now_ms + 5_000, PERIOD_MS)]
+        assert backlog.note_request()
+        backlog.update(0, now_ms)
+        backlog.leased(1)
+        back = [backlog.update(1, at) for at in range(now_ms, now_ms + 5_000, PERIOD_MS)]
         assert any(back) == (now_ms == 0)
     # Once it polls frequently, it gets the normal inactivity timeout again.
-    stock.leased(2)
-    stock.look(2, 10_000)
-    stock.look(1, 10_001)
-    assert stock.look(1, 10_001 + PATIENCE_MS)
+    backlog.leased(2)
+    backlog.update(2, 10_000)
+    backlog.update(1, 10_001)
+    assert backlog.update(1, 10_001 + INACTIVE_AFTER_MS)
 
 
 @pytest.mark.parametrize(
@@ -133,59 +139,59 @@ def test_application_that_polls_rarely_without_waiting_gets_records() -> None:
 def test_longer_inactivity_timeout_ends_once_a_poll_has_waited_a_full_period(
     waited_ms: int, under_way: int, goes_back: bool
 ) -> None:
-    stock = Stock()
-    stock.ask()
-    stock.look(0, 0)
-    stock.leased(1)
-    assert any(stock.look(1, at) for at in range(0, 5_000, PERIOD_MS))
-    stock.ask()
-    stock.look(0, 60_000)
-    stock.leased(under_way)
-    stock.waited(100)
-    stock.waited(waited_ms - 100)
-    stock.leased(1 - under_way)
-    assert any(stock.look(1, at) for at in range(61_000, 66_000, PERIOD_MS)) == goes_back
+    backlog = LeaseBacklog()
+    backlog.note_request()
+    backlog.update(0, 0)
+    backlog.leased(1)
+    assert any(backlog.update(1, at) for at in range(0, 5_000, PERIOD_MS))
+    backlog.note_request()
+    backlog.update(0, 60_000)
+    backlog.leased(under_way)
+    backlog.waited(100)
+    backlog.waited(waited_ms - 100)
+    backlog.leased(1 - under_way)
+    assert any(backlog.update(1, at) for at in range(61_000, 66_000, PERIOD_MS)) == goes_back
 
 
 def test_application_waiting_for_a_slow_fetch_is_woken_and_keeps_its_leases() -> None:
-    stock = Stock()
-    stock.ask()
-    stock.look(0, 0)
-    at_rest = stock.due_ms
+    backlog = LeaseBacklog()
+    backlog.note_request()
+    backlog.update(0, 0)
+    at_rest = backlog.due_ms
     assert at_rest is None
-    stock.leased(1)
-    assert not stock.look(1, 60_000)
+    backlog.leased(1)
+    assert not backlog.update(1, 60_000)
     for _ in range(10):
-        if stock.wakes:
-            stock.wakes = False
-            stock.ask()
-        assert stock.due_ms is not None
-        assert not stock.look(1, stock.due_ms)
+        if backlog.needs_wakeup:
+            backlog.needs_wakeup = False
+            backlog.note_request()
+        assert backlog.due_ms is not None
+        assert not backlog.update(1, backlog.due_ms)
 
 
 def test_rate_estimate_survives_a_slow_coordinator_but_not_a_long_idle_time() -> None:
-    stock, now_ms = Stock(), 0
+    backlog, now_ms = LeaseBacklog(), 0
     for _ in range(8):
-        stock.ask()
-        stock.look(0, now_ms)
-        count = stock.room
+        backlog.note_request()
+        backlog.update(0, now_ms)
+        count = backlog.wanted
         for _ in range(4):
             now_ms += PERIOD_MS
-            stock.look(0, now_ms)
-        stock.leased(count)
-        stock.look(0, now_ms)
-    assert stock.room > 20
-    stock.ask()
-    stock.look(0, now_ms + FORGET_MS)
-    assert stock.room == 1
+            backlog.update(0, now_ms)
+        backlog.leased(count)
+        backlog.update(0, now_ms)
+    assert backlog.wanted > 20
+    backlog.note_request()
+    backlog.update(0, now_ms + FORGET_MS)
+    assert backlog.wanted == 1
 
 
 def test_no_lease_is_returned_while_a_deserializer_runs() -> None:
     world, client = joined(10, group_mode="shared")
-    client.attend()
-    client.ahead.is_taking = True
-    world.run(3 * AWAY_MS)
+    client.handle_events()
+    client.prefetched.is_taking = True
+    world.run(3 * INACTIVE_MS)
     assert leased(client) == list(range(10))
-    client.ahead.is_taking = False
-    world.run(AWAY_MS)
+    client.prefetched.is_taking = False
+    world.run(INACTIVE_MS)
     assert leased(client) == []

@@ -10,7 +10,7 @@ from ringlog.client.errors import (
     InvalidGroup,
     UnknownTopic,
 )
-from ringlog.client.group.member import REVOKE_PATIENCE_MS
+from ringlog.client.group.member import REVOKE_TIMEOUT_MS
 from ringlog.client.group.membership import MemberState
 from ringlog.client.protocol.groups import (
     REJECT,
@@ -27,7 +27,7 @@ ONE = TopicPartition("t", 1)
 
 
 def settles(client: Client) -> list[SettleRequest]:
-    return [one for one in client.asked if isinstance(one, SettleRequest)]
+    return [one for one in client.requests if isinstance(one, SettleRequest)]
 
 
 # -- Reading and acknowledging ---------------------------------------------------------------
@@ -44,7 +44,7 @@ def test_member_joins_reads_and_acks_everything() -> None:
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.handed_end) == (10, 10)
     assert set(ledger.acks.values()) == {1}
-    begins = [one for one in client.asked if isinstance(one, CommitOffsetsRequest)]
+    begins = [one for one in client.requests if isinstance(one, CommitOffsetsRequest)]
     assert [one.only_first for one in begins] == [True]
 
 
@@ -68,7 +68,7 @@ def test_acks_are_sent_together_within_the_tick() -> None:
     records = client.take()
     before = len(settles(client))
     for record in records:
-        client.core.held.ack(record)
+        client.core.in_flight.ack(record)
     world.run(50)
     rows = [one.partitions[0].acked for one in settles(client)[before:]]
     assert rows == [[0, 100]]
@@ -162,13 +162,13 @@ def test_unacknowledged_record_fails_after_the_ack_timeout() -> None:
     client.ack(records[0])
     world.run(2_000)
     assert world.coordinator.ledger().retries == {1: 2, 2: 2}
-    assert not client.core.held.ack(records[1])
+    assert not client.core.in_flight.ack(records[1])
 
 
 def test_extended_record_outlives_the_ack_timeout() -> None:
     world, client = joined(2, ack_timeout_ms=1_000)
     records = client.take()
-    assert client.core.held.extend(records[1], world.now_ms, 5_000)
+    assert client.core.in_flight.extend(records[1], world.now_ms, 5_000)
     world.run(2_000)
     assert world.coordinator.ledger().retries == {0: 2}
     client.ack(records[1])
@@ -183,7 +183,7 @@ def test_block_order_delivers_nothing_until_the_failed_record_finishes() -> None
     client.fail(records[2])
     client.ack(records[0], records[1])
     assert client.later(400) == []
-    assert not client.ahead
+    assert not client.prefetched
     world.run(200)
     (again,) = client.take()
     assert (again.offset, again.attempt) == (2, 2)
@@ -216,7 +216,7 @@ def test_revoked_partition_is_released_once_its_acks_are_stored() -> None:
     second.join()
     assert first.core.assignment == {ZERO}
     assert second.core.assignment == set()
-    first.attend()
+    first.handle_events()
     world.run(1_000)
     assert second.core.assignment == set()
     first.ack(*records)
@@ -235,8 +235,8 @@ def test_prefetched_records_of_a_revoked_partition_go_to_the_new_owner() -> None
     first.fill()
     second = world.client()
     second.join()
-    first.attend()
-    assert {one.partition for one in first.ahead.take(100)} == {0}
+    first.handle_events()
+    assert {one.partition for one in first.prefetched.take(100)} == {0}
     world.run(100)
     assert sorted(second.offsets()) == list(range(10))
     assert world.coordinator.ledger(1).retries == {}
@@ -258,25 +258,25 @@ def test_revoked_partition_is_released_after_a_timeout_without_acks() -> None:
     records = first.take()
     second = world.client()
     second.join()
-    world.run(REVOKE_PATIENCE_MS + 100)
+    world.run(REVOKE_TIMEOUT_MS + 100)
     assert second.core.assignment == {ONE}
     late = next(one for one in records if one.partition == 1)
-    assert not first.core.held.ack(late)
+    assert not first.core.in_flight.ack(late)
     with pytest.raises(FencedMember, match=r"t-1 is no longer assigned.*: the group reassigned"):
-        first.core.holding_of(ONE)
+        first.core.assigned_partition(ONE)
     with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
-        first.core.holding_of(TopicPartition("t", 7))
-    assert first.core.holding_of(ZERO).key == (UUID, 0)
+        first.core.assigned_partition(TopicPartition("t", 7))
+    assert first.core.assigned_partition(ZERO).key == (UUID, 0)
 
 
 def test_members_that_lose_nothing_are_not_disturbed() -> None:
     world, first = joined(3, 2)
     world.coordinator.pinned = {("t", 0): first.member.member_id, ("t", 1): first.member.member_id}
-    first.attend()
+    first.handle_events()
     second = world.client()
     second.join()
     world.run(10_000)
-    assert first.attend() == []
+    assert first.handle_events() == []
     assert len(first.take()) == 6
 
 
@@ -290,8 +290,8 @@ def test_expired_member_rejoins_and_resumes_from_the_stored_progress() -> None:
     world.run(4_000)
     assert client.member.member_id != was
     assert client.core.is_joined
-    assert [one.partition for one in client.attend()[0].revoked] == [ZERO]
-    assert not client.core.held.ack(records[1])
+    assert [one.partition for one in client.handle_events()[0].revoked] == [ZERO]
+    assert not client.core.in_flight.ack(records[1])
     assert client.offsets() == [1, 2, 3, 4]
 
 
@@ -337,8 +337,8 @@ def test_permanent_refusal_is_reported_once_and_ends_the_membership() -> None:
     world, client = joined(3)
     world.coordinator.refusal = InvalidGroup("no such thing")
     world.run(4_000)
-    told = [one.error for one in client.attend() if one.error is not None]
-    assert [type(one) for one in told] == [InvalidGroup]
+    reported = [one.error for one in client.handle_events() if one.error is not None]
+    assert [type(one) for one in reported] == [InvalidGroup]
     assert client.member.state is MemberState.OUT
     assert client.core.assignment == set()
 
@@ -350,7 +350,7 @@ def test_new_subscription_discards_the_earlier_error() -> None:
     world.coordinator.refusal = None
     client.join()
     assert client.core.is_joined
-    assert [one.error for one in client.attend() if one.error is not None] == []
+    assert [one.error for one in client.handle_events() if one.error is not None] == []
 
 
 def test_member_waits_for_a_loading_coordinator() -> None:
@@ -359,14 +359,14 @@ def test_member_waits_for_a_loading_coordinator() -> None:
     world.run(4_000)
     world.coordinator.refusal = None
     world.run(2_000)
-    assert client.attend()[:1] == [] or client.notices[0].assigned
+    assert client.handle_events()[:1] == [] or client.notices[0].assigned
     assert len(client.take()) == 3
 
 
 def test_flush_completes_when_all_acks_are_stored() -> None:
     world, client = joined(5)
     for record in client.take():
-        client.core.held.ack(record)
+        client.core.in_flight.ack(record)
     wanted = client.core.flush(world.now_ms)
     assert wanted
     assert not client.core.is_flushed(wanted)
@@ -392,14 +392,14 @@ def test_records_taken_back_by_a_pause_or_seek_return_in_order() -> None:
     first = client.take(2)
     client.fill()
     client.core.paused.add(ZERO)
-    client.core.give_back(client.ahead.drop({ZERO}))
-    client.core.shut(client.ahead)
+    client.core.take_back(client.prefetched.drop({ZERO}))
+    client.core.suspend_inactive(client.prefetched)
     assert client.offsets() == []
     client.core.paused.clear()
     world.run()
     assert client.offsets(3) == [2, 3, 4]
-    client.core.sought(ZERO, client.ahead.drop({ZERO}))
-    client.fetcher.rewind(client.fetcher.slots[ZERO], 1)
+    client.core.start_seek(ZERO, client.prefetched.drop({ZERO}))
+    client.fetcher.rewind(client.fetcher.states[ZERO], 1)
     world.run()
     again = client.take(3)
     assert [one.offset for one in again] == [1, 2, 3]
@@ -426,7 +426,7 @@ def test_members_share_a_partition_and_each_record_comes_once(failing: int) -> N
                 if record.offset == failing and record.attempt == 1:
                     client.fail(record, delay_ms=0)
                 else:
-                    client.core.held.ack(record)
+                    client.core.in_flight.ack(record)
         world.run(100)
     assert sorted(seen) == sorted([*((offset, 1) for offset in range(1_200)), (failing, 2)])
     assert world.coordinator.ledger().committed == 1_200
@@ -434,8 +434,8 @@ def test_members_share_a_partition_and_each_record_comes_once(failing: int) -> N
 
 def test_idle_member_sends_few_heartbeats() -> None:
     world, client = joined(0)
-    before = len(client.asked)
+    before = len(client.requests)
     world.run(30_000)
-    beats = [one for one in client.asked[before:] if isinstance(one, GroupHeartbeatRequest)]
+    beats = [one for one in client.requests[before:] if isinstance(one, GroupHeartbeatRequest)]
     assert 8 <= len(beats) <= 11
     assert client.core.is_joined

@@ -19,14 +19,14 @@ def test_owner_rereads_a_partition_after_an_offset_reset(unsettled: int) -> None
     client.ack(*records[unsettled:])
     world.run(100)
     for record in records[:unsettled]:
-        client.core.held.ack(record)
+        client.core.in_flight.ack(record)
     world.coordinator.reset(1)
     world.run(5_000)
-    (told,) = [one for one in client.attend() if one.revoked]
-    assert [one.partition for one in told.revoked] == [ZERO]
+    (reported,) = [one for one in client.handle_events() if one.revoked]
+    assert [one.partition for one in reported.revoked] == [ZERO]
     again = client.take()
     assert [one.offset for one in again] == [1, 2, 3, 4]
-    assert not client.core.held.ack(records[0])
+    assert not client.core.in_flight.ack(records[0])
     client.ack(*again)
     world.run(100)
     settled = Counter([*range(unsettled, 5), 1, 2, 3, 4])
@@ -44,18 +44,18 @@ def test_altered_retry_order_applies_to_assigned_partitions() -> None:
 def test_partition_revoked_before_initialization_is_never_reported_as_assigned() -> None:
     """Otherwise the application would believe forever that it owns the partition."""
     world, client = joined(5)
-    client.attend()
-    holding = client.core.holdings[ZERO]
-    client.core._on_revoked(holding.key, world.now_ms)
-    client.core._on_ledger(holding, LedgerView(2, -1, [], [], [], 0), world.now_ms)
-    assert [notice.assigned for notice in client.attend()] == [[]]
+    client.handle_events()
+    assigned = client.core.partitions[ZERO]
+    client.core._on_revoked(assigned.key, world.now_ms)
+    client.core._on_ledger(assigned, LedgerView(2, -1, [], [], [], 0), world.now_ms)
+    assert [notice.assigned for notice in client.handle_events()] == [[]]
 
 
 def test_recreated_topic_releases_the_partitions_of_the_old_one() -> None:
     world, client = joined(5, group_mode="shared")
     grant = Grant("t", b"n" * 16, 0, client.member.epoch, LedgerView(0, -1, [], [], [], 0))
     client.member._reconcile([grant], world.now_ms)
-    client.core.turn(world.now_ms)
+    client.core.step(world.now_ms)
     assert [key.topic_uuid for key in client.member.owned] == [grant.topic_uuid]
 
 
@@ -80,7 +80,7 @@ def test_fetched_records_skipped_by_retention_are_reported_lost(*, is_named: boo
     client.join()
     records = client.take(2)
     if is_named:
-        client.core.holdings[ZERO].commits_to = 7
+        client.core.partitions[ZERO].committing_offset = 7
     ledger.committed = 7
     for record in records:
         client.ack(record)
@@ -91,13 +91,13 @@ def test_fetched_records_skipped_by_retention_are_reported_lost(*, is_named: boo
 
 def test_prefetched_records_are_taken_back_once_the_session_may_have_expired() -> None:
     world, client = joined(5, session_timeout_ms=1_000)
-    client.attend()
+    client.handle_events()
     client.fill()
     client.lost = True
     world.run(1_100)
-    assert client.core.attention
-    client.attend()
-    assert not client.ahead
+    assert client.core.has_events
+    client.handle_events()
+    assert not client.prefetched
 
 
 @pytest.mark.parametrize("has_verdict", [True, False])
@@ -118,21 +118,21 @@ def test_losing_a_partition_warns_about_its_unfinished_records(
 
 def test_records_fetched_during_the_initial_commit_are_not_refetched() -> None:
     _, client = joined(3)
-    slot = client.fetcher.slots[ZERO]
-    (chunk,) = slot.chunks
-    holding = client.core.holdings[ZERO]
-    holding.begun = False
-    client.core._on_ledger(holding, LedgerView(0, -1, [], [], [], 0), 0)
-    assert list(slot.chunks) == [chunk]
+    fetch_state = client.fetcher.states[ZERO]
+    (chunk,) = fetch_state.chunks
+    assigned = client.core.partitions[ZERO]
+    assigned.is_initialized = False
+    client.core._on_ledger(assigned, LedgerView(0, -1, [], [], [], 0), 0)
+    assert list(fetch_state.chunks) == [chunk]
 
 
 def test_revocation_does_not_scan_all_partitions() -> None:
     """Otherwise revoking half of 10,000 partitions would take seconds."""
     world, client = joined(0, 3)
-    client.attend()
-    held = client.core.holdings
-    client.member._events += [Revoked(one.key) for one in list(held.values())[1:]]
-    client.core.holdings = watched = Mock(wraps=held)
+    client.handle_events()
+    in_flight = client.core.partitions
+    client.member._events += [Revoked(one.key) for one in list(in_flight.values())[1:]]
+    client.core.partitions = watched = Mock(wraps=in_flight)
     client.core._follow_member(world.now_ms)
-    assert [one.is_revoked for one in held.values()] == [False, True, True]
+    assert [one.is_revoked for one in in_flight.values()] == [False, True, True]
     assert not watched.values.called

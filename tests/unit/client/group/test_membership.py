@@ -47,17 +47,19 @@ class World:
         self.now_ms = 100
 
     def due(self) -> GroupHeartbeatRequest | None:
-        due = self.member.due(self.now_ms)
+        due = self.member.next_heartbeat(self.now_ms)
         if due is None:
             return None
         self.number, body = due
         return body
 
     def reply(
-        self, epoch: int, *held: int, fresh: tuple[int, ...] = (), number: int | None = None
+        self, epoch: int, *assigned: int, fresh: tuple[int, ...] = (), number: int | None = None
     ) -> None:
-        """Respond with the assignment `held`. The partitions in `fresh` include their progress."""
-        grants = [Grant("t", UUID, one, epoch, LEDGER if one in fresh else None) for one in held]
+        """Respond with `assigned`. The partitions in `fresh` include their progress."""
+        grants = [
+            Grant("t", UUID, one, epoch, LEDGER if one in fresh else None) for one in assigned
+        ]
         self.say(GroupHeartbeatResponse(epoch, 3_000, GroupSettings(), grants), number)
 
     def nothing_new(self, epoch: int, number: int | None = None) -> None:
@@ -65,7 +67,7 @@ class World:
 
     def say(self, answer: GroupHeartbeatResponse | RinglogError, number: int | None = None) -> None:
         number = self.number if number is None else number
-        self.member.on_answer(number, answer, self.now_ms)
+        self.member.on_response(number, answer, self.now_ms)
 
 
 def owned(*partitions: int) -> list[PartitionSet]:
@@ -204,7 +206,7 @@ def test_failed_heartbeat_is_resent_in_full_after_a_backoff() -> None:
     world = joined(0)
     world.say(CoordinatorNotReady("reading"))
     assert world.due() is None
-    assert world.member.trouble is not None
+    assert world.member.last_error is not None
     again_ms = world.member.next_deadline_ms(world.now_ms)
     assert again_ms is not None
     assert again_ms > world.now_ms
@@ -213,7 +215,7 @@ def test_failed_heartbeat_is_resent_in_full_after_a_backoff() -> None:
     assert body is not None
     assert body.owned == owned(0)
     world.nothing_new(1)
-    assert world.member.trouble is None
+    assert world.member.last_error is None
 
 
 @pytest.mark.parametrize("error", [GroupTaken("in use"), GroupSettingsDiffer("4 and 9")])
@@ -323,9 +325,9 @@ def test_repeated_assignment_makes_the_member_report_what_it_owns() -> None:
     assert parked is not None
     assert parked.owned is None
     world.reply(3, 0)
-    told = world.due()
-    assert told is not None
-    assert (told.member_epoch, told.owned) == (3, owned(0))
+    reported = world.due()
+    assert reported is not None
+    assert (reported.member_epoch, reported.owned) == (3, owned(0))
     world.reply(3, 0)
     again = world.due()
     assert again is not None

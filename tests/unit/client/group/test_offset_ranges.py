@@ -1,6 +1,6 @@
 """The functions on flat offset ranges."""
 
-from ringlog.client.group.offset_ranges import ended, holds, merged, pairs, without
+from ringlog.client.group.offset_ranges import holds, merged, pairs, without, without_retries
 from ringlog.client.protocol.groups import NACK, Failure, Retry
 
 
@@ -19,7 +19,9 @@ def test_without_removes_offsets() -> None:
 
 
 def test_failed_ranges_without_a_retry_are_finished() -> None:
-    assert ended([Failure(0, 5, NACK, -1, "", 1)], [Retry(0, 1, 2, 0), Retry(2, 3, 2, 0)]) == [
+    assert without_retries(
+        [Failure(0, 5, NACK, -1, "", 1)], [Retry(0, 1, 2, 0), Retry(2, 3, 2, 0)]
+    ) == [
         1,
         2,
         3,

@@ -8,7 +8,7 @@ from msgspec import structs
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.group.poison_isolation import BREAK_MS
 from ringlog.client.record import Record
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld, joined
 
 
@@ -27,7 +27,7 @@ def next_owner(
     world = GroupWorld(retry_order=order)
     world.leader.keys = 2
     ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, careful_until, 4
+    ledger.committed, ledger.careful_until, ledger.isolation_size = 0, careful_until, 4
     ledger.retries, ledger.wait_ms = retries, wait_ms
     world.append(10)
     world.leader.delete(0, log_start)
@@ -151,7 +151,7 @@ def test_due_retry_yields_to_an_older_failure(order: str, *, is_taken_out: bool)
     world.append(2)
     first, second = client.take()
     client.fail(second)
-    client.attend()
+    client.handle_events()
     world.run(600)
     if is_taken_out:
         client.fill()
@@ -187,13 +187,13 @@ def test_keys_are_looked_up_while_another_partition_is_isolating() -> None:
 def test_key_queues_are_released_when_retry_order_changes() -> None:
     world, client = next_owner("key", {0: 2}, {0: 50_000})
     assert read_all(client, 5) == [1, 3, 5, 7, 9]
-    client.member.in_force = world.coordinator.settings = structs.replace(
+    client.member.group_settings = world.coordinator.settings = structs.replace(
         world.coordinator.settings, retry_order="continue"
     )
     assert read_all(client, 4) == [2, 4, 6, 8]
 
 
-def ahead_of_a_failure(order: str, keys: int) -> tuple[Client, list[Record]]:
+def prefetched_after_a_failure(order: str, keys: int) -> tuple[Client, list[Record]]:
     """Fail the first of ten records while the others are prefetched."""
     world = GroupWorld(retry_order=order)
     world.leader.keys = keys
@@ -203,25 +203,25 @@ def ahead_of_a_failure(order: str, keys: int) -> tuple[Client, list[Record]]:
     client.join()
     (first,) = client.take(1)
     client.fill(9)
-    ahead = client.ahead.waiting
+    prefetched = client.prefetched.waiting
     client.fail(first)
-    return client, ahead
+    return client, prefetched
 
 
 def test_key_order_failure_leaves_prefetched_records_of_other_keys_alone() -> None:
-    client, ahead = ahead_of_a_failure("key", 10)
-    assert not client.core.attention
-    assert client.ahead.waiting == ahead
+    client, prefetched = prefetched_after_a_failure("key", 10)
+    assert not client.core.has_events
+    assert client.prefetched.waiting == prefetched
     assert client.offsets() == list(range(11, 20))
 
 
 @pytest.mark.parametrize(("order", "rest"), [("key", [1, 2, 3, 4, 5, 6, 7, 8, 10]), ("block", [])])
 def test_records_taken_back_for_a_failure_are_not_refetched(order: str, rest: list[int]) -> None:
-    client, _ = ahead_of_a_failure(order, 9)
-    client.core.woke = False
-    assert client.core.take_notice(client.ahead) is None
-    assert client.core.woke
-    assert (client.ahead.waiting, client.fetcher.slots[ZERO].fetch_from) == ([], 20)
+    client, _ = prefetched_after_a_failure(order, 9)
+    client.core.needs_wakeup = False
+    assert client.core.take_notice(client.prefetched) is None
+    assert client.core.needs_wakeup
+    assert (client.prefetched.waiting, client.fetcher.states[ZERO].fetch_from) == ([], 20)
     assert client.offsets(9) == rest
 
 
@@ -234,7 +234,7 @@ def test_records_taken_back_and_then_deleted_are_reported_lost() -> None:
     world.coordinator.ledger().committed = 6
     client.ack(first, second)
     world.run(100)
-    client.core.give_back(client.ahead.drop({ZERO}))
+    client.core.take_back(client.prefetched.drop({ZERO}))
     world.run()
     assert client.fetcher.lost == [Lost(ZERO, 2, 6)]
     assert client.offsets(1) == [6]

@@ -4,13 +4,13 @@ from collections.abc import Collection
 
 import pytest
 
-from ringlog.client.fetch.partition_state import Chunk, Fetched, Slot
-from ringlog.client.group.assigned_partition import Holding
-from ringlog.client.group.in_flight import Held
-from ringlog.client.group.poison_isolation import Solo
-from ringlog.client.group.range_reader import Reading, Wanted
+from ringlog.client.fetch.partition_state import Chunk, FetchedData, FetchState
+from ringlog.client.group.assigned_partition import AssignedPartition
+from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.poison_isolation import PoisonIsolation
+from ringlog.client.group.range_reader import RangeReader, ReadRange
 from ringlog.client.protocol.groups import (
-    NO_LOT,
+    END_ISOLATION_BATCH,
     Grant,
     GroupSettings,
     LedgerView,
@@ -28,48 +28,53 @@ class World:
     """Two partitions with fetched records. Only partition 0 has suspects, below offset 3."""
 
     def __init__(self, *retries: Retry) -> None:
-        self.held = Held()
+        self.held = InFlightRecords()
         self.holdings = {}
-        for partition, careful in ((ZERO, 3), (ONE, 0)):
-            ledger = LedgerView(0, -1, [], list(retries) if careful else [], [], careful)
-            handed = self.held.hold(partition)
-            one = Holding(
-                Grant("t", UUID, partition.partition, 1, ledger), handed, self.held, GroupSettings
+        for partition, has_suspects in ((ZERO, 3), (ONE, 0)):
+            ledger = LedgerView(0, -1, [], list(retries) if has_suspects else [], [], has_suspects)
+            deliveries = self.held.add_partition(partition)
+            one = AssignedPartition(
+                Grant("t", UUID, partition.partition, 1, ledger),
+                deliveries,
+                self.held,
+                GroupSettings,
             )
-            one.take_ledger(ledger, 0)
-            one.slot = Slot(partition)
-            one.slot.start_at(0)
-            one.slot.fetch_from = 10
-            one.slot.chunks.append(Chunk(one.slot, 0, Fetched(memoryview(b""))))
-            one.reading = Reading(handed, self.held, UUID)
+            one.apply_ledger(ledger, 0)
+            one.fetch_state = FetchState(partition)
+            one.fetch_state.start_at(0)
+            one.fetch_state.fetch_from = 10
+            one.fetch_state.chunks.append(Chunk(one.fetch_state, 0, FetchedData(memoryview(b""))))
+            one.range_reader = RangeReader(deliveries, self.held, UUID)
             self.holdings[partition] = one
         self.zero, self.one = self.holdings[ZERO], self.holdings[ONE]
-        self.solo = Solo(self.held)
+        self.solo = PoisonIsolation(self.held)
 
     def turn(
         self, now_ms: int = 0, *, is_open: bool = True, paused: Collection[TopicPartition] = ()
     ) -> dict[TopicPartition, int]:
-        self.held.ask()
-        return self.solo.turn(self.holdings, paused, now_ms, is_open=is_open)
+        self.held.note_request()
+        return self.solo.step(self.holdings, paused, now_ms, is_open=is_open)
 
-    def end_lot(self, holding: Holding, paused: Collection[TopicPartition] = ()) -> None:
+    def end_batch(
+        self, assigned: AssignedPartition, paused: Collection[TopicPartition] = ()
+    ) -> None:
         """Report the end of the batch, and check that nothing proceeds until the response."""
-        assert self.turn(paused=paused) == {holding.partition: NO_LOT}
+        assert self.turn(paused=paused) == {assigned.partition: END_ISOLATION_BATCH}
         assert self.solo.is_active
-        self.solo.on_named(holding, range(NO_LOT, NO_LOT + 1))
+        self.solo.on_confirmed(assigned, range(END_ISOLATION_BATCH, END_ISOLATION_BATCH + 1))
 
-    def hand(self, holding: Holding, offset: int) -> Record:
-        record = Record(*holding.partition, offset, -1, None, b"", ())
-        self.held.hand(holding.handed, [record])
-        assert holding.slot is not None
-        holding.slot.position = offset + 1
+    def hand(self, assigned: AssignedPartition, offset: int) -> Record:
+        record = Record(*assigned.partition, offset, -1, None, b"", ())
+        self.held.add_records(assigned.deliveries, [record])
+        assert assigned.fetch_state is not None
+        assigned.fetch_state.position = offset + 1
         return record
 
-    def settle(self, holding: Holding, record: Record, committed: int = 0) -> None:
+    def settle(self, assigned: AssignedPartition, record: Record, committed: int = 0) -> None:
         self.held.ack(record)
-        holding.handed.collect()
-        holding.request(tells=True)
-        holding.on_stored(SettleResult(committed, [], [], False), 0)
+        assigned.deliveries.collect()
+        assigned.request(send_all=True)
+        assigned.on_stored(SettleResult(committed, [], [], False), 0)
 
 
 def test_suspect_is_announced_when_nothing_is_in_flight_and_then_delivered() -> None:
@@ -79,12 +84,12 @@ def test_suspect_is_announced_when_nothing_is_in_flight_and_then_delivered() -> 
     assert world.solo.is_active
     world.settle(world.one, other)
     assert world.turn() == {ZERO: 0}
-    world.zero.request(tells=False, alone=0)
+    world.zero.request(send_all=False, alone=0)
     assert world.turn() == {}
-    assert not world.zero.lot
+    assert not world.zero.isolation_batch
     world.zero.on_stored(SettleResult(0, [], [], False), 0)
-    world.solo.on_named(world.zero, range(1))
-    assert world.zero.lot == range(1)
+    world.solo.on_confirmed(world.zero, range(1))
+    assert world.zero.isolation_batch == range(1)
     record = world.hand(world.zero, 0)
     assert world.turn() == {}
     world.settle(world.zero, record, 1)
@@ -96,9 +101,9 @@ def test_lost_or_unsent_announcement_is_repeated() -> None:
     assert world.turn() == {ZERO: 0}
     # The coordinator client was backing off, so nothing was sent.
     assert world.turn() == {ZERO: 0}
-    world.zero.request(tells=False, alone=0)
+    world.zero.request(send_all=False, alone=0)
     assert world.turn() == {}
-    world.zero.on_lost()
+    world.zero.on_outcome_unknown()
     assert world.turn() == {ZERO: 0}
 
 
@@ -108,12 +113,12 @@ def test_due_retry_goes_first_as_a_single_record_with_its_attempt() -> None:
     assert world.turn(0) == {ZERO: 2}
     world = World(Retry(0, 2, 3, 50))
     assert world.turn(50) == {ZERO: 0}
-    world.solo.on_named(world.zero, range(1))
-    assert world.zero.reading is not None
-    assert list(world.zero.reading.wanted) == [Wanted(0, 1, 3)]
+    world.solo.on_confirmed(world.zero, range(1))
+    assert world.zero.range_reader is not None
+    assert list(world.zero.range_reader.pending) == [ReadRange(0, 1, 3)]
     assert [(one.start, one.end) for one in world.zero.retries] == [(1, 2)]
-    world.zero.reading.wanted.clear()
-    world.end_lot(world.zero)
+    world.zero.range_reader.pending.clear()
+    world.end_batch(world.zero)
     assert world.turn(50) == {ZERO: 1}
 
 
@@ -127,18 +132,18 @@ def test_revoked_partition_ends_its_batch_and_keeps_its_pending_records() -> Non
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.zero.is_revoked = True
-    world.end_lot(world.zero)
+    world.end_batch(world.zero)
     assert world.turn() == {}
     assert not world.solo.is_active
     assert [(one.start, one.attempt) for one in world.zero.retries] == [(0, 2)]
-    world.solo.on_named(world.zero, range(1))
-    assert not world.zero.lot
+    world.solo.on_confirmed(world.zero, range(1))
+    assert not world.zero.isolation_batch
 
 
 def test_batch_stays_active_until_its_last_record_is_acknowledged() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    world.solo.on_named(world.zero, range(2))
+    world.solo.on_confirmed(world.zero, range(2))
     for offset in (0, 1):
         assert world.turn() == {}
         record = world.hand(world.zero, offset)
@@ -150,50 +155,50 @@ def test_batch_stays_active_until_its_last_record_is_acknowledged() -> None:
 @pytest.mark.parametrize("is_named", [False, True])
 def test_paused_partition_does_not_block_the_others(*, is_named: bool) -> None:
     world = World(Retry(0, 1, 2, 0))
-    world.one.careful_until = 3
+    world.one.suspect_end = 3
     assert world.turn() == {ZERO: 0}
     if is_named:
-        world.solo.on_named(world.zero, range(1))
-    world.end_lot(world.zero, [ZERO])
+        world.solo.on_confirmed(world.zero, range(1))
+    world.end_batch(world.zero, [ZERO])
     assert world.turn(paused=[ZERO]) == {ONE: 0}
-    assert world.zero.reading is not None
-    assert not world.zero.reading.wanted
-    world.end_lot(world.one, [ONE])
+    assert world.zero.range_reader is not None
+    assert not world.zero.range_reader.pending
+    world.end_batch(world.one, [ONE])
     assert world.turn(paused=[ONE]) == {ZERO: 0}
 
 
 def test_other_redeliveries_stay_pending_when_a_batch_ends() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
-    world.solo.on_named(world.zero, range(1))
-    assert world.zero.reading is not None
-    world.zero.reading.wanted.clear()  # delivered and acknowledged
-    world.zero.reading.want(Wanted(9, 10, 2))
+    world.solo.on_confirmed(world.zero, range(1))
+    assert world.zero.range_reader is not None
+    world.zero.range_reader.pending.clear()  # delivered and acknowledged
+    world.zero.range_reader.add(ReadRange(9, 10, 2))
     world.zero.committed = 9
     assert world.turn() == {}
-    assert list(world.zero.reading.wanted) == [Wanted(9, 10, 2)]
+    assert list(world.zero.range_reader.pending) == [ReadRange(9, 10, 2)]
 
 
 def test_seek_ends_the_batch() -> None:
     world = World()
     world.settle(world.zero, world.hand(world.zero, 0), 1)
     assert world.turn() == {ZERO: 1}
-    world.solo.on_named(world.zero, range(1, 3))
-    assert world.zero.slot is not None
-    world.zero.slot.position = 0
-    world.zero.sought()
-    world.end_lot(world.zero)
+    world.solo.on_confirmed(world.zero, range(1, 3))
+    assert world.zero.fetch_state is not None
+    world.zero.fetch_state.position = 0
+    world.zero.start_seek()
+    world.end_batch(world.zero)
     assert world.turn() == {}
-    world.zero.is_sought = False  # the seek has been resolved
+    world.zero.is_seeking = False  # the seek has been resolved
     assert world.turn() == {ZERO: 0}
 
 
 def test_batch_ends_when_retention_deletes_its_record() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    world.zero.request(tells=False, alone=0)
+    world.zero.request(send_all=False, alone=0)
     world.zero.on_stored(SettleResult(5, [], [], False), 0)
-    world.solo.on_named(world.zero, range(1))
+    world.solo.on_confirmed(world.zero, range(1))
     assert world.turn() == {}
     assert not world.solo.is_active
 
@@ -201,12 +206,12 @@ def test_batch_ends_when_retention_deletes_its_record() -> None:
 def test_retry_deleted_by_retention_is_read_once() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
-    world.zero.request(tells=False, alone=0)
+    world.zero.request(send_all=False, alone=0)
     world.zero.on_stored(SettleResult(1, [], [], False), 0)
-    world.solo.on_named(world.zero, range(1))
+    world.solo.on_confirmed(world.zero, range(1))
     assert world.turn() == {}
-    assert world.zero.reading is not None
-    assert world.zero.reading.wanted.pop() == Wanted(0, 1, 2), "read and found deleted"
+    assert world.zero.range_reader is not None
+    assert world.zero.range_reader.pending.pop() == ReadRange(0, 1, 2), "read and found deleted"
     assert world.turn() == {ZERO: 1}
     assert world.zero.retries == []
 
@@ -214,9 +219,9 @@ def test_retry_deleted_by_retention_is_read_once() -> None:
 def test_pausing_keeps_an_in_flight_batch_active() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    world.solo.on_named(world.zero, range(2))
+    world.solo.on_confirmed(world.zero, range(2))
     record = world.hand(world.zero, 0)
     assert world.turn(paused=[ZERO]) == {}
-    assert world.zero.lot
+    assert world.zero.isolation_batch
     world.settle(world.zero, record, 1)
-    world.end_lot(world.zero, [ZERO])
+    world.end_batch(world.zero, [ZERO])

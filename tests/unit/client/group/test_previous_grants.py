@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringlog.client.group.previous_grants import Past
-from ringlog.client.group.processing_limits import Limits
+from ringlog.client.group.previous_grants import PreviousGrants
+from ringlog.client.group.processing_limits import ProcessingLimits
 from ringlog.client.protocol.groups import ACK_TIMEOUT, REJECT, Grant, LedgerView
 from ringlog.client.protocol.leader_epochs import EpochOffsets
 from ringlog.client.protocol.messages import FetchRequest
@@ -28,41 +28,41 @@ def granted_anew(kept: int) -> tuple[GroupWorld, Client, list[Record]]:
     for fetcher, request in waiting:
         assert isinstance(request.body, FetchRequest)
         request.body.partitions[0].leader_epoch = -1  # this fake leader cannot detect divergence
-        fetcher.on_answer(request, leader.answer(request), world.now_ms)
+        fetcher.on_response(request, leader.answer(request), world.now_ms)
     world.run(100)
     return world, client, old
 
 
 def before(client: Client, offset: int) -> EpochOffsets:
-    return client.core.holdings[ZERO].commit_row(offset).read_before
+    return client.core.partitions[ZERO].commit_entry(offset).read_before
 
 
 def test_ack_of_a_lost_record_does_not_apply_to_its_replacement() -> None:
     _, client, old = granted_anew(5)
-    new, held = client.take(), client.core.held
+    new, in_flight = client.take(), client.core.in_flight
     assert [one.generation for one in new] == [0] * 5 + [1] * 8
-    assert held.ack(new[6])
-    assert held.last.place_of(old[7]) < 0, "a lock-free ack would match it"
-    assert not held.ack(old[7])
-    assert not held.fail(old[7], REJECT, -1, "bad")
-    assert held.ack(new[7])
-    assert held.ack(old[2]), "that record was not lost"
+    assert in_flight.ack(new[6])
+    assert in_flight.last.index_of(old[7]) < 0, "a lock-free ack would match it"
+    assert not in_flight.ack(old[7])
+    assert not in_flight.fail(old[7], REJECT, -1, "bad")
+    assert in_flight.ack(new[7])
+    assert in_flight.ack(old[2]), "that record was not lost"
 
 
 def test_leader_change_and_new_grant_keep_the_generation() -> None:
     _, client, old = granted_anew(10)
     assert {one.generation for one in client.take()} == {0}
-    assert client.core.held.ack(old[7])
+    assert client.core.in_flight.ack(old[7])
 
 
 def test_commit_lists_earlier_reads_until_the_application_catches_up() -> None:
     world, client, _ = granted_anew(5)
     assert [before(client, at) for at in (7, 10, 11)] == [((1, 7),), ((1, 10),), ()]
-    client.attend()
+    client.handle_events()
     client.fill()
-    client.core.held.current = client.ahead.take(7)[-1]
+    client.core.in_flight.current = client.prefetched.take(7)[-1]
     assert [before(client, at) for at in (7, 10)] == [(), ((1, 10),)], "the rest is only prefetched"
-    client.core.held.current = client.ahead.take(6)[-1]
+    client.core.in_flight.current = client.prefetched.take(6)[-1]
     assert before(client, 10) == ()
     world.coordinator.reset(0)
     world.run(100)
@@ -71,24 +71,24 @@ def test_commit_lists_earlier_reads_until_the_application_catches_up() -> None:
 
 def test_record_started_by_a_handler_counts_as_received() -> None:
     _, client, _ = granted_anew(5)
-    client.attend()
+    client.handle_events()
     client.fill()
-    held = client.core.held
-    *done, running = client.ahead.take(7)
+    in_flight = client.core.in_flight
+    *done, running = client.prefetched.take(7)
     for record in done:
-        held.ack(record)
+        in_flight.ack(record)
     assert before(client, 7) == ((1, 7),)
-    held.begin(running, 0, Limits(1_000, 2_000, ACK_TIMEOUT))
+    in_flight.begin(running, 0, ProcessingLimits(1_000, 2_000, ACK_TIMEOUT))
     assert [before(client, at) for at in (7, 8)] == [(), ((1, 8),)]
 
 
 def test_seek_under_the_new_grant_allows_a_commit_up_to_it() -> None:
     _, client, _ = granted_anew(5)
-    client.attend()
-    holding = client.core.holdings[ZERO]
-    assert holding.slot is not None
-    client.core.sought(ZERO, [])
-    holding.slot.start_at(8)
+    client.handle_events()
+    assigned = client.core.partitions[ZERO]
+    assert assigned.fetch_state is not None
+    client.core.start_seek(ZERO, [])
+    assigned.fetch_state.start_at(8)
     assert [before(client, at) for at in (8, 10)] == [(), ((1, 10),)]
 
 
@@ -106,7 +106,7 @@ def test_commit_also_lists_a_start_offset_from_before_a_group_rewind() -> None:
 
 @pytest.mark.parametrize("epoch", [1, 2])
 def test_recreated_topic_gets_a_generation_that_no_lost_record_had(epoch: int) -> None:
-    past = Past()
-    past.note_handed(((1, 10),), 10)
+    past = PreviousGrants()
+    past.note_delivered(((1, 10),), 10)
     assert past.generation_of(2, 5) == 1
-    assert past.made_again(UUID).generation_of(epoch, 0) == 2
+    assert past.recreated(UUID).generation_of(epoch, 0) == 2

@@ -4,13 +4,13 @@ import logging
 
 import pytest
 
-from ringlog.client.consumer.scheduler import Crew
-from ringlog.client.fetch.prefetch import Turn
+from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.group.processing_limits import (
     HINT,
     MAX_ATTEMPTS,
     MAX_PROCESSING_MS,
-    Limits,
+    ProcessingLimits,
     limits_of,
 )
 from ringlog.client.protocol.groups import (
@@ -20,7 +20,7 @@ from ringlog.client.protocol.groups import (
     GroupSettings,
     PartitionSet,
 )
-from tests.property.test_crew import Word
+from tests.property.test_handler_scheduler import NoOpSync
 from tests.unit.client.group.group_world import GroupWorld
 from tests.unit.client.group.scripted_coordinator import UUID
 
@@ -43,15 +43,17 @@ class Run:
 
     def start(self, handlers: int) -> None:
         """Start a new set of handlers."""
-        self.crew = Crew(self.client.core, self.client.ahead, Word(), Word(), handlers)
-        self.busy: dict[int, Turn | None] = {}
+        self.crew = HandlerScheduler(
+            self.client.core, self.client.prefetched, NoOpSync(), NoOpSync(), handlers
+        )
+        self.busy: dict[int, RunningRecord | None] = {}
 
     def look(self, ms: int = 0) -> None:
         """Advance the clock and run the polling thread's checks."""
         self.world.run(ms)
-        self.crew.look(self.world.now_ms)
-        self.client.attend()
-        if not self.client.ahead:
+        self.crew.check_handlers(self.world.now_ms)
+        self.client.handle_events()
+        if not self.client.prefetched:
             self.client.fill()
         self.world.run()
 
@@ -59,7 +61,7 @@ class Run:
         """Ack the handler's previous record, and return the offset of its next one."""
         before = self.busy.get(handler)
         if before is not None:
-            self.client.core.held.ack(before.record)
+            self.client.core.in_flight.ack(before.record)
         turn = self.busy[handler] = self.crew.next(before, self.world.now_ms)
         self.world.run()
         return None if turn is None else turn.record.offset
@@ -71,11 +73,11 @@ class Run:
 
 
 def test_limits_follow_the_settings_and_drop_nothing_without_dead_letters() -> None:
-    assert limits_of(GroupSettings()) == Limits(
+    assert limits_of(GroupSettings()) == ProcessingLimits(
         MAX_PROCESSING_MS, MAX_ATTEMPTS * MAX_PROCESSING_MS, REJECT
     )
     settings = GroupSettings(max_processing_ms=5, max_attempts=2, dead_letter_topic="")
-    assert limits_of(settings) == Limits(5, 10, ACK_TIMEOUT)
+    assert limits_of(settings) == ProcessingLimits(5, 10, ACK_TIMEOUT)
 
 
 def test_hung_only_handler_is_reported_and_its_record_later_dead_lettered(
@@ -90,7 +92,7 @@ def test_hung_only_handler_is_reported_and_its_record_later_dead_lettered(
         run.look(1)
         run.look(1)
     assert "t-0 at offset 0" in run.why
-    assert [HINT in line for line in caplog.messages] == [True]
+    assert [HINT in message for message in caplog.messages] == [True]
     member = run.client.core.member
     assert member.hanging is not None
     assert member.hanging.keeps == [PartitionSet("t", UUID, [0])]
@@ -132,7 +134,7 @@ def test_later_records_of_the_key_continue_once_the_hung_one_is_dead_lettered() 
     assert [run.begin(1) for _ in range(3)] == [1, 2, None]
     assert run.begin(0) is None
     assert run.world.coordinator.ledger().parked == [0]
-    assert run.client.ahead.running == 0
+    assert run.client.prefetched.running == 0
 
 
 def test_handler_can_extend_its_time() -> None:
@@ -142,8 +144,8 @@ def test_handler_can_extend_its_time() -> None:
     turn = run.busy[0]
     assert turn is not None
     run.look(LATE_MS - 1)
-    held = run.client.core.held
-    assert held.extend(turn.record, run.world.now_ms, 10 * LATE_MS)
+    in_flight = run.client.core.in_flight
+    assert in_flight.extend(turn.record, run.world.now_ms, 10 * LATE_MS)
     run.look(10 * LATE_MS - 1)
     assert run.why == ""
     run.look(100)
@@ -159,9 +161,9 @@ def test_shared_mode_returns_unstarted_leases_at_once() -> None:
     assert run.begin(0) == 0
     run.look(LATE_MS + 100)
     run.look(100)  # and the leases from a request that was outstanding
-    run.world.coordinator.heard.clear()
+    run.world.coordinator.requests.clear()
     run.look(100)
-    asked = [one for one in run.world.coordinator.heard if isinstance(one, AcquireRequest)]
+    asked = [one for one in run.world.coordinator.requests if isinstance(one, AcquireRequest)]
     assert all(one.paused == ((UUID, 0),) for one in asked)
     other = run.world.client()
     other.join()

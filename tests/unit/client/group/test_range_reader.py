@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from ringlog.client.consumer.record_decoder import HandOut
-from ringlog.client.fetch.fetcher import OWNER, Fetcher
-from ringlog.client.fetch.partition_state import SlotState
-from ringlog.client.group.in_flight import Held
-from ringlog.client.group.range_reader import LOOK, Reading, Wanted
+from ringlog.client.consumer.record_decoder import RecordDecoder
+from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
+from ringlog.client.fetch.partition_state import FetchStatus
+from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.range_reader import KEY_LOOKUP, RangeReader, ReadRange
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.records.codec import decode_as
@@ -27,26 +27,28 @@ class World:
         self.leader = Leader(1)
         for _ in range(10):
             self.leader.append(0, 10)
-        self.fetcher = Fetcher(LIMITS, reset=OWNER, backoff=Backoff(), rng=random.Random(1))
-        self.held = Held()
-        self.handed = self.held.hold(ZERO)
-        self.reading = Reading(self.handed, self.held, UUID)
-        self.hand_out = HandOut(self.fetcher, contextlib.nullcontext(), None, None)
+        self.fetcher = Fetcher(
+            LIMITS, reset=RESET_BY_OWNER, backoff=Backoff(), rng=random.Random(1)
+        )
+        self.held = InFlightRecords()
+        self.handed = self.held.add_partition(ZERO)
+        self.reading = RangeReader(self.handed, self.held, UUID)
+        self.hand_out = RecordDecoder(self.fetcher, contextlib.nullcontext(), None, None)
         self.now_ms = 0
         self.fetches = 0
 
     def want(self, *ranges: tuple[int, int, int]) -> None:
         for one in ranges:
-            self.reading.want(Wanted(*one))
+            self.reading.add(ReadRange(*one))
 
     def take(self, most: int = 1_000) -> list[tuple[int, int]]:
         found: list[tuple[int, int]] = []
         for _ in range(20):
             self.now_ms += 2_000
-            self.reading.turn(self.fetcher, ZERO, 0)
-            for request in self.fetcher.turn(self.now_ms, metadata_of(1)):
+            self.reading.step(self.fetcher, ZERO, 0)
+            for request in self.fetcher.build_requests(self.now_ms, metadata_of(1)):
                 self.fetches += 1
-                self.fetcher.on_answer(request, self.leader.answer(request), self.now_ms)
+                self.fetcher.on_response(request, self.leader.answer(request), self.now_ms)
             self.hand_out.take(
                 most - len(found),
                 lambda new: found.extend((one.offset, one.attempt) for one in new),
@@ -64,7 +66,7 @@ def test_only_the_requested_ranges_are_delivered_with_their_attempt() -> None:
         (33, 1, 2),
         (20, 2, 4),
     ]
-    assert all(one.of_ranges for one in world.handed.blocks)
+    assert all(one.from_range_reader for one in world.handed.blocks)
     assert world.take() == []
 
 
@@ -101,7 +103,7 @@ def test_range_that_was_taken_back_comes_first() -> None:
     world = World()
     world.want((5, 8, 2))
     world.take(2)
-    world.reading.want_again(Wanted(6, 7, 2))
+    world.reading.add_first(ReadRange(6, 7, 2))
     assert world.take() == [(6, 2), (7, 2)]
 
 
@@ -110,7 +112,7 @@ def test_range_deleted_by_retention_is_not_waited_for() -> None:
     world.leader.delete(0, 50)
     world.want((5, 8, 2), (60, 61, 2))
     assert world.take() == [(60, 2)]
-    assert world.fetcher.slots[ZERO].state is SlotState.READY
+    assert world.fetcher.states[ZERO].status is FetchStatus.READY
     assert world.fetcher.take_error() is None
 
 
@@ -118,20 +120,20 @@ def test_range_deleted_by_retention_raises_no_error() -> None:
     world = World()
     world.leader.delete(0, 50)
     world.want((5, 8, 2))
-    world.reading.turn(world.fetcher, ZERO, 0)
+    world.reading.step(world.fetcher, ZERO, 0)
     for _ in range(2):
-        for request in world.fetcher.turn(world.now_ms, metadata_of(1)):
-            world.fetcher.on_answer(request, world.leader.answer(request), world.now_ms)
-    assert world.fetcher.slots[ZERO].state is SlotState.HALTED
+        for request in world.fetcher.build_requests(world.now_ms, metadata_of(1)):
+            world.fetcher.on_response(request, world.leader.answer(request), world.now_ms)
+    assert world.fetcher.states[ZERO].status is FetchStatus.HALTED
     assert not world.fetcher.has_error, "a poll may come before the next step"
 
 
 def test_nothing_is_delivered_while_suspended() -> None:
     world = World()
     world.want((5, 6, 2))
-    world.reading.is_held_back = True
+    world.reading.is_suspended = True
     assert world.take() == []
-    world.reading.is_held_back = False
+    world.reading.is_suspended = False
     assert world.take() == [(5, 2)]
 
 
@@ -140,7 +142,7 @@ def test_stop_drops_all_pending_ranges() -> None:
     world.want((5, 50, 2))
     world.take(3)
     world.reading.stop(world.fetcher, ZERO)
-    assert world.fetcher.slots == {}
+    assert world.fetcher.states == {}
     assert world.take() == []
 
 
@@ -149,30 +151,30 @@ def test_partly_deleted_range_delivers_its_remainder() -> None:
     world.leader.delete(0, 20)
     world.want((5, 8, 2), (18, 23, 3))
     assert world.take() == [(20, 3), (21, 3), (22, 3)]
-    assert world.reading.gone == [5, 8, 18, 20]
+    assert world.reading.deleted == [5, 8, 18, 20]
 
 
 def test_fetch_is_retried_if_the_leader_lacks_the_offset() -> None:
     world = World()
     world.want((100, 102, 2))
     assert world.take() == []
-    assert world.reading.gone == []
+    assert world.reading.deleted == []
     world.leader.append(0, 10)
     assert world.take() == [(100, 2), (101, 2)]
 
 
 def test_key_lookup_reads_the_whole_range_without_delivering_it() -> None:
     world = World()
-    world.want((5, 25, LOOK))
-    world.held.wants_turn = False
+    world.want((5, 25, KEY_LOOKUP))
+    world.held.needs_step = False
     assert world.take() == []
-    assert [one.offset for one in world.reading.seen] == list(range(5, 25))
-    assert world.held.wants_turn
+    assert [one.offset for one in world.reading.looked_up] == list(range(5, 25))
+    assert world.held.needs_step
 
 
 def test_undone_delivery_requests_a_step_to_resume() -> None:
     def interrupted(_records: list[Record]) -> None:
-        world.held.wants_turn = False
+        world.held.needs_step = False
         raise KeyboardInterrupt
 
     world = World()
@@ -180,7 +182,7 @@ def test_undone_delivery_requests_a_step_to_resume() -> None:
     assert world.take(1) == [(5, 2)]
     with pytest.raises(KeyboardInterrupt):
         world.hand_out.take(10, interrupted)
-    assert world.held.wants_turn
+    assert world.held.needs_step
     assert world.take() == [(6, 2), (7, 2)]
 
 
@@ -196,7 +198,7 @@ def test_stopped_reader_can_be_restarted() -> None:
 def test_ranges_queued_in_any_order_are_read_in_sweeps() -> None:
     world = World()
     for offset in (50, 20, 90, 3, 70):
-        world.reading.want_in_order([Wanted(offset, offset + 1, 2)])
+        world.reading.add_in_order([ReadRange(offset, offset + 1, 2)])
     assert [offset for offset, _ in world.take()] == [50, 70, 90, 3, 20]
 
 
@@ -224,7 +226,7 @@ def test_reads_ahead_only_for_long_ranges_and_one_batch_for_one_record(
     world.want((5, 5 + count, 2))
     assert world.take(0) == []
     assert world.fetches == fetches
-    assert (world.fetcher.slots[ZERO].fetch_from == 10) == (count == 1)
+    assert (world.fetcher.states[ZERO].fetch_from == 10) == (count == 1)
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
@@ -234,4 +236,4 @@ def test_reads_ahead_for_a_stream_of_leases_but_not_for_retries(attempt: int) ->
     world.take()
     world.want((99, 100, attempt))
     world.take(0)
-    assert (world.fetcher.slots[ZERO].ahead_until > 100) == (attempt == 1)
+    assert (world.fetcher.states[ZERO].prefetch_until > 100) == (attempt == 1)

@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ringlog.client.errors import BrokerError, DeadLetterTopicTaken, NoBrokerReachable
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import LEAVING, GroupHeartbeatRequest
 from ringlog.client.protocol.messages import Message
-from tests.unit.client.group.calls_world import FAR_S, World
+from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.group.group_world import ZERO, joined
 from tests.unit.client.group.scripted_coordinator import Coordinator
 
@@ -35,25 +35,27 @@ def test_a_refused_subscribe_raises_and_changes_nothing(world: World) -> None:
         assert consumer.ack(record)
         assert [one.offset for one in consumer.poll(FAR_S, 1)] == [1]
     assert revoked == [[ZERO]]
-    assert world.goodbye() == (LEAVING, {})
+    assert world.leave_request() == (LEAVING, {})
 
 
 def test_refusal_without_a_waiting_call_is_reported_once_and_not_retried() -> None:
     world, client = joined(3)
     refuse_other(world.coordinator)
-    client.attend()
+    client.handle_events()
     client.join(OTHER)
-    assert [type(one.error) for one in client.attend()] == [DeadLetterTopicTaken]
-    client.core._preparation.again(world.now_ms)
+    assert [type(one.error) for one in client.handle_events()] == [DeadLetterTopicTaken]
+    client.core._groups_topic.recheck(world.now_ms)
     world.run(100)
-    assert client.attend() == []
+    assert client.handle_events() == []
     assert client.offsets() == [0, 1, 2]
 
 
 def test_failed_groups_topic_check_refuses_only_the_new_subscription() -> None:
     _, client = joined(3)
     client.core.join([OTHER], {})
-    client.core._preparation.turn()[0][3](Answer(error=(error := NoBrokerReachable("cut"))), 0)
+    client.core._groups_topic.take_requests()[0][3](
+        Response(error=(error := NoBrokerReachable("cut"))), 0
+    )
     assert (client.member.failure, client.member.refusal) == (None, error)
 
 

@@ -45,14 +45,14 @@ def test_ack_of_a_suspect_is_sent_without_waiting_for_the_tick() -> None:
     client.join()
     for offset in range(20):
         assert client.offsets() == [offset]
-        assert client.core.held.current is not None
-        client.ack(client.core.held.current)
+        assert client.core.in_flight.current is not None
+        client.ack(client.core.in_flight.current)
     assert world.now_ms == 1_000
 
 
 def test_no_suspect_is_announced_before_the_application_asks() -> None:
     """A crash before asking, or after the last record, must not be blamed on an unseen record."""
-    world, client = with_lots()
+    world, client = with_suspects()
     ledger = world.coordinator.ledger()
     world.run(5_000)
     assert ledger.alone == []
@@ -63,19 +63,19 @@ def test_no_suspect_is_announced_before_the_application_asks() -> None:
 
 
 def test_nothing_is_leased_before_the_application_first_asks() -> None:
-    world, client = with_lots(group_mode="shared")
+    world, client = with_suspects(group_mode="shared")
     world.run(5_000)
-    assert not any(isinstance(one, AcquireRequest) for one in client.asked)
+    assert not any(isinstance(one, AcquireRequest) for one in client.requests)
     assert client.take()
 
 
-def with_lots(
+def with_suspects(
     order: str = "continue", partitions: int = 1, **settings: object
 ) -> tuple[GroupWorld, Client]:
     """Join a group in which 10 of partition 0's 12 records are suspects, in batches of 4."""
     world = GroupWorld(partitions, retry_order=order, **settings)
     ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, 10, 4
+    ledger.committed, ledger.careful_until, ledger.isolation_size = 0, 10, 4
     for partition in range(partitions):
         world.append(12, partition)
     client = world.client()
@@ -84,11 +84,13 @@ def with_lots(
 
 
 def test_isolation_batch_is_delivered_whole_and_alone_whatever_the_poll_size() -> None:
-    world, client = with_lots(partitions=2)
+    world, client = with_suspects(partitions=2)
     world.coordinator.ledger(1).committed = 0
-    for lot in ([0, 1, 2, 3], [4, 5, 6, 7], [8, 9]):
+    for isolation_batch in ([0, 1, 2, 3], [4, 5, 6, 7], [8, 9]):
         records = [*client.take(1), *client.take()]
-        assert [(one.partition, one.offset) for one in records] == [(0, offset) for offset in lot]
+        assert [(one.partition, one.offset) for one in records] == [
+            (0, offset) for offset in isolation_batch
+        ]
         client.ack(*records[1:])
         assert client.later(600) == []
         client.ack(records[0])
@@ -97,7 +99,7 @@ def test_isolation_batch_is_delivered_whole_and_alone_whatever_the_poll_size() -
 
 
 def test_reported_end_stops_at_the_last_suspect_during_isolation() -> None:
-    world, client = with_lots()
+    world, client = with_suspects()
     assert world.coordinator.ledger().handed_end == 10
     for _ in range(3):
         client.ack(*client.take())
@@ -106,7 +108,7 @@ def test_reported_end_stops_at_the_last_suspect_during_isolation() -> None:
 
 
 def test_rest_of_an_isolation_batch_waits_for_a_failed_record_when_ordered() -> None:
-    world, client = with_lots("block")
+    world, client = with_suspects("block")
     first, second = client.take(2)
     client.fail(first)
     assert client.take() == []
@@ -120,8 +122,8 @@ def test_rest_of_an_isolation_batch_waits_for_a_failed_record_when_ordered() -> 
 
 
 def test_slow_isolation_shares_time_equally_with_other_partitions() -> None:
-    world, client = with_lots(partitions=2)
-    world.coordinator.ledger().lot = 1
+    world, client = with_suspects(partitions=2)
+    world.coordinator.ledger().isolation_size = 1
     seen: list[tuple[int, int]] = []
     while len(seen) < 24:
         for record in client.take():
@@ -136,7 +138,7 @@ def test_slow_isolation_shares_time_equally_with_other_partitions() -> None:
 
 
 def test_isolation_waiting_for_a_long_job_does_not_block_other_records() -> None:
-    world, client = with_lots(partitions=2)
+    world, client = with_suspects(partitions=2)
     client.core.paused.add(ZERO)
     slow, *others = client.take()
     client.ack(*others)
@@ -183,7 +185,7 @@ def test_partitions_with_suspects_take_turns() -> None:
 def test_starved_application_gets_more_records_if_the_coordinator_agrees(
     caplog: pytest.LogCaptureFixture, *, keeps_care: bool
 ) -> None:
-    world, client = with_lots(ack_timeout_ms=500)
+    world, client = with_suspects(ack_timeout_ms=500)
     ledger = world.coordinator.ledger()
     ledger.keeps_care = keeps_care
     assert (len(client.take()), client.take()) == (4, [])
@@ -197,16 +199,14 @@ def test_starved_application_gets_more_records_if_the_coordinator_agrees(
 
 
 def test_application_hung_on_an_isolation_batch_times_out() -> None:
-    world, client = with_lots(ack_timeout_ms=500)
+    world, client = with_suspects(ack_timeout_ms=500)
     client.take()
     world.run(700)
     ledger = world.coordinator.ledger()
     assert (0 in ledger.retries, ledger.careful_until) == (True, 10)
 
 
-def failing_behind_a_crash(
-    retries: dict[int, int], careful_until: int
-) -> tuple[GroupWorld, Client]:
+def failing_after_a_crash(retries: dict[int, int], careful_until: int) -> tuple[GroupWorld, Client]:
     world = GroupWorld(max_attempts=1_000)
     world.append(20)
     ledger = world.coordinator.ledger()
@@ -217,7 +217,7 @@ def failing_behind_a_crash(
 
 
 def test_repeatedly_failing_records_starve_neither_others_nor_each_other() -> None:
-    world, client = failing_behind_a_crash({0: 5, 1: 500}, 10)
+    world, client = failing_after_a_crash({0: 5, 1: 500}, 10)
     seen: list[int] = []
     for _ in range(120):
         records = client.take()
@@ -251,7 +251,7 @@ def test_retries_after_the_suspects_are_not_isolated_and_never_overlap_a_batch()
 
 
 def test_slow_failing_record_rests_for_as_long_as_it_ran() -> None:
-    world, client = failing_behind_a_crash({0: 2, 1: 5, 2: 6}, 3)
+    world, client = failing_after_a_crash({0: 2, 1: 5, 2: 6}, 3)
     client.ack(*client.take())  # a new owner always starts with this record
     (record,) = client.take()
     world.run(4_000)
@@ -265,7 +265,7 @@ def test_slow_failing_record_rests_for_as_long_as_it_ran() -> None:
 
 
 def test_time_waiting_for_other_records_counts_towards_the_rest() -> None:
-    world, client = failing_behind_a_crash({0: 2, 1: 5, 2: 6, 3: 7}, 4)
+    world, client = failing_after_a_crash({0: 2, 1: 5, 2: 6, 3: 7}, 4)
     client.ack(*client.take())
     (record,) = client.take()
     world.run(2_000)
@@ -299,8 +299,8 @@ def test_repeatedly_failing_record_is_isolated_once_per_owner(retry_order: str) 
 
 
 def test_records_that_failed_in_isolation_are_retried_together() -> None:
-    world, client = failing_behind_a_crash({}, 20)
-    world.coordinator.ledger().lot = 2
+    world, client = failing_after_a_crash({}, 20)
+    world.coordinator.ledger().isolation_size = 2
     polls = []
     for _ in range(20):
         records = client.take()
@@ -313,19 +313,21 @@ def test_records_that_failed_in_isolation_are_retried_together() -> None:
     assert any((18, 1) in poll for poll in polls[first:])
 
 
-def keyed_behind_a_crash(records: int, *, keys: int, lot: int) -> tuple[GroupWorld, Client]:
+def keyed_after_a_crash(
+    records: int, *, keys: int, isolation_batch: int
+) -> tuple[GroupWorld, Client]:
     world = GroupWorld(retry_order="key")
     world.leader.keys = keys
     world.append(records)
     ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, records, lot
+    ledger.committed, ledger.careful_until, ledger.isolation_size = 0, records, isolation_batch
     client = world.client()
     client.join()
     return world, client
 
 
 def test_long_key_queue_is_delivered_in_full_isolation_batches() -> None:
-    world, client = keyed_behind_a_crash(200, keys=1, lot=50)
+    world, client = keyed_after_a_crash(200, keys=1, isolation_batch=50)
     ledger = world.coordinator.ledger()
     client.fail(client.take(1)[0], delay_ms=1_000)
     seen = []
@@ -339,7 +341,7 @@ def test_long_key_queue_is_delivered_in_full_isolation_batches() -> None:
 
 
 def test_short_key_queues_are_delivered_in_full_isolation_batches() -> None:
-    world, client = keyed_behind_a_crash(40, keys=20, lot=20)
+    world, client = keyed_after_a_crash(40, keys=20, isolation_batch=20)
     ledger = world.coordinator.ledger()
     for record in client.take():
         client.fail(record, delay_ms=1_000)

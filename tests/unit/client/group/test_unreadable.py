@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from ringlog.client.errors import PartitionDamaged
-from ringlog.client.group.health import side_slots
+from ringlog.client.group.health import range_fetch_states
 from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
 
 
@@ -29,13 +29,15 @@ def test_unreadable_retry_does_not_block_other_partitions(mode: str, how: str) -
         world.append(5, partition)
         ledger = world.coordinator.ledger(partition)
         ledger.committed, ledger.careful_until, ledger.retries = 0, 3, {0: 2}
-    (world.leader.away if how == "away" else world.silent).add(0)
+    (world.leader.unavailable if how == "away" else world.silent).add(0)
     client = world.client()
     client.join()
-    client.core.stock.list_size = 1
+    client.core.backlog.poll_size = 1
     assert drain(client, 3_000) == [(1, 0, 2), *((1, offset, 1) for offset in range(1, 5))]
-    assert [slot.partition for slot in side_slots(client.core)] == [ZERO], "health names it"
-    world.leader.away, world.silent = set(), set()
+    assert [fetch_state.partition for fetch_state in range_fetch_states(client.core)] == [ZERO], (
+        "health names it"
+    )
+    world.leader.unavailable, world.silent = set(), set()
     world.append(1)
     assert drain(client, 4_000) == [(0, 0, 2), *((0, offset, 1) for offset in range(1, 6))]
 
@@ -45,13 +47,13 @@ def test_partly_unreadable_isolation_batch_does_not_block_other_partitions() -> 
     world.append(2)
     world.append(5, 1)
     ledger = world.coordinator.ledger()
-    ledger.committed, ledger.careful_until, ledger.lot = 0, 4, 4
+    ledger.committed, ledger.careful_until, ledger.isolation_size = 0, 4, 4
     client = world.client()
     client.join()
-    world.leader.away = {0}
+    world.leader.unavailable = {0}
     world.append(2)
     assert [at[:2] for at in drain(client, 1_000)] == [(0, 0), (0, 1), *((1, n) for n in range(5))]
-    world.leader.away = set()
+    world.leader.unavailable = set()
     assert drain(client, 4_000) == [(0, 2, 1), (0, 3, 1)]
 
 
@@ -66,8 +68,8 @@ def test_refused_acks_do_not_block_other_partitions(retries: dict[int, int]) -> 
     client.join()
     if retries:
         client.fail(client.take()[0], delay_ms=1_000)
-        client.core.holdings[ZERO]._harmless.clear()
-    world.coordinator.untold = {0}
+        client.core.partitions[ZERO]._cleared_suspects.clear()
+    world.coordinator.busy_partitions = {0}
     assert drain(client, 1_500) == [(0, offset, 1) for offset in range(len(retries), 3)]
     world.append(3, 1)
     assert drain(client, 1_200) == [(1, offset, 1) for offset in range(3)]

@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.client.consumer.record_decoder import HandOut
-from ringlog.client.fetch.deserializing import Deserializing
-from ringlog.client.group.poll_timeout import Listing
-from ringlog.client.group.watchdog import Overseer
+from ringlog.client.consumer.record_decoder import RecordDecoder
+from ringlog.client.fetch.deserializing import DeserializerMonitor
+from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.watchdog import DeserializerWatchdog
 from ringlog.client.protocol.groups import PartitionSet
 from tests.unit.client.group.group_world import joined
 from tests.unit.client.group.scripted_coordinator import UUID
@@ -27,24 +27,27 @@ class Hung:
         monkeypatch.setattr(
             "ringlog.client.consumer.record_decoder.monotonic_ms", lambda: world.now_ms
         )
-        shown, lock = Deserializing(), contextlib.nullcontext()
+        shown, lock = DeserializerMonitor(), contextlib.nullcontext()
         client.sources = [
-            HandOut(one, lock, None, self.parse, deserializing=shown)
+            RecordDecoder(one, lock, None, self.parse, deserializing=shown)
             for one in (client.ranges, client.fetcher)
         ]
-        overseer, turn = Overseer(client.core, client.ahead, shown, lock, lambda: None), client.turn
+        overseer, turn = (
+            DeserializerWatchdog(client.core, client.prefetched, shown, lock, lambda: None),
+            client.turn,
+        )
 
         def turn_both() -> bool:
-            overseer.turn(world.now_ms)
+            overseer.tick(world.now_ms)
             return turn()
 
         monkeypatch.setattr(client, "turn", turn_both)
 
     def parse(self, value: bytes | None) -> bytes | None:
         """Run the test's steps inside the hung call, standing in for the other threads."""
-        self.client.ahead.is_taking = True
+        self.client.prefetched.is_taking = True
         self.meanwhile.pop(value, lambda: None)()
-        self.client.ahead.is_taking = False
+        self.client.prefetched.is_taking = False
         return value
 
     def rest(self) -> list[tuple[int, int]]:
@@ -68,16 +71,16 @@ class Hung:
 def test_late_deserializer_keeps_its_partition_and_costs_no_attempt_if_it_returns(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, mode: str
 ) -> None:
-    hung, said = Hung(monkeypatch, group_mode=mode), []
+    hung, response = Hung(monkeypatch, group_mode=mode), []
 
     def wait() -> None:
         for time_ms in (LATE_MS - 50, 50, LOST_MS - LATE_MS - 50):
             hung.world.run(time_ms)
-            said.append(hung.keeps)
+            response.append(hung.keeps)
 
     hung.meanwhile[b"0:2"] = wait
     assert hung.rest() == [(offset, 1) for offset in range(6)]
-    assert said == [None, *[[PartitionSet("t", UUID, [0])]] * 2]
+    assert response == [None, *[[PartitionSet("t", UUID, [0])]] * 2]
     assert (hung.keeps, hung.ledger.parked) == (None, [])
     assert caplog.text.count("more than 1000 ms with t-0 at offset 2") == 1
 
@@ -89,22 +92,22 @@ def test_late_deserializer_keeps_its_partition_and_costs_no_attempt_if_it_return
 def test_hung_record_is_dead_lettered_and_the_others_are_delivered_once(
     monkeypatch: pytest.MonkeyPatch, settings: dict[str, object], offset: int
 ) -> None:
-    hung, said = Hung(monkeypatch, **settings), []
+    hung, response = Hung(monkeypatch, **settings), []
 
     def wait() -> None:
         hung.world.run(LOST_MS + 500)
-        said.append((hung.keeps, list(hung.ledger.parked), dict(hung.ledger.leased)))
+        response.append((hung.keeps, list(hung.ledger.parked), dict(hung.ledger.leased)))
 
     hung.meanwhile[b"0:%d" % offset] = wait
     assert hung.rest() == [(one, 1) for one in range(6) if one != offset]
-    assert said == [([], [offset], {})]
+    assert response == [([], [offset], {})]
     assert (hung.keeps, hung.ledger.committed) == (None, 6)
 
 
 def test_leases_taken_by_the_hung_poll_are_returned_too(monkeypatch: pytest.MonkeyPatch) -> None:
     hung, leased = Hung(monkeypatch, group_mode="shared"), []
-    hung.client.attend()
-    hung.client.core.held.listing = Listing(2**62, is_returned=False)
+    hung.client.handle_events()
+    hung.client.core.in_flight.poll_batch = PollBatch(2**62, is_returned=False)
     assert hung.client.offsets(2) == [0, 1]
 
     def wait() -> None:
@@ -117,15 +120,15 @@ def test_leases_taken_by_the_hung_poll_are_returned_too(monkeypatch: pytest.Monk
 
 
 def test_without_dead_letters_no_record_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    hung, said = Hung(monkeypatch, dead_letter_topic=""), []
+    hung, response = Hung(monkeypatch, dead_letter_topic=""), []
 
     def wait() -> None:
         hung.world.run(2 * LOST_MS)
-        said.append(hung.keeps)
+        response.append(hung.keeps)
 
     hung.meanwhile[b"0:2"] = wait
     assert hung.rest() == [(offset, 1) for offset in range(6)]
-    assert said == [[PartitionSet("t", UUID, [0])]]
+    assert response == [[PartitionSet("t", UUID, [0])]]
 
 
 @pytest.mark.parametrize("is_list", [False, True])
@@ -133,19 +136,19 @@ def test_without_dead_letters_no_record_is_dropped(monkeypatch: pytest.MonkeyPat
 def test_records_held_by_the_application_do_not_time_out_during_the_hang(
     monkeypatch: pytest.MonkeyPatch, mode: str, *, is_list: bool
 ) -> None:
-    hung, said = Hung(monkeypatch, group_mode=mode, ack_timeout_ms=500), []
-    held = hung.client.core.held
-    hung.client.attend()
-    held.listing = Listing(hung.world.now_ms) if is_list else None
+    hung, response = Hung(monkeypatch, group_mode=mode, ack_timeout_ms=500), []
+    in_flight = hung.client.core.in_flight
+    hung.client.handle_events()
+    in_flight.poll_batch = PollBatch(hung.world.now_ms) if is_list else None
     assert hung.client.offsets(2) == [0, 1]
-    held.listing = None
+    in_flight.poll_batch = None
 
     def wait() -> None:
         hung.world.run(LOST_MS + 500)
-        said.append((dict(hung.ledger.retries), dict(hung.ledger.leased)))
+        response.append((dict(hung.ledger.retries), dict(hung.ledger.leased)))
 
     hung.meanwhile[b"0:3"] = wait
     hung.client.take()
-    assert (said, hung.ledger.parked) == ([({}, {})], [3])
+    assert (response, hung.ledger.parked) == ([({}, {})], [3])
     hung.world.run(500)
     assert mode == "shared" or 0 in hung.ledger.retries, "its timeout resumes"

@@ -8,16 +8,16 @@ from typing import cast
 import pytest
 
 from ringlog.client.errors import ClientClosed, NoBrokerReachable, RinglogError
-from ringlog.client.network.dial import Dialled, Progress
-from ringlog.client.network.engine import MESSAGES_PER_ROUND, Engine, closed_error
-from ringlog.client.network.requests import ANY_BROKER, Answer, Request
-from ringlog.client.network.zmq_transport import HUNG_UP, Wire, WireMaker
+from ringlog.client.network.engine import MESSAGES_PER_ITERATION, Engine, closed_error
+from ringlog.client.network.probe import ProbeResult, ProbeState
+from ringlog.client.network.requests import ANY_BROKER, Request, Response
+from ringlog.client.network.zmq_transport import HUNG_UP, Transport, TransportFactory
 from ringlog.client.protocol.messages import ApiKey, InitProducerIdRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 
 
-class StillWire:
+class FakeTransport:
     """A fake transport that the test controls."""
 
     def __init__(self) -> None:
@@ -43,124 +43,124 @@ class StillWire:
         self.closed.append(linger_ms)
 
 
-class StillEngine(Engine):
+class FakeEngine(Engine):
     """An engine whose probes and I/O the test performs by hand."""
 
     def __init__(self) -> None:
         super().__init__(ClientConfig(("a:1",), bootstrap_timeout_ms=1_000))
-        self.dialled: list[tuple[str, Progress]] = []
+        self.dialled: list[tuple[str, ProbeState]] = []
         self.in_vain: Sequence[str] = ()
-        self.watched: list[Wire] = []
-        self.wire = StillWire()
-        self._maker = cast("WireMaker", self)
+        self.watched: list[Transport] = []
+        self.wire = FakeTransport()
+        self._transport_factory = cast("TransportFactory", self)
 
-    def connect(self, _endpoint: str) -> Wire:
-        return cast("Wire", self.wire)
+    def connect(self, _endpoint: str) -> Transport:
+        return cast("Transport", self.wire)
 
-    def _dial(self, address: str, token: Progress, in_vain: Sequence[str]) -> None:
-        self.in_vain = in_vain
+    def _start_probe(self, address: str, token: ProbeState, unverified: Sequence[str]) -> None:
+        self.in_vain = unverified
         self.dialled.append((address, token))
 
-    def _watch(self, wire: Wire) -> None:
-        self.watched.append(wire)
+    def _watch(self, transport: Transport) -> None:
+        self.watched.append(transport)
 
-    def _unwatch(self, wire: Wire) -> None:
-        self.watched.remove(wire)
+    def _unwatch(self, transport: Transport) -> None:
+        self.watched.remove(transport)
 
-    def ask(self) -> list[Answer]:
-        answers: list[Answer] = []
+    def ask(self) -> list[Response]:
+        responses: list[Response] = []
         request = Request(
             ANY_BROKER,
             InitProducerIdRequest(),
             timeout_ms=60_000,
-            on_done=lambda answer, _: answers.append(answer),
+            on_done=lambda response, _: responses.append(response),
         )
-        self._inbox.append(lambda now_ms: self.session.submit(request, now_ms))
-        self._settle(0)
-        return answers
+        self._inbox.append(lambda now_ms: self.network.submit(request, now_ms))
+        self._run_due(0)
+        return responses
 
     def open(self) -> None:
         address, token = self.dialled.pop()
-        self._dialled(address, token, Dialled("tcp://127.0.0.1:1"), 0)
-        self._settle(0)
+        self._on_probed(address, token, ProbeResult("tcp://127.0.0.1:1"), 0)
+        self._run_due(0)
 
 
 def test_request_triggers_a_probe_and_a_handshake() -> None:
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     engine.open()
-    assert engine.watched == [cast("Wire", engine.wire)]
+    assert engine.watched == [cast("Transport", engine.wire)]
     (greeting,) = engine.wire.sent
     assert ApiKey.VERSIONS in greeting[0][:8]
 
 
 def test_unreachable_address_is_reported_with_its_reason() -> None:
-    engine = StillEngine()
-    answers = engine.ask()
+    engine = FakeEngine()
+    responses = engine.ask()
     address, token = engine.dialled.pop()
-    engine._dialled(address, token, Dialled(None, "no such host"), 0)
+    engine._on_probed(address, token, ProbeResult(None, "no such host"), 0)
     assert engine.watched == []
-    engine._settle(2_000)
-    error = answers[0].error
+    engine._run_due(2_000)
+    error = responses[0].error
     assert isinstance(error, NoBrokerReachable)
     assert "no such host" in error.cause
 
 
 def test_abandoned_probe_opens_no_connection() -> None:
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     address, token = engine.dialled.pop()
     engine._drop(address)
-    engine._dialled(address, token, Dialled("tcp://127.0.0.1:1"), 0)
+    engine._on_probed(address, token, ProbeResult("tcp://127.0.0.1:1"), 0)
     assert engine.watched == []
 
 
 @pytest.mark.parametrize("is_amid_the_next", [True, False])
 def test_late_dns_result_is_used_by_the_next_attempt(*, is_amid_the_next: bool) -> None:
-    engine, now_ms = StillEngine(), 0
+    engine, now_ms = FakeEngine(), 0
     engine.ask()
     address, token = engine.dialled.pop()
-    with token.looking_up("a"):
+    with token.resolving("a"):
         engine._drop(address)
         if is_amid_the_next:
             engine._open(address, now_ms)
-    engine._dialled(address, token, Dialled("tcp://127.0.0.1:1"), now_ms)
+    engine._on_probed(address, token, ProbeResult("tcp://127.0.0.1:1"), now_ms)
     if not is_amid_the_next:
         assert engine.watched == []
         engine._open(address, now_ms)
-    assert engine.watched == [cast("Wire", engine.wire)]
+    assert engine.watched == [cast("Transport", engine.wire)]
     engine._drop(address)
     engine._open(address, now_ms)
     assert engine.watched == [], "a late result is used only once"
 
 
 def test_iteration_reads_a_bounded_number_of_messages() -> None:
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     engine.open()
-    engine.wire.waiting = MESSAGES_PER_ROUND + 5
+    engine.wire.waiting = MESSAGES_PER_ITERATION + 5
     engine._receive("a:1", engine.watched[0], 0)
     assert engine.wire.waiting == 5
 
 
 def test_outstanding_responses_are_read_before_a_disconnect_but_a_flood_is_not() -> None:
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     engine.open()
     engine.wire.owed, engine.wire.waiting, engine.wire.reasons = 200, 10_000, ["it was closed"]
-    engine._look_for_end("a:1", engine.watched[0], 0)
+    engine._check_disconnect("a:1", engine.watched[0], 0)
     assert (engine.wire.waiting, engine.watched) == (9_800, [])
 
 
 def test_response_received_before_a_disconnect_is_processed() -> None:
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     engine.open()
     engine.wire.waiting, engine.wire.reasons = 3, ["it was closed", "it was closed"]
-    engine._look_for_end("a:1", engine.watched[0], 0)
+    engine._check_disconnect("a:1", engine.watched[0], 0)
     assert (engine.wire.waiting, engine.wire.closed, engine.watched) == (0, [0], [])
-    engine._settle(1)
-    assert engine.session.next_deadline_ms() is not None, "a reconnect is scheduled"
+    engine._run_due(1)
+    assert engine.network.next_deadline_ms() is not None, "a reconnect is scheduled"
 
 
 @pytest.mark.parametrize("greets", [False, True])
@@ -168,31 +168,31 @@ def test_disconnect_before_the_handshake_suggests_max_connections(
     monkeypatch: pytest.MonkeyPatch, *, greets: bool
 ) -> None:
     """A broker at its limit may disconnect before or after the ZMTP handshake completes."""
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     engine.open()
-    monkeypatch.setattr(engine.session, "is_ready", lambda _: greets)
+    monkeypatch.setattr(engine.network, "is_ready", lambda _: greets)
     engine.wire.waiting, engine.wire.reasons = int(greets), [HUNG_UP]
-    engine._look_for_end("a:1", engine.watched[0], 0)
-    assert ("max_connections" in str(engine.session.out_of_reach)) != greets
+    engine._check_disconnect("a:1", engine.watched[0], 0)
+    assert ("max_connections" in str(engine.network.unreachable_error)) != greets
 
 
 def test_stop_fails_pending_requests_and_lingers() -> None:
-    engine = StillEngine()
-    answers = engine.ask()
+    engine = FakeEngine()
+    responses = engine.ask()
     engine.open()
     engine._end(closed_error())
-    assert isinstance(answers[0].error, ClientClosed)
+    assert isinstance(responses[0].error, ClientClosed)
     assert engine.wire.closed == [1_000]
-    late: list[Answer] = []
+    late: list[Response] = []
     request = Request(
         ANY_BROKER,
         InitProducerIdRequest(),
         timeout_ms=60_000,
-        on_done=lambda answer, _: late.append(answer),
+        on_done=lambda response, _: late.append(response),
     )
-    engine._inbox.append(lambda now_ms: engine.session.submit(request, now_ms))
-    engine._refuse_inbox()
+    engine._inbox.append(lambda now_ms: engine.network.submit(request, now_ms))
+    engine._drain_inbox()
     assert isinstance(late[0].error, ClientClosed)
 
 
@@ -202,7 +202,7 @@ def test_agent_failing_at_stop_does_not_affect_the_next(
     told: list[RinglogError] = []
 
     class Sound:
-        def turn(self, _now_ms: int) -> None:
+        def tick(self, _now_ms: int) -> None:
             return None
 
         def on_client_ended(self, error: RinglogError) -> None:
@@ -212,7 +212,7 @@ def test_agent_failing_at_stop_does_not_affect_the_next(
         def on_client_ended(self, error: RinglogError) -> None:
             raise RuntimeError("boom")
 
-    engine = StillEngine()
+    engine = FakeEngine()
     engine._agents += [Broken(), Sound()]
     engine._end(closed_error())
     assert told
@@ -222,15 +222,15 @@ def test_agent_failing_at_stop_does_not_affect_the_next(
 def test_endpoint_is_unverified_until_a_handshake_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    engine = StillEngine()
+    engine = FakeEngine()
     engine.ask()
     told = []
     for step, (endpoint, greets) in enumerate([("x", 0), ("y", 0), ("x", 0), ("y", 1)], 1):
-        monkeypatch.setattr(engine.session, "is_ready", lambda _, greets=greets: greets)
-        engine._dialled(*engine.dialled.pop(), Dialled(endpoint), 0)
+        monkeypatch.setattr(engine.network, "is_ready", lambda _, greets=greets: greets)
+        engine._on_probed(*engine.dialled.pop(), ProbeResult(endpoint), 0)
         engine.wire.waiting, engine.wire.reasons = 2, ["it was closed"]
-        engine._look_for_end("a:1", engine.watched[0], 0)
-        engine._settle(200 * step)
+        engine._check_disconnect("a:1", engine.watched[0], 0)
+        engine._run_due(200 * step)
         told.append("".join(engine.in_vain))
     assert told == ["x", "xy", "yx", "x"]
 

@@ -18,8 +18,8 @@ from ringlog.client.errors import (
     RinglogError,
     UnsupportedVersion,
 )
-from ringlog.client.network.io_thread import Client, _guarded, monotonic_ms
-from ringlog.client.network.requests import ANY_BROKER, Answer, AtAddress, AtLeader, Request
+from ringlog.client.network.io_thread import Client, _next_response, monotonic_ms
+from ringlog.client.network.requests import ANY_BROKER, AtAddress, AtLeader, Request, Response
 from ringlog.client.protocol.messages import (
     ApiKey,
     InitProducerIdRequest,
@@ -152,11 +152,11 @@ def test_disconnect_fails_a_single_attempt_immediately() -> None:
     with ScriptedBroker({}) as broker:
         broker.script = lambda request, _: "drop" if request.api_key else None
         client = client_of(broker.address)
-        answers: list[Answer] = []
+        responses: list[Response] = []
         done = threading.Event()
 
-        def on_done(answer: Answer, _now_ms: int) -> None:
-            answers.append(answer)
+        def on_done(response: Response, _now_ms: int) -> None:
+            responses.append(response)
             done.set()
 
         route = AtAddress(broker.address)
@@ -164,18 +164,23 @@ def test_disconnect_fails_a_single_attempt_immediately() -> None:
         while ApiKey.INIT_PRODUCER_ID not in broker.seen:
             assert not done.wait(0.005)
     assert done.wait(5), "the deadline would be a minute"
-    assert (answers[0].sent, answers[0].lost) == (True, True)
+    assert (responses[0].sent, responses[0].lost) == (True, True)
     client.close(5)
 
 
 def test_close_fails_pending_and_later_calls() -> None:
     client = client_of(f"127.0.0.1:{unused_port()}", bootstrap_timeout_ms=60_000)
-    answers: list[Answer] = []
+    responses: list[Response] = []
     client.submit(
-        Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=lambda answer, _: answers.append(answer))
+        Request(
+            ANY_BROKER,
+            ID,
+            timeout_ms=60_000,
+            on_done=lambda response, _: responses.append(response),
+        )
     )
     client.close(5)
-    assert isinstance(answers[0].error, ClientClosed)
+    assert isinstance(responses[0].error, ClientClosed)
     with pytest.raises(ClientClosed):
         client.call(ANY_BROKER, ID)
     client.close(5)
@@ -216,7 +221,7 @@ def test_blocking_call_in_a_callback_is_rejected() -> None:
         errors: list[Exception] = []
         done = threading.Event()
 
-        def on_done(_answer: Answer, _now_ms: int) -> None:
+        def on_done(_answer: Response, _now_ms: int) -> None:
             try:
                 client.call(ANY_BROKER, ID)
             except InvalidArgument as error:
@@ -231,9 +236,14 @@ def test_blocking_call_in_a_callback_is_rejected() -> None:
 
 def test_io_thread_failure_is_reported_to_all_callers(caplog: pytest.LogCaptureFixture) -> None:
     client = client_of(f"127.0.0.1:{unused_port()}", bootstrap_timeout_ms=60_000)
-    answers: list[Answer] = []
+    responses: list[Response] = []
     client.submit(
-        Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=lambda answer, _: answers.append(answer))
+        Request(
+            ANY_BROKER,
+            ID,
+            timeout_ms=60_000,
+            on_done=lambda response, _: responses.append(response),
+        )
     )
 
     def planted(_now_ms: int) -> None:
@@ -242,7 +252,7 @@ def test_io_thread_failure_is_reported_to_all_callers(caplog: pytest.LogCaptureF
     client.post(planted)
     assert client._thread is not None
     client._thread.join(10)
-    assert isinstance(answers[0].error, InternalError)
+    assert isinstance(responses[0].error, InternalError)
     with pytest.raises(InternalError):
         client.call(ANY_BROKER, ID)
     io_log.flush()
@@ -275,13 +285,13 @@ def test_idle_client_sleeps() -> None:
         client = client_of(broker.address)
         client.call(ANY_BROKER, ID).expect(InitProducerIdResponse)
         rounds: list[int] = []
-        settle = client._settle
+        settle = client._run_due
 
         def counted(now_ms: int) -> int | None:
             rounds.append(now_ms)
             return settle(now_ms)
 
-        client._settle = counted  # type: ignore[method-assign]  # counts iterations
+        client._run_due = counted  # type: ignore[method-assign]  # counts iterations
         threading.Event().wait(0.2)
         assert len(rounds) < 5
         client.close(5)
@@ -306,14 +316,14 @@ class Bomb:
     """An agent that raises an exception once it is armed."""
 
     armed = False
-    ended = 0
+    on_complete = 0
 
-    def turn(self, _now_ms: int) -> None:
+    def tick(self, _now_ms: int) -> None:
         if self.armed:
             raise RuntimeError("boom")
 
     def on_client_ended(self, _error: RinglogError) -> None:
-        self.ended += 1
+        self.on_complete += 1
         raise RuntimeError("boom again")
 
 
@@ -323,11 +333,11 @@ def test_io_thread_failure_wakes_all_waiters_immediately(place: str) -> None:
     bomb, other = Bomb(), Bomb()
     client.attach(bomb)
     client.attach(other)
-    answers: list[Answer] = []
+    responses: list[Response] = []
     ended = threading.Semaphore(0)
 
-    def on_done(answer: Answer, _now_ms: int) -> None:
-        answers.append(answer)
+    def on_done(response: Response, _now_ms: int) -> None:
+        responses.append(response)
         ended.release()
 
     def fail(*_: object) -> None:
@@ -344,21 +354,21 @@ def test_io_thread_failure_wakes_all_waiters_immediately(place: str) -> None:
             client.submit(Request(AtAddress("a:1"), ID, timeout_ms=1, on_done=fail))
         case _:
             # This request is only partly routed, so it is in no queue.
-            client.post(lambda _: setattr(client.session, "_route", fail))
+            client.post(lambda _: setattr(client.network, "_route", fail))
             client.submit(Request(ANY_BROKER, ID, timeout_ms=60_000, on_done=on_done))
     count = 3 if place == "routing" else 2
     for _ in range(count):
         assert ended.acquire(timeout=10)
-    assert all("boom" in str(answer.error) for answer in answers)
-    assert len(answers) == count
+    assert all("boom" in str(response.error) for response in responses)
+    assert len(responses) == count
     with pytest.raises(InternalError, match="boom"):
         client.post(fail)
     client.close(5)
-    assert bomb.ended
-    assert other.ended, "notified although the first agent raised again"
+    assert bomb.on_complete
+    assert other.on_complete, "notified although the first agent raised again"
 
 
 def test_guard_keeps_waiting_after_the_process_was_suspended() -> None:
-    late = (0, Answer())
-    answered = Mock(get=Mock(side_effect=[queue.Empty, late]))
-    assert _guarded(answered, 1_000) is late
+    late = (0, Response())
+    completed = Mock(get=Mock(side_effect=[queue.Empty, late]))
+    assert _next_response(completed, 1_000) is late

@@ -121,7 +121,7 @@ def test_no_leader_replaces_a_leader_of_the_same_epoch_but_not_a_newer_one() -> 
     gone = PartitionMetadata(0, NO_LEADER, 5, [1, 2], MISSING)
     cache.apply(answer(TopicMetadata("t", b"u", [gone])))
     assert at(cache) == (NO_LEADER, 5)
-    assert cache.trouble("t", 0) is not None
+    assert cache.partition_error("t", 0) is not None
     cache.apply(answer(topic("t", 1, epoch=6)))
     cache.apply(answer(TopicMetadata("t", b"u", [gone])))
     assert at(cache) == (1, 6)
@@ -181,7 +181,7 @@ def test_redirect_clears_the_partition_error_and_ignores_unknown_partitions() ->
     gone = PartitionMetadata(0, NO_LEADER, 5, [1], MISSING)
     cache.apply(answer(TopicMetadata("t", b"u", [gone])))
     assert cache.redirect("t", 0, 2, "host2:1", 5, refused_by=1)
-    assert cache.trouble("t", 0) is None
+    assert cache.partition_error("t", 0) is None
     assert not cache.redirect("t", 1, 2, "host2:1", 9, refused_by=1)
     assert not cache.redirect("x", 0, 2, "host2:1", 9, refused_by=1)
     assert cache.topic("x") is None

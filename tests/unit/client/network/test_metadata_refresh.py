@@ -6,8 +6,8 @@ import random
 import pytest
 
 from ringlog.broker.handlers.metadata import MAX_NAMES
-from ringlog.client.network.metadata_refresh import ELECTION_QUESTIONS, LOSS_SPREAD, Refresher
-from ringlog.client.protocol.framing import MAX_HEADER_BYTES, SEAL_BYTES, encode_request
+from ringlog.client.network.metadata_refresh import ELECTION_POLLS, LOSS_SPREAD, MetadataRefresher
+from ringlog.client.protocol.framing import CHECKSUM_FIELD_BYTES, MAX_HEADER_BYTES, encode_request
 from ringlog.client.protocol.messages import ApiKey, MetadataRequest
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.client.runtime.timers import Timers
@@ -20,17 +20,19 @@ class World:
     def __init__(self, seed: int = 1) -> None:
         self.timers = Timers()
         self.asked: list[tuple[int, list[str]]] = []
-        self.refresher = Refresher(Backoff(50, 1_000), random.Random(seed), self.timers, self._ask)
+        self.refresher = MetadataRefresher(
+            Backoff(50, 1_000), random.Random(seed), self.timers, self._ask
+        )
         self.now_ms = 0
 
     def _ask(self, topics: list[str], now_ms: int) -> None:
         self.asked.append((now_ms, topics))
 
     def want(self, *topics: str) -> None:
-        self.refresher.want(topics, self.now_ms)
+        self.refresher.schedule(topics, self.now_ms)
 
     def answer(self, *, is_new: bool) -> None:
-        self.refresher.on_learned(is_new=is_new)
+        self.refresher.on_response(is_new=is_new)
         self.refresher.on_ended(self.now_ms)
 
     def wait(self, ms: int) -> None:
@@ -71,7 +73,7 @@ def test_too_many_topics_are_split_over_several_requests(
         world.wait(50)
     for _, topics in world.asked:
         header = encode_request(ApiKey.METADATA, 0, 1 << 62, MetadataRequest(topics))
-        size_bytes, size = len(header) + SEAL_BYTES, len(topics)
+        size_bytes, size = len(header) + CHECKSUM_FIELD_BYTES, len(topics)
         assert size_bytes <= MAX_HEADER_BYTES
         assert size <= MAX_NAMES
     assert len({name for _, topics in world.asked for name in topics}) == count
@@ -86,9 +88,9 @@ def test_refresh_without_topics_still_sends_a_request() -> None:
     assert world.asked[1][1] == []
 
 
-def rate(world: World, *, is_new: bool, questions: int = 12) -> list[int]:
+def rate(world: World, *, is_new: bool, requests: int = 12) -> list[int]:
     """Refresh the same topic repeatedly, and return the intervals between the requests."""
-    for _ in range(questions):
+    for _ in range(requests):
         world.want("t")
         while not world.asked:
             world.wait(1)
@@ -102,8 +104,8 @@ def rate(world: World, *, is_new: bool, questions: int = 12) -> list[int]:
 
 
 def test_unchanged_responses_back_off_only_after_an_election_period() -> None:
-    gaps = rate(World(), is_new=False, questions=ELECTION_QUESTIONS + 12)
-    election = gaps[:ELECTION_QUESTIONS]
+    gaps = rate(World(), is_new=False, requests=ELECTION_POLLS + 12)
+    election = gaps[:ELECTION_POLLS]
     assert max(election) <= 101
     assert sum(election) >= 2_000, "the longest election timeout"
     assert all(500 <= gap <= 1_001 for gap in gaps[-4:])
@@ -111,7 +113,7 @@ def test_unchanged_responses_back_off_only_after_an_election_period() -> None:
 
 def test_connection_loss_resets_the_backoff() -> None:
     world = World()
-    rate(world, is_new=False, questions=ELECTION_QUESTIONS + 12)
+    rate(world, is_new=False, requests=ELECTION_POLLS + 12)
     world.refresher.on_lost(world.now_ms)
     world.answer(is_new=False)
     world.want("t")

@@ -37,11 +37,11 @@ def test_request_to_any_broker_connects_handshakes_and_completes() -> None:
     assert world.opening == ["a:1"]
     world.open("a:1")
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN, (b"frame",))
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.expect(InitProducerIdResponse) == GIVEN
-    assert (answer.sent, answer.lost, answer.address) == (True, False, "a:1")
-    assert [bytes(frame) for frame in answer.frames] == [b"frame"]
+    response = world.answer_of(request)
+    assert response is not None
+    assert response.expect(InitProducerIdResponse) == GIVEN
+    assert (response.sent, response.lost, response.address) == (True, False, "a:1")
+    assert [bytes(frame) for frame in response.frames] == [b"frame"]
 
 
 def test_leader_request_fetches_metadata_and_goes_to_the_leader() -> None:
@@ -74,9 +74,9 @@ def test_not_leader_redirect_is_followed() -> None:
     world.wait(100)
     world.open("b:2")
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.error is None
+    response = world.answer_of(request)
+    assert response is not None
+    assert response.error is None
 
 
 def test_connection_is_matched_by_broker_id_regardless_of_address() -> None:
@@ -86,8 +86,8 @@ def test_connection_is_matched_by_broker_id_regardless_of_address() -> None:
     world.ask(AtLeader("t", 0), ID)
     world.opening.remove("loopback:9")
     world.session.on_opened("loopback:9")
-    world.act()
-    world.reply(world.take(ApiKey.VERSIONS), world.greeting(1))
+    world.apply_effects()
+    world.reply(world.take(ApiKey.VERSIONS), world.versions_response(1))
     world.reply_metadata()
     assert world.take(ApiKey.INIT_PRODUCER_ID).address == "loopback:9"
     assert world.opening == []
@@ -102,11 +102,11 @@ def test_retriable_error_is_retried_until_the_deadline() -> None:
             attempts += 1
             world.reply(world.take(ApiKey.INIT_PRODUCER_ID), Busy("full"))
         world.wait(10)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, DeadlineExceeded)
-    assert isinstance(answer.error.__cause__, Busy), "the last error is the cause"
-    assert "full" in answer.error.cause
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, DeadlineExceeded)
+    assert isinstance(response.error.__cause__, Busy), "the last error is the cause"
+    assert "full" in response.error.cause
     assert 3 <= attempts <= 12, "the backoff grows"
     assert world.now_ms >= 2_000
 
@@ -115,18 +115,18 @@ def test_non_retriable_error_fails_immediately() -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InvalidConfig("no"))
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, InvalidConfig)
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, InvalidConfig)
 
 
 def test_disk_full_fails_immediately() -> None:
     world = ready()
     request = world.ask(ANY_BROKER, ID)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), DiskFull("no space"))
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, DiskFull)
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, DiskFull)
 
 
 def test_request_is_retried_after_a_disconnect_and_marked_lost() -> None:
@@ -137,9 +137,9 @@ def test_request_is_retried_after_a_disconnect_and_marked_lost() -> None:
     world.open(world.opening[0])
     world.wait(200)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.error, answer.lost) == (None, True)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.error, response.lost) == (None, True)
 
 
 @pytest.mark.parametrize("error", [RequestTimedOut("not in time"), StorageFailed("no flush")])
@@ -149,8 +149,8 @@ def test_unknown_outcome_error_marks_the_request_lost(error: BrokerError) -> Non
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), error)
     world.wait(200)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    answer = world.answer_of(request) or pytest.fail("no answer")
-    assert (answer.error, answer.lost) == (None, True)
+    response = world.answer_of(request) or pytest.fail("no answer")
+    assert (response.error, response.lost) == (None, True)
 
 
 def test_request_is_resent_if_the_response_is_lost() -> None:
@@ -161,41 +161,41 @@ def test_request_is_resent_if_the_response_is_lost() -> None:
     assert not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox)
     world.wait(200)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.error, answer.lost) == (None, True)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.error, response.lost) == (None, True)
 
 
 def test_single_attempt_fails_on_disconnect() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, retry=False)
     world.lose("a:1", "closed by the other side")
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, NoBrokerReachable)
-    assert (answer.sent, answer.lost) == (True, True)
-    assert "closed by the other side" in answer.error.cause
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, NoBrokerReachable)
+    assert (response.sent, response.lost) == (True, True)
+    assert "closed by the other side" in response.error.cause
 
 
 def test_unsent_single_attempt_is_reported_as_not_sent() -> None:
     world = ready()
     request = world.ask(AtBroker(2), ID, retry=False)
     world.fail("b:2")
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.sent, answer.lost) == (False, False)
-    assert answer.error is not None
-    assert answer.error.cause == "b:2: connection refused (broker 2 advertises this address)"
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.sent, response.lost) == (False, False)
+    assert response.error is not None
+    assert response.error.cause == "b:2: connection refused (broker 2 advertises this address)"
     again = world.answer_of(world.ask(AtBroker(2), ID, retry=False))
     assert again is not None, "it fails at once during the backoff"
 
 
 def test_single_attempt_to_an_unknown_broker_refreshes_metadata() -> None:
     world = ready()
-    answer = world.answer_of(world.ask(AtBroker(9), ID, retry=False))
-    assert answer is not None
-    assert answer.error is not None
-    assert "broker 9 is not in the cluster's metadata" in answer.error.cause
+    response = world.answer_of(world.ask(AtBroker(9), ID, retry=False))
+    assert response is not None
+    assert response.error is not None
+    assert "broker 9 is not in the cluster's metadata" in response.error.cause
     world.wait(1_000)
     world.take(ApiKey.METADATA)
 
@@ -207,22 +207,22 @@ def test_single_attempt_times_out_and_its_late_response_is_ignored() -> None:
     world.wait(299)
     assert world.answer_of(request) is None
     world.wait(1)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, DeadlineExceeded)
-    assert answer.error.__cause__ is None
-    assert (answer.sent, answer.lost) == (True, True)
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, DeadlineExceeded)
+    assert response.error.__cause__ is None
+    assert (response.sent, response.lost) == (True, True)
     world.reply(sent, GIVEN)
-    assert world.answer_of(request) is answer
+    assert world.answer_of(request) is response
 
 
 def test_request_that_expires_while_connecting_is_never_sent() -> None:
     world = ready()
     request = world.ask(AtBroker(2), ID, timeout_ms=100, retry=False)
     world.wait(100)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert not answer.sent
+    response = world.answer_of(request)
+    assert response is not None
+    assert not response.sent
     world.open("b:2")
     assert world.inbox == []
 
@@ -240,19 +240,19 @@ def test_bootstrap_error_lists_each_address_with_its_reason() -> None:
                 # This address accepts the connection but never responds.
                 world.opening.remove(address)
                 world.session.on_opened(address)
-                world.act()
+                world.apply_effects()
         world.wait(10)
     assert 1_000 <= world.now_ms <= 1_010
-    answer = world.answer_of(request)
-    assert answer is not None
-    error = answer.error
+    response = world.answer_of(request)
+    assert response is not None
+    error = response.error
     assert isinstance(error, NoBrokerReachable)
     assert isinstance(error, ConnectionError)
     reasons = dict(error.reasons)
     assert reasons["a:1"] == "connection refused"
     assert "resolve" in reasons["b:2"]
     assert "no ringlog broker" in reasons["c:3"]
-    assert not answer.sent
+    assert not response.sent
 
 
 def test_next_call_retries_the_bootstrap() -> None:
@@ -301,11 +301,11 @@ def test_version_mismatch_error_gives_both_versions() -> None:
     world.versions[int(ApiKey.METADATA)] = (3, 5)
     request = world.ask(ANY_BROKER, ID)
     world.open("a:1")
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, UnsupportedVersion)
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, UnsupportedVersion)
     for part in ("9.9.9", "3 to 5", "0.1.0", "0 to 0", "a:1"):
-        assert part in answer.error.cause
+        assert part in response.error.cause
     assert world.now_ms == 0, "there is nothing to wait for"
     assert world.closed == ["a:1"]
 
@@ -315,13 +315,13 @@ def test_rejected_handshake_error_gives_both_versions() -> None:
     request = world.ask(ANY_BROKER, ID)
     world.opening.clear()
     world.session.on_opened("a:1")
-    world.act()
+    world.apply_effects()
     world.reply(world.take(ApiKey.VERSIONS), UnsupportedVersion("this broker is ringlog 7"))
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, UnsupportedVersion)
-    assert "ringlog 7" in answer.error.cause
-    assert "ringlog 0.1.0" in answer.error.cause
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, UnsupportedVersion)
+    assert "ringlog 7" in response.error.cause
+    assert "ringlog 0.1.0" in response.error.cause
 
 
 def test_unsupported_api_fails_only_its_own_requests() -> None:
@@ -329,11 +329,11 @@ def test_unsupported_api_fails_only_its_own_requests() -> None:
     del world.versions[int(ApiKey.INIT_PRODUCER_ID)]
     request = world.ask(ANY_BROKER, ID)
     world.open("a:1")
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, UnsupportedVersion)
-    assert "no version of INIT_PRODUCER_ID" in answer.error.cause
-    assert not answer.sent
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, UnsupportedVersion)
+    assert "no version of INIT_PRODUCER_ID" in response.error.cause
+    assert not response.sent
     assert world.closed == []
 
 
@@ -341,20 +341,20 @@ def test_unsupported_api_fails_only_its_own_requests() -> None:
 def test_undecodable_message_closes_the_connection(junk: bytes) -> None:
     world = SessionWorld(bootstrap_timeout_ms=5_000)
     request = world.ask(ANY_BROKER, ID)
-    for answers in range(2):
+    for responses in range(2):
         # The first could be corruption in transit. A repeat shows that the peer is not a broker.
-        assert len(world.closed) == answers
+        assert len(world.closed) == responses
         assert world.answer_of(request) is None
         world.wait(500)
         world.opening.clear()
         world.session.on_opened("a:1")
-        world.act()
+        world.apply_effects()
         world.session.on_message("a:1", [junk], world.now_ms)
-        world.act()
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, NoBrokerReachable)
-    assert "does not speak ringlog's protocol" in answer.error.cause
+        world.apply_effects()
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, NoBrokerReachable)
+    assert "does not speak ringlog's protocol" in response.error.cause
 
 
 @pytest.mark.parametrize("way", ["request", "answer"])
@@ -366,33 +366,37 @@ def test_request_is_resent_on_a_new_connection_after_corruption(way: str) -> Non
         error = InvalidRequest("the header does not decode").info()
         header = framing.encode_response(framing.UNKNOWN_CORRELATION, error, None)
     else:
-        header = framing.seal(framing.encode_response(sent.correlation_id, None, GIVEN), [b"x"])
+        header = framing.add_checksum(
+            framing.encode_response(sent.correlation_id, None, GIVEN), [b"x"]
+        )
     world.session.on_message("a:1", [header], world.now_ms)
-    world.act()
+    world.apply_effects()
     assert world.closed == ["a:1"]
     world.wait(200)
     world.open("a:1")
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.body == GIVEN
+    response = world.answer_of(request)
+    assert response is not None
+    assert response.body == GIVEN
 
 
 def test_persistent_corruption_is_reported_at_the_deadline() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, timeout_ms=3_000)
-    while (answer := world.answer_of(request)) is None:
+    while (response := world.answer_of(request)) is None:
         for address in list(world.opening):
             world.open(address)
         for sent in [one for one in world.inbox if one.api is ApiKey.INIT_PRODUCER_ID]:
             world.inbox.remove(sent)
-            header = framing.seal(framing.encode_response(sent.correlation_id, None, GIVEN), [b"x"])
+            header = framing.add_checksum(
+                framing.encode_response(sent.correlation_id, None, GIVEN), [b"x"]
+            )
             world.session.on_message("a:1", [header], world.now_ms)
-            world.act()
+            world.apply_effects()
         world.wait(50)
-    assert isinstance(answer.error, DeadlineExceeded)
-    assert "corrupted in transit" in answer.error.cause
-    assert "a network card" in answer.error.hint
+    assert isinstance(response.error, DeadlineExceeded)
+    assert "corrupted in transit" in response.error.cause
+    assert "a network card" in response.error.hint
 
 
 @pytest.mark.parametrize("timeout_ms", [900, 5_000])
@@ -401,11 +405,11 @@ def test_timeout_on_a_silent_broker_gives_a_hint(timeout_ms: int) -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, timeout_ms=timeout_ms)
     world.wait(timeout_ms)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, DeadlineExceeded)
-    assert answer.error.cause.endswith("no response from a:1")
-    assert "check its log" in answer.error.hint
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, DeadlineExceeded)
+    assert response.error.cause.endswith("no response from a:1")
+    assert "check its log" in response.error.hint
 
 
 def test_unsolicited_response_is_ignored() -> None:
@@ -425,9 +429,9 @@ def test_metadata_is_refreshed_at_its_maximum_age() -> None:
     world.wait(10_100)
     sent = world.take(ApiKey.METADATA)
     assert sent.body == MetadataRequest(["t"])
-    answers = world.session.metadata_answers
+    responses = world.session.metadata_responses
     world.reply(sent, world.metadata(["t"]))
-    assert world.session.metadata_answers == answers + 1
+    assert world.session.metadata_responses == responses + 1
 
 
 def test_close_fails_pending_and_later_requests() -> None:
@@ -439,12 +443,12 @@ def test_close_fails_pending_and_later_requests() -> None:
     world.take(ApiKey.INIT_PRODUCER_ID)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), Busy("full"))
     world.session.close(ClientClosed("closed"))
-    world.act()
+    world.apply_effects()
     late = world.ask(ANY_BROKER, ID)
     for request in (sent, queued, unrouted, pausing, late):
-        answer = world.answer_of(request)
-        assert answer is not None
-        assert isinstance(answer.error, ClientClosed)
+        response = world.answer_of(request)
+        assert response is not None
+        assert isinstance(response.error, ClientClosed)
     one, other = world.answer_of(sent), world.answer_of(queued)
     assert one is not None
     assert other is not None
@@ -474,11 +478,11 @@ def test_pending_completion_is_reported_until_effects_are_taken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = ready()
-    monkeypatch.setattr(world, "act", lambda: None)
+    monkeypatch.setattr(world, "apply_effects", lambda: None)
     world.ask(ANY_BROKER, ID)
-    had = [world.session.has_answers]
-    SessionWorld.act(world)
+    had = [world.session.has_completions]
+    SessionWorld.apply_effects(world)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    had.append(world.session.has_answers)
+    had.append(world.session.has_completions)
     world.session.take_effects()
-    assert [*had, world.session.has_answers] == [False, True, False]
+    assert [*had, world.session.has_completions] == [False, True, False]

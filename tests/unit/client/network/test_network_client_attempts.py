@@ -3,8 +3,8 @@
 import random
 
 from ringlog.client.errors import NoBrokerReachable
-from ringlog.client.network.network_client import Attempts
-from ringlog.client.network.pool import Answered, Send
+from ringlog.client.network.network_client import RequestTracker
+from ringlog.client.network.pool import Completed, Send
 from ringlog.client.network.request_timeouts import no_transit
 from ringlog.client.network.requests import ANY_BROKER, Request
 from ringlog.client.protocol.groups import GroupHeartbeatRequest
@@ -21,10 +21,10 @@ class Bench:
 
     def __init__(self) -> None:
         self.pool = ready().session._pool
-        self.link = self.pool.link("a:1")
+        self.link = self.pool.connection("a:1")
         self.timers = Timers()
         self.due: list[Request] = []
-        self.attempts = Attempts(
+        self.attempts = RequestTracker(
             self.timers,
             self.pool,
             no_transit,
@@ -48,21 +48,21 @@ class Bench:
 def test_completed_request_is_not_sent_or_completed_again() -> None:
     bench = Bench()
     attempts, pausing, unrouted = bench.attempts, bench.begin(), bench.begin()
-    attempts.failed(pausing, CUT, 0)
+    attempts.on_attempt_failed(pausing, CUT, 0)
     attempts.unrouted[unrouted] = None
-    attempts.give_up_all(CUT)
-    attempts.give_up(pausing, CUT)
+    attempts.fail_all(CUT)
+    attempts.fail(pausing, CUT)
     attempts.send(bench.link, pausing, 0)
-    attempts.failed(unrouted, CUT, 0)
-    assert bench.effects() == [Answered, Answered]
-    assert (attempts.unrouted, attempts.pausing, bench.timers.next_ms()) == ({}, {}, None)
+    attempts.on_attempt_failed(unrouted, CUT, 0)
+    assert bench.effects() == [Completed, Completed]
+    assert (attempts.unrouted, attempts.backing_off, bench.timers.next_ms()) == ({}, {}, None)
 
 
 def test_failed_attempt_backs_off_or_fails_the_request() -> None:
     bench = Bench()
     again, once = bench.begin(), bench.begin(retry=False)
     for request in (again, once):
-        bench.attempts.failed(request, CUT, 0, after_ms=5_000)
+        bench.attempts.on_attempt_failed(request, CUT, 0, after_ms=5_000)
     assert (again.done, once.done) == (False, True)
     bench.timers.run(4_999)
     assert bench.due == []

@@ -9,7 +9,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.network.metadata_refresh import ELECTION_QUESTIONS
+from ringlog.client.network.metadata_refresh import ELECTION_POLLS
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.messages import ApiKey, InitProducerIdRequest, InitProducerIdResponse
 from tests.unit.client.session_world import SessionWorld, ready
@@ -24,10 +24,10 @@ def test_unknown_topic_fails_with_the_broker_error() -> None:
     request = world.ask(AtLeader("x", 0), ID)
     world.open("a:1")
     world.reply_metadata()
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, UnknownTopic)
-    assert not answer.sent
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, UnknownTopic)
+    assert not response.sent
 
 
 def test_unknown_partition_fails_only_after_a_metadata_refresh() -> None:
@@ -35,9 +35,9 @@ def test_unknown_partition_fails_only_after_a_metadata_refresh() -> None:
     request = world.ask(AtLeader("t", 7), ID)
     assert world.answer_of(request) is None
     world.reply_metadata()
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, UnknownPartition)
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, UnknownPartition)
 
 
 def test_newly_added_partition_is_found() -> None:
@@ -59,7 +59,7 @@ def test_leaderless_partition_is_polled_with_backoff() -> None:
             asked_ms.append(world.now_ms)
             world.reply_metadata()
         world.wait(10)
-    assert len(asked_ms) <= ELECTION_QUESTIONS + 16
+    assert len(asked_ms) <= ELECTION_POLLS + 16
     assert max(b - a for a, b in itertools.pairwise(asked_ms[:20])) <= 120
     assert asked_ms[-1] - asked_ms[-2] >= 500
     world.leaders["t"] = [1]
@@ -75,16 +75,16 @@ def test_damaged_partition_fails_only_after_a_metadata_refresh() -> None:
     world.leaders["t"] = [-1, 2]
     world.partition_error = PartitionDamaged("flipped")
     world.session.refresh(["t"], 0)
-    world.act()
+    world.apply_effects()
     world.reply_metadata()
     world.wait(100)
     request = world.ask(AtLeader("t", 0), ID)
     assert world.answer_of(request) is None, "the cached error may be stale"
     world.reply_metadata()
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, PartitionDamaged)
-    assert not answer.sent
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, PartitionDamaged)
+    assert not response.sent
 
 
 def test_request_waits_for_a_moving_partition_and_reports_its_error() -> None:
@@ -92,14 +92,14 @@ def test_request_waits_for_a_moving_partition_and_reports_its_error() -> None:
     world.leaders["t"] = [-1, 2]
     world.partition_error = BrokerStopping("moving")
     world.session.refresh(["t"], 0)
-    world.act()
+    world.apply_effects()
     world.reply_metadata()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=200)
     world.wait(100)
     world.reply_metadata()
     assert world.answer_of(request) is None
     world.wait(200)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert isinstance(answer.error, DeadlineExceeded)
-    assert "moving" in answer.error.cause
+    response = world.answer_of(request)
+    assert response is not None
+    assert isinstance(response.error, DeadlineExceeded)
+    assert "moving" in response.error.cause

@@ -6,32 +6,40 @@ from functools import partial
 
 import pytest
 
-from ringlog.client.network.engine import Question, monotonic_ms
-from ringlog.client.network.operations import T, Told, Until, Waits, ask, run, tell
-from ringlog.client.network.requests import ANY_BROKER, Answer
+from ringlog.client.network.engine import RequestSpec, monotonic_ms
+from ringlog.client.network.operations import (
+    Operation,
+    RunCallback,
+    T,
+    WaitUntil,
+    run,
+    run_callback,
+    send_request,
+)
+from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import Done, MetadataRequest
 from ringlog.client.runtime.signal_safe import Monitor
 
 
 class Answering:
     def call_all(
-        self, questions: Sequence[Question], *, timeout_ms: int, retry: bool = True
-    ) -> list[Answer]:
-        return [Answer(Done(), address="a:1") for _ in questions]
+        self, requests: Sequence[RequestSpec], *, timeout_ms: int, retry: bool = True
+    ) -> list[Response]:
+        return [Response(Done(), address="a:1") for _ in requests]
 
 
-def go(call: Waits[T], changed: Monitor | None = None) -> T:
+def go(call: Operation[T], changed: Monitor | None = None) -> T:
     return run(Answering(), changed or Monitor(), call)
 
 
 def test_responses_are_returned_and_callbacks_are_called() -> None:
     told: list[int] = []
 
-    def call() -> Waits[str]:
-        yield from tell(partial(told.append, 1))
-        answer = yield from ask(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
-        yield Told(partial(told.append, 2))
-        return answer.address
+    def call() -> Operation[str]:
+        yield from run_callback(partial(told.append, 1))
+        response = yield from send_request(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
+        yield RunCallback(partial(told.append, 2))
+        return response.address
 
     assert go(call()) == "a:1"
     assert told == [1, 2]
@@ -41,10 +49,10 @@ def test_wait_ends_on_timeout_or_notification() -> None:
     changed = Monitor()
     is_so: list[bool] = []
 
-    def call(until_ms: int) -> Waits[bool]:
+    def call(until_ms: int) -> Operation[bool]:
         with changed:
             while not is_so and monotonic_ms() < until_ms:
-                yield Until(until_ms)
+                yield WaitUntil(until_ms)
             return bool(is_so)
 
     assert not go(call(monotonic_ms() + 1), changed)
@@ -74,9 +82,9 @@ def test_exception_is_thrown_into_the_operation(
     def fail() -> None:
         raise error
 
-    def call() -> Waits[None]:
+    def call() -> Operation[None]:
         try:
-            yield Told(fail)
+            yield RunCallback(fail)
         except BaseException as caught:
             seen.append(type(caught))
             raise
@@ -96,9 +104,9 @@ def test_interrupted_wait_releases_the_lock(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(changed, "wait", interrupted)
 
-    def call() -> Waits[None]:
+    def call() -> Operation[None]:
         with changed:
-            yield Until(monotonic_ms() + 60_000)
+            yield WaitUntil(monotonic_ms() + 60_000)
 
     with pytest.raises(KeyboardInterrupt) as caught:
         go(call(), changed)
@@ -115,12 +123,12 @@ def test_operation_can_catch_an_error_and_continue() -> None:
     def fail() -> None:
         raise ValueError
 
-    def call() -> Waits[int]:
+    def call() -> Operation[int]:
         try:
-            yield Told(fail)
+            yield RunCallback(fail)
         except ValueError:
-            answer = yield from ask(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
-            return len(answer.address)
+            response = yield from send_request(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
+            return len(response.address)
         return 0
 
     assert go(call()) == 3

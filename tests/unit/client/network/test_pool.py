@@ -5,9 +5,9 @@ import random
 import pytest
 
 from ringlog.client.errors import InternalError, UnsupportedVersion
-from ringlog.client.network.connection import Link, LinkState
+from ringlog.client.network.connection import Connection, ConnectionState
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.pool import Close, LinkPool, Open, Send, reasons, unreachable
+from ringlog.client.network.pool import Close, ConnectionPool, Open, Send, reasons, unreachable
 from ringlog.client.network.requests import ANY_BROKER, Request
 from ringlog.client.protocol.messages import BrokerEndpoint, InitProducerIdRequest, MetadataResponse
 from ringlog.client.runtime.config import ClientConfig
@@ -17,121 +17,127 @@ from tests.unit.client.session_world import SessionWorld
 Dropped = list[tuple[str, list[Request], int]]
 
 
-def pool(*addresses: str) -> tuple[LinkPool, Timers, Dropped]:
+def pool(*addresses: str) -> tuple[ConnectionPool, Timers, Dropped]:
     timers, dropped = Timers(), Dropped()
     config = ClientConfig(addresses or ("a:1",), connect_timeout_ms=400)
-    made = LinkPool(
+    made = ConnectionPool(
         config,
         random.Random(1),
         timers,
         MetadataCache(),
         client_version="0.1.0",
-        on_dropped=lambda link, waiting, now: dropped.append((link.address, waiting, now)),
+        on_dropped=lambda connection, waiting, now: dropped.append(
+            (connection.address, waiting, now)
+        ),
         on_slow=lambda _link, _now: None,
     )
     return made, timers, dropped
 
 
-def greet(made: LinkPool, link: Link) -> bool:
-    body = SessionWorld().greeting(1)
-    return made.on_greeting(link, body, None, 0)
+def greet(made: ConnectionPool, connection: Connection) -> bool:
+    body = SessionWorld().versions_response(1)
+    return made.on_handshake(connection, body, None, 0)
 
 
 def test_connection_goes_from_idle_to_ready() -> None:
     made, timers, _ = pool()
-    link = made.link("a:1")
-    states = [link.state]
-    made.open(link, 0)
-    states.append(link.state)
+    connection = made.connection("a:1")
+    states = [connection.state]
+    made.open(connection, 0)
+    states.append(connection.state)
     made.on_opened("a:1")
-    states.append(link.state)
-    assert greet(made, link)
-    states.append(link.state)
-    assert states == list(LinkState)
+    states.append(connection.state)
+    assert greet(made, connection)
+    states.append(connection.state)
+    assert states == list(ConnectionState)
     assert [type(effect) for effect in made.effects] == [Open, Send]
     assert timers.next_ms() is None, "no timer is left on a ready connection"
-    assert made.any_ready() is link
-    assert made.ready_broker(1) is link
+    assert made.any_ready() is connection
+    assert made.ready_broker(1) is connection
     assert made.ready_broker(2) is None
 
 
 def test_drop_returns_pending_requests_and_marks_sent_ones_lost() -> None:
     made, _, dropped = pool()
-    link = made.link("a:1")
-    made.open(link, 0)
+    connection = made.connection("a:1")
+    made.open(connection, 0)
     sent, queued = (
         Request(ANY_BROKER, InitProducerIdRequest(), timeout_ms=1, on_done=lambda _a, _n: None)
         for _ in range(2)
     )
-    link.in_flight[1] = sent
-    link.queue.append(queued)
-    made.drop(link, "gone", 50, close=True)
+    connection.in_flight[1] = sent
+    connection.queue.append(queued)
+    made.drop(connection, "gone", 50, close=True)
     assert dropped == [("a:1", [sent, queued], 50)]
     assert (sent.lost, queued.lost) == (True, False)
-    assert (link.state, link.reason, link.in_flight) == (LinkState.IDLE, "gone", {})
-    assert link.retry_at_ms > 50
+    assert (connection.state, connection.reason, connection.in_flight) == (
+        ConnectionState.IDLE,
+        "gone",
+        {},
+    )
+    assert connection.retry_at_ms > 50
     assert made.effects[-1] == Close("a:1")
-    made.drop(link, "again", 60, close=True)
+    made.drop(connection, "again", 60, close=True)
     assert len(dropped) == 1, "an idle connection has nothing to drop"
 
 
 def test_backoff_grows_with_failures_and_resets_on_handshake() -> None:
     made, _, _ = pool()
-    link = made.link("a:1")
+    connection = made.connection("a:1")
     pauses = []
     for _ in range(6):
-        made.open(link, 0)
-        made.drop(link, "refused", 0, close=False)
-        pauses.append(link.retry_at_ms)
+        made.open(connection, 0)
+        made.drop(connection, "refused", 0, close=False)
+        pauses.append(connection.retry_at_ms)
     assert pauses[-1] > 4 * pauses[0]
-    made.open(link, 0)
+    made.open(connection, 0)
     made.on_opened("a:1")
-    greet(made, link)
-    assert link.attempts == 0
+    greet(made, connection)
+    assert connection.attempts == 0
 
 
 def test_unresponsive_address_is_dropped_with_a_reason() -> None:
     made, timers, dropped = pool()
-    link = made.link("a:1")
-    made.open(link, 0)
+    connection = made.connection("a:1")
+    made.open(connection, 0)
     timers.run(400)
-    assert link.reason == "no connection within 400 ms"
-    made.open(link, 1000)
+    assert connection.reason == "no connection within 400 ms"
+    made.open(connection, 1000)
     made.on_opened("a:1")
     timers.run(1400)
-    assert "no ringlog broker" in link.reason
+    assert "no ringlog broker" in connection.reason
     assert len(dropped) == 2
 
 
 def test_handshake_error_drops_the_connection() -> None:
     made, _, _ = pool()
-    link = made.link("a:1")
+    connection = made.connection("a:1")
     for error in (InternalError("broken"), UnsupportedVersion("ringlog 9")):
-        made.open(link, 0)
+        made.open(connection, 0)
         made.on_opened("a:1")
-        assert not made.on_greeting(link, None, error, 0)
-        assert error.cause in link.reason
-    assert isinstance(link.fatal, UnsupportedVersion)
+        assert not made.on_handshake(connection, None, error, 0)
+        assert error.cause in connection.reason
+    assert isinstance(connection.fatal, UnsupportedVersion)
 
 
 def test_bootstrap_fails_early_only_if_every_address_is_fatal() -> None:
     made, _, _ = pool("a:1", "b:2")
     mismatch = UnsupportedVersion("ringlog 9")
-    made.link("a:1").fatal = mismatch
+    made.connection("a:1").fatal = mismatch
     assert made.try_candidate(0, lambda: True) is None
-    made.link("b:2").fatal = mismatch
+    made.connection("b:2").fatal = mismatch
     assert made.try_candidate(0, lambda: True) is mismatch
     assert made.try_candidate(5, lambda: True) is None, "the next call tries again"
 
 
 def test_failure_reasons_of_untried_connections() -> None:
-    assert reasons([Link("a:1")]) == (("a:1", "no response yet"),)
-    error = unreachable([Link("a:1"), Link("b:2")])
+    assert reasons([Connection("a:1")]) == (("a:1", "no response yet"),)
+    error = unreachable([Connection("a:1"), Connection("b:2")])
     assert error.cause == "no broker can be reached: a:1: no response yet; b:2: no response yet"
 
 
 def test_silent_address_hints_at_the_peer_port() -> None:
-    link = Link("a:1")
+    connection = Connection("a:1")
     for reason, is_told in (
         ("", True),
         ("accepts connections, but is no ringlog broker", True),
@@ -139,8 +145,8 @@ def test_silent_address_hints_at_the_peer_port() -> None:
         ("connection refused", False),
         ("the name 'a' does not resolve (no)", False),
     ):
-        link.reason = reason
-        assert ("peer_listen" in unreachable([link]).hint) == is_told
+        connection.reason = reason
+        assert ("peer_listen" in unreachable([connection]).hint) == is_told
 
 
 def test_unreachable_address_names_the_broker_that_advertises_it() -> None:
@@ -149,31 +155,31 @@ def test_unreachable_address_names_the_broker_that_advertises_it() -> None:
     brokers = [BrokerEndpoint(1, "a:1"), BrokerEndpoint(2, "inside:5555")]
     made._metadata.apply(MetadataResponse("c", 1, brokers, []))
     for address, is_told in (("inside:5555", True), ("a:1", False)):
-        link = made.link(address)
-        made.open(link, 0)
-        made.drop(link, "connection refused", 0, close=False)
-        error = unreachable([link])
+        connection = made.connection(address)
+        made.open(connection, 0)
+        made.drop(connection, "connection refused", 0, close=False)
+        error = unreachable([connection])
         assert ("broker 2 advertises this address" in error.cause) == is_told
         assert ("--advertise" in error.hint) == is_told
 
 
 def test_rerouted_request_is_removed_from_the_queue() -> None:
     made, _, dropped = pool()
-    link = made.link("a:1")
-    made.open(link, 0)
+    connection = made.connection("a:1")
+    made.open(connection, 0)
     moved, stays = (
         Request(ANY_BROKER, InitProducerIdRequest(), timeout_ms=1, on_done=lambda _a, _n: None)
         for _ in range(2)
     )
-    link.queue.extend([moved, stays])
+    connection.queue.extend([moved, stays])
     assert made.take_waiting(lambda one: one is moved) == [moved]
-    made.drop(link, "gone", 50, close=True)
+    made.drop(connection, "gone", 50, close=True)
     assert dropped == [("a:1", [stays], 50)]
 
 
 def test_connection_reported_as_slow_still_times_out() -> None:
     timers, slow_ms, dropped_ms = Timers(), list[int](), list[int]()
-    made = LinkPool(
+    made = ConnectionPool(
         ClientConfig(("a:1",), connect_timeout_ms=10_000),
         random.Random(1),
         timers,
@@ -182,19 +188,19 @@ def test_connection_reported_as_slow_still_times_out() -> None:
         on_dropped=lambda _link, _waiting, now: dropped_ms.append(now),
         on_slow=lambda _link, now: slow_ms.append(now),
     )
-    made.open(made.link("a:1"), 0)
+    made.open(made.connection("a:1"), 0)
     for now_ms in range(0, 11_000, 100):
         timers.run(now_ms)
     assert slow_ms
     assert dropped_ms == [10_000]
 
 
-def greets_as(made: LinkPool, address: str, cluster_id: str) -> bool:
-    link, body = made.link(address), SessionWorld().greeting(1)
-    made.drop(link, "gone", 0, close=False)
-    made.open(link, 0)
+def greets_as(made: ConnectionPool, address: str, cluster_id: str) -> bool:
+    connection, body = made.connection(address), SessionWorld().versions_response(1)
+    made.drop(connection, "gone", 0, close=False)
+    made.open(connection, 0)
     body.cluster_id = cluster_id
-    return made.on_greeting(link, body, None, 0)
+    return made.on_handshake(connection, body, None, 0)
 
 
 def test_broker_of_another_cluster_is_rejected() -> None:
@@ -202,8 +208,8 @@ def test_broker_of_another_cluster_is_rejected() -> None:
     assert greets_as(made, "a:1", "ours")
     assert not greets_as(made, "a:1", "theirs")
     assert made.effects[-1] == Close("a:1")
-    assert "belongs to another cluster (theirs, expected ours)" in str(made.out_of_reach)
-    assert "create a new client" in str(made.out_of_reach)
+    assert "belongs to another cluster (theirs, expected ours)" in str(made.unreachable_error)
+    assert "create a new client" in str(made.unreachable_error)
     assert greets_as(made, "a:1", "ours")
 
 
@@ -214,7 +220,7 @@ def test_pool_switches_to_a_cluster_that_has_every_address(
     assert greets_as(made, "named by a call:1", "old")
     assert not greets_as(made, "a:1", "new")
     assert not greets_as(made, "b:1", "new"), "the old one is still connected"
-    made.drop(made.link("named by a call:1"), "gone", 0, close=False)
+    made.drop(made.connection("named by a call:1"), "gone", 0, close=False)
     assert greets_as(made, "b:1", "new")
     assert "cluster new now responds at every address of cluster old" in caplog.text
     assert not greets_as(made, "a:1", "old")
@@ -223,5 +229,5 @@ def test_pool_switches_to_a_cluster_that_has_every_address(
 def test_copied_metadata_pins_the_cluster_id() -> None:
     (first, _, _), (second, _, _) = pool("a:1", "b:1"), pool("a:1", "b:1")
     assert greets_as(first, "a:1", "ours")
-    second._metadata.begin_with(first._metadata)
+    second._metadata.copy_brokers_from(first._metadata)
     assert not greets_as(second, "b:1", "theirs")

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from ringlog.client.network.pool import LinkNews
+from ringlog.client.network.pool import ConnectionLogger
 
 
 @pytest.fixture(autouse=True)
@@ -20,14 +20,14 @@ def levels(caplog: pytest.LogCaptureFixture) -> list[int]:
 
 
 def test_idle_disconnect_is_logged_at_debug(caplog: pytest.LogCaptureFixture) -> None:
-    news = LinkNews()
+    news = ConnectionLogger()
     for now_ms in range(0, 600_000, 1_000):
         news.on_lost("a:1", "closed by the other side", now_ms, needed=False)
     assert set(levels(caplog)) == {logging.DEBUG}
 
 
 def test_unreachable_address_warns_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
-    news = LinkNews()
+    news = ConnectionLogger()
     for now_ms in range(0, 125_001, 1_000):
         news.on_lost("a:1", "connection refused", now_ms, needed=True)
     assert levels(caplog).count(logging.WARNING) == 3
@@ -38,7 +38,7 @@ def test_unreachable_address_warns_once_a_minute(caplog: pytest.LogCaptureFixtur
 
 
 def test_brief_outage_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
-    news = LinkNews()
+    news = ConnectionLogger()
     news.on_lost("a:1", "connection refused", 0, needed=True)
     news.on_lost("a:1", "connection refused", 4_000, needed=True)
     news.on_ready("a:1")

@@ -65,10 +65,10 @@ def moved(broker_id: int, endpoint: str, epoch: int = 2) -> NotLeader:
 
 
 def error_of(world: SessionWorld, request: Request) -> RinglogError:
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.error is not None
-    return answer.error
+    response = world.answer_of(request)
+    assert response is not None
+    assert response.error is not None
+    return response.error
 
 
 def test_redirect_is_followed_without_a_metadata_request() -> None:
@@ -76,9 +76,9 @@ def test_redirect_is_followed_without_a_metadata_request() -> None:
     request = world.ask(AtLeader("t", 0), ID)
     world.reply(take(world, "a:1"), moved(2, "b:2"))
     world.reply(take(world, "b:2"), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.error, answer.lost, world.now_ms) == (None, False, 0)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.error, response.lost, world.now_ms) == (None, False, 0)
     assert world.inbox == []
     world.ask(AtLeader("t", 0), ID)
     take(world, "b:2")
@@ -178,9 +178,9 @@ def test_broker_restarted_on_another_port_is_found() -> None:
     world.reply_metadata()
     world.open("a:7")
     world.reply(take(world, "a:7"), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.error, answer.lost) == (None, True)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.error, response.lost) == (None, True)
 
 
 def test_backoff_ends_when_metadata_names_another_leader() -> None:
@@ -218,9 +218,9 @@ def test_dead_or_silent_leader_does_not_delay_other_partitions() -> None:
 def test_metadata_request_moves_to_another_broker_when_one_hangs() -> None:
     for seed in range(8):
         world = ready()
-        world.session._attempts._rng.seed(seed)
+        world.session._requests._rng.seed(seed)
         world.session.refresh(["t"], world.now_ms)
-        world.act()
+        world.apply_effects()
         world.wait(50)
         first = world.take(ApiKey.METADATA)
         world.wait(1_200)
@@ -232,7 +232,7 @@ def test_metadata_request_moves_to_another_broker_when_one_hangs() -> None:
 def test_metadata_attempt_timeout_grows_with_each_attempt() -> None:
     world = ready()
     world.session.refresh(["t"], world.now_ms)
-    world.act()
+    world.apply_effects()
     asked_ms: list[int] = []
     for _ in range(200):
         world.wait(50)
@@ -283,9 +283,9 @@ def test_not_controller_redirect_is_followed_immediately() -> None:
     request = world.ask(AT_CONTROLLER, ID)
     world.reply(take(world, "a:1"), NotController("ask 3", broker_id=3, endpoint="c:3"))
     world.reply(take(world, "c:3"), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.error, world.now_ms) == (None, 0)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.error, world.now_ms) == (None, 0)
 
 
 def test_controller_redirect_loop_ends_at_the_deadline() -> None:
@@ -365,9 +365,9 @@ def test_request_goes_to_the_successor_of_a_dead_controller() -> None:
     world.wait(300)
     world.reply_metadata()
     world.reply(take(world, "b:2"), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.error, answer.lost) == (None, True)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.error, response.lost) == (None, True)
 
 
 def test_registry_errors_fail_immediately() -> None:
@@ -388,9 +388,9 @@ def test_single_attempt_to_an_unknown_broker_fails_immediately() -> None:
     error = error_of(world, request)
     assert isinstance(error, NoBrokerReachable)
     assert "broker 8 is not in the cluster's metadata" in error.cause
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert not answer.sent
+    response = world.answer_of(request)
+    assert response is not None
+    assert not response.sent
 
 
 # -- Leaders that die or hang ------------------------------------------------------------------
@@ -400,7 +400,7 @@ def test_request_for_a_dead_leader_polls_metadata_until_there_is_a_new_one() -> 
     world = ready()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=10_000)
     world.session.refresh((), world.now_ms)
-    world.act()
+    world.apply_effects()
     world.lose("a:1")
     asked_ms = []
     while world.now_ms < 2_000:
@@ -429,9 +429,9 @@ def test_request_for_a_dead_leader_polls_metadata_until_there_is_a_new_one() -> 
         world.wait(5)
     assert world.now_ms - elected_ms <= 110
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.error is None
+    response = world.answer_of(request)
+    assert response is not None
+    assert response.error is None
 
 
 def test_any_broker_request_quickly_leaves_a_hung_broker() -> None:
@@ -447,15 +447,15 @@ def test_withdrawn_in_flight_request_fails_as_lost() -> None:
     world = ready()
     request = world.ask(AtBroker(1), ID, retry=False)
     world.session.withdraw(request)
-    world.act()
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.sent, answer.lost) == (True, True)
-    assert isinstance(answer.error, NoBrokerReachable)
+    world.apply_effects()
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.sent, response.lost) == (True, True)
+    assert isinstance(response.error, NoBrokerReachable)
     world.session.withdraw(request)
-    world.act()
+    world.apply_effects()
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    assert world.answer_of(request) is answer
+    assert world.answer_of(request) is response
 
 
 def test_withdrawn_queued_request_fails_as_not_sent() -> None:
@@ -464,11 +464,11 @@ def test_withdrawn_queued_request_fails_as_not_sent() -> None:
     world.wait(1_000)
     request = world.ask(AtBroker(2), ID, retry=False)
     world.session.withdraw(request)
-    world.act()
+    world.apply_effects()
     world.open("b:2")
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert (answer.sent, answer.lost) == (False, False)
+    response = world.answer_of(request)
+    assert response is not None
+    assert (response.sent, response.lost) == (False, False)
     assert not any(sent.api is ApiKey.INIT_PRODUCER_ID for sent in world.inbox)
 
 
@@ -486,13 +486,13 @@ def test_retriable_partition_error_is_redirected_and_retried() -> None:
     world.wait(100)
     found = ListOffsetsResponse([ListOffsetsResult(7, -1)])
     world.reply(world.take(ApiKey.LIST_OFFSETS), found)
-    answer = world.answer_of(request)
-    assert answer is not None
-    assert answer.body == found
+    response = world.answer_of(request)
+    assert response is not None
+    assert response.body == found
 
     for retry, refusal in ((False, moved(1, "a:1")), (True, UnknownPartition("gone"))):
         request = world.ask(AtLeader("t", 0), body, retry=retry, follows_rows=True)
         world.reply(world.take(ApiKey.LIST_OFFSETS), refused(refusal))
-        answer = world.answer_of(request)
-        assert answer is not None
-        assert answer.body == refused(refusal)
+        response = world.answer_of(request)
+        assert response is not None
+        assert response.body == refused(refusal)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from ringlog.client.network.request_timeouts import AGAIN_MS
-from ringlog.client.network.requests import PATIENCE_MS, AtLeader, Request
-from ringlog.client.network.traffic import Transit
+from ringlog.client.network.request_timeouts import TRANSFER_CHECK_MS
+from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Request
+from ringlog.client.network.traffic import TransferState
 from ringlog.client.protocol.groups import (
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
@@ -41,7 +41,7 @@ def test_one_overdue_request_reroutes_all_requests_of_a_hung_leader() -> None:
     request = world.ask(LEADER, ID, timeout_ms=30_000)
     assert {sent.address for sent in world.inbox} == {"a:1"}
     world.inbox.clear()
-    world.wait(PATIENCE_MS - 1)
+    world.wait(LEADER_CHECK_MS - 1)
     assert world.inbox == []
     world.wait(1)
     assert [sent.address for sent in world.inbox] == ["b:2"], "a silent broker is avoided"
@@ -51,8 +51,8 @@ def test_one_overdue_request_reroutes_all_requests_of_a_hung_leader() -> None:
     world.reply(world.take(ApiKey.GROUP_HEARTBEAT), GroupHeartbeatResponse(1, 1, GroupSettings()))
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
     for one in (beat, request):
-        answer = world.answer_of(one) or pytest.fail("no answer")
-        assert (answer.error, answer.lost, answer.address) == (None, True, "b:2")
+        response = world.answer_of(one) or pytest.fail("no answer")
+        assert (response.error, response.lost, response.address) == (None, True, "b:2")
 
 
 def test_slow_leader_causes_metadata_refreshes_but_no_resend() -> None:
@@ -60,12 +60,12 @@ def test_slow_leader_causes_metadata_refreshes_but_no_resend() -> None:
     request = world.ask(LEADER, ID, timeout_ms=30_000)
     sent = world.take(ApiKey.INIT_PRODUCER_ID)
     for _ in range(5):
-        world.wait(PATIENCE_MS)
+        world.wait(LEADER_CHECK_MS)
         world.reply_metadata()
         assert world.inbox == []
     world.reply(sent, GIVEN)
-    answer = world.answer_of(request) or pytest.fail("no answer")
-    assert (answer.error, answer.lost) == (None, False)
+    response = world.answer_of(request) or pytest.fail("no answer")
+    assert (response.error, response.lost) == (None, False)
     world.wait(30_000)
     assert world.inbox == []
 
@@ -73,7 +73,7 @@ def test_slow_leader_causes_metadata_refreshes_but_no_resend() -> None:
 def test_broker_that_responds_again_keeps_its_other_requests() -> None:
     world = world_of_two()
     first = world.ask(LEADER, ID, timeout_ms=30_000)
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     world.ask(LEADER, HEARTBEAT, timeout_ms=15_000)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
     assert world.answer_of(first) is not None
@@ -81,7 +81,7 @@ def test_broker_that_responds_again_keeps_its_other_requests() -> None:
     assert [sent.address for sent in world.inbox] == ["a:1"]
 
 
-@pytest.mark.parametrize("look_ms", [333, PATIENCE_MS])
+@pytest.mark.parametrize("look_ms", [333, LEADER_CHECK_MS])
 def test_long_poll_is_overdue_only_after_its_wait_time(look_ms: int) -> None:
     world = world_of_two()
     world.ask(LEADER, HEARTBEAT, timeout_ms=15_000, look_ms=look_ms)
@@ -98,11 +98,11 @@ def test_long_poll_is_overdue_only_after_its_wait_time(look_ms: int) -> None:
 def test_request_queued_for_a_hung_leader_goes_to_the_new_leader() -> None:
     world = world_of_two()
     world.lose("a:1")
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     world.ask(LEADER, ID, timeout_ms=30_000)
     assert world.opening == ["a:1"]
     world.inbox.clear()
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     next_leads(world)
     assert world.take(ApiKey.INIT_PRODUCER_ID).address == "b:2"
 
@@ -111,26 +111,26 @@ def test_second_connection_is_opened_when_the_only_one_hangs() -> None:
     world = ready()
     world.ask(LEADER, ID, timeout_ms=30_000)
     world.inbox.clear()
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     world.open(world.opening[0])
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     assert any(sent.address != "a:1" for sent in world.inbox)
 
 
-MOVING = [Transit(is_arriving=True), Transit(is_leaving=True)]
+MOVING = [TransferState(is_arriving=True), TransferState(is_leaving=True)]
 
 
 @pytest.mark.parametrize("moving", MOVING)
-def test_timeout_is_extended_until_a_transfer_ends(moving: Transit) -> None:
+def test_timeout_is_extended_until_a_transfer_ends(moving: TransferState) -> None:
     world = ready()
     request = world.ask(LEADER, ID)
     world.transit = moving
     world.wait(60_000)
     assert (request.attempts, request.done) == (1, False)
-    world.transit = Transit()
-    world.wait(AGAIN_MS)
+    world.transit = TransferState()
+    world.wait(TRANSFER_CHECK_MS)
     assert not request.done, "the response may be the next message"
-    world.wait(AGAIN_MS)
+    world.wait(TRANSFER_CHECK_MS)
     assert request.done
 
 
@@ -138,34 +138,34 @@ def test_timeout_is_not_extended_once_a_later_request_gets_a_response() -> None:
     world = ready()
     request = world.ask(LEADER, ID, retry=False)
     world.inbox.clear()
-    world.transit = Transit(is_arriving=True)
+    world.transit = TransferState(is_arriving=True)
     for is_up in (False, True):
         world.ask(LEADER, ID, retry=False)
         world.wait(6_000)
         assert not request.done
         world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-        world.wait(AGAIN_MS)
+        world.wait(TRANSFER_CHECK_MS)
         assert request.done == is_up
 
 
 def test_caller_is_notified_whether_a_transfer_delays_the_response() -> None:
     world, told = ready(), list[bool]()
     request = Request(LEADER, ID, timeout_ms=30_000, on_done=lambda *_: None, retry=False)
-    request.on_look = told.append
+    request.on_transfer_check = told.append
     world.session.submit(request, world.now_ms)
-    world.act()
+    world.apply_effects()
     for is_arriving in (False, True, False, False):
-        world.transit = Transit(is_arriving=is_arriving)
-        world.wait(AGAIN_MS)
+        world.transit = TransferState(is_arriving=is_arriving)
+        world.wait(TRANSFER_CHECK_MS)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    world.wait(AGAIN_MS)
+    world.wait(TRANSFER_CHECK_MS)
     assert told == [False, True, True, False]
 
 
 def test_heartbeats_are_resent_during_a_download() -> None:
     world = ready()
     beat = world.ask(LEADER, HEARTBEAT, timeout_ms=15_000)
-    world.transit = Transit(is_arriving=True)
+    world.transit = TransferState(is_arriving=True)
     world.wait(14_000)
     assert beat.attempts == 3
 
@@ -179,13 +179,13 @@ def test_expired_unsent_payload_closes_the_connection(unsent_bytes: int, closed:
         )
         for ms in (1_000, 9_000)
     )
-    first.most_ms = 1_700
+    first.hard_timeout_ms = 1_700
     for request in (first, second):
         world.session.submit(request, world.now_ms)
-    world.transit = Transit(is_leaving=True, unsent_bytes=unsent_bytes)
+    world.transit = TransferState(is_leaving=True, unsent_bytes=unsent_bytes)
     world.wait(1_699)
     assert not first.done
     world.wait(1)
     assert world.closed == closed
     assert (first.done, first.lost) == (True, True)
-    assert first.outran == second.done == second.lost == bool(closed)
+    assert first.expired_in_transit == second.done == second.lost == bool(closed)

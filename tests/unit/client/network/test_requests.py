@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.client.errors import Busy, InternalError
-from ringlog.client.network.requests import ANY_BROKER, API_OF, Answer, Request
+from ringlog.client.network.requests import ANY_BROKER, API_OF, Request, Response
 from ringlog.client.protocol.messages import APIS, Done, InitProducerIdResponse, MetadataRequest
 
 
@@ -12,11 +12,11 @@ def test_every_request_type_has_an_api_key() -> None:
 
 
 def test_expect_returns_the_body_or_raises_the_error() -> None:
-    assert Answer(Done()).expect(Done) == Done()
+    assert Response(Done()).expect(Done) == Done()
     with pytest.raises(Busy):
-        Answer(error=Busy("later")).expect(Done)
+        Response(error=Busy("later")).expect(Done)
     with pytest.raises(InternalError, match="InitProducerIdResponse"):
-        Answer(InitProducerIdResponse(1, 0), address="a:1").expect(Done)
+        Response(InitProducerIdResponse(1, 0), address="a:1").expect(Done)
 
 
 def test_request_derives_its_api_key_from_the_body() -> None:

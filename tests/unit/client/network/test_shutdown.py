@@ -21,7 +21,7 @@ from ringlog.client import (
 from ringlog.client.errors import ClientClosed, DeadlineExceeded
 from ringlog.client.network import shutdown
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 class Client:
@@ -47,7 +47,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutdown, "members", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "producers", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "_threadless", weakref.WeakSet(), raising=False)
-    monkeypatch.setattr(shutdown, "_leaving", set())
+    monkeypatch.setattr(shutdown, "_background_closes", set())
 
 
 def test_consumers_close_first_and_a_failure_does_not_stop_the_rest(
@@ -59,7 +59,7 @@ def test_consumers_close_first_and_a_failure_does_not_stop_the_rest(
     shutdown.members.add(member)
     shutdown.close_all()
     assert [name for name, _ in log] == ["member", "producer"]
-    assert log[0][1] <= shutdown.GOODBYES_S
+    assert log[0][1] <= shutdown.LEAVE_GROUPS_S
     assert shutdown.INTERRUPTED_S < log[1][1] <= shutdown.DRAIN_S
     assert "of the application's on_revoke" in caplog.text
 
@@ -118,10 +118,10 @@ def test_slow_clients_leave_time_for_the_others(
 def test_collected_client_is_closed_in_the_background_with_a_warning() -> None:
     client, post = Client([], "left"), mock.Mock()
     with pytest.warns(ResourceWarning, match="was not closed"):
-        shutdown.abandoned(client, post)
+        shutdown.close_abandoned(client, post)
     assert not client.closed.is_set(), "no thread may start during garbage collection"
     post.call_args.args[0](0)
-    assert client.closed.wait(PATIENCE_S)
+    assert client.closed.wait(TIMEOUT_S)
 
 
 def test_client_without_a_close_thread_is_closed_at_exit(
@@ -133,7 +133,7 @@ def test_client_without_a_close_thread_is_closed_at_exit(
     for _ in range(3):  # a failure, the retry delay, another failure
         post.call_args.args[0](0)
     assert caplog.text.count("no thread") == 1
-    assert not shutdown._leaving, "exit must not wait for an unstarted thread"
+    assert not shutdown._background_closes, "exit must not wait for an unstarted thread"
     shutdown.close_all()
     assert client.closed.is_set()
 
@@ -187,7 +187,7 @@ for work in (begin, begin_with_a_thread):
 
 
 def test_child_closes_clients_after_its_threads_wherever_they_were_imported() -> None:
-    said = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=PATIENCE_S)
+    said = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=TIMEOUT_S)
     assert said.split() == ["closed", "sent", "closed"]
 
 
@@ -232,7 +232,7 @@ def test_child_exit_handling_ignores_the_configured_start_method(
 ) -> None:
     program = tmp_path / "program.py"
     program.write_text(MISLEADING)
-    said = subprocess.check_output([sys.executable, program, method], text=True, timeout=PATIENCE_S)
+    said = subprocess.check_output([sys.executable, program, method], text=True, timeout=TIMEOUT_S)
     assert said.split() == expected.split()
 
 
@@ -254,7 +254,7 @@ def test_del_does_nothing_during_interpreter_shutdown(kind: type[Consumer]) -> N
 
 
 def test_close_that_cannot_start_is_not_waited_for() -> None:
-    before = set(shutdown._leaving)
+    before = set(shutdown._background_closes)
     with pytest.raises(ClientClosed):
         shutdown.close_soon(Client([], "ended"), mock.Mock(side_effect=ClientClosed("ended")), 1)
-    assert shutdown._leaving <= before
+    assert shutdown._background_closes <= before

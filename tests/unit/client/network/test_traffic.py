@@ -1,8 +1,8 @@
 """Detection of transfers in progress from TCP counters."""
 
-from ringlog.client.network.traffic import STALL_MS, Counted, Traffic, Transit
+from ringlog.client.network.traffic import STALL_MS, TcpCounters, Traffic, TransferState
 
-NOTHING = Counted(0, 0, 0, 0, 0)
+NOTHING = TcpCounters(0, 0, 0, 0, 0)
 
 
 def test_pings_and_complete_messages_are_not_transfers() -> None:
@@ -11,19 +11,19 @@ def test_pings_and_complete_messages_are_not_transfers() -> None:
         traffic.on_received([bytes(10), bytes(5_000)])
         traffic.on_sent([bytes(5_000)])
         pings, messages = 200 * second, second // 5 + 1
-        counted = Counted(0, 0, 0, pings + 5_009 * messages, pings + 5_021 * messages)
-        assert traffic.look(counted, second * 1_000) == Transit()
+        counters = TcpCounters(0, 0, 0, pings + 5_009 * messages, pings + 5_021 * messages)
+        assert traffic.update(counters, second * 1_000) == TransferState()
 
 
 def test_message_is_arriving_until_it_stalls() -> None:
     traffic, begun = Traffic(), NOTHING._replace(received_bytes=9_000)
-    assert traffic.look(begun, 0).is_arriving
-    assert not traffic.look(begun._replace(since_received_ms=STALL_MS), STALL_MS).is_arriving
+    assert traffic.update(begun, 0).is_arriving
+    assert not traffic.update(begun._replace(since_received_ms=STALL_MS), STALL_MS).is_arriving
 
 
 def test_reading_peer_is_not_silent_but_a_hung_or_dead_one_is() -> None:
     traffic, unheard = Traffic(), NOTHING._replace(since_received_ms=60_000, acked_bytes=9)
     traffic.on_sent([bytes(9_000)])
-    assert traffic.look(unheard, 0) == Transit(is_leaving=True, unsent_bytes=9_000)
+    assert traffic.update(unheard, 0) == TransferState(is_leaving=True, unsent_bytes=9_000)
     for stood in (unheard._replace(since_sent_ms=20_000), unheard._replace(since_ack_ms=20_000)):
-        assert traffic.look(stood, 20_000) == Transit(unsent_bytes=9_000, silence_ms=20_000)
+        assert traffic.update(stood, 20_000) == TransferState(unsent_bytes=9_000, silence_ms=20_000)

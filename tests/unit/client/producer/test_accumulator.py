@@ -32,7 +32,7 @@ class World:
         self.accumulator = Accumulator(
             owner=self,
             on_opened=self.opened.append,
-            on_short=self.on_short,
+            on_buffer_full=self.on_short,
             is_io_thread=lambda: self.is_io_thread,
             health=lambda: self.health,
             clock=lambda: self.now_ms,
@@ -42,7 +42,7 @@ class World:
         self.topic = Topic("t", 3, [0, 1, 2])
         self.watch, self.forked = CallbackWatch(1000), False
 
-    def hurry(self, batch: Batch) -> None:
+    def expedite(self, batch: Batch) -> None:
         self.hurried.append(batch)
 
     def on_short(self) -> None:
@@ -74,7 +74,7 @@ class World:
     def end(self, batch: Batch) -> None:
         batch.close()
         batch.finish(0, None)
-        self.accumulator.ended(batch)
+        self.accumulator.on_completed(batch)
 
 
 def test_records_fill_one_batch_before_the_next_opens() -> None:
@@ -99,7 +99,7 @@ def test_keyless_records_stick_to_a_partition_until_its_batch_is_full() -> None:
     world = World(buffer_memory=1 << 20)
     for _ in range(40):
         world.add(partition=ANY_PARTITION)
-    assert [batch.taken() for batch in world.opened] == [4] * 10
+    assert [batch.claimed() for batch in world.opened] == [4] * 10
     assert {batch.partition for batch in world.opened} == {0, 1, 2}
     assert world.accumulator.sticky["t"] is world.opened[-1]
 
@@ -131,7 +131,7 @@ def test_large_records_fill_a_batch_by_bytes() -> None:
     world = World(buffer_memory=1 << 20)
     for _ in range(5):
         world.add(b"x" * 1900)
-    assert [batch.taken() for batch in world.opened] == [2, 2, 1]
+    assert [batch.claimed() for batch in world.opened] == [2, 2, 1]
 
 
 def test_record_larger_than_batch_bytes_gets_its_own_batch() -> None:
@@ -139,7 +139,7 @@ def test_record_larger_than_batch_bytes_gets_its_own_batch() -> None:
     world.add()
     world.add(b"x" * 9000)
     world.add(b"x" * 2000)
-    assert [batch.taken() for batch in world.opened] == [1, 1, 1]
+    assert [batch.claimed() for batch in world.opened] == [1, 1, 1]
 
 
 def test_record_goes_to_a_new_batch_after_a_concurrent_close() -> None:
@@ -176,10 +176,10 @@ def test_buffer_full_error_includes_the_health_problem() -> None:
 def test_encoded_batch_is_charged_its_encoded_size() -> None:
     world = World(max_block_ms=0)
     first, second = (world.add(b"x" * 4000, partition=number).batch for number in (0, 1))
-    world.accumulator.measured(first, 3900)
+    world.accumulator.on_encoded(first, 3900)
     with pytest.raises(BufferFull, match="7941 of"):
         world.add(b"x" * 1000, partition=2)
-    world.accumulator.measured(second, 100)
+    world.accumulator.on_encoded(second, 100)
     world.add(b"x" * 1000, partition=2)
 
 
@@ -191,12 +191,12 @@ def test_thousands_of_partitions_fit_into_the_buffer() -> None:
         for partition in range(5000):
             world.add(b"0123456789", partition, key=b"k")
     assert world.short == 0
-    assert {batch.taken() for batch in world.opened} == {3}
+    assert {batch.claimed() for batch in world.opened} == {3}
 
 
 def test_single_partition_gets_all_slots_preallocated() -> None:
     world = World(batch_size=1024, batch_bytes=1 << 20, buffer_memory=64 << 20)
-    assert world.add().batch.made == 1024
+    assert world.add().batch.allocated == 1024
 
 
 @pytest.mark.parametrize(
@@ -247,8 +247,8 @@ def test_charged_bytes_always_cover_the_stored_records(partitions: int) -> None:
             partition = number % partitions
             world.send(b"x" * int(rng.paretovariate(1) * 200 % 20_000), partition)
             batch = world.topic.open[partition]
-            assert batch.weigh() <= batch.reserved_bytes
-            assert world.accumulator.room.used_bytes <= (1 << 20) + SLOT_OVERHEAD_BYTES
+            assert batch.measure() <= batch.reserved_bytes
+            assert world.accumulator.pool.used_bytes <= (1 << 20) + SLOT_OVERHEAD_BYTES
 
     for seed in range(20):
         world = World(**settings, max_block_ms=0)
@@ -261,12 +261,12 @@ def test_charged_bytes_always_cover_the_stored_records(partitions: int) -> None:
 
 def test_spare_slots_leave_space_for_the_record_being_added() -> None:
     world = World(batch_size=1000, batch_bytes=100_000, buffer_memory=100_000, max_block_ms=0)
-    world.accumulator.measured(world.add(partition=1).batch, 30_000)
+    world.accumulator.on_encoded(world.add(partition=1).batch, 30_000)
     batch = world.add(b"x" * 100).batch
     for index in batch.slots:
         batch.values[index] = b"x" * 200
     assert world.add(b"x" * 50_000).batch is batch
-    assert world.accumulator.room.used_bytes <= 100_000
+    assert world.accumulator.pool.used_bytes <= 100_000
 
 
 def test_blocked_send_flushes_all_batches_and_is_woken() -> None:
@@ -274,7 +274,7 @@ def test_blocked_send_flushes_all_batches_and_is_woken() -> None:
     world.add(b"x" * 4000, partition=0)
     world.add(b"x" * 4000, partition=1)
     asked = threading.Event()
-    world.accumulator._on_short = asked.set
+    world.accumulator._on_buffer_full = asked.set
     added: list[Delivery] = []
     thread = threading.Thread(target=lambda: added.append(world.add(b"x" * 900, partition=2)))
     thread.start()
@@ -290,7 +290,7 @@ def test_fast_sender_pauses_for_the_io_thread(monkeypatch: pytest.MonkeyPatch) -
             paused.set()
 
     paused = threading.Event()
-    monkeypatch.setattr(accumulator, "AHEAD", 2)
+    monkeypatch.setattr(accumulator, "MAX_UNENCODED_BATCHES", 2)
     monkeypatch.setattr(accumulator, "CATCH_UP_S", 60)
     world = World(batch_size=1, batch_bytes=1024, buffer_memory=1 << 20)
     world.accumulator._caught_up = Pause()
@@ -302,7 +302,7 @@ def test_fast_sender_pauses_for_the_io_thread(monkeypatch: pytest.MonkeyPatch) -
     assert paused.wait(10)
     for batch in world.opened[:2]:
         assert thread.is_alive()
-        world.accumulator.measured(batch, 100)
+        world.accumulator.on_encoded(batch, 100)
     thread.join(10)
     assert not thread.is_alive()
 
@@ -311,7 +311,7 @@ def test_fast_sender_pauses_for_the_io_thread(monkeypatch: pytest.MonkeyPatch) -
 def test_pause_is_bounded_and_not_repeated_without_progress(
     monkeypatch: pytest.MonkeyPatch, max_block_ms: int, pause: list[float]
 ) -> None:
-    monkeypatch.setattr(accumulator, "AHEAD", 2)
+    monkeypatch.setattr(accumulator, "MAX_UNENCODED_BATCHES", 2)
     world = World(batch_size=1, batch_bytes=1024, buffer_memory=1 << 20, max_block_ms=max_block_ms)
     pauses: list[float] = []
     world.accumulator._caught_up = mock.Mock(wait=pauses.append)
@@ -320,7 +320,7 @@ def test_pause_is_bounded_and_not_repeated_without_progress(
     world.end(world.opened[0])  # an expired batch does not count as progress
     world.add()
     assert pauses == pause
-    world.accumulator.measured(world.opened[1], 100)
+    world.accumulator.on_encoded(world.opened[1], 100)
     for _ in range(10):
         world.add()
     assert pauses == 2 * pause
@@ -329,7 +329,7 @@ def test_pause_is_bounded_and_not_repeated_without_progress(
 def test_space_freed_while_a_send_starts_waiting_is_not_missed() -> None:
     world = World(max_block_ms=60_000)
     batch = world.add(b"x" * 8000).batch
-    world.accumulator._on_short = lambda: world.end(batch) if not batch.done else None
+    world.accumulator._on_buffer_full = lambda: world.end(batch) if not batch.done else None
     assert world.add(b"x" * 900).batch is not batch
 
 
@@ -338,7 +338,7 @@ def test_closing_disables_the_fast_path_and_wakes_waiters() -> None:
     world.add(b"x" * 4000, partition=ANY_PARTITION)
     world.add(b"x" * 4000, partition=1 if world.opened[0].partition != 1 else 2)
     asked = threading.Event()
-    world.accumulator._on_short = asked.set
+    world.accumulator._on_buffer_full = asked.set
     errors: list[Exception] = []
 
     def blocked() -> None:
@@ -351,7 +351,7 @@ def test_closing_disables_the_fast_path_and_wakes_waiters() -> None:
     thread = threading.Thread(target=blocked)
     thread.start()
     assert asked.wait(10)
-    world.accumulator.refuse(ClientClosed("closed"))
+    world.accumulator.close(ClientClosed("closed"))
     thread.join(10)
     assert len(errors) == 1
     assert world.accumulator.sticky == {}
@@ -379,7 +379,7 @@ def test_forked_child_does_not_wait_for_the_parents_lock() -> None:
     holder = threading.Thread(target=world.accumulator._lock.acquire)
     holder.start()
     holder.join()
-    world.accumulator.forked(ClientClosed("forked"))
+    world.accumulator.on_forked(ClientClosed("forked"))
     with pytest.raises(ClientClosed):
         world.add()
     assert not world.accumulator.live

@@ -28,7 +28,7 @@ def test_each_slot_is_claimed_once_up_to_the_capacity() -> None:
     batch = Batch("t", 0, 3, 0)
     assert list(batch.slots) == [0, 1, 2]
     assert list(batch.slots) == []
-    assert batch.taken() == 3
+    assert batch.claimed() == 3
 
 
 def test_concurrent_claims_are_unique_and_survive_a_close() -> None:
@@ -61,14 +61,14 @@ def test_concurrent_claims_are_unique_and_survive_a_close() -> None:
 def test_slots_are_allocated_on_demand() -> None:
     batch = Batch("t", 0, 8, 0, ready=2)
     for name in ("keys", "headers", "timestamps"):
-        batch.column(name)
+        batch.ensure_column(name)
     fill(batch, b"a", b"b", b"nowhere")
-    assert (batch.taken(), len(batch.values)) == (2, 2)
+    assert (batch.claimed(), len(batch.values)) == (2, 2)
     assert batch.extend(1) == 2
     batch.values[2] = b"c"
     assert list(batch.slots) == [3]
     assert batch.extend(100) == 4
-    assert batch.taken() == 5
+    assert batch.claimed() == 5
     assert {len(batch.values), len(batch.keys or ()), len(batch.headers or ())} == {8}
     assert len(batch.timestamps or ()) == 8
     assert list(batch.slots) == [5, 6, 7]
@@ -86,20 +86,20 @@ def test_closed_batch_allocates_no_slots() -> None:
 def test_size_includes_an_estimate_for_unwritten_slots() -> None:
     batch = Batch("t", 0, 8, 0)
     batch.slot_bytes = 1000
-    assert batch.weigh() == 0
+    assert batch.measure() == 0
     fill(batch, b"x" * 100, None)
-    plain = batch.weigh()
+    plain = batch.measure()
     assert 100 < plain < 250
     next(batch.slots)
-    assert 1000 < batch.weigh() - plain < 1100
-    batch.column("keys")
-    batch.column("headers")
+    assert 1000 < batch.measure() - plain < 1100
+    batch.ensure_column("keys")
+    batch.ensure_column("headers")
     assert batch.keys is not None
     assert batch.headers is not None
     batch.keys[3], batch.headers[3] = b"k" * 300, (("name", b"h" * 500),)
-    before = batch.weigh()
+    before = batch.measure()
     fill(batch, b"y" * 200)
-    assert 1150 < batch.weigh() - before < 1300
+    assert 1150 < batch.measure() - before < 1300
 
 
 def test_records_without_timestamps_share_the_send_time() -> None:
@@ -115,7 +115,7 @@ def test_records_without_timestamps_share_the_send_time() -> None:
 def test_columns_include_keys_headers_and_timestamps() -> None:
     batch = Batch("t", 0, 8, 0)
     for name in ("keys", "headers", "timestamps"):
-        batch.column(name)
+        batch.ensure_column(name)
     assert batch.keys is not None
     assert batch.headers is not None
     assert batch.timestamps is not None
@@ -147,7 +147,7 @@ def test_hole_is_skipped_and_later_offsets_shift_down() -> None:
     next(batch.slots)
     fill(batch, b"c")
     assert batch.take_columns(1) is None
-    columns = batch.give_up_empty(1)
+    columns = batch.skip_unwritten(1)
     assert columns.values == [b"a", b"c"]
     assert batch.holes == (1,)
     with pytest.raises(IndexError):
@@ -213,7 +213,7 @@ def test_waiting_expedites_the_batch() -> None:
         def __init__(self) -> None:
             self.hurried: list[Batch] = []
 
-        def hurry(self, batch: Batch) -> None:
+        def expedite(self, batch: Batch) -> None:
             self.hurried.append(batch)
 
     owner = Owner()

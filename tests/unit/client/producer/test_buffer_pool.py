@@ -10,7 +10,7 @@ import pytest
 from ringlog.client.errors import BufferFull, ClientClosed
 from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.buffer_pool import Room, Ticket
+from ringlog.client.producer.buffer_pool import BufferPool, Ticket
 from ringlog.client.producer.delivery import Delivery
 from ringlog.storage.records.codec import record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
@@ -71,7 +71,7 @@ def test_no_spare_slots_while_a_send_waits_for_space() -> None:
     small, _large = Sender(world, 10), Sender(world, 8100)
     world.end(first)
     asked = world.short
-    assert small.go_on().made == 1
+    assert small.go_on().allocated == 1
     assert world.short == asked + 1, "the new batch must not linger"
 
 
@@ -100,7 +100,7 @@ def test_many_small_waiters_stay_within_the_buffer() -> None:
     for one in senders:
         if one.woken:
             one.go_on()
-    assert 4096 < world.accumulator.room.used_bytes <= 8192
+    assert 4096 < world.accumulator.pool.used_bytes <= 8192
 
 
 def test_leaving_waiter_passes_its_space_to_the_next() -> None:
@@ -111,13 +111,13 @@ def test_leaving_waiter_passes_its_space_to_the_next() -> None:
         world.accumulator.leave(senders[0].ticket)
     assert woken(senders) == [1, 1]
     world.end(senders[1].go_on())
-    assert world.accumulator.room.free_bytes == 8192
+    assert world.accumulator.pool.free_bytes == 8192
 
 
 def test_closing_wakes_all_waiters() -> None:
     world, _ = full()
     senders = [Sender(world, 5000) for _ in range(3)]
-    world.accumulator.forked(ClientClosed("forked"))
+    world.accumulator.on_forked(ClientClosed("forked"))
     assert woken(senders) == [1, 1, 1]
 
 
@@ -147,7 +147,7 @@ def test_reentrant_send_overtakes_the_wait_that_it_interrupted() -> None:
         topic: Topic, partition: int, record: Record, ticket: Ticket | None = None
     ) -> Delivery | None:
         delivery = offer(topic, partition, record, ticket)
-        if accumulator.room.waiting:
+        if accumulator.pool.waiting:
             del accumulator.offer
             others.append(Sender(world, 5000))
             world.end(first)
@@ -163,7 +163,7 @@ def test_ordered_ticket_keeps_its_grant_when_batches_grow() -> None:
     world, first = full()
     senders = [Sender(world, size, keeps_order=True) for size in (3000, 4000, 10)]
     world.end(first)
-    world.accumulator.measured(senders[0].go_on(), 5000)
+    world.accumulator.on_encoded(senders[0].go_on(), 5000)
     assert woken(senders) == [1, 1, 1]
     senders[1].go_on()
 
@@ -183,9 +183,9 @@ def test_ctrl_c_during_a_granted_send_leaks_no_grant() -> None:
 
     assert interrupt_everywhere(lambda: worlds[-1].add(bytes(5000)), ctrl_c, begin=begin) > 30
     for world in worlds:
-        room = world.accumulator.room
-        assert room.waiting == 1
-        assert room.unused_bytes - room.free_bytes == next(iter(room.granted)).size_bytes
+        pool = world.accumulator.pool
+        assert pool.waiting == 1
+        assert pool.unused_bytes - pool.free_bytes == next(iter(pool.granted)).size_bytes
 
 
 @pytest.mark.parametrize("is_aside", [False, True])
@@ -209,13 +209,13 @@ def test_ctrl_c_while_opening_a_batch_leaks_no_space(is_aside: bool) -> None:
     for world in worlds:
         for batch in dict.fromkeys(world.opened):
             world.end(batch)
-        assert (world.accumulator.room.used_bytes, world.accumulator.live) == (0, {})
+        assert (world.accumulator.pool.used_bytes, world.accumulator.live) == (0, {})
 
 
 def test_continuously_sending_threads_are_served_fairly() -> None:
     """Space for one record is freed each time that all threads are waiting."""
     world, _ = full(max_block_ms=60_000, batch_size=1)
-    room = world.accumulator.room
+    pool = world.accumulator.pool
     served: list[int] = []
 
     def send(name: int) -> None:
@@ -229,10 +229,10 @@ def test_continuously_sending_threads_are_served_fairly() -> None:
             for name in range(4):
                 threads.submit(send, name)
             for _ in range(12):
-                until(lambda: len(room.asking) == 4 and not room.granted)
+                until(lambda: len(pool.queued) == 4 and not pool.granted)
                 world.end(world.opened[-1])
         finally:
-            world.accumulator.refuse(ClientClosed("closed"))
+            world.accumulator.close(ClientClosed("closed"))
     assert served[:8] == served[:4] * 2
     assert sorted(served[:4]) == [0, 1, 2, 3]
 
@@ -247,14 +247,14 @@ def test_tiny_batches_use_no_more_memory_than_buffer_memory(is_encoded: bool) ->
                 batch = world.add(bytes(100)).batch
                 if is_encoded:
                     batch.close()
-                    world.accumulator.measured(batch, 170)
+                    world.accumulator.on_encoded(batch, 170)
         taken_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert taken_bytes < 2 << 20
     for batch in world.opened:
         world.end(batch)
-    assert world.accumulator.room.used_bytes == 0
+    assert world.accumulator.pool.used_bytes == 0
 
 
 def test_unused_slots_are_released_instead_of_blocking() -> None:
@@ -265,10 +265,10 @@ def test_unused_slots_are_released_instead_of_blocking() -> None:
 
 
 def test_waiters_resume_when_half_the_buffer_is_free() -> None:
-    room, waiter = Room(1_000, 1_000), Mock()
-    room.used_bytes = 1_000
-    room.enter(Ticket(waiter), 10, is_short=True)
+    pool, waiter = BufferPool(1_000, 1_000), Mock()
+    pool.used_bytes = 1_000
+    pool.enter(Ticket(waiter), 10, is_short=True)
     for used_bytes, woken in ((501, 0), (500, 1)):
-        room.used_bytes = used_bytes
-        room.grant()
+        pool.used_bytes = used_bytes
+        pool.grant()
         assert waiter.release.call_count == woken

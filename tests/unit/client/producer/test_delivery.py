@@ -83,7 +83,7 @@ class Application:
         batch.owner = self
         batch.finish(-1, DeliveryUnknown("no answer", hint="look"))
 
-    def hurry(self, batch: Batch) -> None:
+    def expedite(self, batch: Batch) -> None:
         raise AssertionError(batch)
 
     def reraise(self) -> None:

@@ -22,7 +22,7 @@ def producer() -> Iterator[BatchProducer]:
 
 
 @contextmanager
-def none_ends(producer: BatchProducer) -> Iterator[None]:
+def deliveries_pending(producer: BatchProducer) -> Iterator[None]:
     """Keep deliveries to topic "t" pending, so that new callbacks run on the I/O thread.
 
     One record is sent first, so that `send` does not have to wait for the topic's metadata.
@@ -43,7 +43,7 @@ def none_ends(producer: BatchProducer) -> Iterator[None]:
 def test_system_exit_in_a_callback_does_not_stop_the_producer(
     producer: BatchProducer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with none_ends(producer):
+    with deliveries_pending(producer):
         producer.send("t", b"x").add_done_callback(lambda _: sys.exit(3))
     producer.flush(5)
     assert producer.send("t", b"y").result(5).offset == 2
@@ -79,7 +79,7 @@ def test_waiting_inside_a_callback_raises_instead_of_hanging(producer: BatchProd
             errors.append(error)
         done.set()
 
-    with none_ends(producer):
+    with deliveries_pending(producer):
         producer.send("t", b"x").add_done_callback(on_done)
     assert done.wait(10)
     assert "callback" in str(errors[0])
@@ -94,7 +94,7 @@ def blocked(producer: BatchProducer) -> Iterator[threading.Event]:
         has_begun.set()
         may_end.wait(20)
 
-    with none_ends(producer):
+    with deliveries_pending(producer):
         delivery = producer.send("t", b"x")
         delivery.add_done_callback(block)
         delivery.add_done_callback(lambda _: None)
@@ -110,14 +110,14 @@ def blocked(producer: BatchProducer) -> Iterator[threading.Event]:
 def test_flush_and_close_wait_for_callbacks_or_time_out(
     producer: BatchProducer, end: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.producer.sync.LOOK_MS", 10)
+    monkeypatch.setattr("ringlog.client.producer.sync.POLL_INTERVAL_MS", 10)
     with blocked(producer) as may_end:
         with pytest.raises(DeadlineExceeded, match="2 callbacks have not finished"):
             end(producer, 0.01)
         (batch,) = producer._accumulator.live
         may_end.set()
         end(producer)
-        assert batch.told
+        assert batch.callbacks_done
 
 
 def test_blocked_callback_aborts_waits_and_appears_in_health(
@@ -140,7 +140,7 @@ def test_blocked_callback_aborts_waits_and_appears_in_health(
 def test_waiting_during_close_callbacks_does_not_report_a_false_failure(
     producer: BatchProducer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.client.producer.sync.LOOK_MS", 10)
+    monkeypatch.setattr("ringlog.client.producer.sync.POLL_INTERVAL_MS", 10)
     monkeypatch.setattr("ringlog.client.producer.sync.CLOSE_TIMEOUT_S", 0.01)
     raised: list[Exception] = []
 
@@ -155,7 +155,7 @@ def test_waiting_during_close_callbacks_does_not_report_a_false_failure(
         thread.start()
         thread.join(10)
 
-    with none_ends(producer):
+    with deliveries_pending(producer):
         producer.send("t", b"x").add_done_callback(ask)
         next(reversed(producer._accumulator.live)).close()
         second = producer.send("t", b"y")

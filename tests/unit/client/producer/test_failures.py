@@ -4,8 +4,8 @@ import pytest
 
 from ringlog.client.errors import Busy, LeaderNotAvailable, RinglogError
 from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.failures import outcome_unknown, too_late
-from ringlog.client.producer.partition_queue import Lane
+from ringlog.client.producer.failures import outcome_unknown, timeout_error
+from ringlog.client.producer.partition_queue import PartitionQueue
 from tests.unit.client.producer_world import World
 
 
@@ -23,9 +23,9 @@ def test_timeout_error_gives_the_most_informative_reason(
 ) -> None:
     world = World()
     world.lead(leader, 1, because=trouble)
-    lane = Lane("t", 0)
-    lane.last_error = last
-    error = too_late(lane, Batch("t", 0, 4, 30), world.metadata, 100)
+    queue = PartitionQueue("t", 0)
+    queue.last_error = last
+    error = timeout_error(queue, Batch("t", 0, 4, 30), world.metadata, 100)
     assert error.cause == said
     assert error.hint == "the records are definitely not stored"
 
@@ -33,9 +33,9 @@ def test_timeout_error_gives_the_most_informative_reason(
 def test_timeout_error_names_an_unresponsive_broker() -> None:
     world = World()
     world.lead(1, 1)
-    lane, batch = Lane("t", 0), Batch("t", 0, 4, 30)
-    lane.sent_to, batch.outstanding = 1, True
-    error = too_late(lane, batch, world.metadata, 100)
+    queue, batch = PartitionQueue("t", 0), Batch("t", 0, 4, 30)
+    queue.sent_to, batch.outstanding = 1, True
+    error = timeout_error(queue, batch, world.metadata, 100)
     assert error.cause == "t-0: not delivered within 70 ms: no response from broker 1"
 
 

@@ -22,12 +22,12 @@ from ringlog.client.errors import (
 from ringlog.client.health import Health
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.requests import ANY_BROKER, PATIENCE_MS
+from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS
 from ringlog.client.producer.accumulator import Accumulator, Record, Topic
 from ringlog.client.producer.config import MIB, ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.io_driver import ProducerAgent
-from ringlog.client.producer.outage import FAILURE_COUNTS_MS
+from ringlog.client.producer.outage import PRODUCER_OUTAGE_EXPIRY_MS
 from ringlog.client.producer.partition_queue import MAX_EPOCH
 from ringlog.client.protocol.messages import (
     ApiKey,
@@ -54,7 +54,7 @@ class World(SessionWorld):
     def __init__(self, **settings: object) -> None:
         super().__init__()
         self.client = Client(ClientConfig(("a:1",)))
-        self.client.session = self.session
+        self.client.network = self.session
 
         def post(fn: Callable[[int], None], after_ms: int = 0) -> None:
             fn(self.now_ms + after_ms)
@@ -66,8 +66,8 @@ class World(SessionWorld):
         self.agent = ProducerAgent(self.client, config, self.topics, rng, lambda: 5_000)
         self.accumulator = Accumulator(
             owner=self.agent,
-            on_opened=self.agent.opened,
-            on_short=self.agent.short,
+            on_opened=self.agent.on_opened,
+            on_buffer_full=self.agent.on_buffer_full,
             is_io_thread=lambda: False,
             health=lambda: Health("ok", 0, "", ""),
             clock=lambda: self.now_ms,
@@ -79,17 +79,17 @@ class World(SessionWorld):
         self.open("a:1")
         self.reply_metadata()
 
-    def act(self) -> None:
-        super().act()
+    def apply_effects(self) -> None:
+        super().apply_effects()
         # Like the real event loop, repeat until there is nothing left to do.
         for _ in range(4 if hasattr(self, "agent") else 0):
-            self.agent.turn(self.now_ms)
-            super().act()
+            self.agent.tick(self.now_ms)
+            super().apply_effects()
 
     def send(self, value: bytes = b"x", partition: int = 0) -> Delivery:
         record = Record(value, None, (), NO_TIMESTAMP, 20)
         delivery = self.accumulator.add(self.topics["t"], partition, record)
-        self.act()
+        self.apply_effects()
         return delivery
 
     def give_id(self) -> None:
@@ -107,11 +107,11 @@ def test_record_is_delivered_and_gets_an_offset() -> None:
     world.give_id()
     sent = world.produced()
     assert (sent.address, len(sent.frames)) == ("a:1", 1)
-    held = world.accumulator.room.used_bytes
+    held = world.accumulator.pool.used_bytes
     assert 0 < held < 200, "an encoded batch is charged its exact size"
     world.reply(sent, ProduceResponse([ProduceResult(9, 0)]))
     assert delivery.result(timeout=0).offset == 9
-    assert world.accumulator.room.used_bytes == 0
+    assert world.accumulator.pool.used_bytes == 0
     assert not world.accumulator.live
 
 
@@ -124,7 +124,7 @@ def test_failure_is_logged_and_releases_buffer_space(caplog: pytest.LogCaptureFi
         world.reply(world.produced(), ProduceResponse([refused]))
     assert isinstance(delivery.exception(timeout=0), BatchTooLarge)
     assert FIRST_LINE in caplog.text
-    assert world.accumulator.room.used_bytes == 0
+    assert world.accumulator.pool.used_bytes == 0
 
 
 def test_repeated_failures_are_logged_once_a_minute(
@@ -143,7 +143,7 @@ def test_repeated_failures_are_logged_once_a_minute(
             assert isinstance(delivery.exception(timeout=0), BatchTooLarge)
     more = "failed to deliver {} more record(s) to t; last error: at most nothing"
     assert caplog.messages == [FIRST_LINE, more.format(3)]
-    assert world.agent.turn(world.now_ms + 59_000) == world.now_ms + 60_000
+    assert world.agent.tick(world.now_ms + 59_000) == world.now_ms + 60_000
     world.agent.on_client_ended(ClientClosed("closed"))
     assert caplog.messages[2:] == [more.format(2)]
 
@@ -158,7 +158,7 @@ def test_split_batch_releases_its_space_with_its_last_part() -> None:
     assert world.accumulator.live, "one half is still in flight"
     world.reply(world.produced(), ProduceResponse([ProduceResult(1, 0)]))
     assert [one.result(timeout=0).offset for one in deliveries] == [0, 1, 2]
-    assert world.accumulator.room.used_bytes == 0
+    assert world.accumulator.pool.used_bytes == 0
     assert not world.accumulator.live
 
 
@@ -166,7 +166,7 @@ def test_added_partitions_are_discovered() -> None:
     world = World()
     world.leaders["t"] = [1, 1, -1]
     world.session.refresh(["t"], world.now_ms)
-    world.act()
+    world.apply_effects()
     world.wait(100)
     world.reply_metadata()
     topic = world.topics["t"]
@@ -178,8 +178,8 @@ def test_deleted_topic_is_looked_up_again_by_the_next_send() -> None:
     world = World()
     world.accumulator.sticky["t"] = world.send().batch
     world.session.metadata.forget("t")
-    world.session.metadata_answers += 1
-    world.act()
+    world.session.metadata_responses += 1
+    world.apply_effects()
     assert world.topics == {}
     assert world.accumulator.sticky == {}
 
@@ -205,10 +205,10 @@ def test_congestion_is_detected_through_a_buffering_proxy() -> None:
     world = World(delivery_timeout_ms=8_000, batch_size=1, acks=0)
     world.leaders["t"], world.epoch = [1, 1], 2
     world.session.refresh(["t"], world.now_ms)
-    world.act()
+    world.apply_effects()
     world.wait(100)
     world.reply_metadata()
-    world.session._pool.link("a:1").max_message_bytes = 64 * MIB
+    world.session._pool.connection("a:1").max_message_bytes = 64 * MIB
     world.send(bytes(MIB))
     world.give_id()
     first = world.produced()
@@ -217,12 +217,12 @@ def test_congestion_is_detected_through_a_buffering_proxy() -> None:
     world.wait(1_000)
     sent += [world.send(bytes(MIB), partition=1), world.send(bytes(MIB))]
     world.wait(4_000)
-    world.act()
+    world.apply_effects()
     assert "behind earlier requests to broker 1" in health_of(world, sent[1]).why
     world.reply(first, ProduceResponse([ProduceResult(-1, 0)]))
     young = world.send()
     world.wait(3_000)
-    world.act()
+    world.apply_effects()
     assert isinstance(sent[0].exception(timeout=0), DeliveryUnknown)
     for old in sent[1:]:
         assert "than the link carries" in str(old.exception(timeout=0))
@@ -239,7 +239,7 @@ def test_stopping_the_client_fails_all_deliveries() -> None:
     deliveries = [world.send(), world.send(partition=1)]
     world.agent.on_client_ended(ClientClosed("closed"))
     assert all(isinstance(one.exception(timeout=0), ClientClosed) for one in deliveries)
-    assert world.accumulator.room.used_bytes == 0
+    assert world.accumulator.pool.used_bytes == 0
 
 
 def health(world: World) -> Health:
@@ -274,10 +274,10 @@ def test_success_ends_the_outage_of_its_partition() -> None:
     world = World()
     world.send()
     world.give_id()
-    outage = world.agent._core.lanes["t", 0].outage
-    outage.failed(Health("waiting", world.now_ms, "away", ""), world.now_ms)
+    outage = world.agent._sender.queues["t", 0].outage
+    outage.record_failure(Health("waiting", world.now_ms, "away", ""), world.now_ms)
     world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
-    assert outage.news(world.now_ms) is None
+    assert outage.recent_failure(world.now_ms) is None
 
 
 @pytest.mark.parametrize("others_get_through", [False, True])
@@ -307,7 +307,7 @@ def test_failure_is_forgotten_after_a_minute() -> None:
     world.lose("a:1")
     pass_time(world, world.now_ms + 4_000, "a:1")
     assert health(world).state == "waiting"
-    world.now_ms += FAILURE_COUNTS_MS
+    world.now_ms += PRODUCER_OUTAGE_EXPIRY_MS
     assert health(world).state == "ok"
 
 
@@ -337,7 +337,7 @@ def test_full_disk_stays_stuck_after_the_delivery_expires() -> None:
         delivery.result(0)
     assert type(waited.value) is DeadlineExceeded, "only the wait timed out"
     world.now_ms += 3_000
-    world.act()
+    world.apply_effects()
     with pytest.raises(DeliveryExpired, match="no room"):
         delivery.result(0)
     found = health(world)
@@ -358,9 +358,9 @@ def serve(world: World, *, dead: str = "") -> None:
 def pass_time(world: World, until_ms: int, dead: str) -> None:
     while world.now_ms < until_ms and not any(s.api is ApiKey.PRODUCE for s in world.inbox):
         serve(world, dead=dead)
-        due_ms = world.agent.turn(world.now_ms)
+        due_ms = world.agent.tick(world.now_ms)
         world.wait(1 if due_ms is None else max(1, min(due_ms - world.now_ms, 5)))
-        world.act()
+        world.apply_effects()
 
 
 @pytest.mark.parametrize("election_ms", [20, 150, 1_000, 2_000])
@@ -370,7 +370,7 @@ def test_failover_takes_the_election_plus_one_metadata_interval(
     waited = []
     for seed in range(12):
         world = World()
-        world.session._attempts._rng.seed(seed)
+        world.session._requests._rng.seed(seed)
         world.session._refresher._rng.seed(seed)
         first = world.send()
         world.give_id()
@@ -409,9 +409,9 @@ def test_hung_leader_is_abandoned_once_a_new_one_is_known() -> None:
     while not any(sent.api is ApiKey.PRODUCE for sent in world.inbox):
         serve(world)
         world.wait(5)
-        world.act()
+        world.apply_effects()
         assert world.now_ms - began_ms < 5_000
-    assert PATIENCE_MS <= world.now_ms - began_ms <= PATIENCE_MS + 150
+    assert LEADER_CHECK_MS <= world.now_ms - began_ms <= LEADER_CHECK_MS + 150
     sent = world.produced()
     assert sent.address == "b:2"
     world.reply(sent, ProduceResponse([ProduceResult(1, 0)]))
@@ -423,15 +423,15 @@ def test_hung_leader_is_abandoned_once_a_new_one_is_known() -> None:
 @pytest.mark.parametrize(("mib", "timeout_ms"), [(0, 30_000), (2, 90_000), (8, 120_000)])
 def test_large_request_gets_a_longer_timeout_within_its_deadline(mib: int, timeout_ms: int) -> None:
     world = World()
-    world.act()
-    world.session._pool.link("a:1").max_message_bytes = 64 * MIB
+    world.apply_effects()
+    world.session._pool.connection("a:1").max_message_bytes = 64 * MIB
     delivery = world.send(bytes(mib << 20))
     world.give_id()
-    assert delivery.batch.carrier is not None
-    assert delivery.batch.carrier.timeout_ms == timeout_ms
+    assert delivery.batch.request is not None
+    assert delivery.batch.request.timeout_ms == timeout_ms
 
 
-def tell_of_topic(world: World, error: BrokerError | None) -> None:
+def send_topic_metadata(world: World, error: BrokerError | None) -> None:
     world.topic_errors = {} if error is None else {"t": error}
     world.ask(ANY_BROKER, MetadataRequest(["t"]))
     world.reply_metadata()
@@ -447,9 +447,9 @@ def test_deleted_topic_is_forgotten_without_reusing_sequence_numbers(
     world.send()
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InitProducerIdResponse(7, epoch))
     world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
-    tell_of_topic(world, UnknownTopic("gone"))
-    assert not world.agent._core.lanes
-    tell_of_topic(world, None)  # stale metadata: the log still knows the producer
+    send_topic_metadata(world, UnknownTopic("gone"))
+    assert not world.agent._sender.queues
+    send_topic_metadata(world, None)  # stale metadata: the log still knows the producer
     world.send()
     if epoch == MAX_EPOCH:
         world.reply(world.take(ApiKey.INIT_PRODUCER_ID), InitProducerIdResponse(8, 0))
@@ -462,36 +462,36 @@ def test_in_flight_batch_for_a_deleted_topic_completes() -> None:
     delivery = world.send()
     world.give_id()
     sent = world.produced()
-    tell_of_topic(world, UnknownTopic("gone"))
-    world.session.metadata_answers += 1  # in the same iteration as the produce response
+    send_topic_metadata(world, UnknownTopic("gone"))
+    world.session.metadata_responses += 1  # in the same iteration as the produce response
     world.reply(sent, ProduceResponse([ProduceResult(-1, 0, UnknownTopic("gone").info())]))
     assert isinstance(delivery.exception(timeout=0), UnknownTopic)
 
 
-def at_rest() -> World:
+def make_idle() -> World:
     """Write to topic "t", then receive metadata for another topic so that "t" is idle."""
     world = World()
     world.send()
     world.give_id()
     world.reply(world.produced(), ProduceResponse([ProduceResult(0, 0)]))
-    tell_of_another(world)
+    send_other_metadata(world)
     return world
 
 
-def tell_of_another(world: World) -> None:
+def send_other_metadata(world: World) -> None:
     world.leaders["u"] = [1]
     world.ask(ANY_BROKER, MetadataRequest(["u"]))
     world.reply_metadata()
 
 
 def test_metadata_response_does_no_work_for_idle_topics() -> None:
-    world = at_rest()
+    world = make_idle()
     with mock.patch.object(MetadataCache, "topic", wraps=world.session.metadata.topic) as asked:
-        tell_of_another(world)
+        send_other_metadata(world)
     assert {call.args for call in asked.call_args_list} == {("u",)}
 
 
 def test_idle_queue_is_removed_with_its_topic() -> None:
-    world = at_rest()
-    tell_of_topic(world, UnknownTopic("gone"))
-    assert (world.agent._core.lanes, world.topics) == ({}, {})
+    world = make_idle()
+    send_topic_metadata(world, UnknownTopic("gone"))
+    assert (world.agent._sender.queues, world.topics) == ({}, {})

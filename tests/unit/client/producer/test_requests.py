@@ -4,7 +4,7 @@ from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import Produce
-from ringlog.client.producer.requests import REQUEST_BATCHES, Outlet
+from ringlog.client.producer.requests import REQUEST_BATCHES, BrokerChannel
 from ringlog.client.protocol.messages import MetadataResponse, TopicMetadata
 
 KIB = 1 << 10
@@ -20,10 +20,10 @@ def batch_of(size_bytes: int, *, topic: str = "t", deadline_ms: int = 10_000) ->
 def requests_of(*batches: Batch) -> list[Produce]:
     metadata = MetadataCache()
     metadata.apply(MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, [])]))
-    outlet = Outlet(3, ProducerConfig(), metadata, 1_000)
+    channel = BrokerChannel(3, ProducerConfig(), metadata, 1_000)
     for batch in batches:
-        outlet.add(batch)
-    return outlet.requests(100, None)
+        channel.add(batch)
+    return channel.requests(100, None)
 
 
 def test_request_lists_its_batches_in_order() -> None:

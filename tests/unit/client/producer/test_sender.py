@@ -16,8 +16,8 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import PROOF_MS
-from ringlog.client.producer.sender import EMPTY_SLOT_GRACE_MS, TURN_BYTES
+from ringlog.client.producer.partition_queue import PRODUCER_STATE_TTL_MS
+from ringlog.client.producer.sender import BYTES_PER_ITERATION, EMPTY_SLOT_GRACE_MS
 from ringlog.storage.records.codec import decode_records
 from tests.unit.client.producer_world import LOST, World, header
 
@@ -42,7 +42,7 @@ def test_first_batch_waits_for_a_producer_id() -> None:
 def test_failed_producer_id_request_is_retried() -> None:
     world = World()
     batch = world.open()
-    world.core.on_no_producer_id(LOST, world.now_ms)
+    world.core.on_producer_id_error(LOST, world.now_ms)
     world.turn()
     assert world.wants_id == 1
     world.wait(200)
@@ -65,8 +65,8 @@ def test_only_one_batch_is_in_flight_until_the_first_ack() -> None:
 
 def test_broker_may_forget_the_producer_after_a_long_idle_period() -> None:
     world = World()
-    world.proven()
-    world.wait(PROOF_MS)
+    world.ack_first_batch()
+    world.wait(PRODUCER_STATE_TTL_MS)
     world.open()
     world.open()
     world.open()
@@ -75,7 +75,7 @@ def test_broker_may_forget_the_producer_after_a_long_idle_period() -> None:
 
 def test_batch_lingers_while_another_is_in_flight() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     under_way = world.open()
     world.take()
     batch = world.open(b"a")
@@ -90,15 +90,15 @@ def test_batch_lingers_while_another_is_in_flight() -> None:
 @pytest.mark.parametrize("how", ["full", "hurried", "all hurried", "answered", "followed"])
 def test_linger_ends_early_once_the_batch_is_ready(how: str) -> None:
     world = World(linger_ms=60_000)
-    world.proven()
+    world.ack_first_batch()
     world.open()
     under_way = world.take()
     batch = world.open(*[b"x"] * (4 if how == "full" else 1))
     assert len(world.sent) == (1 if how == "full" else 0)
     if how == "hurried":
-        world.core.on_hurry(batch, world.now_ms)
+        world.core.on_expedite(batch, world.now_ms)
     elif how == "all hurried":
-        world.core.on_hurry_all()
+        world.core.on_expedite_all()
     elif how == "answered":
         world.answer(under_way, 1)
     elif how == "followed":
@@ -109,7 +109,7 @@ def test_linger_ends_early_once_the_batch_is_ready(how: str) -> None:
 
 def test_max_in_flight_is_respected() -> None:
     world = World(max_in_flight=3, linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     for _ in range(5):
         world.open()
     assert len(world.sent) == 3
@@ -119,7 +119,7 @@ def test_max_in_flight_is_respected() -> None:
 
 def test_oldest_unacknowledged_batch_stays_within_the_dedup_window() -> None:
     world = World(max_in_flight=3, linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     oldest = world.open()
     late = world.take()
     for offset in (2, 3):
@@ -140,7 +140,7 @@ def test_split_does_not_push_a_batch_in_doubt_out_of_the_dedup_window(
     is_lost: bool,
 ) -> None:
     world = World(max_in_flight=3)
-    world.proven()
+    world.ack_first_batch()
     for _ in range(3):
         world.open(*[b"x"] * 4)
     whole, middle, last = world.sent
@@ -162,12 +162,12 @@ def test_split_does_not_push_a_batch_in_doubt_out_of_the_dedup_window(
 
 def test_encoded_batches_are_sent_before_more_are_encoded() -> None:
     world = World(max_in_flight=8)
-    world.proven()
-    world.open(bytes(TURN_BYTES))  # lets flow control measure a fast connection
+    world.ack_first_batch()
+    world.open(bytes(BYTES_PER_ITERATION))  # lets flow control measure a fast connection
     world.answer(world.take(), 1)
     world.lead(-1)
-    batches = [world.open(b"x" * (TURN_BYTES // 2)) for _ in range(5)]
-    world.core.on_hurry_all()
+    batches = [world.open(b"x" * (BYTES_PER_ITERATION // 2)) for _ in range(5)]
+    world.core.on_expedite_all()
     world.lead(1)
     world.turn()
     assert [produce.batches for produce in world.sent] == [batches[:2]]
@@ -209,7 +209,7 @@ def test_retry_keeps_its_sequence_and_backs_off() -> None:
 
 def test_batches_after_an_error_are_resent_in_order_after_all_responses() -> None:
     world = World(linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     batches = [world.open() for _ in range(3)]
     requests, world.sent = world.sent, []
     sequences = [header(batch).base_sequence for batch in batches]
@@ -264,7 +264,7 @@ def test_deleted_topic_fails_its_batches() -> None:
 
 def test_recreated_topic_is_assumed_not_to_know_the_producer() -> None:
     world = World(linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     batches = [world.open(), world.open()]
     requests, world.sent = world.sent, []
     for request in requests:
@@ -288,7 +288,7 @@ def test_expiry_before_the_first_attempt_is_a_definite_failure() -> None:
 
 def test_expiry_without_a_response_is_unknown_and_bumps_the_epoch() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     world.take()
     world.wait(10_000)
@@ -317,8 +317,8 @@ def test_expiry_of_an_untransmitted_request_is_a_definite_failure() -> None:
     batch = world.open()
     world.give_id()
     produce = world.take()
-    assert batch.carrier is not None
-    batch.carrier.sent = False
+    assert batch.request is not None
+    batch.request.sent = False
     world.wait(10_000)
     assert type(world.error_of(batch)) is DeliveryExpired
     world.fail(produce, LOST, sent=False)
@@ -336,7 +336,7 @@ def test_response_after_expiry_is_ignored() -> None:
 
 def test_fatal_error_fails_one_batch_and_the_rest_use_a_new_epoch() -> None:
     world = World(linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     first, second = world.open(), world.open()
     requests, world.sent = world.sent, []
     world.answer(requests[0], BatchTooLarge("one record too many"))
@@ -350,7 +350,7 @@ def test_fatal_error_fails_one_batch_and_the_rest_use_a_new_epoch() -> None:
 
 def test_batch_with_a_lost_attempt_is_never_renumbered() -> None:
     world = World(linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     first, second = world.open(), world.open()
     requests, world.sent = world.sent, []
     world.answer(requests[0], BatchTooLarge("too large"))
@@ -383,7 +383,7 @@ def test_missing_result_leaves_the_outcome_unknown() -> None:
 
 def test_oversized_batch_is_split_and_keeps_its_sequence_numbers() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open(b"a", b"b", b"c")
     following = world.open(b"d")
     world.answer(world.take(), BatchTooLarge("at most 2"))
@@ -413,7 +413,7 @@ def test_single_oversized_record_fails() -> None:
 
 def test_fenced_producer_gets_a_new_id() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     world.answer(world.take(), ProducerFenced("epoch 3 has written"))
     assert type(world.error_of(batch)) is ProducerFenced
@@ -437,7 +437,7 @@ def test_without_idempotence_one_batch_is_in_flight_with_no_producer_id() -> Non
 
 def test_unwritten_slot_is_skipped_after_a_grace_period() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = Batch("t", 0, 4, world.now_ms)
     batch.deadline_ms = world.now_ms + 10_000
     batch.values[next(batch.slots)] = b"a"
@@ -455,7 +455,7 @@ def test_unwritten_slot_is_skipped_after_a_grace_period() -> None:
 
 def test_batch_of_only_holes_completes_without_being_sent() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = Batch("t", 0, 4, world.now_ms)
     batch.deadline_ms = world.now_ms + 10_000
     next(batch.slots)
@@ -468,7 +468,7 @@ def test_batch_of_only_holes_completes_without_being_sent() -> None:
 
 def test_abandon_fails_each_batch_as_definite_or_unknown() -> None:
     world = World(linger_ms=60_000)
-    world.proven()
+    world.ack_first_batch()
     under_way = world.open()
     world.take()
     lingering = world.open()
@@ -481,7 +481,7 @@ def test_abandon_fails_each_batch_as_definite_or_unknown() -> None:
 
 def test_completed_batches_leave_no_timers() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     for number in range(500):
         world.open()
         world.answer(world.take(), number)

@@ -18,7 +18,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.network.requests import Answer
+from ringlog.client.network.requests import Response
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.effects import Produce
 from ringlog.client.protocol.messages import ProduceRequest, ProduceResponse, ProduceResult
@@ -61,7 +61,7 @@ def test_cached_damage_is_rechecked_for_each_new_batch() -> None:
 
 def test_partition_missing_from_a_recreated_topic_fails_its_batches() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open(b"a", b"b", b"c", b"d", partition=1)
     sent = world.take()
     world.lead(1, uuid=b"n" * 16)
@@ -77,7 +77,7 @@ def test_partition_missing_from_a_recreated_topic_fails_its_batches() -> None:
 def test_first_batch_to_a_recreated_topic_is_sent_alone(is_answer_late: bool) -> None:
     """The new log accepts any first sequence number, so a second batch could overtake."""
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.open()
     old = world.take()
     if not is_answer_late:
@@ -95,7 +95,7 @@ def test_first_batch_to_a_recreated_topic_is_sent_alone(is_answer_late: bool) ->
 def test_unknown_topic_error_refreshes_the_metadata() -> None:
     """The topic may be recreated with fewer partitions than the producer has been using."""
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     before = world.wants_metadata
     world.answer(world.take(), UnknownTopic("topic 't' does not exist"))
@@ -134,7 +134,7 @@ def test_temporary_error_is_waited_out_and_named_on_expiry() -> None:
 
 def test_record_over_the_broker_limit_is_never_sent() -> None:
     world = World(batch_size=4)
-    world.proven()
+    world.ack_first_batch()
     world.core.max_message_bytes = 300
     big, small = world.open(b"x" * 400), world.open(b"y")
     assert isinstance(world.error_of(big), RecordTooLarge)
@@ -144,19 +144,19 @@ def test_record_over_the_broker_limit_is_never_sent() -> None:
 
 def test_batch_over_the_broker_limit_is_split_and_sent_once() -> None:
     world = World(batch_size=4)
-    world.proven()
+    world.ack_first_batch()
     world.core.max_message_bytes = 300
     batch = world.open(b"a" * 100, b"b" * 100, b"c" * 400, b"d" * 100)
     sent = [part for produce in world.sent for part in produce.batches]
-    passage = world.sent[-1].passage
+    transfer = world.sent[-1].transfer
     world.sent.clear()
     assert [len(decode_records(part.payload)) for part in sent] == [2, 1]
     assert all(len(part.payload) <= 300 for part in sent)
     assert [header(part).base_sequence for part in sent] == [1, 3]
     for index, part in enumerate(sent):
         world.core.on_produced(
-            Produce(1, ProduceRequest(-1, 1, []), [part], 1, passage),
-            Answer(ProduceResponse([ProduceResult(10 + 2 * index, 0)])),
+            Produce(1, ProduceRequest(-1, 1, []), [part], 1, transfer),
+            Response(ProduceResponse([ProduceResult(10 + 2 * index, 0)])),
             world.now_ms,
         )
         world.turn()
@@ -169,7 +169,7 @@ def test_overtaken_batch_is_not_renumbered(is_unknown: bool) -> None:
     # With acks=1, a leader was deposed, lost its unreplicated batches and was re-elected. It no
     # longer knows the producer and accepts any first batch.
     world = World(acks=1)
-    world.proven()
+    world.ack_first_batch()
     first, second, third = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)]
     sent, world.sent = world.sent, []
     world.answer(sent[0], RequestTimedOut("unknown") if is_unknown else Busy("full"))
@@ -197,7 +197,7 @@ def test_overtaken_batch_is_not_renumbered(is_unknown: bool) -> None:
 @pytest.mark.parametrize("is_limit_known", [False, True])
 def test_halves_of_a_split_batch_keep_its_deadline(is_limit_known: bool) -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     if is_limit_known:
         world.core.max_message_bytes = 1_500
     whole = world.open(bytes(1_000), bytes(1_000))
@@ -211,7 +211,7 @@ def test_halves_of_a_split_batch_keep_its_deadline(is_limit_known: bool) -> None
 
 def test_sequence_mismatch_is_retried_after_a_backoff() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     world.answer(world.take(), OutOfOrderSequence("a gap"))
     assert not world.sent
@@ -228,7 +228,7 @@ def test_failed_open_batch_accepts_no_more_records() -> None:
 
 def test_empty_batch_does_not_block_the_next() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     empty = Batch("t", 0, 4, world.now_ms)
     empty.deadline_ms = 10_000
     world.core.on_opened(empty, world.now_ms)
@@ -238,7 +238,7 @@ def test_empty_batch_does_not_block_the_next() -> None:
 
 def test_halves_of_an_overtaken_batch_are_not_stored_out_of_order() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     whole = world.open(b"a", b"b", b"c", b"d")
     first = world.take()
     world.open(b"e", b"f", b"g", b"h")
@@ -260,7 +260,7 @@ LATEST_MS = 5_000
 def dated(world: World, *ahead_ms: int) -> Batch:
     batch = Batch("t", 0, 4, world.now_ms)
     batch.deadline_ms, batch.slot_bytes = 10_000, 100
-    batch.column("timestamps")
+    batch.ensure_column("timestamps")
     for ms in ahead_ms:
         batch.put(None, None, (), LATEST_MS + ms)
     world.core.on_opened(batch, world.now_ms)
@@ -270,13 +270,13 @@ def dated(world: World, *ahead_ms: int) -> Batch:
 
 def refuse_dates(world: World, produce: Produce) -> None:
     result = ProduceResult(-1, -1, InvalidTimestamp("ahead").info(), LATEST_MS)
-    world.core.on_produced(produce, Answer(ProduceResponse([result])), world.now_ms)
+    world.core.on_produced(produce, Response(ProduceResponse([result])), world.now_ms)
     world.turn()
 
 
 def test_invalid_records_fail_and_the_rest_are_retried_as_one_batch() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     mixed, bad, good = dated(world, 1, 0, 9, -1), dated(world, 1, 2, 3, 4), dated(world, 0, 0, 0, 0)
     sent, world.sent = world.sent, []
     refuse_dates(world, sent[0])
@@ -295,7 +295,7 @@ def test_invalid_records_fail_and_the_rest_are_retried_as_one_batch() -> None:
 
 def test_invalid_records_are_not_split_from_a_batch_in_doubt() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = dated(world, 0, 1)
     world.fail(world.take(), LOST)
     world.wait(100)

@@ -1,12 +1,12 @@
 """Tests for the sender when a broker's send window is full."""
 
-from ringlog.client.network.flow_control import FIRST_BYTES
-from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.network.flow_control import INITIAL_BYTES
+from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.producer.effects import Produce
-from ringlog.client.producer.requests import RECEIPT
+from ringlog.client.producer.requests import PROBE
 from tests.unit.client.producer_world import LOST, World
 
-FILLING = bytes(FIRST_BYTES)
+FILLING = bytes(INITIAL_BYTES)
 """A value that fills the send window and exceeds the normal request size."""
 
 
@@ -28,28 +28,31 @@ def test_blocked_batch_is_not_encoded_and_expires_as_not_stored() -> None:
 
 def test_batch_awaiting_its_commit_does_not_occupy_the_window() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.open(FILLING)
     assert len(leaving(world)) == 1, "no probe while no partition waits"
     other = world.open(partition=1)
     world.open(partition=1)
     (receipt,) = leaving(world)
-    assert receipt.body == RECEIPT
+    assert receipt.body == PROBE
     world.answer(receipt)
     assert world.take().batches == [other]
 
 
 def test_slow_commit_is_not_mistaken_for_congestion() -> None:
     world = World(linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     for _ in range(3):
         world.open(FILLING)
     arrived, receipt = leaving(world)
     world.now_ms += 3_000
     world.answer(receipt)
     _, on_its_way, _ = leaving(world)
-    outlet = world.core.outlets[1]
-    assert [outlet.is_outrun(one, world.now_ms) for one in (arrived, on_its_way)] == [False, True]
+    channel = world.core.channels[1]
+    assert [channel.is_congested(one, world.now_ms) for one in (arrived, on_its_way)] == [
+        False,
+        True,
+    ]
 
 
 def test_partitions_alternate_on_a_slow_connection() -> None:
@@ -72,7 +75,7 @@ def test_partition_blocked_by_a_hung_broker_moves_to_its_new_leader() -> None:
     world.open(FILLING)
     held = world.open(topic="u")
     leaving(world)
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     assert world.asked_about == {"t", "u"}
     world.lead(2, epoch=2, name="u")
     world.core.on_metadata(world.now_ms)
@@ -81,7 +84,7 @@ def test_partition_blocked_by_a_hung_broker_moves_to_its_new_leader() -> None:
 
 def test_lost_request_frees_the_window_and_is_retried_before_new_batches() -> None:
     world = World(linger_ms=0)
-    world.proven()
+    world.ack_first_batch()
     first, second = world.open(FILLING), world.open()
     for one in leaving(world):
         world.fail(one, LOST)

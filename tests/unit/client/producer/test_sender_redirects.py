@@ -11,7 +11,7 @@ from ringlog.client.errors import (
     RequestTimedOut,
 )
 from ringlog.client.network.redirects import MAX_HOPS
-from ringlog.client.network.requests import PATIENCE_MS
+from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.effects import Produce
 from tests.unit.client.producer_world import LOST, World, header
@@ -38,7 +38,7 @@ def several(world: World, count: int) -> tuple[list[Batch], list[Produce]]:
 
 def test_redirected_batch_goes_to_the_new_leader_immediately() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     before = world.wants_metadata
     world.answer(world.take(), moved())
@@ -53,7 +53,7 @@ def test_redirected_batch_goes_to_the_new_leader_immediately() -> None:
 
 def test_redirected_batches_keep_their_order_and_sequence_numbers() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batches, sent = several(world, 3)
     first = [header(batch).base_sequence for batch in batches]
     world.answer(sent[0], moved())
@@ -70,7 +70,7 @@ def test_redirected_batches_keep_their_order_and_sequence_numbers() -> None:
 
 def test_batches_rejected_together_count_as_one_redirect() -> None:
     world = World(max_in_flight=5)
-    world.proven()
+    world.ack_first_batch()
     batches, sent = several(world, 5)
     for one in sent:
         world.answer(one, moved())
@@ -80,7 +80,7 @@ def test_batches_rejected_together_count_as_one_redirect() -> None:
 
 def test_batch_with_a_lost_response_keeps_its_sequence_across_a_redirect() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batches, sent = several(world, 2)
     sequence = header(batches[0]).base_sequence
     world.fail(sent[0], LOST)
@@ -95,7 +95,7 @@ def test_batch_with_a_lost_response_keeps_its_sequence_across_a_redirect() -> No
 
 def test_redirect_loop_backs_off_after_max_hops() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     asked = 0
     while not batch.done:
@@ -117,7 +117,7 @@ def test_redirect_loop_backs_off_after_max_hops() -> None:
 def test_stale_redirect_is_ignored() -> None:
     world = World()
     world.lead(1, 1, epoch=5)
-    world.proven()
+    world.ack_first_batch()
     world.open()
     before = world.wants_metadata
     world.answer(world.take(), moved(2, epoch=4))
@@ -129,7 +129,7 @@ def test_stale_redirect_is_ignored() -> None:
 
 def test_busy_new_leader_causes_a_backoff() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.open()
     world.answer(world.take(), moved())
     world.answer(world.take(), Busy("full"))
@@ -141,7 +141,7 @@ def test_busy_new_leader_causes_a_backoff() -> None:
 def test_dead_or_hung_leader_does_not_block_other_partitions() -> None:
     world = World()
     world.lead(1, 2)
-    world.proven()
+    world.ack_first_batch()
     silent = world.open(partition=0)
     stuck = world.take()
     for turn in range(20):
@@ -162,7 +162,7 @@ def test_dead_or_hung_leader_does_not_block_other_partitions() -> None:
 def test_expiry_error_names_the_dead_leader() -> None:
     world = World()
     world.lead(1, 2)
-    world.proven()
+    world.ack_first_batch()
     batch = world.open(partition=0)
     world.fail(world.take(), DEAD, sent=False)
     away = LeaderNotAvailable("broker 1 holds t-0 and is away", hint="start broker 1")
@@ -178,7 +178,7 @@ def test_expiry_error_names_the_dead_leader() -> None:
 def test_waiting_batches_are_sent_as_soon_as_the_leader_returns() -> None:
     world = World()
     world.lead(1, 2)
-    world.proven()
+    world.ack_first_batch()
     batch = world.open(partition=0)
     world.fail(world.take(), DEAD, sent=False)
     world.lead(-1, 2, because=LeaderNotAvailable("away"))
@@ -193,7 +193,7 @@ def test_waiting_batches_are_sent_as_soon_as_the_leader_returns() -> None:
 def test_leaderless_partition_keeps_refreshing_metadata() -> None:
     # The backoff grows to a second, but the election can finish at any time.
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.open()
     world.fail(world.take(), DEAD)
     for round_number in range(1, 20):
@@ -214,7 +214,7 @@ def test_leaderless_partition_keeps_refreshing_metadata() -> None:
 
 def test_busy_error_does_not_refresh_metadata() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.open()
     world.answer(world.take(), Busy("full"))
     before = world.wants_metadata
@@ -225,7 +225,7 @@ def test_busy_error_does_not_refresh_metadata() -> None:
 
 def test_newer_leader_resets_the_backoff() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     for _ in range(6):
         world.fail(world.take(), DEAD, sent=False)
@@ -242,7 +242,7 @@ def test_newer_leader_resets_the_backoff() -> None:
 
 def test_already_known_new_leader_is_used_without_backoff() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batches, sent = several(world, 2)
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)
@@ -254,11 +254,11 @@ def test_already_known_new_leader_is_used_without_backoff() -> None:
 
 def test_overdue_request_to_a_replaced_leader_is_abandoned() -> None:
     world = World(max_in_flight=16)
-    world.proven()
+    world.ack_first_batch()
     batches, sent = several(world, 16)
     first = [header(batch).base_sequence for batch in batches]
     before = world.wants_metadata
-    world.wait(PATIENCE_MS)
+    world.wait(LEADER_CHECK_MS)
     assert world.wants_metadata == before + 1, "overdue responses trigger a refresh"
     world.core.on_metadata(world.now_ms)
     world.turn()
@@ -278,9 +278,9 @@ def test_overdue_request_to_a_replaced_leader_is_abandoned() -> None:
 
 def test_request_that_is_not_overdue_survives_a_leader_change() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.open()
-    world.wait(PATIENCE_MS - 1)
+    world.wait(LEADER_CHECK_MS - 1)
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)
     world.turn()
@@ -289,7 +289,7 @@ def test_request_that_is_not_overdue_survives_a_leader_change() -> None:
 
 def test_leader_stepping_down_leaves_the_outcome_unknown_and_keeps_the_sequence() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batches, sent = several(world, 3)
     first = [header(batch).base_sequence for batch in batches]
     for produce in sent:
@@ -311,7 +311,7 @@ def test_leader_stepping_down_leaves_the_outcome_unknown_and_keeps_the_sequence(
 
 def test_batch_rejected_in_every_attempt_is_definitely_not_stored() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     batch = world.open()
     while not batch.done:
         for produce in world.sent:
@@ -323,7 +323,7 @@ def test_batch_rejected_in_every_attempt_is_definitely_not_stored() -> None:
 
 def test_with_acks_1_a_new_leader_may_not_know_the_producer() -> None:
     world = World(acks=1)
-    world.proven()
+    world.ack_first_batch()
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)
     _, sent = [world.open(b"a", b"b", b"c", b"d") for _ in range(3)], world.sent
@@ -333,7 +333,7 @@ def test_with_acks_1_a_new_leader_may_not_know_the_producer() -> None:
 
 def test_with_acks_all_a_new_leader_knows_the_producer() -> None:
     world = World()
-    world.proven()
+    world.ack_first_batch()
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)
     for _ in range(3):

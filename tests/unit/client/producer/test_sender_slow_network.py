@@ -20,7 +20,7 @@ class Link:
         self.bytes_per_ms, self.trip_ms, self.commit_ms = bytes_per_ms, trip_ms, commit_ms
         self.world = World(linger_ms=0)
         self.world.lead(1, 1, 1, 1)
-        self.world.proven()
+        self.world.ack_first_batch()
         self.queue_ms = 0
         """The longest time that a request was queued before transmission."""
         self.carried_bytes = 0
@@ -36,7 +36,7 @@ class Link:
             while self._answers and self._answers[0][0] <= world.now_ms:
                 _, _, produce = heapq.heappop(self._answers)
                 world.answer(produce, *(0 for _ in produce.batches))
-                self.carried_bytes += produce.passage.size_bytes
+                self.carried_bytes += produce.transfer.size_bytes
                 self._carry()
 
     def _carry(self) -> None:
@@ -44,7 +44,7 @@ class Link:
         sent, world.sent = world.sent, []
         for one in sent:
             self._free_ms = max(self._free_ms, world.now_ms)
-            self._free_ms += one.passage.size_bytes // self.bytes_per_ms
+            self._free_ms += one.transfer.size_bytes // self.bytes_per_ms
             self.queue_ms = max(self.queue_ms, self._free_ms - world.now_ms)
             self._count += 1
             due_ms = self._free_ms + self.trip_ms + (self.commit_ms if one.batches else 0)

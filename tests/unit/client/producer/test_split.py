@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client.errors import BatchTooLarge
 from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.split import sift, split_batch
+from ringlog.client.producer.split import split_batch, split_invalid
 from ringlog.storage.records.codec import (
     Record,
     decode_records,
@@ -63,5 +63,5 @@ def test_record_is_oversized_only_if_its_own_batch_would_be(
     batch = Batch("t", 0, 3, 0)
     batch.body = encode_body([fits, fits + b"!", bytes(1_000)])
     batch.seal(seal_batch(batch.body))
-    sift(batch, BatchTooLarge("no"), encode_body([fits]).batch_size_bytes, compression)
+    split_invalid(batch, BatchTooLarge("no"), encode_body([fits]).batch_size_bytes, compression)
     assert batch.parts[-1][0] == at_fault

@@ -89,7 +89,7 @@ def test_late_writer_falls_back_to_another_batch(
         assert left.wait(5)
         left.slots, left.keys = iter([1]), []
         producer._accumulator.sticky["t"] = left
-        producer._intake.topics["t"].open[0] = left
+        producer._send_path.topics["t"].open[0] = left
         assert producer.send("t", b"late", key=key).result(5).offset == 2 * index + 1
     assert broker.values("t") == [b"x", b"late"] * 2
 
@@ -362,13 +362,13 @@ def test_new_partitions_and_a_deleted_topic_are_noticed(broker: ScriptedBroker) 
         broker.topics["t"] = 2
         waiting = threading.Event()
         for _ in range(200):
-            if producer._intake.topics["t"].partitions == 2:
+            if producer._send_path.topics["t"].partitions == 2:
                 break
             waiting.wait(0.02)
         assert producer.send("t", b"x", partition=1).result(5).partition == 1
         del broker.topics["t"]
         for _ in range(200):
-            if "t" not in producer._intake.topics:
+            if "t" not in producer._send_path.topics:
                 break
             waiting.wait(0.02)
         with pytest.raises(UnknownTopic):

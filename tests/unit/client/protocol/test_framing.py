@@ -70,11 +70,11 @@ def test_checksum_detects_every_flipped_bit(kind: str) -> None:
         framing.encode_request(7, 2, 99, body),
         framing.encode_response(99, None, body),
     )
-    message = [framing.seal(request if is_request else response, frames), *frames]
+    message = [framing.add_checksum(request if is_request else response, frames), *frames]
 
     def take_in(header: bytes, *frames: bytes) -> int:
         found = framing.decode_request(header) if is_request else framing.decode_response(header)
-        framing.check_seal(header, found.checksum, frames)
+        framing.verify_checksum(header, found.checksum, frames)
         return found.correlation_id
 
     assert take_in(*message) == 99

@@ -18,5 +18,5 @@ def test_records_are_lost_only_if_read_beyond_the_epoch_end() -> None:
 def test_rereading_never_lowers_an_end_and_newest_epochs_are_kept() -> None:
     read = EpochsRead()
     for epoch, end in ((2, 10), (3, 20), (3, 15), (5, 30), (6, 40), (1, 5)):
-        read.note(epoch, end)
+        read.record_batch(epoch, end)
     assert read.ends == ((3, 20), (5, 30), (6, 40))

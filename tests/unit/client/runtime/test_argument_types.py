@@ -25,7 +25,7 @@ OTHERS = {
 """Values for the methods' other required arguments."""
 
 
-class Place(NamedTuple):
+class Parameter(NamedTuple):
     """A public parameter that takes a callback or a mapping."""
 
     cls: str
@@ -34,7 +34,7 @@ class Place(NamedTuple):
     wants: str
 
 
-def places() -> Iterator[Place]:
+def places() -> Iterator[Parameter]:
     for name in (*CLASSES, *(f"Async{one}" for one in CLASSES)):
         cls = getattr(client, name)
         for method, function in inspect.getmembers(cls, inspect.isfunction):
@@ -44,13 +44,13 @@ def places() -> Iterator[Place]:
                 text = inspect.formatannotation(one.annotation)
                 for wants in ("Callable", "Mapping"):
                     if wants in text:
-                        yield Place(name, method, one.name, wants)
+                        yield Parameter(name, method, one.name, wants)
 
 
 PLACES = list(places())
 
 
-async def give(place: Place, wrong: object) -> None:
+async def give(place: Parameter, wrong: object) -> None:
     """Pass `wrong` to the parameter. No broker runs, so only validation can reject it."""
     cls = getattr(client, place.cls)
     if place.method == "__init__":
@@ -72,7 +72,7 @@ async def give(place: Place, wrong: object) -> None:
 
 
 @pytest.mark.parametrize("place", PLACES, ids=lambda place: ".".join(place[:3]))
-def test_wrong_type_is_rejected_immediately(place: Place) -> None:
+def test_wrong_type_is_rejected_immediately(place: Parameter) -> None:
     for wrong in (1.5, ["ab"]):
         with pytest.raises(InvalidArgument, match=place.parameter) as caught:
             asyncio.run(give(place, wrong))
@@ -82,7 +82,7 @@ def test_wrong_type_is_rejected_immediately(place: Place) -> None:
 @pytest.mark.parametrize("cls", ["BatchProducer", "AsyncBatchProducer"])
 def test_send_rejects_a_list_as_the_topic(cls: str) -> None:
     with pytest.raises(InvalidArgument, match="topic name"):
-        asyncio.run(give(Place(cls, "send", "topic", "str"), ["t"]))
+        asyncio.run(give(Parameter(cls, "send", "topic", "str"), ["t"]))
 
 
 def test_discovered_parameters_cover_both_apis() -> None:
@@ -108,7 +108,7 @@ AWAITED = {"on_lost", "on_assign", "on_revoke", "handler"}
     ],
     ids=lambda place: ".".join(place[:3]),
 )
-def test_coroutine_function_is_rejected_where_it_is_not_awaited(place: Place) -> None:
+def test_coroutine_function_is_rejected_where_it_is_not_awaited(place: Parameter) -> None:
     """Otherwise records would be acked without being handled."""
     with pytest.raises(InvalidArgument, match=f"{place.parameter} is a coroutine function"):
         asyncio.run(give(place, handle))

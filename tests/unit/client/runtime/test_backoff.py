@@ -14,11 +14,11 @@ def test_delay_doubles_up_to_the_maximum_with_jitter_in_the_upper_half(
     attempts: int, whole: int
 ) -> None:
     rng = random.Random(1)
-    pauses = [Backoff(50, 1000).pause_ms(attempts, rng) for _ in range(300)]
+    pauses = [Backoff(50, 1000).delay_ms(attempts, rng) for _ in range(300)]
     assert whole // 2 <= min(pauses)
     assert max(pauses) <= whole
     assert len(set(pauses)) > 10, "the delays must be jittered"
 
 
 def test_delay_is_never_zero() -> None:
-    assert Backoff(1, 1).pause_ms(1, random.Random(1)) == 1
+    assert Backoff(1, 1).delay_ms(1, random.Random(1)) == 1

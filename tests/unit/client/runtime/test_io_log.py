@@ -10,7 +10,7 @@ import pytest
 from ringlog.client.runtime import io_log
 from tests.unit.client.interruptions import interrupt_everywhere
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 class Slow(logging.Handler):
@@ -22,7 +22,7 @@ class Slow(logging.Handler):
         self.lines: list[tuple[str, str | None, str]] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        assert self.may_go.wait(PATIENCE_S)
+        assert self.may_go.wait(TIMEOUT_S)
         by = threading.current_thread().name
         self.lines.append((record.getMessage(), record.threadName, by))
 
@@ -39,7 +39,7 @@ def on_io_thread(work: Callable[[], object]) -> None:
 
     thread = threading.Thread(target=run, name="io")
     thread.start()
-    thread.join(PATIENCE_S)
+    thread.join(TIMEOUT_S)
     assert not thread.is_alive(), "the I/O thread is blocked in a handler"
 
 
@@ -57,7 +57,7 @@ def test_blocking_handler_does_not_block_the_io_thread(
     io_log.flush(0.01)
     assert handler.lines == []
     handler.may_go.set()
-    io_log.flush(PATIENCE_S)
+    io_log.flush(TIMEOUT_S)
     expected = [(f"line {number}", "io", "ringlog-log") for number in range(io_log.MAX_LINES)]
     # One more is kept if the writer took the first before the queue filled up.
     assert handler.lines[: io_log.MAX_LINES] == expected
@@ -77,7 +77,7 @@ def test_logging_is_reentrant(monkeypatch: pytest.MonkeyPatch, handler: Slow) ->
         io_log.log.warning("call")
 
     places = interrupt_everywhere(call, lambda: io_log.log.warning("amid"))
-    io_log.flush(PATIENCE_S)
+    io_log.flush(TIMEOUT_S)
     texts = [text for text, _, _ in handler.lines]
     assert (texts.count("call"), texts.count("amid")) == (places + 1, places)
 
@@ -87,7 +87,7 @@ def test_record_is_written_later_if_no_thread_can_start(
 ) -> None:
     monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
     writer = io_log._Writer()
-    writer.give(logging.makeLogRecord({"msg": "told", "levelno": logging.ERROR}))
+    writer.enqueue(logging.makeLogRecord({"msg": "told", "levelno": logging.ERROR}))
     assert caplog.messages == []
-    writer.wait(PATIENCE_S)
+    writer.wait(TIMEOUT_S)
     assert caplog.messages == ["told"]

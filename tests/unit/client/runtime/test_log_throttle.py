@@ -1,10 +1,10 @@
 """Rate limiting of repeated log messages."""
 
-from ringlog.client.runtime.log_throttle import MAX_KEYS, Pace
+from ringlog.client.runtime.log_throttle import MAX_KEYS, LogThrottle
 
 
 def test_frequent_fault_is_logged_once_a_minute_with_its_count() -> None:
-    pace = Pace(every_ms=60_000)
+    pace = LogThrottle(every_ms=60_000)
     told = [pace.count("key", now_ms) for now_ms in range(0, 120_001, 1_000)]
     assert [(second, count) for second, count in enumerate(told) if count] == [
         (0, 1),
@@ -14,30 +14,30 @@ def test_frequent_fault_is_logged_once_a_minute_with_its_count() -> None:
 
 
 def test_burst_is_logged_and_suppressed_occurrences_are_counted() -> None:
-    pace = Pace(every_ms=100, at_once=2)
+    pace = LogThrottle(every_ms=100, at_once=2)
     assert [pace.count("key", 0) for _ in range(5)] == [1, 1, 0, 0, 0]
     assert [pace.count("key", 10_000) for _ in range(3)] == [4, 1, 0]
 
 
 def test_fault_shorter_than_after_ms_is_not_logged() -> None:
-    pace = Pace(after_ms=5_000)
+    pace = LogThrottle(after_ms=5_000)
     assert [pace.count("key", now_ms) for now_ms in (0, 2_000, 4_999)] == [0, 0, 0]
-    assert not pace.over("key"), "it was never logged"
+    assert not pace.clear("key"), "it was never logged"
     assert pace.count("key", 5_000) == 0, "the fault starts over"
     assert pace.count("key", 10_000) == 2
-    assert pace.lasts_ms("key", 10_000) == 5_000
-    assert pace.over("key")
-    assert pace.lasts_ms("key", 10_000) == 0
+    assert pace.duration_ms("key", 10_000) == 5_000
+    assert pace.clear("key")
+    assert pace.duration_ms("key", 10_000) == 0
 
 
 def test_fault_starts_over_after_a_quiet_interval() -> None:
-    pace = Pace(after_ms=5_000, every_ms=10_000)
+    pace = LogThrottle(after_ms=5_000, every_ms=10_000)
     assert pace.count("key", 0) == 0
     assert pace.count("key", 20_000) == 0
 
 
 def test_number_of_keys_is_bounded() -> None:
-    pace = Pace()
+    pace = LogThrottle()
     for key in range(MAX_KEYS + 1):
         assert pace.count(key, 0) == 1
     assert pace.count(MAX_KEYS, 1) == 0

@@ -14,7 +14,7 @@ def test_notified_waiter_wakes_with_the_lock_held() -> None:
         with monitor:
             waits.set()
             assert monitor.wait(30)
-            assert monitor.is_mine
+            assert monitor.is_owned
             woken.set()
 
     thread = threading.Thread(target=wait)
@@ -32,7 +32,7 @@ def test_wait_times_out() -> None:
     with monitor:
         assert not monitor.wait(0)
         assert not monitor.wait(0.001)
-        assert monitor.is_mine
+        assert monitor.is_owned
         monitor.notify_all()
 
 
@@ -47,7 +47,7 @@ def test_interrupt_at_any_point_leaves_the_lock_free() -> None:
         with monitor:
             monitor.wait(0)
             monitor.notify_all()
-            assert monitor.is_mine
+            assert monitor.is_owned
 
     def ctrl_c() -> None:
         raise KeyboardInterrupt

@@ -4,11 +4,11 @@ import threading
 
 import pytest
 
-from ringlog.client.runtime.signal_safe import NotAgain
+from ringlog.client.runtime.signal_safe import ReentryGuard
 
 
 def test_only_nested_calls_on_the_same_thread_are_skipped() -> None:
-    guard, calls = NotAgain(), list[str]()
+    guard, calls = ReentryGuard(), list[str]()
 
     def outer() -> None:
         guard.call(lambda: calls.append("nested"))

@@ -45,5 +45,5 @@ def test_signal_delivered_to_another_thread_interrupts_every_kind_of_wait() -> N
 def test_wait_spanning_several_signal_checks_lasts_its_full_timeout() -> None:
     lock, began_ms = threading.Lock(), monotonic_ms()
     assert signal_safe.acquire(lock, None)
-    assert not signal_safe.acquire(lock, 1.5 * signal_safe.LOOK_S)
-    assert monotonic_ms() - began_ms >= 1_400 * signal_safe.LOOK_S
+    assert not signal_safe.acquire(lock, 1.5 * signal_safe.SIGNAL_CHECK_S)
+    assert monotonic_ms() - began_ms >= 1_400 * signal_safe.SIGNAL_CHECK_S

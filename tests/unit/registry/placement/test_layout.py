@@ -1,7 +1,7 @@
 """Tests for the planner's working copy of the replica assignments."""
 
 from ringlog.registry.model import TopicState
-from ringlog.registry.placement.layout import Layout, fullness, with_weight, without
+from ringlog.registry.placement.layout import Layout, load_keys, with_weight, without
 from ringlog.registry.placement.shares import Member
 from tests.unit.registry.placement_world import broker, brokers_in, state_of, topic_of
 
@@ -63,5 +63,5 @@ def test_members_can_be_reweighted_or_removed() -> None:
 
 def test_brokers_sort_by_topic_load_then_total_load_then_id() -> None:
     members = (Member(0, "a", 1), Member(1, "b", 2), Member(2, "c", 1), Member(3, "d", 1))
-    keys = fullness(members, {0: 2, 1: 2, 2: 1, 3: 1}, {1: 10, 2: 4, 3: 5})
+    keys = load_keys(members, {0: 2, 1: 2, 2: 1, 3: 1}, {1: 10, 2: 4, 3: 5})
     assert sorted(keys, key=keys.__getitem__) == [2, 1, 3, 0]

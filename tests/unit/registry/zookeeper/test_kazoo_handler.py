@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from ringlog.registry.errors import RegistryAway
+from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
 from ringlog.registry.zookeeper.registry import fetch_cluster_id
 
@@ -34,7 +34,7 @@ def test_handler_needs_no_descriptors_after_construction() -> None:
 
 def test_abort_ends_every_wait() -> None:
     handler = Handler(NOWHERE)
-    handler.give_up()
+    handler.abort()
     with pytest.raises(OSError, match="being closed"):
         handler.select([handler.create_socket_pair()[0]], [], [], 30)
 
@@ -45,6 +45,6 @@ def test_startup_retries_for_descriptors_until_stopped_and_leaks_none(
     pair = mock.Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
     monkeypatch.setattr(socket, "socketpair", pair)
     monkeypatch.setattr(os, "close", close := mock.Mock(wraps=os.close))
-    with pytest.raises(RegistryAway, match="Too many open files"):
+    with pytest.raises(RegistryUnreachable, match="Too many open files"):
         fetch_cluster_id(NOWHERE, propose="id", stopping=lambda: pair.call_count == 3)
     assert close.call_count >= pair.call_count == 3

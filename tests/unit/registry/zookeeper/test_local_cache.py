@@ -5,13 +5,13 @@ import pytest
 
 from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.model import BrokerInfo, RegistryState
-from ringlog.registry.zookeeper.local_cache import FILE_NAME, Keeper, KeptRegistry
+from ringlog.registry.zookeeper.local_cache import FILE_NAME, CachedRegistry, RegistryCache
 from ringlog.registry.zookeeper.znodes import Journal
 from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed
 from ringlog.storage.fs.memory import MemoryDirectory
 from ringlog.storage.fs.state_file import write_state
 
-KEPT = KeptRegistry(
+KEPT = CachedRegistry(
     "c", RegistryState(1), Journal().extended("0" * 16, ["topics/a"]), (BrokerInfo(1, "h:1"),), 1
 )
 
@@ -24,27 +24,27 @@ def directory() -> MemoryDirectory:
 
 
 def test_new_directory_has_no_cache(directory: MemoryDirectory) -> None:
-    assert Keeper(directory).load("c") is None
+    assert RegistryCache(directory).load("c") is None
 
 
 def test_cache_from_another_cluster_is_rejected(directory: MemoryDirectory) -> None:
-    Keeper(directory).keep(KEPT)
+    RegistryCache(directory).save(KEPT)
     with pytest.raises(RegistryRefused, match=r"belongs to cluster c, but .* to cluster d"):
-        Keeper(directory).load("d")
+        RegistryCache(directory).load("d")
 
 
 def test_one_damaged_copy_is_repaired_and_two_are_an_error(directory: MemoryDirectory) -> None:
-    Keeper(directory).keep(KEPT)
+    RegistryCache(directory).save(KEPT)
     file = directory.open(FILE_NAME)
     whole = file.pread(file.size_bytes(), 0)
     file.pwrite([b"XX"], 40)
-    assert Keeper(directory).load("c") == KEPT
+    assert RegistryCache(directory).load("c") == KEPT
     again = directory.open(FILE_NAME)
     assert again.pread(again.size_bytes(), 0) == whole
     again.pwrite([b"XX"], 40)
     again.pwrite([b"XX"], len(whole) // 2 + 40)
     with pytest.raises(DamagedState) as info:
-        Keeper(directory).load("c")
+        RegistryCache(directory).load("c")
     assert "remove it" in info.value.hint
 
 
@@ -64,36 +64,36 @@ class Counting(MemoryDirectory):
 def test_unchanged_registry_is_not_rewritten() -> None:
     directory = Counting()
     directory.create()
-    keeper = Keeper(directory)
-    keeper.keep(KEPT)
-    keeper.keep(msgspec.structs.replace(KEPT))
+    cache = RegistryCache(directory)
+    cache.save(KEPT)
+    cache.save(msgspec.structs.replace(KEPT))
     assert directory.writes == 1
-    keeper = Keeper(directory)
-    keeper.load("c")
-    keeper.keep(KEPT)
+    cache = RegistryCache(directory)
+    cache.load("c")
+    cache.save(KEPT)
     assert directory.writes == 1
 
 
 def test_save_can_be_retried_only_after_a_full_disk() -> None:
     directory = Counting()
     directory.create()
-    keeper = Keeper(directory)
+    cache = RegistryCache(directory)
     directory.error = DiskFull("full")
     with pytest.raises(DiskFull):
-        keeper.keep(KEPT)
+        cache.save(KEPT)
     directory.error = None
-    keeper.keep(KEPT)
+    cache.save(KEPT)
     directory.error = LogDirFailed("gone")
     later = msgspec.structs.replace(KEPT, feature_level=2)
     with pytest.raises(LogDirFailed, match="gone"):
-        keeper.keep(later)
+        cache.save(later)
     directory.error = None
     with pytest.raises(LogDirFailed, match="gone"):
-        keeper.keep(later)
-    assert keeper.failure is not None
+        cache.save(later)
+    assert cache.failure is not None
 
 
 def test_newer_format_is_rejected(directory: MemoryDirectory) -> None:
     write_state(directory, FILE_NAME, KEPT, format=2)
     with pytest.raises(Exception, match="newer ringlog"):
-        Keeper(directory).load("c")
+        RegistryCache(directory).load("c")

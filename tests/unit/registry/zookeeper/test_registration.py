@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.zookeeper.registration import NEVER, Do, Phase, Registration
+from ringlog.registry.zookeeper.registration import NEVER, Action, Phase, Registration
 
 ME = BrokerInfo(1, "here:1", boot_id="boot", directory_id="directory")
 SESSION, OLD_SESSION = 0x77, 0x66
@@ -28,30 +28,30 @@ def see(
     at_ms: int = 1000,
     *,
     is_later: bool = False,
-) -> Do:
+) -> Action:
     return made.on_seen(node, owner=owner, session=SESSION, sent_ms=at_ms, is_later=is_later)
 
 
 @pytest.mark.parametrize(
     ("node", "owner", "do", "phase"),
     [
-        (None, 0, Do.CREATE, Phase.UNREGISTERED),
-        (ME, SESSION, Do.NOTHING, Phase.REGISTERED),
-        (ME, OLD_SESSION, Do.WAIT, Phase.WAITING),
-        (ME, 0, Do.WAIT, Phase.WAITING),
-        (DEAD_SELF, OLD_SESSION, Do.WAIT, Phase.WAITING),
-        (DEAD_SELF, SESSION, Do.WAIT, Phase.WAITING),
-        (OTHER, OLD_SESSION, Do.REFUSE, Phase.REFUSED),
-        (OTHER, SESSION, Do.REFUSE, Phase.REFUSED),
+        (None, 0, Action.CREATE, Phase.UNREGISTERED),
+        (ME, SESSION, Action.NOTHING, Phase.REGISTERED),
+        (ME, OLD_SESSION, Action.WAIT, Phase.WAITING),
+        (ME, 0, Action.WAIT, Phase.WAITING),
+        (DEAD_SELF, OLD_SESSION, Action.WAIT, Phase.WAITING),
+        (DEAD_SELF, SESSION, Action.WAIT, Phase.WAITING),
+        (OTHER, OLD_SESSION, Action.REFUSE, Phase.REFUSED),
+        (OTHER, SESSION, Action.REFUSE, Phase.REFUSED),
     ],
 )
 def test_existing_znode_determines_phase_and_action(
-    node: BrokerInfo | None, owner: int, do: Do, phase: Phase
+    node: BrokerInfo | None, owner: int, do: Action, phase: Phase
 ) -> None:
     made = machine()
     assert see(made, node, owner) is do
     assert made.phase is phase
-    assert bool(made.trouble) is (phase in {Phase.WAITING, Phase.REFUSED})
+    assert bool(made.problem) is (phase in {Phase.WAITING, Phase.REFUSED})
 
 
 def test_registered_until_two_thirds_of_the_session_after_the_last_answered_request() -> None:
@@ -89,7 +89,7 @@ def test_session_loss_only_affects_a_registered_broker() -> None:
     made.on_created(sent_ms=1)
     made.on_session_lost()
     assert phase_of(made) is Phase.EXPIRED
-    assert see(made, None, 0) is Do.CREATE
+    assert see(made, None, 0) is Action.CREATE
     made.on_created(sent_ms=2)
     made.on_left()
     assert phase_of(made) is Phase.UNREGISTERED
@@ -99,23 +99,23 @@ def test_wait_for_the_previous_session_times_out() -> None:
     made = machine()
     assert made.longest_wait_ms == 14_000
     for now_ms in range(1000, 15_000, 1000):
-        assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Do.WAIT
-    assert see(made, DEAD_SELF, OLD_SESSION, 15_000) is Do.REFUSE
+        assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Action.WAIT
+    assert see(made, DEAD_SELF, OLD_SESSION, 15_000) is Action.REFUSE
     assert made.phase is Phase.REFUSED
-    assert "in use twice" in made.trouble
-    assert made.runs_twice  # another process is using the data directory
-    assert see(made, None, 0, 16_000) is Do.CREATE  # the znode finally expired
+    assert "in use twice" in made.problem
+    assert made.has_duplicate_process  # another process is using the data directory
+    assert see(made, None, 0, 16_000) is Action.CREATE  # the znode finally expired
     made.on_created(sent_ms=16_000)
     assert made.is_registered
-    assert not made.trouble
-    assert not made.runs_twice
+    assert not made.problem
+    assert not made.has_duplicate_process
 
 
 def test_wait_restarts_after_a_zookeeper_outage() -> None:
     made = machine()
     for now_ms in (*range(1000, 10_000, 1000), *range(20_000, 34_000, 1000)):
-        assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Do.WAIT
-    assert see(made, DEAD_SELF, OLD_SESSION, 34_000) is Do.REFUSE
+        assert see(made, DEAD_SELF, OLD_SESSION, now_ms) is Action.WAIT
+    assert see(made, DEAD_SELF, OLD_SESSION, 34_000) is Action.REFUSE
 
 
 def test_earlier_session_of_this_process_is_not_a_duplicate_broker() -> None:
@@ -124,8 +124,8 @@ def test_earlier_session_of_this_process_is_not_a_duplicate_broker() -> None:
     for now_ms in range(1000, 15_000, 1000):
         see(made, mine, OLD_SESSION, now_ms)
     assert "no action is needed" in made.hint
-    assert see(made, mine, OLD_SESSION, 15_000) is Do.REFUSE
-    assert not made.runs_twice
+    assert see(made, mine, OLD_SESSION, 15_000) is Action.REFUSE
+    assert not made.has_duplicate_process
 
 
 def test_later_process_is_refused_without_waiting() -> None:
@@ -133,16 +133,16 @@ def test_later_process_is_refused_without_waiting() -> None:
     made.on_created(sent_ms=1000)
     made.on_session_lost()
     twin = msgspec.structs.replace(ME, boot_id="after", endpoint="twin:1")
-    assert see(made, twin, OLD_SESSION, 2000, is_later=True) is Do.REFUSE
-    assert made.runs_twice
-    assert "at twin:1, by a process that registered later" in made.trouble
+    assert see(made, twin, OLD_SESSION, 2000, is_later=True) is Action.REFUSE
+    assert made.has_duplicate_process
+    assert "at twin:1, by a process that registered later" in made.problem
     assert "stop one of the two" in made.hint
 
 
 def test_later_session_of_this_process_is_waited_for() -> None:
     made = machine()
-    assert see(made, ME, OLD_SESSION, 1000, is_later=True) is Do.WAIT
-    assert not made.runs_twice
+    assert see(made, ME, OLD_SESSION, 1000, is_later=True) is Action.WAIT
+    assert not made.has_duplicate_process
 
 
 def test_second_wait_gets_a_fresh_timeout() -> None:
@@ -150,13 +150,13 @@ def test_second_wait_gets_a_fresh_timeout() -> None:
     see(made, DEAD_SELF, OLD_SESSION, 1000)
     see(made, None, 0, 2000)
     made.on_created(sent_ms=2000)
-    assert see(made, DEAD_SELF, OLD_SESSION, 100_000) is Do.WAIT
+    assert see(made, DEAD_SELF, OLD_SESSION, 100_000) is Action.WAIT
 
 
 def test_error_names_the_broker_that_has_the_id() -> None:
     made = machine()
     see(made, OTHER, OLD_SESSION)
-    assert made.trouble == (
+    assert made.problem == (
         "broker id 1 is taken by the live broker at there:1 (data directory their directory)"
     )
 
@@ -166,24 +166,24 @@ WIPED_SELF = msgspec.structs.replace(OTHER, endpoint=ME.endpoint)
 
 def test_previous_broker_at_the_bound_addresses_is_waited_for() -> None:
     made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=True)
-    assert see(made, WIPED_SELF, OLD_SESSION, 1000) is Do.WAIT
+    assert see(made, WIPED_SELF, OLD_SESSION, 1000) is Action.WAIT
     assert phase_of(made) is Phase.WAITING
-    assert "earlier run of broker 1 is still registered" in made.trouble
-    assert "another data directory (their directory)" in made.trouble
+    assert "earlier run of broker 1 is still registered" in made.problem
+    assert "another data directory (their directory)" in made.problem
     assert made.hint == "no action is needed; this takes at most 14 s"
-    assert see(made, WIPED_SELF, OLD_SESSION, 14_999) is Do.WAIT
-    assert see(made, None, 0, 15_000) is Do.CREATE
+    assert see(made, WIPED_SELF, OLD_SESSION, 14_999) is Action.WAIT
+    assert see(made, None, 0, 15_000) is Action.CREATE
 
 
 def test_wait_for_a_broker_at_the_bound_addresses_times_out() -> None:
     made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=True)
     for now_ms in range(1000, 15_000, 1000):
-        assert see(made, WIPED_SELF, OLD_SESSION, now_ms) is Do.WAIT
-    assert see(made, WIPED_SELF, OLD_SESSION, 15_000) is Do.REFUSE
+        assert see(made, WIPED_SELF, OLD_SESSION, now_ms) is Action.WAIT
+    assert see(made, WIPED_SELF, OLD_SESSION, 15_000) is Action.REFUSE
     assert made.phase is Phase.REFUSED
-    assert made.trouble.startswith("broker id 1 is taken by the live broker at here:1 ")
+    assert made.problem.startswith("broker id 1 is taken by the live broker at here:1 ")
     assert made.hint.startswith("give each broker its own")
-    assert not made.runs_twice
+    assert not made.has_duplicate_process
 
 
 @pytest.mark.parametrize(
@@ -199,15 +199,15 @@ def test_any_other_directory_is_refused_immediately(
     has_bound: bool, is_later: bool, node: BrokerInfo
 ) -> None:
     made = Registration(ME, session_timeout_ms=SESSION_MS, has_bound=has_bound)
-    assert see(made, node, OLD_SESSION, is_later=is_later) is Do.REFUSE
+    assert see(made, node, OLD_SESSION, is_later=is_later) is Action.REFUSE
     assert made.phase is Phase.REFUSED
 
 
 def test_undecodable_znode_prevents_registration() -> None:
     made = machine()
-    assert made.on_unreadable("znode x cannot be used: why", sent_ms=5) is Do.REFUSE
+    assert made.on_unreadable("znode x cannot be used: why", sent_ms=5) is Action.REFUSE
     assert made.phase is Phase.REFUSED
-    assert made.trouble.startswith("znode x cannot be used: why")
+    assert made.problem.startswith("znode x cannot be used: why")
 
 
 steps = st.one_of(
@@ -235,11 +235,11 @@ def test_local_registration_never_outlasts_the_zookeeper_session(
             case ("seen", node, owner):
                 assert node is None or isinstance(node, BrokerInfo)
                 assert isinstance(owner, int)
-                do = see(made, node, owner, now_ms)
+                action = see(made, node, owner, now_ms)
                 last_contact_ms = now_ms
                 if node is not None:
                     assert made.is_registered == (node is ME and owner == SESSION)
-                assert (do is Do.CREATE) == (node is None)
+                assert (action is Action.CREATE) == (node is None)
             case ("created",):
                 made.on_created(sent_ms=now_ms)
                 last_contact_ms = now_ms

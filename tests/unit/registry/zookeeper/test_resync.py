@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.registry.model import Assignment, DeletedTopic, RegistryState, TopicInfo, TopicState
-from ringlog.registry.zookeeper.resync import Known, Verdict, judge, merged, rolled_back
+from ringlog.registry.zookeeper.resync import Known, SyncStatus, compare, merged, rolled_back
 from ringlog.registry.zookeeper.znodes import Journal
 
 ME = 1
@@ -33,44 +33,44 @@ def known(version: int) -> Known:
 @pytest.mark.parametrize(
     ("have", "cluster_id", "found", "verdict"),
     [
-        (known(0), "c", journal(0), Verdict.SAME),
-        (known(0), "c", journal(5), Verdict.GAP),
-        (known(5), "c", journal(5), Verdict.SAME),
-        (known(5), "c", journal(7), Verdict.CHANGED),
-        (known(5), "c", journal(68), Verdict.CHANGED),
-        (known(5), "c", journal(69), Verdict.GAP),  # entry 5 is no longer in the journal
-        (known(5), "c", journal(4), Verdict.ROLLED_BACK),
-        (known(5), "c", journal(0), Verdict.ROLLED_BACK),
-        (known(5), "c", journal(5, salt=1000, fork_at=5), Verdict.ROLLED_BACK),
-        (known(5), "c", journal(9, salt=1000, fork_at=4), Verdict.ROLLED_BACK),
-        (known(5), "c", journal(9, salt=1000, fork_at=6), Verdict.CHANGED),
-        (known(5), "d", journal(9), Verdict.FOREIGN),
-        (known(5), "d", None, Verdict.FOREIGN),
-        (known(5), None, journal(9), Verdict.WIPED),
-        (known(5), None, None, Verdict.WIPED),
-        (known(5), "c", None, Verdict.WIPED),
+        (known(0), "c", journal(0), SyncStatus.SAME),
+        (known(0), "c", journal(5), SyncStatus.GAP),
+        (known(5), "c", journal(5), SyncStatus.SAME),
+        (known(5), "c", journal(7), SyncStatus.CHANGED),
+        (known(5), "c", journal(68), SyncStatus.CHANGED),
+        (known(5), "c", journal(69), SyncStatus.GAP),  # entry 5 is no longer in the journal
+        (known(5), "c", journal(4), SyncStatus.ROLLED_BACK),
+        (known(5), "c", journal(0), SyncStatus.ROLLED_BACK),
+        (known(5), "c", journal(5, salt=1000, fork_at=5), SyncStatus.ROLLED_BACK),
+        (known(5), "c", journal(9, salt=1000, fork_at=4), SyncStatus.ROLLED_BACK),
+        (known(5), "c", journal(9, salt=1000, fork_at=6), SyncStatus.CHANGED),
+        (known(5), "d", journal(9), SyncStatus.FOREIGN),
+        (known(5), "d", None, SyncStatus.FOREIGN),
+        (known(5), None, journal(9), SyncStatus.WIPED),
+        (known(5), None, None, SyncStatus.WIPED),
+        (known(5), "c", None, SyncStatus.WIPED),
     ],
 )
 def test_sync_status_for_each_kind_of_registry(
-    have: Known, cluster_id: str | None, found: Journal | None, verdict: Verdict
+    have: Known, cluster_id: str | None, found: Journal | None, verdict: SyncStatus
 ) -> None:
-    judgement = judge(have, cluster_id, found)
-    assert judgement.verdict is verdict
-    assert bool(judgement.why) == verdict.is_lost
+    comparison = compare(have, cluster_id, found)
+    assert comparison.verdict is verdict
+    assert bool(comparison.why) == verdict.is_lost
 
 
 def test_only_paths_changed_since_the_cached_version_are_read() -> None:
-    assert judge(known(5), "c", journal(7)).paths == ("topics/t6", "topics/t7")
+    assert compare(known(5), "c", journal(7)).paths == ("topics/t6", "topics/t7")
     twice = journal(5).extended(stamp(6), ["topics/a"]).extended(stamp(7), ["topics/a"])
-    assert judge(known(5), "c", twice).paths == ("topics/a",)
+    assert compare(known(5), "c", twice).paths == ("topics/a",)
 
 
 @given(st.integers(0, 100), st.integers(0, 100), st.integers(1, 100))
 def test_diverged_registry_is_never_followed_incrementally(
     mine: int, theirs: int, fork_at: int
 ) -> None:
-    judgement = judge(known(mine), "c", journal(theirs, salt=1000, fork_at=fork_at))
-    if judgement.verdict in {Verdict.SAME, Verdict.CHANGED}:
+    comparison = compare(known(mine), "c", journal(theirs, salt=1000, fork_at=fork_at))
+    if comparison.verdict in {SyncStatus.SAME, SyncStatus.CHANGED}:
         assert mine < fork_at or theirs < fork_at
         assert theirs >= mine
 
@@ -162,8 +162,8 @@ def test_missing_topic_without_local_data_is_not_a_rollback() -> None:
 
 
 def test_statuses_that_count_as_lost() -> None:
-    assert {verdict for verdict in Verdict if verdict.is_lost} == {
-        Verdict.WIPED,
-        Verdict.FOREIGN,
-        Verdict.ROLLED_BACK,
+    assert {verdict for verdict in SyncStatus if verdict.is_lost} == {
+        SyncStatus.WIPED,
+        SyncStatus.FOREIGN,
+        SyncStatus.ROLLED_BACK,
     }

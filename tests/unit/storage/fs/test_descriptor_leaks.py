@@ -57,9 +57,9 @@ def test_deleted_file_is_restored_only_after_its_copy_is_flushed(directory: Real
     with contextlib.closing(directory.open("a")) as file:
         Path(directory.path, "a").unlink()
         with mock.patch.object(os, "fsync", side_effect=BROKEN), pytest.raises(LogDirFailed):
-            file.put_back()
+            file.restore_name()
         assert not file.has_name()
-        file.put_back()
+        file.restore_name()
         with mock.patch.object(os, "preadv", side_effect=BlockingIOError):
             assert file.pread_once(3, 0) == b"abc"
 
@@ -83,7 +83,7 @@ def test_rejected_and_short_lived_opens_leak_no_descriptor(directory: RealDirect
         directory.open("pipe")
     with pytest.raises(AccessRefused):
         read_secret_file(f"{directory.path}/pipe", limit_bytes=1)
-    directory.forget_pages()
+    directory.drop_page_cache()
     ReadyFile(f"{directory.path}/ready").announce("a:1")
 
 

@@ -324,7 +324,7 @@ def test_opening_calls_wait_for_a_descriptor_and_log_a_warning(
             relent()
         return True
 
-    monkeypatch.setattr("ringlog.storage.fs.descriptors._TELL_EVERY_PAUSES", 2)
+    monkeypatch.setattr("ringlog.storage.fs.descriptors._WARN_EVERY_PAUSES", 2)
     keep_trying = mock.Mock(side_effect=relent_at_last)
     root = RealDirectory(tmp_path, handle_limit=1, keep_trying=keep_trying)
     root.make_directory("tree")

@@ -9,12 +9,12 @@ import pytest
 
 from ringlog.storage.errors import DirectoryInUse, FileMissing, LogDirFailed
 from ringlog.storage.fs.interface import Directory
-from tests.unit.storage.file_seams import SEAMS
+from tests.unit.storage.file_systems import FILE_SYSTEMS
 
 
-@pytest.fixture(params=SEAMS)
+@pytest.fixture(params=FILE_SYSTEMS)
 def absent(request: pytest.FixtureRequest, tmp_path: Path) -> Directory:
-    return SEAMS[request.param](tmp_path)
+    return FILE_SYSTEMS[request.param](tmp_path)
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.storage.fs.interface import MAX_NAME_BYTES, Directory, DirectoryLock, File, check_name
-from tests.unit.storage.file_seams import SEAMS
+from tests.unit.storage.file_systems import FILE_SYSTEMS
 
 
 @pytest.mark.parametrize("name", ["a", "orders-0", "...", ".hidden", "a b", "é", "x" * 255])
@@ -25,9 +25,9 @@ def test_name_length_is_counted_in_bytes() -> None:
         check_name("é" * 128)
 
 
-@pytest.mark.parametrize("kind", SEAMS)
+@pytest.mark.parametrize("kind", FILE_SYSTEMS)
 def test_each_implementation_has_all_protocol_methods(kind: str, tmp_path: Path) -> None:
-    root = SEAMS[kind](tmp_path)
+    root = FILE_SYSTEMS[kind](tmp_path)
     root.create()
     for protocol, made in (
         (Directory, root),

@@ -296,7 +296,7 @@ def test_reads_go_to_disk_after_dropping_the_page_cache(root: RealDirectory) -> 
     if file.pread_cached(3, 0) is None:
         pytest.skip("this file system does not tell what is in memory")
     for _ in range(100):  # a page may be briefly in use
-        root.forget_pages()
+        root.drop_page_cache()
         blocks = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
         # A non-blocking read still starts the I/O, and a fast disk can finish it in time.
         is_cold = file.pread_cached(3, 0) is None
@@ -433,7 +433,7 @@ def test_deleted_file_is_restored_from_its_descriptor(
     if is_replaced:
         path.write_bytes(b"another")
     assert not file.has_name()
-    file.put_back()
+    file.restore_name()
     assert file.has_name()
     assert path.read_bytes() == reader.pread(4_000_000, 0) == b"x" * 3_000_000
     file.pwrite([b"y"], 0)
@@ -447,11 +447,11 @@ def test_restoring_a_file_that_still_exists_copies_nothing(
 ) -> None:
     file = root.open("a", create=True)
     before = (tmp_path / "data" / "a").stat().st_ino
-    file.put_back()
+    file.restore_name()
     assert (tmp_path / "data" / "a").stat().st_ino == before
     root.unlink("a")
     with pytest.raises(FileMissing):
-        file.put_back()
+        file.restore_name()
     assert root.names() == []
 
 
@@ -476,9 +476,9 @@ def test_restore_writes_nothing_if_a_directory_occupies_the_path(
     path.unlink()
     path.mkdir()
     with pytest.raises(AccessRefused, match=f"{path} is a directory") as refusal:
-        file.put_back()
+        file.restore_name()
     assert "move that directory away, and keep the broker running" in refusal.value.hint
     assert root.names() == ["a"]
     path.rmdir()
-    file.put_back()
+    file.restore_name()
     assert file.has_name()

@@ -8,7 +8,7 @@ import pytest
 from ringlog.storage.errors import StorageError
 from ringlog.storage.integrity.findings import Severity
 from ringlog.storage.integrity.offline_repair import (
-    REPLICATED,
+    REPLICATED_REASON,
     RepairPlan,
     apply_repair,
     plan_repair,
@@ -162,7 +162,7 @@ def test_repair_of_a_replicated_partition_is_refused(lost: str, told_by: str) ->
         disk.damage(f"{NAME}/{names[-1]}", 70, b"\xff")
     plan = plan_of(disk)
     assert plan is not None
-    assert plan.refusal == REPLICATED
+    assert plan.refusal == REPLICATED_REASON
     assert plan.raft_state is None
     with pytest.raises(StorageError, match="cannot be repaired"):
         apply_repair(directory, DurableMarks.open(disk.directory()), plan)
@@ -237,11 +237,11 @@ def test_segment_that_fails_its_seal_is_dropped_with_all_later_ones() -> None:
     name = segment_name(segments[1].base_offset, ".seal")
     directory = disk.directory().subdirectory(NAME)
 
-    place = harness.log._disk.place
-    seal = load_seal(place, segments[1].base_offset)
+    files = harness.log._disk.files
+    seal = load_seal(files, segments[1].base_offset)
     assert seal is not None
     wrong = msgspec.structs.replace(seal, segment_crc=seal.segment_crc ^ 1)
-    directory.open(name).pwrite([encode_seal(wrong, seed=place.seed)], 0)
+    directory.open(name).pwrite([encode_seal(wrong, seed=files.seed)], 0)
     plan = repair(disk)
     assert plan.end.offset == segments[1].base_offset
     _marks, opened = open_on(disk)
@@ -273,12 +273,12 @@ def test_crash_during_repair_never_drops_data_before_its_backup() -> None:
         with pytest.raises(SimulatedCrash):
             repair(image)
         for mode in (KILL, LOSE_ALL, POWER_CUT):
-            again = image.crash(random.Random(call), mode)
-            if plan_of(again) is not None:
-                repair(again)
-            _marks, opened = open_on(again)
+            resume_at = image.crash(random.Random(call), mode)
+            if plan_of(resume_at) is not None:
+                repair(resume_at)
+            _marks, opened = open_on(resume_at)
             assert opened.log.end == plan.end
-            directory = again.directory().subdirectory(NAME)
+            directory = resume_at.directory().subdirectory(NAME)
             copies = [n for n in directory.names() if ".damaged-" in n]
             sizes = [directory.open(name).size_bytes() for name in copies]
             assert sorted(sizes) == sorted(cut.size_bytes for cut in plan.cuts)
@@ -323,6 +323,6 @@ def test_raft_log_backup_is_durable_before_raft_log_is_truncated() -> None:
         image.crash_at(call, after=False)
         with pytest.raises(SimulatedCrash):
             repair(image)
-        again = image.crash(NOWHERE, LOSE_ALL)
-        if again.durable_bytes(f"{NAME}/raft-log") != before:
-            assert again.directory().subdirectory(NAME).exists(cut.copy_name)
+        resume_at = image.crash(NOWHERE, LOSE_ALL)
+        if resume_at.durable_bytes(f"{NAME}/raft-log") != before:
+            assert resume_at.directory().subdirectory(NAME).exists(cut.copy_name)

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from ringlog.storage.errors import DamagedState, FileMissing, UncutLog
-from ringlog.storage.integrity.quarantine import open_without_end, quarantine_partition
+from ringlog.storage.errors import DamagedState, FileMissing, UntruncatableLog
+from ringlog.storage.integrity.quarantine import open_without_tail, quarantine_partition
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import open_partition_log
 from ringlog.storage.segments.segment import segment_name
@@ -96,7 +96,7 @@ def test_interrupted_quarantine_never_leaves_a_shorter_log() -> None:
                 assert state.life >= 1
 
 
-def not_cut(loss: str) -> tuple[Harness, Offset]:
+def failed_truncation(loss: str) -> tuple[Harness, Offset]:
     """Return a log whose truncation hit damage in its second segment, and that segment's base."""
     harness = started()
     for number in range(30):
@@ -119,23 +119,23 @@ def not_cut(loss: str) -> tuple[Harness, Offset]:
         harness.truncate(next(edge for edge in harness.model.edges() if edge.offset > base))
         harness.flush()
 
-    with pytest.raises(UncutLog) as caught:
+    with pytest.raises(UntruncatableLog) as caught:
         cut()
     assert caught.value.first_offset == base
     harness.log.close()
     return harness, base
 
 
-def reopen(harness: Harness, uncut: Offset) -> PartitionLog | None:
+def reopen(harness: Harness, untruncatable: Offset) -> PartitionLog | None:
     where = harness.disk.directory().subdirectory(NAME), harness.marks, IDENTITY
-    return open_without_end(
-        *where, lambda: open_partition_log(*where, CONFIG, now_ms=0).log, None, uncut
+    return open_without_tail(
+        *where, lambda: open_partition_log(*where, CONFIG, now_ms=0).log, None, untruncatable
     )
 
 
 @pytest.mark.parametrize("loss", ["batch", "batch and index", "end", "file"])
 def test_untruncatable_segment_is_removed_and_earlier_ones_are_kept(loss: str) -> None:
-    harness, base = not_cut(loss)
+    harness, base = failed_truncation(loss)
     log = reopen(harness, base)
     assert log is not None
     assert log.end.offset == base
@@ -145,11 +145,11 @@ def test_untruncatable_segment_is_removed_and_earlier_ones_are_kept(loss: str) -
 
 
 def test_interrupted_tail_discard_never_leaves_a_shorter_unrestricted_log() -> None:
-    spare, base = not_cut("batch")
+    spare, base = failed_truncation("batch")
     begin, whole = spare.disk.call_count, spare.log.end
     reopen(spare, base)
     for call in range(begin + 1, spare.disk.call_count + 1):
-        harness, _ = not_cut("batch")
+        harness, _ = failed_truncation("batch")
         harness.disk.crash_at(call, after=False)
         with pytest.raises(SimulatedCrash):
             reopen(harness, base)
@@ -170,7 +170,7 @@ def test_discarded_foreign_tail_does_not_reappear_after_a_power_cut() -> None:
     harness.log.close()
     harness.disk.damage(path, 0, content(written(2), path))
     where = harness.disk.directory().subdirectory(NAME), harness.marks, IDENTITY
-    image = open_without_end(*where, lambda: harness.disk.crash(NOWHERE, LOSE_ALL))
+    image = open_without_tail(*where, lambda: harness.disk.crash(NOWHERE, LOSE_ALL))
     assert image is not None
     _marks, opened = open_on(image)
     assert (opened.log.end.offset, opened.report.cut_bytes) == (base, 0)
@@ -180,4 +180,4 @@ def test_discarding_the_tail_does_not_open_a_log_without_start_state() -> None:
     root = stopped().directory()
     directory = root.subdirectory(NAME)
     directory.unlink("start-state")
-    assert open_without_end(directory, DurableMarks.open(root), IDENTITY, lambda: "opened") is None
+    assert open_without_tail(directory, DurableMarks.open(root), IDENTITY, lambda: "opened") is None

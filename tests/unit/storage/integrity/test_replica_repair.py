@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from ringlog.storage.errors import AccessRefused, DamagedLog, DiskFull, LogDirFailed
-from ringlog.storage.integrity.replica_repair import NEW_SEGMENT_NAME, SegmentMending
+from ringlog.storage.integrity.replica_repair import NEW_SEGMENT_NAME, SegmentRepair
 from ringlog.storage.integrity.scrub import SegmentCheck
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.records.batch import iter_batches
@@ -43,7 +43,7 @@ def content(harness: Harness, path: str = FIRST) -> bytes:
     return data
 
 
-def mending(harness: Harness) -> SegmentMending:
+def start_repair(harness: Harness) -> SegmentRepair:
     """Return a repair of the first segment, starting at any damage that a scrub finds."""
     closed = harness.log.closed_segment(Offset(0))
     assert closed is not None
@@ -52,8 +52,8 @@ def mending(harness: Harness) -> SegmentMending:
         while check.run():
             pass
     except DamagedLog as error:
-        return SegmentMending(closed, error.first_offset, error.position)
-    return SegmentMending(closed, Offset(0), 0)
+        return SegmentRepair(closed, error.first_offset, error.position)
+    return SegmentRepair(closed, Offset(0), 0)
 
 
 def from_other(whole: bytes, offset: Offset) -> bytes:
@@ -65,17 +65,17 @@ def from_other(whole: bytes, offset: Offset) -> bytes:
     )
 
 
-def mend(harness: Harness, whole: bytes) -> SegmentMending:
-    return go_through(mending(harness), whole)
+def run_repair(harness: Harness, whole: bytes) -> SegmentRepair:
+    return go_through(start_repair(harness), whole)
 
 
-def go_through(mended: SegmentMending, whole: bytes) -> SegmentMending:
-    mended.run()
+def go_through(repair: SegmentRepair, whole: bytes) -> SegmentRepair:
+    repair.run()
     for _ in range(100):
-        if mended.wanted is None:
-            return mended
-        mended.run(from_other(whole, mended.wanted))
-        assert mended.has_taken, "the same replica should be asked again"
+        if repair.next_missing is None:
+            return repair
+        repair.run(from_other(whole, repair.next_missing))
+        assert repair.made_progress, "the same replica should be asked again"
     raise AssertionError("the repair never finishes")
 
 
@@ -84,9 +84,9 @@ def test_each_flipped_byte_is_repaired_with_one_batch(harness: Harness) -> None:
     sizes = {header.size_bytes for _at, header in iter_batches(whole)}
     for at in range(len(whole)):
         harness.disk.damage(FIRST, at, bytes([whole[at] ^ 1]))
-        mended = mend(harness, whole)
-        assert mended.is_whole
-        assert mended.mended_bytes in sizes
+        repair = run_repair(harness, whole)
+        assert repair.is_intact
+        assert repair.repaired_bytes in sizes
         assert content(harness) == whole
 
 
@@ -96,16 +96,16 @@ def test_two_damaged_batches_are_repaired_whichever_was_reported(harness: Harnes
     closed = harness.log.closed_segment(Offset(0))
     assert closed is not None
     for at, header in list(iter_batches(whole))[:2]:
-        for place in (first, second):
-            harness.disk.damage(FIRST, place, bytes([whole[place] ^ 1]))
-        mended = SegmentMending(closed, header.base_offset, at)
-        assert go_through(mended, whole).is_whole
+        for files in (first, second):
+            harness.disk.damage(FIRST, files, bytes([whole[files] ^ 1]))
+        repair = SegmentRepair(closed, header.base_offset, at)
+        assert go_through(repair, whole).is_intact
         assert content(harness) == whole
 
 
 def test_intact_segment_is_not_written(harness: Harness) -> None:
-    mended = mend(harness, content(harness))
-    assert (mended.is_whole, mended.mended_bytes) == (True, 0)
+    repair = run_repair(harness, content(harness))
+    assert (repair.is_intact, repair.repaired_bytes) == (True, 0)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_mostly_lost_segment_is_restored(
     whole, seal = content(harness), FIRST.replace(".log", SEAL_SUFFIX)
     sealed = content(harness, seal)
     harness.disk.damage(FIRST, 0, damage(whole))
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
     assert content(harness) == whole
     assert harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
     assert content(harness, seal) == sealed
@@ -144,7 +144,7 @@ def test_foreign_segment_with_different_batch_boundaries_is_repaired(
     file = harness.disk.directory().subdirectory(NAME).open(segment_name(Offset(0)))
     file.pwrite([theirs], 0)
     file.truncate(len(theirs))
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
     assert content(harness) == whole
     assert content(harness, FIRST.replace(".log", SEAL_SUFFIX)) == seal
 
@@ -154,7 +154,7 @@ def test_deleted_segment_file_is_recreated(harness: Harness) -> None:
     harness.disk.directory().subdirectory(NAME).unlink(segment_name(Offset(0)))
     with pytest.raises(DamagedLog, match="cannot be read"):
         harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
     assert content(harness) == whole
 
 
@@ -163,7 +163,7 @@ def test_unreadable_data_is_rewritten(harness: Harness) -> None:
     harness.disk.damage(FIRST, 0, bytes(len(whole)))
     for _ in range(2):
         harness.disk.fail(Call.READ, name=segment_name(Offset(0)))
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
     assert content(harness) == whole
 
 
@@ -181,9 +181,9 @@ def test_unreadable_page_is_rewritten_in_one_write(page: int) -> None:
     harness.disk.lose_page(FIRST, page * PAGE_BYTES)
     if page < 3:
         harness.disk.fail(Call.RENAME)
-    mended = mend(harness, whole)
-    assert mended.is_whole
-    assert 0 < mended.mended_bytes < len(whole)
+    repair = run_repair(harness, whole)
+    assert repair.is_intact
+    assert 0 < repair.repaired_bytes < len(whole)
     assert content(harness) == whole
     assert read_all(harness.log, Offset(0)).startswith(whole)
 
@@ -198,10 +198,10 @@ def test_segment_file_is_replaced_if_writing_in_place_fails(call: Call, *, is_se
     if not is_sealed:
         harness.disk.lose_page(FIRST.replace(".log", SEAL_SUFFIX), 0)
     harness.disk.fail(call, name=FIRST)
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
     assert content(harness) == whole
     assert read_all(harness.log, Offset(0)).startswith(whole)
-    assert not mend(harness, whole).mended_bytes
+    assert not run_repair(harness, whole).repaired_bytes
 
 
 def test_crash_while_replacing_the_file_causes_no_further_loss() -> None:
@@ -211,7 +211,7 @@ def test_crash_while_replacing_the_file_causes_no_further_loss() -> None:
         harness.disk.lose_page(FIRST, 3 * PAGE_BYTES)
         harness.disk.crash_at(harness.disk.call_count + number, after=False)
         try:
-            mend(harness, whole)
+            run_repair(harness, whole)
         except SimulatedCrash:
             for mode in CrashMode:
                 left = harness.disk.crash(random.Random(number), mode)
@@ -229,9 +229,9 @@ def test_full_disk_leaves_no_partial_replacement_file() -> None:
     directory = harness.disk.directory().subdirectory(NAME)
     before = directory.names()
     with pytest.raises(DiskFull):
-        mend(harness, whole)
+        run_repair(harness, whole)
     assert directory.names() == before
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
 
 
 def test_flush_failure_is_raised_if_the_replacement_cannot_be_opened() -> None:
@@ -241,7 +241,7 @@ def test_flush_failure_is_raised_if_the_replacement_cannot_be_opened() -> None:
     harness.disk.fail(Call.SYNC, name=FIRST)
     harness.disk.directory().subdirectory(NAME).make_directory(NEW_SEGMENT_NAME)
     with pytest.raises(LogDirFailed) as failure:
-        mend(harness, whole)
+        run_repair(harness, whole)
     assert not isinstance(failure.value, AccessRefused)
 
 
@@ -258,9 +258,9 @@ def test_replacement_file_is_not_installed_for_a_removed_segment() -> None:
         harness.log.changes += directory.exists(NEW_SEGMENT_NAME)
         return closed.is_stale()
 
-    mending = SegmentMending(closed._replace(is_stale=is_stale), Offset(0), 0)
-    mended = go_through(mending, whole)
-    assert not mended.is_whole
+    mending = SegmentRepair(closed._replace(is_stale=is_stale), Offset(0), 0)
+    repair = go_through(mending, whole)
+    assert not repair.is_intact
     assert directory.names() == before
 
 
@@ -271,7 +271,7 @@ def test_segment_with_a_wrong_seal_is_repaired_and_resealed(harness: Harness) ->
     assert len(sealed) == len(other)
     harness.disk.damage(seal, 0, other)
     harness.disk.damage(FIRST, 70, b"damage")
-    assert mend(harness, whole).is_whole
+    assert run_repair(harness, whole).is_intact
     assert content(harness) == whole
     assert harness.log.read(Offset(0), 1 << 20, end=harness.log.end.offset, from_base=True)
 
@@ -280,13 +280,13 @@ def test_unusable_batches_are_ignored(harness: Harness) -> None:
     whole = content(harness)
     harness.disk.damage(FIRST, 70, b"damage")
     damaged = content(harness)
-    mended = mending(harness)
-    mended.run()
-    wanted = mended.wanted
+    repair = start_repair(harness)
+    repair.run()
+    wanted = repair.next_missing
     assert wanted == 0
     for wrong in (b"", b"x" * 500, damaged, whole[len(whole) // 2 :]):
-        mended.run(wrong)
-        assert (mended.wanted, mended.is_whole) == (wanted, False)
+        repair.run(wrong)
+        assert (repair.next_missing, repair.is_intact) == (wanted, False)
         assert content(harness) == damaged
 
 
@@ -296,33 +296,33 @@ def test_foreign_batches_are_not_written_before_verification(
     whole, other = content(harness), content(written(2))
     harness.disk.damage(FIRST, 70, b"damage")
     damaged = content(harness)
-    mended = mending(harness)
-    mended.run()
-    needs_proof = [mended.needs_proof]
-    mended.run(other)
-    assert [*needs_proof, mended.needs_proof] == [False, True]
+    repair = start_repair(harness)
+    repair.run()
+    needs_proof = [repair.needs_verified_source]
+    repair.run(other)
+    assert [*needs_proof, repair.needs_verified_source] == [False, True]
     assert content(harness) == damaged
-    assert go_through(mended, whole).is_whole
+    assert go_through(repair, whole).is_intact
     assert content(harness) == whole
 
 
 def test_repair_writes_nothing_after_the_log_is_trimmed(harness: Harness) -> None:
     whole = content(harness)
     harness.disk.damage(FIRST, 70, b"damage")
-    mended = mending(harness)
-    mended.run()
+    repair = start_repair(harness)
+    repair.run()
     harness.disk.damage(FIRST, 0, whole)  # so that the dropped segment can be replayed
-    harness.move_log_start(mended.end)
+    harness.move_log_start(repair.end)
     harness.flush()
-    mended.run(whole)
-    assert (mended.wanted, mended.is_whole, mended.mended_bytes) == (None, False, 0)
+    repair.run(whole)
+    assert (repair.next_missing, repair.is_intact, repair.repaired_bytes) == (None, False, 0)
 
 
 def test_restored_file_survives_a_power_cut(harness: Harness) -> None:
     whole, closed = content(harness), harness.log.closed_segment(Offset(0))
     assert closed is not None
-    directory, name = closed.place.directory, segment_name(Offset(0))
-    closed.segment.file(closed.place)
+    directory, name = closed.files.directory, segment_name(Offset(0))
+    closed.segment.file(closed.files)
     directory.unlink(name)
     directory.sync()
 
@@ -332,6 +332,6 @@ def test_restored_file_survives_a_power_cut(harness: Harness) -> None:
         copy.pwrite([whole], 0)
         copy.sync()
 
-    with mock.patch.object(SimulatedFile, "put_back", put_back):
-        closed.segment.put_back(closed.place)
+    with mock.patch.object(SimulatedFile, "restore_name", put_back):
+        closed.segment.restore_name(closed.files)
     assert harness.disk.crash(random.Random(0), CrashMode.LOSE_ALL).durable_bytes(FIRST) == whole

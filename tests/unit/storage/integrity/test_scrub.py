@@ -90,8 +90,8 @@ def test_segment_deleted_during_a_check_is_not_damage(harness: Harness) -> None:
     harness.move_log_start(check.next_offset)
     harness.flush()
     assert check.run() is None
-    again = first(harness)
-    assert again.next_offset > check.next_offset
+    resume_at = first(harness)
+    assert resume_at.next_offset > check.next_offset
 
 
 def test_active_segment_and_blank_log_are_not_scrubbed() -> None:
@@ -114,7 +114,7 @@ def test_without_a_sealed_crc_each_byte_is_read_once(
 ) -> None:
     monkeypatch.setattr("ringlog.storage.integrity.scrub.PIECE_BYTES", piece_bytes)
     segment = next(iter(harness.log._segments))
-    segment.proof = None
+    segment.sealed_bytes = None
     assert sum(size or 0 for size in iter(first(harness).run, 0)) == segment.size_bytes
 
 

@@ -17,19 +17,19 @@ NOWHERE = random.Random(0)
 
 
 def findings(disk: SimulatedDisk) -> list[Finding]:
-    (verdict,) = verify_data_directory(disk.directory())
-    return verdict.findings
+    (report,) = verify_data_directory(disk.directory())
+    return report.findings
 
 
 def test_healthy_partition_reports_counts_and_no_findings() -> None:
-    (verdict,) = verify_data_directory(stopped().directory())
-    assert verdict.findings == []
-    assert not verdict.is_damaged
-    assert (verdict.batch_count, verdict.record_count) == (9, 17)
-    assert verdict.end == Position(verdict.end.offset, 2)
-    assert verdict.end.offset == 17
-    assert verdict.identity is not None
-    assert verdict.identity.topic == "orders"
+    (report,) = verify_data_directory(stopped().directory())
+    assert report.findings == []
+    assert not report.is_damaged
+    assert (report.batch_count, report.record_count) == (9, 17)
+    assert report.end == Position(report.end.offset, 2)
+    assert report.end.offset == 17
+    assert report.identity is not None
+    assert report.identity.topic == "orders"
 
 
 def test_torn_tail_above_the_mark_is_not_damage() -> None:
@@ -70,16 +70,16 @@ def test_a_lost_state_file_is_damage(name: str) -> None:
     disk = stopped()
     directory = disk.directory().subdirectory(NAME)
     directory.open(name).truncate(20)
-    (verdict,) = verify_data_directory(disk.directory())
-    assert verdict.is_damaged
-    assert name in {finding.path for finding in verdict.findings}
+    (report,) = verify_data_directory(disk.directory())
+    assert report.is_damaged
+    assert name in {finding.path for finding in report.findings}
 
 
 def test_a_lost_mark_is_damage() -> None:
     disk = stopped()
-    verdict = verify_partition(disk.directory().subdirectory(NAME), None)
-    assert [finding.text for finding in verdict.findings] == ["has no mark for this partition"]
-    assert verdict.is_damaged
+    report = verify_partition(disk.directory().subdirectory(NAME), None)
+    assert [finding.text for finding in report.findings] == ["has no mark for this partition"]
+    assert report.is_damaged
 
 
 def test_blank_replica_and_interrupted_reset_are_not_damage() -> None:
@@ -93,9 +93,9 @@ def test_blank_replica_and_interrupted_reset_are_not_damage() -> None:
     disk.crash_at(disk.call_count + 8, after=False)
     with pytest.raises(BaseException, match="crash"):
         harness.advance_job()
-    (verdict,) = verify_data_directory(disk.crash(NOWHERE, KILL).directory())
-    assert not verdict.is_damaged
-    assert any("reset" in finding.text for finding in verdict.findings)
+    (report,) = verify_data_directory(disk.crash(NOWHERE, KILL).directory())
+    assert not report.is_damaged
+    assert any("reset" in finding.text for finding in report.findings)
 
 
 def test_lost_flushed_control_entries_are_the_first_finding() -> None:
@@ -122,6 +122,6 @@ def test_interrupted_reset_reports_the_end_that_recovery_will_produce() -> None:
     with pytest.raises(LogDirFailed):
         harness.flush()
     disk = harness.disk.crash(NOWHERE, KILL)
-    (verdict,) = verify_data_directory(disk.directory())
-    assert [finding.path for finding in verdict.findings] == ["start-state"]
-    assert verdict.end == open_on(disk)[1].log.end
+    (report,) = verify_data_directory(disk.directory())
+    assert [finding.path for finding in report.findings] == ["start-state"]
+    assert report.end == open_on(disk)[1].log.end

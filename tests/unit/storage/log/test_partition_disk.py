@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.storage.log.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.segments.index import SparseIndex
-from ringlog.storage.segments.segment import Place, Segment, segment_name, write_whole
+from ringlog.storage.segments.segment import PartitionFiles, Segment, segment_name, write_whole
 from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
 from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.types import Offset, Position
@@ -40,16 +40,16 @@ def make_disk(identity: PartitionIdentity = IDENTITY) -> tuple[RecordingDisk, Pa
     root.create()
     directory = root.subdirectory("p")
     directory.create()
-    place = Place(directory, identity.checksum_seed, 100)
-    disk = PartitionDisk(place, DurableMarks.open(root), identity.mark_key)
-    disk.replace_own(b"")
+    files = PartitionFiles(directory, identity.checksum_seed, 100)
+    disk = PartitionDisk(files, DurableMarks.open(root), identity.mark_key)
+    disk.replace_control(b"")
     recording.taken()
     return recording, disk
 
 
 def make_segment(disk: PartitionDisk, base: int = 0) -> Segment:
     segment = Segment(Offset(base), created_ms=0, index=SparseIndex(Offset(base), 100))
-    segment.create_file(disk.place)
+    segment.create_file(disk.files)
     return segment
 
 
@@ -57,7 +57,7 @@ def test_control_entries_are_flushed_before_the_next_batch_is_written() -> None:
     recording, disk = make_disk()
     segment = make_segment(disk)
     recording.taken()
-    disk.append_own(b"own")
+    disk.append_control(b"own")
     disk.write_batches(segment, 0, [b"batch"])
     disk.write_batches(segment, 5, [b"batch"])
     log = segment_name(Offset(0))
@@ -71,27 +71,27 @@ def test_dirty_files_lists_unflushed_files() -> None:
     _recording, disk = make_disk()
     segment = make_segment(disk)
     disk.write_batches(segment, 0, [b"batch"])
-    disk.append_own(b"own")
+    disk.append_control(b"own")
     assert len(disk.dirty_files()) == 2
     disk.sync_segment(segment)
-    disk.sync_own()
+    disk.sync_control()
     assert disk.dirty_files() == []
-    disk.append_own(b"own")
+    disk.append_control(b"own")
     disk.note_synced()
     assert disk.dirty_files() == []
 
 
 def test_new_raft_log_is_flushed_before_it_replaces_the_old_one() -> None:
     recording, disk = make_disk()
-    disk.replace_own(b"rest")
-    disk.append_own(b"more")
+    disk.replace_control(b"rest")
+    disk.append_control(b"more")
     assert recording.taken() == [
         "CREATE raft-log.new", "TRUNCATE raft-log.new", "WRITE raft-log.new", "SYNC raft-log.new",
         "RENAME raft-log.new", "SYNC_DIRECTORY p", "WRITE raft-log",
     ]  # fmt: skip
-    file = disk.place.directory.open("raft-log")
+    file = disk.files.directory.open("raft-log")
     assert file.pread(100, 0) == b"restmore"
-    disk.truncate_own(4)
+    disk.truncate_control(4)
     assert file.pread(100, 0) == b"rest"
 
 
@@ -99,7 +99,7 @@ def test_segments_are_removed_newest_first_and_after_their_caches() -> None:
     recording, disk = make_disk()
     for base in (0, 5):
         make_segment(disk, base)
-        write_whole(disk.place.directory, segment_name(Offset(base), ".seal"), b"x")
+        write_whole(disk.files.directory, segment_name(Offset(base), ".seal"), b"x")
     recording.taken()
     disk.remove_segments([Offset(0), Offset(5)])
     assert recording.taken() == [

@@ -261,5 +261,5 @@ def test_deep_truncation_above_a_damaged_segment_only_loses_producer_state() -> 
     harness.append(1, 3, 1)
     harness.flush()
     assert _knows_producers(harness)
-    told = replay(harness.model.origin, harness.model.entries)
-    assert harness.log.producers.snapshot() == told
+    stored = replay(harness.model.origin, harness.model.entries)
+    assert harness.log.producers.snapshot() == stored

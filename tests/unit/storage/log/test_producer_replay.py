@@ -31,7 +31,7 @@ def table_at(harness: Harness, offset: int, *, is_past_damage: bool = False) -> 
     log = harness.log
     assert log._disk.start is not None
     return producers_at(
-        Offset(offset), log._disk.place, log._disk.start, log._segments, log.raft_log.epoch_at,
+        Offset(offset), log._disk.files, log._disk.start, log._segments, log.raft_log.epoch_at,
         is_past_damage=is_past_damage,
     )  # fmt: skip
 
@@ -46,7 +46,7 @@ def test_table_is_correct_at_every_batch_boundary() -> None:
     for offset in range(13):
         assert table_at(harness, offset) == expected_at(harness, offset)
     for name in PRODUCER_CACHES:
-        harness.log._disk.place.directory.unlink(name)
+        harness.log._disk.files.directory.unlink(name)
     for offset in range(13):
         assert table_at(harness, offset) == expected_at(harness, offset)
 
@@ -61,13 +61,13 @@ def test_replay_starts_at_the_nearest_snapshot() -> None:
 
 def test_another_partitions_snapshot_is_ignored() -> None:
     harness = filled()
-    place = harness.log._disk.place
+    files = harness.log._disk.files
     for name in (SNAPSHOT_NAME, ROLL_SNAPSHOT_NAME):
-        place.directory.unlink(name)
-    foreign = type(place)(place.directory, place.seed + 1, 100)
+        files.directory.unlink(name)
+    foreign = type(files)(files.directory, files.seed + 1, 100)
     save_producers(foreign, SNAPSHOT_NAME, TableSnapshot(), Position(Offset(11), 1))
     assert table_at(harness, 12) == expected_at(harness, 12)
-    save_producers(place, SNAPSHOT_NAME, TableSnapshot(), Position(Offset(11), 1))
+    save_producers(files, SNAPSHOT_NAME, TableSnapshot(), Position(Offset(11), 1))
     assert table_at(harness, 12) != expected_at(harness, 12)
 
 
@@ -80,7 +80,7 @@ def test_unreadable_snapshot_is_treated_as_missing() -> None:
 def test_skipping_damage_keeps_only_producers_that_wrote_after_it() -> None:
     harness = filled()
     for name in PRODUCER_CACHES:
-        harness.log._disk.place.directory.unlink(name)
+        harness.log._disk.files.directory.unlink(name)
     damaged = next(iter(harness.log._segments))
     harness.disk.damage(f"{NAME}/{segment_name(damaged.base_offset)}", 30, b"\xff")
     with pytest.raises(DamagedLog):

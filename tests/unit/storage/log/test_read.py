@@ -125,15 +125,15 @@ def test_externally_deleted_file_is_an_error() -> None:
 def test_wrong_index_with_a_valid_crc_is_rebuilt() -> None:
     harness = filled()
     harness.restart_cleanly()
-    log, place = harness.log, harness.log._disk.place
+    log, files = harness.log, harness.log._disk.files
     segment = log._segments.containing(Offset(0))
     wrong = SparseIndex(Offset(0), 250)
     for i in range(6):
         wrong.note(Offset(2 * i + 1), 260 * i, -1)
     coverage = Coverage(Offset(0), segment.size_bytes, segment.next_offset, 1, 0, 0)
-    offset_file, time_file = wrong.encode(coverage, seed=place.seed)
-    write_whole(place.directory, segment_name(Offset(0), ".index"), offset_file)
-    write_whole(place.directory, segment_name(Offset(0), ".timeindex"), time_file)
+    offset_file, time_file = wrong.encode(coverage, seed=files.seed)
+    write_whole(files.directory, segment_name(Offset(0), ".index"), offset_file)
+    write_whole(files.directory, segment_name(Offset(0), ".timeindex"), time_file)
     for offset in range(segment.next_offset):
         found = log.read(Offset(offset), 1, end=log.end.offset)
         assert found is not None

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.storage.errors import DamagedLog
-from ringlog.storage.log.truncation import UnwrittenBatches, place_of
+from ringlog.storage.log.truncation import UnwrittenBatches, find_batch_start
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import Offset
 from tests.crash.log_harness import NAME, Harness
@@ -33,8 +33,8 @@ def test_every_batch_boundary_is_found_without_a_full_scan() -> None:
     batches = [entry.data for entry in harness.model.entries if entry.header is not None]
     for i in range(segment.next_offset // 2 + 1):
         size = sum(map(len, batches[:i]))
-        place = place_of(log._disk.place, segment, Offset(2 * i), log.raft_log.epoch_at)
-        assert (place.size_bytes, place.max_before) == (size, 1 if i else -1)
+        files = find_batch_start(log._disk.files, segment, Offset(2 * i), log.raft_log.epoch_at)
+        assert (files.size_bytes, files.max_before) == (size, 1 if i else -1)
 
 
 def test_locating_a_boundary_reports_damage() -> None:
@@ -42,8 +42,8 @@ def test_locating_a_boundary_reports_damage() -> None:
     log = harness.log
     harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", 30, b"\xff")
     with pytest.raises(DamagedLog):
-        place_of(
-            log._disk.place,
+        find_batch_start(
+            log._disk.files,
             log._segments.containing(Offset(0)),
             Offset(2),
             log.raft_log.epoch_at,

@@ -17,9 +17,9 @@ from ringlog.storage.records.compression import (
     CODEC_SNAPPY,
     CODEC_ZSTD,
     RATIO_FREE_BYTES,
-    open_compressed,
-    opened_limit_bytes,
-    shrink,
+    decompress,
+    decompressed_limit_bytes,
+    try_compress,
 )
 
 MIB = 1024 * 1024
@@ -36,18 +36,18 @@ def frame(data: bytes, *, sized: bool = False, linked: bool = False, summed: boo
 def opened(
     data: bytes, codec: int = CODEC_LZ4, max_bytes: int = MIB, max_ratio: int = 100
 ) -> bytes:
-    return open_compressed(codec, data, max_bytes=max_bytes, max_ratio=max_ratio)
+    return decompress(codec, data, max_bytes=max_bytes, max_ratio=max_ratio)
 
 
 def test_compression_round_trips() -> None:
-    packed = shrink(TEXT)
+    packed = try_compress(TEXT)
     assert packed is not None
     assert len(packed) < len(TEXT) // 20
     assert opened(packed) == TEXT
 
 
 def test_frames_have_independent_blocks_and_no_checksum_or_size() -> None:
-    packed = shrink(TEXT)
+    packed = try_compress(TEXT)
     assert packed is not None
     info = lz4.frame.get_frame_info(packed)
     assert (info["block_linked"], info["content_checksum"], info["content_size"]) == (
@@ -58,13 +58,13 @@ def test_frames_have_independent_blocks_and_no_checksum_or_size() -> None:
 
 
 def test_random_data_stays_uncompressed() -> None:
-    assert shrink(random.Random(1).randbytes(5000)) is None
-    assert shrink(b"") is None
+    assert try_compress(random.Random(1).randbytes(5000)) is None
+    assert try_compress(b"") is None
 
 
 def test_data_that_readers_would_reject_as_a_bomb_stays_uncompressed() -> None:
-    assert shrink(bytes(RATIO_FREE_BYTES)) is not None
-    assert shrink(bytes(3 * RATIO_FREE_BYTES)) is None
+    assert try_compress(bytes(RATIO_FREE_BYTES)) is not None
+    assert try_compress(bytes(3 * RATIO_FREE_BYTES)) is None
 
 
 @pytest.mark.parametrize("variant", [{}, {"sized": True}, {"linked": True}, {"summed": True}])
@@ -126,10 +126,10 @@ def test_ratio_limit_applies_above_ratio_free_bytes(
 
 
 def test_smaller_of_size_and_ratio_limit_applies() -> None:
-    assert opened_limit_bytes(10 * MIB, 64 * MIB, 100) == 64 * MIB
-    assert opened_limit_bytes(MIB, 512 * MIB, 100) == 100 * MIB
-    assert opened_limit_bytes(1, 64 * MIB, 100) == RATIO_FREE_BYTES
-    assert opened_limit_bytes(1, MIB, 100) == MIB
+    assert decompressed_limit_bytes(10 * MIB, 64 * MIB, 100) == 64 * MIB
+    assert decompressed_limit_bytes(MIB, 512 * MIB, 100) == 100 * MIB
+    assert decompressed_limit_bytes(1, 64 * MIB, 100) == RATIO_FREE_BYTES
+    assert decompressed_limit_bytes(1, MIB, 100) == MIB
 
 
 @pytest.mark.parametrize(("codec", "pack"), [(CODEC_LZ4, frame), (CODEC_GZIP, gzip.compress)])

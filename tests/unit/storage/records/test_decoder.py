@@ -24,13 +24,13 @@ def read(batch: bytes, from_offset: int = 0, max_headers: int = 10, **fields: in
 
 @pytest.fixture
 def without_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoder, "_alike", lambda *_: None)
-    monkeypatch.setattr(decoder, "_plain", lambda *_: None)
+    monkeypatch.setattr(decoder, "_read_uniform", lambda *_: None)
+    monkeypatch.setattr(decoder, "_read_plain", lambda *_: None)
 
 
 @pytest.fixture
 def plain_path_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoder, "_alike", lambda *_: None)
+    monkeypatch.setattr(decoder, "_read_uniform", lambda *_: None)
     monkeypatch.delattr(decoder, "_read_any")
 
 
@@ -65,7 +65,7 @@ def test_values_of_equal_length_use_a_fast_path(
     monkeypatch: pytest.MonkeyPatch, size: int, count: int
 ) -> None:
     # With 57-byte values, the record length needs a second byte exactly when the offset delta does.
-    monkeypatch.setattr(decoder, "_plain", None)
+    monkeypatch.setattr(decoder, "_read_plain", None)
     values = values_of(size, count)
     assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
 

@@ -4,7 +4,7 @@ from itertools import islice
 
 import pytest
 
-from ringlog.storage.records.decoder import cut, row_bytes
+from ringlog.storage.records.decoder import row_bytes, split_columns
 from ringlog.storage.records.encoder import Header, encode_parts
 
 Row = tuple[bytes | None, bytes | None, tuple[Header, ...]]
@@ -32,7 +32,7 @@ def test_columns_match_the_encoded_records(sizes: tuple[int | None, ...], count:
         rows.append((key, value, tuple(zip("aübb", rest, strict=False))))
     data = section(rows)
     assert row_bytes(data, count) == len(section(rows[:1]))
-    columns = cut(data, count, *rows[0])
+    columns = split_columns(data, count, *rows[0])
     assert columns is not None
     assert list(islice(zip(*columns, strict=False), count)) == rows
 
@@ -42,11 +42,11 @@ def test_every_framing_byte_is_validated() -> None:
     data = section([row] * 70)
     for place, byte in enumerate(data):
         changed = data[:place] + bytes([byte ^ 2]) + data[place + 1 :]
-        assert (cut(changed, 70, *row) is not None) == (byte == CONTENT), place
-    assert cut(data + b"\0", 70, *row) is None
+        assert (split_columns(changed, 70, *row) is not None) == (byte == CONTENT), place
+    assert split_columns(data + b"\0", 70, *row) is None
 
 
 @pytest.mark.parametrize(("name", "headers", "count"), [("n" * 300, 1, 32), ("", 100, 400)])
 def test_large_grids_are_not_built(name: str, headers: int, count: int) -> None:
     row: Row = (None, b"v", ((name, b"x"),) * headers)
-    assert cut(section([row] * count), count, *row) is None
+    assert split_columns(section([row] * count), count, *row) is None

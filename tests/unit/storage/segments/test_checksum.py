@@ -54,24 +54,24 @@ def test_crc_depends_on_bytes_and_seed_and_uses_bounded_reads() -> None:
 def test_truncated_file_does_not_match() -> None:
     file = made(DATA[:-1])
     assert crc_of(file, len(DATA), SEED) == crc32c(DATA[:-1], SEED)
-    assert not expected().holds(file, SEED)
+    assert not expected().matches(file, SEED)
 
 
 def test_only_bytes_within_the_expected_size_are_checked() -> None:
-    assert expected(1000).holds(made(), SEED)
+    assert expected(1000).matches(made(), SEED)
     flipped = DATA[:999] + b"\xff" + DATA[1000:]
-    assert not expected(1000).holds(made(flipped), SEED)
-    assert not expected(1000).holds(made(), SEED + 1)
+    assert not expected(1000).matches(made(flipped), SEED)
+    assert not expected(1000).matches(made(), SEED + 1)
 
 
 def test_match_is_cached_but_mismatch_is_not() -> None:
     want = expected()
     bad = made(b"!" + DATA[1:])
-    assert not want.holds(bad, SEED)
+    assert not want.matches(bad, SEED)
     file = Counted()
-    assert want.holds(file, SEED)
+    assert want.matches(file, SEED)
     file.sizes.clear()
-    assert want.holds(file, SEED)
+    assert want.matches(file, SEED)
     assert file.sizes == []
 
 
@@ -80,7 +80,7 @@ def test_two_workers_read_the_file_once() -> None:
     file.gate.clear()
     found: list[bool] = []
     workers = [
-        threading.Thread(target=lambda: found.append(want.holds(file, SEED))) for _i in range(2)
+        threading.Thread(target=lambda: found.append(want.matches(file, SEED))) for _i in range(2)
     ]
     for worker in workers:
         worker.start()

@@ -42,20 +42,20 @@ def test_empty_index_returns_the_segment_start() -> None:
     index = SparseIndex(Offset(100), 100)
     assert index.before_offset(Offset(170)) == (100, 0, -1)
     assert index.at_timestamp(5) == (100, 0)
-    assert index.position_behind(Offset(100)) is None
-    assert index.edge_within(0, 50) is None
+    assert index.position_at_or_after(Offset(100)) is None
+    assert index.boundary_near(0, 50) is None
 
 
 def test_boundaries_for_ending_a_read() -> None:
     index = filled()
-    assert index.position_behind(Offset(101)) == 100
-    assert index.position_behind(Offset(120)) == 100
-    assert index.position_behind(Offset(181)) is None
-    assert index.edge_within(0, 350) == 300
-    assert index.edge_within(100, 150) == 200  # no entry in range, so use the next one
-    assert index.edge_within(400, 500) is None
-    assert index.offset_behind(100) == 140
-    assert index.offset_behind(400) is None
+    assert index.position_at_or_after(Offset(101)) == 100
+    assert index.position_at_or_after(Offset(120)) == 100
+    assert index.position_at_or_after(Offset(181)) is None
+    assert index.boundary_near(0, 350) == 300
+    assert index.boundary_near(100, 150) == 200  # no entry in range, so use the next one
+    assert index.boundary_near(400, 500) is None
+    assert index.offset_after(100) == 140
+    assert index.offset_after(400) is None
 
 
 def test_prefix_behaves_as_if_later_entries_never_existed() -> None:

@@ -7,7 +7,7 @@ from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.segment import (
-    Place,
+    PartitionFiles,
     Segment,
     load_index,
     load_seal,
@@ -22,10 +22,10 @@ from ringlog.storage.segments.segment import (
 from ringlog.storage.types import LeaderEpoch, Offset
 
 
-def make_place() -> Place:
+def make_place() -> PartitionFiles:
     directory = MemoryDirectory()
     directory.create()
-    return Place(directory, 55, 100)
+    return PartitionFiles(directory, 55, 100)
 
 
 def batch(offset: int, time_ms: int = 5) -> bytes:
@@ -36,14 +36,14 @@ def epoch_at(_offset: Offset) -> LeaderEpoch:
     return LeaderEpoch(3)
 
 
-def written(place: Place, count: int = 4) -> Segment:
+def written(files: PartitionFiles, count: int = 4) -> Segment:
     """Return a closed segment of two-record batches that starts at offset 10."""
     segment = Segment(Offset(10), created_ms=1, index=SparseIndex(Offset(10), 100))
-    segment.create_file(place)
+    segment.create_file(files)
     for i in range(count):
         data = batch(10 + 2 * i, time_ms=i)
         position = segment.note(read_header(data), Offset(10 + 2 * i))
-        segment.file(place).pwrite([data], position)
+        segment.file(files).pwrite([data], position)
         segment.note_written([data], position)
     segment.rolled_ms = 99
     return segment
@@ -74,32 +74,32 @@ def test_appends_update_size_end_offset_and_max_timestamp() -> None:
 
 
 def test_index_is_saved_loaded_and_rebuilt_on_mismatch() -> None:
-    place = make_place()
-    segment = written(place)
-    save_index(place, segment)
-    entries = list(segment.index(place, epoch_at).entries())
+    files = make_place()
+    segment = written(files)
+    save_index(files, segment)
+    entries = list(segment.index(files, epoch_at).entries())
     segment.replace_index(None)
-    assert load_index(place, segment) is not None
+    assert load_index(files, segment) is not None
     segment.next_offset = Offset(20)
-    assert load_index(place, segment) is None
+    assert load_index(files, segment) is None
     segment.next_offset = Offset(18)
-    place.directory.unlink(segment_name(Offset(10), ".timeindex"))
-    assert load_index(place, segment) is None
-    assert list(segment.index(place, epoch_at).entries()) == entries
+    files.directory.unlink(segment_name(Offset(10), ".timeindex"))
+    assert load_index(files, segment) is None
+    assert list(segment.index(files, epoch_at).entries()) == entries
 
 
 def test_sealed_crc_matches_the_file() -> None:
-    place = make_place()
-    segment = written(place)
-    save_seal(place, segment)
-    seal = load_seal(place, Offset(10))
+    files = make_place()
+    segment = written(files)
+    save_seal(files, segment)
+    seal = load_seal(files, Offset(10))
     assert seal is not None
     segment.written_crc = None
-    assert seal.segment_crc == whole_crc(place, segment)
-    segment.file(place).pwrite([b"!"], 70)
+    assert seal.segment_crc == whole_crc(files, segment)
+    segment.file(files).pwrite([b"!"], 70)
     segment.written_crc = None
-    assert seal.segment_crc != whole_crc(place, segment)
-    assert load_seal(place, Offset(11)) is None
+    assert seal.segment_crc != whole_crc(files, segment)
+    assert load_seal(files, Offset(11)) is None
 
 
 def test_running_crc_is_invalidated_by_a_gap() -> None:
@@ -109,25 +109,25 @@ def test_running_crc_is_invalidated_by_a_gap() -> None:
 
 
 def test_shortened_segment_is_active_and_the_original_is_unchanged() -> None:
-    place = make_place()
-    segment = written(place)
+    files = make_place()
+    segment = written(files)
     size = len(batch(10))
-    short = segment.shortened(size, Offset(12), 0, segment.index(place, epoch_at).prefix(size))
+    short = segment.shortened(size, Offset(12), 0, segment.index(files, epoch_at).prefix(size))
     assert not short.is_sealed
     assert (short.size_bytes, short.next_offset, short.max_timestamp) == (size, 12, 0)
     assert (segment.size_bytes, segment.next_offset) == (4 * size, 18)
 
 
 def test_creating_a_segment_empties_a_leftover_file() -> None:
-    place = make_place()
-    write_whole(place.directory, segment_name(Offset(10)), b"leftover")
+    files = make_place()
+    write_whole(files.directory, segment_name(Offset(10)), b"leftover")
     segment = Segment(Offset(10), created_ms=1, index=SparseIndex(Offset(10), 100))
-    assert segment.create_file(place).size_bytes() == 0
+    assert segment.create_file(files).size_bytes() == 0
 
 
 def test_write_whole_replaces_the_file_and_read_whole_reads_it() -> None:
-    place = make_place()
-    write_whole(place.directory, "cache", b"12345")
-    write_whole(place.directory, "cache", b"67")
-    assert read_whole(place.directory, "cache") == b"67"
-    assert read_whole(place.directory, "none") is None
+    files = make_place()
+    write_whole(files.directory, "cache", b"12345")
+    write_whole(files.directory, "cache", b"67")
+    assert read_whole(files.directory, "cache") == b"67"
+    assert read_whole(files.directory, "none") is None

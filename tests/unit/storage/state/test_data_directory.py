@@ -24,23 +24,23 @@ from ringlog.storage.state.data_directory import (
     DataDirectory,
     DirectoryIdentity,
     RegistryKind,
-    check_asked,
+    check_identity,
     open_data_directory,
     peek_identity,
 )
 from ringlog.storage.types import BrokerId
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
-from tests.unit.storage.file_seams import SEAMS
+from tests.unit.storage.file_systems import FILE_SYSTEMS
 
 ONE = BrokerId(1)
 ZOOKEEPER = RegistryKind.ZOOKEEPER
 STANDALONE = RegistryKind.STANDALONE
 
 
-@pytest.fixture(params=SEAMS)
+@pytest.fixture(params=FILE_SYSTEMS)
 def absent(request: pytest.FixtureRequest, tmp_path: Path) -> Directory:
-    return SEAMS[request.param](tmp_path)
+    return FILE_SYSTEMS[request.param](tmp_path)
 
 
 def put(directory: Directory, name: str, data: bytes) -> None:
@@ -233,7 +233,7 @@ def refused(directory: Directory, registry: RegistryKind, *, adopt: bool = False
     """Return the rejection, checking that opening and `check_identity` agree and change nothing."""
     before = contents(directory)
     with pytest.raises(WrongDirectory) as early:
-        check_asked(
+        check_identity(
             directory,
             peek_identity(directory),
             cluster_id="c",
@@ -303,7 +303,7 @@ def test_new_directory_is_not_created_without_a_cluster_id(absent: Directory) ->
     assert "ZooKeeper" in caught.value.hint
     assert contents(absent) is None
     # The early check passes, because the cluster id can still be fetched.
-    check_asked(absent, None, cluster_id=None, broker_id=ONE, registry=ZOOKEEPER, adopt=False)
+    check_identity(absent, None, cluster_id=None, broker_id=ONE, registry=ZOOKEEPER, adopt=False)
 
 
 def test_standalone_directory_does_not_join_a_cluster_without_adopt(
@@ -347,7 +347,7 @@ def test_opening_for_adoption_changes_nothing(absent: Directory) -> None:
 def test_joining_a_cluster_keeps_the_directory_uuid(absent: Directory) -> None:
     first = alone(absent)
     directory_id = first.identity.directory_id
-    first.become("c", ONE)
+    first.join_cluster("c", ONE)
     expected = DirectoryIdentity("c", ONE, directory_id, ZOOKEEPER)
     assert first.identity == peek_identity(absent) == expected
     first.close()
@@ -355,7 +355,7 @@ def test_joining_a_cluster_keeps_the_directory_uuid(absent: Directory) -> None:
     again = clustered(absent)
     assert again.identity == expected
     with pytest.raises(AssertionError):
-        again.become("d", ONE)
+        again.join_cluster("d", ONE)
 
 
 def test_standalone_directory_uses_format_1(absent: Directory) -> None:
@@ -367,7 +367,7 @@ def test_standalone_directory_uses_format_1(absent: Directory) -> None:
 
 def test_version_without_cluster_support_rejects_a_cluster_directory(absent: Directory) -> None:
     opened = alone(absent)
-    opened.become("c", ONE)
+    opened.join_cluster("c", ONE)
     opened.close()
     put_damaged = absent.open("broker.json")
     put_damaged.pwrite([b"X"], 20)
@@ -415,7 +415,7 @@ def test_interrupted_join_leaves_the_old_or_the_new_identity() -> None:
     reference = SimulatedDisk()
     before = alone(reference.directory())
     calls = reference.call_count
-    before.become("c", ONE)
+    before.join_cluster("c", ONE)
     total = reference.call_count - calls
     old = DirectoryIdentity("a", BrokerId(0), before.identity.directory_id)
     new = before.identity
@@ -426,7 +426,7 @@ def test_interrupted_join_leaves_the_old_or_the_new_identity() -> None:
             opened = alone(disk.directory())
             disk.crash_at(disk.call_count + number, after=after)
             with pytest.raises(SimulatedCrash):
-                opened.become("c", ONE)
+                opened.join_cluster("c", ONE)
             for mode in CrashMode:
                 for seed in range(10):
                     directory = disk.image(random.Random(seed), mode).directory()
@@ -435,7 +435,7 @@ def test_interrupted_join_leaves_the_old_or_the_new_identity() -> None:
                     seen.add(found)
                     repeated = clustered(directory, adopt=True)
                     if repeated.identity == old:
-                        repeated.become("c", ONE)
+                        repeated.join_cluster("c", ONE)
                     repeated.close()
                     assert clustered(directory).identity == new
     assert seen == {old, new}
@@ -452,7 +452,7 @@ def test_disk_failure_during_join_leaves_the_directory_standalone(
     opened = alone(disk.directory())
     disk.fail(call, name="broker.json.tmp", code=code)
     with pytest.raises(kind):
-        opened.become("c", ONE)
+        opened.join_cluster("c", ONE)
     assert opened.identity.registry is STANDALONE
     opened.close()
     alone(disk.image(random.Random(1), CrashMode.LOSE_ALL).directory()).close()

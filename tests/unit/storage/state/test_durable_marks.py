@@ -169,7 +169,7 @@ def test_one_unreadable_page_loses_no_mark(disk: SimulatedDisk, page: int) -> No
         marks.put(one, mark(number))
     marks.forget(keys[7])
     disk.lose_page(DURABLE_MARKS_NAME, 4096 * page)
-    DurableMarks.open(disk.directory(), mend=False)
+    DurableMarks.open(disk.directory(), repair=False)
     again = opened(disk)
     again.put(KEY, mark(3))
     for number, one in enumerate(keys):

@@ -6,14 +6,14 @@ import pytest
 
 from ringlog.storage.fs.memory import MemoryDirectory
 from ringlog.storage.state.durable_marks import DurableMarks, MarkKey
-from ringlog.storage.state.offset_ceiling import LEAST_AHEAD, MOST_AHEAD, OffsetCeiling
+from ringlog.storage.state.offset_ceiling import MAX_RESERVE, MIN_RESERVE, OffsetCeiling
 from ringlog.storage.types import Offset
 
 KEY = MarkKey(UUID(int=1), 0)
 
 
 @pytest.mark.parametrize(
-    ("used", "ahead"), [(1, LEAST_AHEAD), (5_000, 5_000), (3 * MOST_AHEAD, MOST_AHEAD)]
+    ("used", "ahead"), [(1, MIN_RESERVE), (5_000, 5_000), (3 * MAX_RESERVE, MAX_RESERVE)]
 )
 def test_reserve_depends_on_offsets_used_since_the_restart(used: int, ahead: int) -> None:
     root = MemoryDirectory()

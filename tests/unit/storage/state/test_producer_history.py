@@ -55,7 +55,7 @@ def test_truncation_matches_a_replay_or_requires_a_rebuild(span: int) -> None:
                     _ = history.table
                 later = (header(2, step), offset)
                 history.note(*later)
-                history.bring_back(replayed(batches), offset)
+                history.finish_rebuild(replayed(batches), offset)
                 batches.append(later)
         assert history.snapshot() == replayed(batches)
     assert (deep > 0) == (span < 1000)
@@ -86,9 +86,9 @@ def test_obsolete_rebuild_result_is_ignored() -> None:
     history = ProducerHistory(ProducerTable(), Offset(50))
     assert not history.truncate(Offset(40))
     assert not history.truncate(Offset(30))
-    history.bring_back(replayed([(header(1, 0), Offset(39))]), Offset(40))
+    history.finish_rebuild(replayed([(header(1, 0), Offset(39))]), Offset(40))
     assert history.snapshot() is None
-    history.bring_back(replayed([(header(1, 0), Offset(29))]), Offset(30))
+    history.finish_rebuild(replayed([(header(1, 0), Offset(29))]), Offset(30))
     assert history.snapshot() == replayed([(header(1, 0), Offset(29))])
 
 
@@ -98,7 +98,7 @@ def test_truncation_above_a_pending_rebuild_keeps_waiting_for_it() -> None:
     history.note(header(1, 0), Offset(40))
     history.note(header(1, 1), Offset(41))
     assert not history.truncate(Offset(41))
-    history.bring_back(TableSnapshot(), Offset(40))
+    history.finish_rebuild(TableSnapshot(), Offset(40))
     assert history.snapshot() == replayed([(header(1, 0), Offset(40))])
 
 

@@ -7,14 +7,20 @@ import pytest
 from crc32c import crc32c
 
 from ringlog.storage.errors import WrongDirectory
-from ringlog.storage.state.raft_log import EntryKind, OwnEntry, RaftLog, encode_entry, scan_entries
+from ringlog.storage.state.raft_log import (
+    ControlEntry,
+    EntryKind,
+    RaftLog,
+    encode_entry,
+    scan_entries,
+)
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 
 
 def own(
     n: int, offset: int, term: int, kind: EntryKind = EntryKind.TERM_OPENING, body: bytes = b""
-) -> OwnEntry:
-    return OwnEntry(n, Offset(offset), LeaderEpoch(term), kind, body)
+) -> ControlEntry:
+    return ControlEntry(n, Offset(offset), LeaderEpoch(term), kind, body)
 
 
 def position(offset: int, number: int) -> Position:
@@ -30,7 +36,7 @@ ENTRIES = [
 ]
 
 
-def file_of(entries: list[OwnEntry]) -> bytes:
+def file_of(entries: list[ControlEntry]) -> bytes:
     return b"".join(map(encode_entry, entries))
 
 
@@ -57,7 +63,7 @@ def test_scan_stops_at_an_unexpected_first_number() -> None:
 @pytest.mark.parametrize(
     "breaking", [own(6, 30, 4), own(4, 30, 4), own(5, 24, 4), own(5, 25, 3)], ids=str
 )
-def test_a_scan_stops_at_a_break_in_number_offset_or_term(breaking: OwnEntry) -> None:
+def test_a_scan_stops_at_a_break_in_number_offset_or_term(breaking: ControlEntry) -> None:
     good = file_of(ENTRIES)
     assert scan_entries(good + encode_entry(breaking), first_n=0) == (ENTRIES, len(good))
 
@@ -111,24 +117,24 @@ def test_contains_accepts_only_positions_in_the_log() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     end = position(30, 5)
     for held in ((0, 0), (0, 2), (10, 2), (10, 3), (10, 4), (24, 4), (25, 5), (30, 5)):
-        assert log.holds(position(*held), end), held
+        assert log.contains(position(*held), end), held
     for absent in ((0, 3), (5, 0), (5, 1), (9, 3), (10, 1), (11, 2), (25, 3), (26, 4), (30, 6),
                    (31, 5), (12, 9)):  # fmt: skip
-        assert not log.holds(position(*absent), end), absent
+        assert not log.contains(position(*absent), end), absent
 
 
 def test_contains_rejects_positions_below_the_base() -> None:
     log = RaftLog(position(10, 2), LeaderEpoch(1), ENTRIES[2:])
-    assert log.holds(position(10, 2), position(30, 5))
+    assert log.contains(position(10, 2), position(30, 5))
     for absent in ((9, 2), (10, 1), (20, 0), (0, 0)):
-        assert not log.holds(position(*absent), position(30, 5)), absent
+        assert not log.contains(position(*absent), position(30, 5)), absent
 
 
 def test_truncate_removes_entries_from_a_number_on() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     log.truncate(3)
     assert list(log.entries) == ENTRIES[:3]
-    assert (log.end_own, log.last_term, log.epoch_at(Offset(99))) == (3, 1, 1)
+    assert (log.control_count, log.last_term, log.epoch_at(Offset(99))) == (3, 1, 1)
     log.append(own(3, 12, 7))
     assert log.epoch_at(Offset(12)) == 7
 
@@ -136,7 +142,7 @@ def test_truncate_removes_entries_from_a_number_on() -> None:
 def test_a_trim_keeps_the_entries_at_its_offset() -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     log.trim(log.lowest_at(Offset(10)))
-    assert (log.base, log.end_own) == (position(10, 2), 5)
+    assert (log.base, log.control_count) == (position(10, 2), 5)
     assert list(log.entries) == ENTRIES[2:]
     assert log.term_before(log.base) == 1
     log.trim(log.lowest_at(Offset(40)))
@@ -163,7 +169,7 @@ def test_last_of_returns_the_last_entry_of_a_kind() -> None:
 
 
 @pytest.mark.parametrize("entry", [own(6, 30, 4), own(5, 24, 4), own(5, 25, 3)], ids=str)
-def test_out_of_order_entry_fails_an_assertion(entry: OwnEntry) -> None:
+def test_out_of_order_entry_fails_an_assertion(entry: ControlEntry) -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     with pytest.raises(AssertionError, match="out of order"):
         log.append(entry)
@@ -202,10 +208,10 @@ def test_concurrent_reader_sees_a_consistent_history(
 ) -> None:
     log = RaftLog(LOG_BEGIN, LeaderEpoch(0), ENTRIES)
     before = log.epoch_at(Offset(offset))
-    asked = Interrupted(offset)
-    asked.changes = [lambda: change(log)]
-    answer = log.epoch_at(Offset(asked))
-    assert not asked.changes
+    expected = Interrupted(offset)
+    expected.changes = [lambda: change(log)]
+    answer = log.epoch_at(Offset(expected))
+    assert not expected.changes
     assert answer in {before, log.epoch_at(Offset(offset))}
 
 

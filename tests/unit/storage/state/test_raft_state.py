@@ -11,7 +11,7 @@ from ringlog.storage.state.raft_state import (
     RaftState,
     load_raft_state,
     save_raft_state,
-    without_log,
+    state_after_discard,
 )
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 from ringlog.tools.simulator.disk.crash_images import CrashMode
@@ -40,16 +40,18 @@ def test_saved_state_survives_a_power_cut(disk: SimulatedDisk) -> None:
 
 def test_repeated_discards_keep_the_highest_or_unknown_end() -> None:
     end, later = Position(Offset(7), 1), Position(Offset(9), 1)
-    once = without_log(RaftState(term=LeaderEpoch(3)), later)
+    once = state_after_discard(RaftState(term=LeaderEpoch(3)), later)
     assert (once.life, once.no_vote_up_to, once.given_up_end) == (1, 3, later)
-    assert without_log(once, end).given_up_end == later, "the earlier log's acks still count"
-    unknown = without_log(once)
+    assert state_after_discard(once, end).given_up_end == later, (
+        "the earlier log's acks still count"
+    )
+    unknown = state_after_discard(once)
     assert unknown.given_up_end is None
-    assert without_log(unknown, end).given_up_end is None, "an unknown end stays unknown"
+    assert state_after_discard(unknown, end).given_up_end is None, "an unknown end stays unknown"
 
 
 def test_end_of_a_discarded_log_is_saved(disk: SimulatedDisk) -> None:
-    state = without_log(RaftState(term=STATE.term), Position(Offset(7), 1))
+    state = state_after_discard(RaftState(term=STATE.term), Position(Offset(7), 1))
     save_raft_state(disk.directory(), state)
     assert load_raft_state(disk.directory()) == state
 

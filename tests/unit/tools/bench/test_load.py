@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import RinglogError
-from ringlog.tools.bench.load import due, send_at
+from ringlog.tools.bench.load import schedule, send_at
 from ringlog.tools.bench.produce import send_all
 
 
@@ -17,7 +17,7 @@ from ringlog.tools.bench.produce import send_all
     [(100, 0.5, [1] * 50), (1000, 0.05, [1] * 50), (2500, 0.008, [2, 3, 3, 2] * 2)],
 )
 def test_sends_are_scheduled_evenly(rate: int, length_s: float, counts: list[int]) -> None:
-    found = list(due(rate, length_s))
+    found = list(schedule(rate, length_s))
     assert [count for _, count in found] == counts
     steps = [later - earlier for (earlier, _), (later, _) in pairwise(found)]
     assert steps == pytest.approx([length_s / len(counts)] * (len(counts) - 1))

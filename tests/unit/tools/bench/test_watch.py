@@ -11,7 +11,7 @@ from ringlog.tools.bench import baseline_process, watch
 from ringlog.tools.cli.exits import one_line
 from ringlog.tools.launch.errors import ProcessFailed
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ PATIENCE_S = 60
 def test_process_exit_replaces_the_secondary_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, told: str
 ) -> None:
-    monkeypatch.setattr(watch, "SOON_S", PATIENCE_S)
+    monkeypatch.setattr(watch, "GRACE_S", TIMEOUT_S)
     log = tmp_path / "log"
     with (
         log.open("wb") as out,
@@ -40,12 +40,12 @@ def test_process_exit_replaces_the_secondary_error(
 def test_abort_handler_runs_when_a_block_hangs_on_a_dead_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watch, "SOON_S", 0)
+    monkeypatch.setattr(watch, "GRACE_S", 0)
     told: queue.Queue[ProcessFailed] = queue.Queue()
     with (
-        watch.given_up_by(told.put),
+        watch.abort_handler(told.put),
         pytest.raises(ProcessFailed, match="server 1 of the raw loop"),
         baseline_process.serving(os.chdir, ("/nowhere",)),
     ):
-        failure = told.get(timeout=PATIENCE_S)
+        failure = told.get(timeout=TIMEOUT_S)
     assert failure.hint.startswith("last log line: FileNotFoundError")

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from ringlog.client.errors import RinglogError
 from ringlog.tools.bench import watch, workdir
-from ringlog.tools.bench.watch import given_up_by
+from ringlog.tools.bench.watch import abort_handler
 from ringlog.tools.cli.bench import command
 from ringlog.tools.cli.exits import one_line
 from ringlog.tools.launch.errors import ProcessFailed
@@ -19,7 +19,7 @@ from ringlog.tools.launch.errors import ProcessFailed
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    usage = SimpleNamespace(free=workdir.KEPT_BYTES + 1000)
+    usage = SimpleNamespace(free=workdir.RESERVED_BYTES + 1000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     return usage
 
@@ -28,9 +28,9 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 def test_every_benchmark_checks_free_space_before_writing(
     name: str, disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(workdir, "temporary_folder")
+    monkeypatch.delattr(workdir, "temporary_directory")
     if name in {"idle", "latency"}:  # these write almost nothing
-        disk.free = workdir.KEPT_BYTES - 1
+        disk.free = workdir.RESERVED_BYTES - 1
     error = CliRunner().invoke(command.commands[name], ["--data-dir", str(tmp_path)]).exception
     assert isinstance(error, RinglogError)
     assert f"{tmp_path} has 541 MB free, and the run needs at least" in error.cause
@@ -41,7 +41,7 @@ def test_run_is_aborted_when_the_disk_fills_up(disk: SimpleNamespace, tmp_path: 
     given_up = threading.Event()
 
     def run() -> None:
-        with given_up_by(lambda _: given_up.set()), workdir.folder_with_room(tmp_path, 1000):
+        with abort_handler(lambda _: given_up.set()), workdir.working_directory(tmp_path, 1000):
             disk.free -= 1001
             given_up.wait(10)
             raise AssertionError("secondary error")
@@ -56,11 +56,11 @@ def test_run_is_aborted_when_the_disk_fills_up(disk: SimpleNamespace, tmp_path: 
 def test_enospc_between_checks_is_reported_as_a_full_disk(
     disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert workdir.LOOK_S < watch.SOON_S
-    monkeypatch.setattr(watch, "SOON_S", 30)  # long enough for a busy machine
+    assert workdir.CHECK_INTERVAL_S < watch.GRACE_S
+    monkeypatch.setattr(watch, "GRACE_S", 30)  # long enough for a busy machine
 
     def run() -> None:
-        with workdir.folder_with_room(tmp_path):
+        with workdir.working_directory(tmp_path):
             disk.free = 0
             raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -63,7 +63,7 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> Asked:
                 )  # fmt: skip
             case "load":
                 sides = ("ringlog", "raw loop")
-                shares = dict.fromkeys(load.SHARES, RATIO)
+                shares = dict.fromkeys(load.PERCENTILES, RATIO)
                 return [load.LoadFigures(side, 100, 99.5, shares) for side in sides]
             case "batches":
                 return {size: compared("batches", **values) for size in (1, 64)}

@@ -42,10 +42,10 @@ def record(
     )
 
 
-class Log:
+class FakeConsumer:
     """A fake `Consumer` with in-memory partitions."""
 
-    made: ClassVar[list["Log"]] = []
+    made: ClassVar[list["FakeConsumer"]] = []
     partitions: ClassVar[dict[int, list[Record]]] = {}
     late: ClassVar[list[Record]] = []
     """Records that are appended after the end offsets have been requested."""
@@ -59,7 +59,7 @@ class Log:
         self.at: dict[TopicPartition, int] = {}
         self.paused: set[TopicPartition] = set()
         self.polls = 0
-        Log.made.append(self)
+        FakeConsumer.made.append(self)
 
     def __enter__(self) -> Self:
         return self
@@ -102,7 +102,7 @@ class Log:
         return found
 
 
-class Described:
+class FakeAdmin:
     """A fake `Admin` that reports the end offsets of the fake consumer's partitions."""
 
     def __init__(self, *_servers: object, **_settings: object) -> None:
@@ -115,31 +115,36 @@ class Described:
         pass
 
     def describe_topic(self, name: str) -> TopicInfo:
-        rows = [_row(number, len(rows)) for number, rows in Log.partitions.items()]
-        for late in Log.late:
-            Log.partitions[late.partition].append(late)
+        rows = [_row(number, len(rows)) for number, rows in FakeConsumer.partitions.items()]
+        for late in FakeConsumer.late:
+            FakeConsumer.partitions[late.partition].append(late)
         return TopicInfo(name, b"", "online", 1, {}, (), tuple(rows))
 
 
 def _row(number: int, end: int) -> PartitionInfo:
-    if number in Log.leaderless:
+    if number in FakeConsumer.leaderless:
         error = LeaderNotAvailable(f"nobody leads partition t-{number}")
         return PartitionInfo(number, -1, 1, (3,), -1, -1, -1, 0, error)
     return PartitionInfo(number, 1, 1, (1,), 0, end, end, 0)
 
 
 @pytest.fixture
-def log(monkeypatch: pytest.MonkeyPatch) -> type[Log]:
-    monkeypatch.setattr(consume, "Consumer", Log)
-    monkeypatch.setattr(consume, "Admin", Described)
-    monkeypatch.setattr(leaders, "ELECTION_S", 0.0)
-    Log.made, Log.late, Log.error, Log.leaderless = [], [], None, set()
-    Log.partitions = {
+def log(monkeypatch: pytest.MonkeyPatch) -> type[FakeConsumer]:
+    monkeypatch.setattr(consume, "Consumer", FakeConsumer)
+    monkeypatch.setattr(consume, "Admin", FakeAdmin)
+    monkeypatch.setattr(leaders, "ELECTION_WAIT_S", 0.0)
+    FakeConsumer.made, FakeConsumer.late, FakeConsumer.error, FakeConsumer.leaderless = (
+        [],
+        [],
+        None,
+        set(),
+    )
+    FakeConsumer.partitions = {
         0: [record(i, b"a%d" % i) for i in range(5)],
         1: [],
         2: [record(i, b"c%d" % i, 2) for i in range(3)],
     }
-    return Log
+    return FakeConsumer
 
 
 class Captured:
@@ -164,10 +169,10 @@ ALL = ("consume", "t", "--from-beginning", "--until-end")
 
 
 def test_waits_for_a_leader_election(
-    log: type[Log], output: Captured, monkeypatch: pytest.MonkeyPatch
+    log: type[FakeConsumer], output: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log.leaderless = {0, 2}
-    monkeypatch.setattr(leaders, "ELECTION_S", 60.0)
+    monkeypatch.setattr(leaders, "ELECTION_WAIT_S", 60.0)
     monkeypatch.setattr(time, "sleep", lambda _seconds: log.leaderless.pop())
     assert main(ALL) == Exit.DONE
     assert len(output.written.splitlines()) == 8
@@ -176,12 +181,12 @@ def test_waits_for_a_leader_election(
 
 @pytest.mark.parametrize("typed", [ALL, ALL[:-1]])
 def test_output_is_flushed_before_each_poll(
-    log: type[Log], monkeypatch: pytest.MonkeyPatch, typed: tuple[str, ...]
+    log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch, typed: tuple[str, ...]
 ) -> None:
     left, poll = io.BytesIO(), log.poll
     lines_at_polls = []
 
-    def counting(self: Log, timeout: float, _most: int) -> list[Record]:
+    def counting(self: FakeConsumer, timeout: float, _most: int) -> list[Record]:
         lines_at_polls.append(left.getvalue().count(b"\n"))
         return poll(self, timeout, 1)
 
@@ -191,14 +196,16 @@ def test_output_is_flushed_before_each_poll(
     assert lines_at_polls == [0, 1, 2]
 
 
-def test_until_end_uses_the_end_offsets_from_the_start(log: type[Log], output: Captured) -> None:
+def test_until_end_uses_the_end_offsets_from_the_start(
+    log: type[FakeConsumer], output: Captured
+) -> None:
     log.late = [record(5, b"late"), record(0, b"late", 1), record(3, b"late", 2)]
     assert main(ALL) == Exit.DONE
     assert output.written == b"a0\na1\na2\na3\na4\nc0\nc1\nc2\n"
 
 
 def test_leaderless_partition_is_reported_after_the_others_are_read(
-    log: type[Log], output: Captured
+    log: type[FakeConsumer], output: Captured
 ) -> None:
     log.leaderless = {0}
     assert main(ALL) == Exit.FAILED
@@ -206,7 +213,7 @@ def test_leaderless_partition_is_reported_after_the_others_are_read(
 
 
 def test_finished_partition_is_paused(
-    log: type[Log], output: Captured, monkeypatch: pytest.MonkeyPatch
+    log: type[FakeConsumer], output: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consume, "POLL_RECORDS", 1)
     log.late = [record(5 + i, b"late") for i in range(50)]
@@ -217,7 +224,7 @@ def test_finished_partition_is_paused(
 
 
 def test_until_end_without_from_beginning_prints_a_hint(
-    log: type[Log], monkeypatch: pytest.MonkeyPatch
+    log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
     monkeypatch.setattr("ringlog.tools.cli.consume.say", said.append)
@@ -227,7 +234,7 @@ def test_until_end_without_from_beginning_prints_a_hint(
     assert "add --from-beginning" in said[0]
 
 
-def test_exits_immediately_with_nothing_to_read(log: type[Log], output: Captured) -> None:
+def test_exits_immediately_with_nothing_to_read(log: type[FakeConsumer], output: Captured) -> None:
     log.partitions = {0: [], 1: []}
     assert main(ALL) == Exit.DONE
     assert main(("consume", "t", "--until-end")) == Exit.DONE
@@ -237,49 +244,55 @@ def test_exits_immediately_with_nothing_to_read(log: type[Log], output: Captured
 
 @pytest.mark.parametrize(("most", "count"), [(1, 1), (5, 5), (8, 8), (100, 8)])
 def test_max_records_with_until_end(
-    log: type[Log], output: Captured, most: int, count: int
+    log: type[FakeConsumer], output: Captured, most: int, count: int
 ) -> None:
     assert main((*ALL, "--max-records", str(most))) == Exit.DONE
     assert output.written.count(b"\n") == count
 
 
-def test_max_records_and_ctrl_c_without_until_end(log: type[Log], output: Captured) -> None:
+def test_max_records_and_ctrl_c_without_until_end(
+    log: type[FakeConsumer], output: Captured
+) -> None:
     assert main(("consume", "t", "--from-beginning", "--max-records", "7")) == Exit.DONE
     assert output.written.count(b"\n") == 7
     assert main(("consume", "t", "--from-beginning")) == Exit.INTERRUPTED
     assert output.written.count(b"\n") == 7 + 8
 
 
-def test_exits_when_the_pipe_is_closed(log: type[Log], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exits_when_the_pipe_is_closed(
+    log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse_unread() -> None:
         if log.made[-1].polls == 1:
             raise BrokenPipeError
 
-    monkeypatch.setattr(consume, "refuse_unread", refuse_unread)
+    monkeypatch.setattr(consume, "check_stdout_reader", refuse_unread)
     assert main(("consume", "t", "--from-beginning")) == Exit.DONE
 
 
-def test_starts_at_the_end_by_default(log: type[Log], output: Captured) -> None:
+def test_starts_at_the_end_by_default(log: type[FakeConsumer], output: Captured) -> None:
     assert main(("consume", "t")) == Exit.INTERRUPTED
     assert main(("consume", "t", "--partition", "2", "--offset", "1", "--until-end")) == Exit.DONE
     assert main((*ALL, "--partition", "0")) == Exit.DONE
     assert output.written == b"c1\nc2\na0\na1\na2\na3\na4\n"
 
 
-def test_records_read_before_an_error_are_written(log: type[Log], output: Captured) -> None:
+def test_records_read_before_an_error_are_written(
+    log: type[FakeConsumer], output: Captured
+) -> None:
     log.error = PartitionDamaged("t-0 is damaged", hint="verify it")
     assert main(("consume", "t", "--from-beginning")) == Exit.DAMAGED
     assert output.written.count(b"\n") == 8
 
 
-def test_key_and_delimiter_options(log: type[Log], output: Captured) -> None:
+def test_key_and_delimiter_options(log: type[FakeConsumer], output: Captured) -> None:
     log.partitions = {0: [record(0, b"v\n", key=b"k"), record(1, None), record(2, b"", key=b"")]}
     assert main((*ALL, "--delimiter", r"\0", "--print-key", "--key-separator", "=")) == Exit.DONE
     assert output.written == b"k=v\n\0=\0=\0"
 
 
 def test_bytes_are_escaped_only_on_a_terminal(
-    log: type[Log], monkeypatch: pytest.MonkeyPatch
+    log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log.partitions = {0: [record(0, b"\x1b[2J\xff\n", key=b"\x07")]}
     for terminal, expected in (
@@ -292,7 +305,7 @@ def test_bytes_are_escaped_only_on_a_terminal(
         assert stream.raw_bytes.getvalue() == expected
 
 
-def test_json_prints_one_object_per_line(log: type[Log], output: Captured) -> None:
+def test_json_prints_one_object_per_line(log: type[FakeConsumer], output: Captured) -> None:
     log.partitions = {0: [record(0, b"\xff", key=b"k"), record(1, b"a\nb")]}
     assert main((*ALL, "--format", "json")) == Exit.DONE
     first, second = map(json.loads, output.written.splitlines())
@@ -318,14 +331,14 @@ def test_json_prints_one_object_per_line(log: type[Log], output: Captured) -> No
     ],
 )
 def test_invalid_arguments_are_usage_errors(
-    log: type[Log], options: tuple[str, ...], text: str, capsys: pytest.CaptureFixture[str]
+    log: type[FakeConsumer], options: tuple[str, ...], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(("consume", "t", *options)) == Exit.USAGE
     assert text in capsys.readouterr().err
     assert log.made == []
 
 
-class Held:
+class HealthOnlyConsumer:
     """A fake consumer that only reports its health."""
 
     def __init__(self, state: str) -> None:
@@ -336,16 +349,19 @@ class Held:
 
 
 def test_stall_reason_comes_from_consumer_health_and_idling_is_not_a_stall() -> None:
-    steps = consume._Steps(lambda found: found.value or b"")
+    steps = consume._CountingFormatter(lambda found: found.value or b"")
     assert steps.write(record(0, b"a")) == b"a"
-    assert consume._waits_at(cast("Consumer", Held("waiting")), steps) == 1
-    assert consume._waits_at(cast("Consumer", Held("stuck")), steps) == 1
-    assert consume._waits_at(cast("Consumer", Held("ok")), steps) is None
-    assert consume._why(cast("Consumer", Held("waiting"))) == "t-0: nobody leads; start a broker"
+    assert consume._progress_token(cast("Consumer", HealthOnlyConsumer("waiting")), steps) == 1
+    assert consume._progress_token(cast("Consumer", HealthOnlyConsumer("stuck")), steps) == 1
+    assert consume._progress_token(cast("Consumer", HealthOnlyConsumer("ok")), steps) is None
+    assert (
+        consume._stall_reason(cast("Consumer", HealthOnlyConsumer("waiting")))
+        == "t-0: nobody leads; start a broker"
+    )
 
 
 def test_offset_out_of_range_gets_a_command_line_hint(
-    log: type[Log], capsys: pytest.CaptureFixture[str]
+    log: type[FakeConsumer], capsys: pytest.CaptureFixture[str]
 ) -> None:
     log.error = OffsetOutOfRange("offset 9 of t-1 is outside [0, 0]", hint="seek")
     code = main(["consume", "t", "--partition", "1", "--offset", "0"])
@@ -354,7 +370,7 @@ def test_offset_out_of_range_gets_a_command_line_hint(
 
 
 def test_offset_out_of_range_from_position_gets_the_same_hint(
-    log: type[Log], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def position(*_: object) -> int:
         raise OffsetOutOfRange("outside", hint="seek")

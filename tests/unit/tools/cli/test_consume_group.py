@@ -12,7 +12,7 @@ import pytest
 
 from ringlog.client import Record
 from ringlog.client.errors import LeaderNotAvailable, RinglogError, UnknownGroup
-from ringlog.client.group.poll_timeout import Listing
+from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
@@ -99,7 +99,7 @@ class Admin:
 def world(monkeypatch: pytest.MonkeyPatch) -> type[World]:
     monkeypatch.setattr(consume_group, "Admin", Admin)
     monkeypatch.setattr(consume_group, "Consumer", Consumer)
-    monkeypatch.setattr(leaders, "ELECTION_S", 0.0)
+    monkeypatch.setattr(leaders, "ELECTION_WAIT_S", 0.0)
     World.log = [
         Record(topic="t", partition=0, offset=n, timestamp=7, key=None, value=b"%d" % n, headers=())
         for n in range(3)
@@ -121,7 +121,9 @@ def test_until_end_waits_for_the_whole_group(
 def test_pending_retries_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     row = GroupProgress("t", 0, "m", 1, 0, 4, 2, 1, 0, 0, 0, "", "", "")
     monkeypatch.setattr(consume_group, "_progress", lambda *_: [row])
-    assert consume_group._unsettled(Mock(), "g", "t", {0: 4}).endswith("pending retries: 1")
+    assert consume_group._describe_uncommitted(Mock(), "g", "t", {0: 4}).endswith(
+        "pending retries: 1"
+    )
 
 
 def test_polls_no_more_than_max_records(
@@ -156,7 +158,7 @@ def test_exits_when_the_pipe_is_closed_even_if_idle(
         if len(world.acked) == 3:
             raise BrokenPipeError
 
-    monkeypatch.setattr(consume_group, "refuse_unread", refuse_unread)
+    monkeypatch.setattr(consume_group, "check_stdout_reader", refuse_unread)
     assert main(["consume", "t", "--group", "g"]) == Exit.DONE
     assert world.acked == [0, 1, 2]
 
@@ -179,7 +181,7 @@ def test_unknown_end_offset_fails_before_reading(world: type[World]) -> None:
 
 def test_waits_for_a_leader_election(world: type[World], monkeypatch: pytest.MonkeyPatch) -> None:
     world.error, world.elsewhere = LeaderNotAvailable("its leader does not answer"), [9]
-    monkeypatch.setattr(leaders, "ELECTION_S", 60.0)
+    monkeypatch.setattr(leaders, "ELECTION_WAIT_S", 60.0)
     monkeypatch.setattr(time, "sleep", lambda _seconds: setattr(world, "error", None))
     assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.DONE
     assert world.acked == [0, 1, 2]
@@ -205,14 +207,14 @@ class Slow(Consumer):
     def poll(self, timeout: float, max_records: int) -> list[Record]:
         del timeout
         assert not self.lines, "expected only one poll"
-        self.client.core.held.listing = Listing(self.world.now_ms)
+        self.client.core.in_flight.poll_batch = PollBatch(self.world.now_ms)
         return self.client.take(max_records)
 
     def ack(self, record: Record) -> bool:
-        return self.client.core.held.ack(record)
+        return self.client.core.in_flight.ack(record)
 
     def extend(self, record: Record, time_ms: int) -> bool:
-        return self.client.core.held.extend(record, self.world.now_ms, time_ms)
+        return self.client.core.in_flight.extend(record, self.world.now_ms, time_ms)
 
     def copy(self, count: int) -> None:
         """Write the polled records, four per chunk."""

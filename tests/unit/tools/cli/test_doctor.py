@@ -10,7 +10,7 @@ from ringlog import __version__
 from ringlog.client.cluster_info import BrokerInfo, TopicTrouble
 from ringlog.client.errors import NoBrokerReachable
 from ringlog.tools.cli import doctor, main
-from ringlog.tools.cli.doctor_checks import Asked
+from ringlog.tools.cli.doctor_checks import BrokerProbe
 from ringlog.tools.cli.exits import Exit
 from tests.unit.tools.cli.test_doctor_checks import HEALTHY, VIEW
 
@@ -24,7 +24,7 @@ class Cluster:
         self.dialled: list[str] = []
         self.view = VIEW
 
-    def ask(self, address: str) -> tuple[Asked, Sequence[BrokerInfo]]:
+    def ask(self, address: str) -> tuple[BrokerProbe, Sequence[BrokerInfo]]:
         self.dialled.append(address)
         if address not in self.brokers:
             raise NoBrokerReachable("nobody", reasons=((address, "connection refused"),))
@@ -32,13 +32,13 @@ class Cluster:
         changes = {"broker_version": __version__, **changes}
         answer = msgspec.structs.replace(HEALTHY, broker_id=number, **changes)
         now_ms = HEALTHY.now_ms
-        return Asked(address, answer, now_ms, now_ms, self.view), self.advertised
+        return BrokerProbe(address, answer, now_ms, now_ms, self.view), self.advertised
 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     made = Cluster()
-    monkeypatch.setattr(doctor, "_ask", made.ask)
+    monkeypatch.setattr(doctor, "_query_broker", made.ask)
     return made
 
 

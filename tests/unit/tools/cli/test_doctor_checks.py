@@ -9,7 +9,7 @@ from ringlog.client.protocol.replicas import DamageMet
 from ringlog.tools.cli.doctor_checks import (
     FEW_OPEN_FILES,
     MAX_SKEW_MS,
-    Asked,
+    BrokerProbe,
     Check,
     Level,
     address_checks,
@@ -67,9 +67,9 @@ VIEW = ClusterStatus(
 )
 
 
-def asked(**changes: object) -> Asked:
+def asked(**changes: object) -> BrokerProbe:
     answer = msgspec.structs.replace(HEALTHY, **changes)
-    return Asked("h:1", answer, NOW_MS - 10, NOW_MS + 10, VIEW)
+    return BrokerProbe("h:1", answer, NOW_MS - 10, NOW_MS + 10, VIEW)
 
 
 def seen(*changes: dict[str, object], **of_broker: object) -> list[Check]:
@@ -163,25 +163,27 @@ def test_offline_broker_is_reported_once() -> None:
         {"brokers": (ONE, TWO, away)},
         {"broker_id": 2, "brokers": (ONE, TWO, away)},
     ]
-    told = Check("h3:1", "broker", Level.WRONG, "broker 3 is down and holds 4 replicas; start it")
-    assert seen(*views) == [told]
+    reported = Check(
+        "h3:1", "broker", Level.WRONG, "broker 3 is down and holds 4 replicas; start it"
+    )
+    assert seen(*views) == [reported]
     views[1]["brokers"] = (ONE, TWO, THREE)  # the second broker can still reach broker 3
     assert seen(*views) == []
 
 
 def test_missing_connection_names_both_brokers() -> None:
     unlinked = msgspec.structs.replace(TWO, connected=False)
-    (told,) = seen({"brokers": (ONE, unlinked, THREE)})
-    assert (told.where, told.what, told.level) == ("h2:2", "link", Level.WRONG)
-    assert told.text.startswith("broker 1 has no connection to registered broker 2; either")
+    (reported,) = seen({"brokers": (ONE, unlinked, THREE)})
+    assert (reported.where, reported.what, reported.level) == ("h2:2", "link", Level.WRONG)
+    assert reported.text.startswith("broker 1 has no connection to registered broker 2; either")
 
 
 def test_leaderless_partitions_are_deduplicated_and_truncated() -> None:
     rows = tuple(TopicTrouble("t", number, "nobody leads") for number in range(23))
-    told = seen({"troubles": rows}, {"broker_id": 2, "troubles": rows})
-    assert told[0] == Check("t-0", "topics", Level.WRONG, "nobody leads")
-    assert [row.where for row in told] == [*(f"t-{number}" for number in range(20)), ""]
-    assert told[-1].text == "and 3 more; ringlog cluster status shows them"
+    reported = seen({"troubles": rows}, {"broker_id": 2, "troubles": rows})
+    assert reported[0] == Check("t-0", "topics", Level.WRONG, "nobody leads")
+    assert [row.where for row in reported] == [*(f"t-{number}" for number in range(20)), ""]
+    assert reported[-1].text == "and 3 more; ringlog cluster status shows them"
     (row,) = seen({"troubles": (TopicTrouble("t", -1, "is deleting"),)})
     assert row.where == "t"
 
@@ -192,8 +194,8 @@ def test_each_warning_becomes_one_note() -> None:
         {"warnings": warnings},
         {"broker_id": 2, "warnings": warnings},
     ]
-    told = seen(*views, warnings=["t: flush.policy=os"])
-    assert told == [Check("", "cluster", Level.NOTE, warnings[0])]
+    reported = seen(*views, warnings=["t: flush.policy=os"])
+    assert reported == [Check("", "cluster", Level.NOTE, warnings[0])]
 
 
 @pytest.mark.parametrize(

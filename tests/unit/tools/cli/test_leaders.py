@@ -8,7 +8,7 @@ import pytest
 from ringlog.client import Admin
 from ringlog.client.errors import LeaderNotAvailable, PartitionDamaged, RinglogError
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli.leaders import ELECTION_S, topic_with_leaders, why_no_end
+from ringlog.tools.cli.leaders import ELECTION_WAIT_S, end_offset_error, topic_with_leaders
 
 SILENT = LeaderNotAvailable("its leader does not answer", hint="look at it")
 
@@ -25,7 +25,7 @@ class Slow:
         self.now_s = 0.0
 
     def describe_topic(self, name: str) -> TopicInfo:
-        self.now_s += ELECTION_S + 1
+        self.now_s += ELECTION_WAIT_S + 1
         return TopicInfo(name, b"", "online", 1, {}, (), (row(self.errors.pop(0)),))
 
 
@@ -43,7 +43,7 @@ def test_retriable_error_is_retried_even_after_a_slow_first_request(
 
 
 def test_error_names_its_partition() -> None:
-    assert why_no_end("t", row(None)) is None
-    error = why_no_end("t", row(SILENT))
+    assert end_offset_error("t", row(None)) is None
+    error = end_offset_error("t", row(SILENT))
     assert isinstance(error, LeaderNotAvailable)
     assert str(error) == "cannot get the end offset of t-3: its leader does not answer (look at it)"

@@ -13,16 +13,16 @@ import pytest
 from ringlog.registry.model import Moving, RegistryState
 from ringlog.registry.standalone import FORMAT
 from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
-from ringlog.registry.zookeeper.local_cache import KeptRegistry
+from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.storage.errors import DirectoryInUse, WrongDirectory
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.state_file import read_state, write_state
-from ringlog.storage.integrity.findings import PartitionVerdict, Severity
+from ringlog.storage.integrity.findings import PartitionReport, Severity
 from ringlog.storage.state.data_directory import IDENTITY_NAME
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.tools.cli import log as log_command
 from ringlog.tools.cli import log_check
-from tests.faults.test_d09_damaged_side_files import IDENTITY, STATE
+from tests.faults.test_damaged_side_files import IDENTITY, STATE
 from tests.unit.tools.data_dir_on_disk import contents, join_cluster, registry, stopped
 
 
@@ -43,23 +43,23 @@ def test_intact_directory_has_no_findings(data_dir: Path) -> None:
 
 
 def test_lock_is_exclusive_and_the_error_names_its_holder(data_dir: Path) -> None:
-    with log_check.claimed(data_dir):
+    with log_check.locked_data_directory(data_dir):
         with pytest.raises(DirectoryInUse, match=f"process {os.getpid()} ") as caught:
-            log_check.claimed(data_dir).__enter__()
+            log_check.locked_data_directory(data_dir).__enter__()
         assert "stop that process first" in caught.value.hint
-    with log_check.claimed(data_dir):
+    with log_check.locked_data_directory(data_dir):
         pass
 
 
 def test_unrelated_directory_is_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "notes").write_text("mine")
     with pytest.raises(WrongDirectory, match="is not a data directory"):
-        log_check.claimed(tmp_path).__enter__()
+        log_check.locked_data_directory(tmp_path).__enter__()
     assert [path.name for path in tmp_path.iterdir()] == ["notes"]
     with pytest.raises(FileNotFoundError):
-        log_check.claimed(tmp_path / "nowhere").__enter__()
+        log_check.locked_data_directory(tmp_path / "nowhere").__enter__()
     with pytest.raises(WrongDirectory):
-        log_check.claimed(tmp_path / "notes").__enter__()
+        log_check.locked_data_directory(tmp_path / "notes").__enter__()
 
 
 @pytest.mark.parametrize("name", ["broker.json", "durable-marks", "registry.json"])
@@ -136,7 +136,7 @@ def test_partition_being_moved_here_counts_as_listed(data_dir: Path) -> None:
     join_cluster(data_dir, (1, 2))
     assert root_findings(data_dir) == [(Severity.HARMLESS, "orders-0")]
     root = RealDirectory(data_dir)
-    kept = read_state(root, "cluster.json", KeptRegistry, format=KEPT_FORMAT)
+    kept = read_state(root, "cluster.json", CachedRegistry, format=KEPT_FORMAT)
     topic = kept.state.topics["orders"]
     row = msgspec.structs.replace(topic.partitions[0], moving=Moving((2, 7), 1))
     topic = msgspec.structs.replace(topic, partitions=(row,))
@@ -177,7 +177,7 @@ def test_directory_in_place_of_a_file_affects_only_its_partition(data_dir: Path,
     path.mkdir()
     root = RealDirectory(data_dir)
     with contextlib.closing(DurableMarks.open(root)) as marks:
-        verdict = log_check.verdict_of(root, "orders-0", marks)
+        verdict = log_check.check_partition(root, "orders-0", marks)
     assert verdict.is_damaged
     assert "move that directory away" in verdict.findings[0].text
 
@@ -188,7 +188,7 @@ def test_only_directories_with_an_identity_file_are_partitions(data_dir: Path) -
 
 
 def test_durable_mark_finding_has_the_right_path(data_dir: Path) -> None:
-    verdict = PartitionVerdict(str(data_dir / "orders-0"), [])
+    verdict = PartitionReport(str(data_dir / "orders-0"), [])
     verdict.add(Severity.DAMAGE, "../durable-marks", "holds no mark of this partition")
     place = log_command._place_of(verdict, verdict.findings[0])
     assert place == f"{data_dir}/durable-marks: holds no mark of this partition"
@@ -199,7 +199,7 @@ def test_planning_does_not_create_the_marks_file(data_dir: Path) -> None:
     before = contents(data_dir)
     root = RealDirectory(data_dir)
     assert log_check.open_marks(root) is None
-    plan = log_check.plan_of(root, log_check.verdict_of(root, "orders-0", None), None)
+    plan = log_check.plan_of(root, log_check.check_partition(root, "orders-0", None), None)
     assert plan is not None
     assert plan.refusal == ""
     assert contents(data_dir) == before
@@ -252,11 +252,11 @@ def test_repair_is_refused_if_the_registry_lists_other_replicas(
     root = RealDirectory(data_dir)
     (data_dir / "orders-0" / "raft-state").unlink()
     marks = log_check.open_marks(root)
-    verdict = log_check.verdict_of(root, "orders-0", marks, 2)
+    verdict = log_check.check_partition(root, "orders-0", marks, 2)
     plan = log_check.plan_of(root, verdict, marks)
     assert plan is not None
     assert plan.refusal
-    alone = log_check.plan_of(root, log_check.verdict_of(root, "orders-0", marks), marks)
+    alone = log_check.plan_of(root, log_check.check_partition(root, "orders-0", marks), marks)
     assert alone is not None
     assert alone.refusal == ""
 
@@ -267,7 +267,7 @@ def test_advice_matches_how_the_broker_handles_the_damage(data_dir: Path, name: 
     root, path = RealDirectory(data_dir), data_dir / "orders-0" / name
     path.write_bytes(bytes(path.stat().st_size))
     marks = log_check.open_marks(root)
-    verdict = log_check.verdict_of(root, "orders-0", marks, 3)
+    verdict = log_check.check_partition(root, "orders-0", marks, 3)
     stays_out = name in IDENTITY
     assert ("start the broker" in log_check.next_step(verdict)) is not stays_out
     assert ("move its data directory away" in log_check.next_step(verdict)) is stays_out
@@ -285,7 +285,7 @@ def test_permission_error_has_its_own_advice(data_dir: Path) -> None:
     path = data_dir / "orders-0" / "raft-log"
     path.unlink()
     path.mkdir()
-    verdict = log_check.verdict_of(RealDirectory(data_dir), "orders-0", None, 3)
+    verdict = log_check.check_partition(RealDirectory(data_dir), "orders-0", None, 3)
     assert "move that directory away, then start the broker again" in verdict.findings[0].text
     assert log_check.next_step(verdict) == ""
 

@@ -26,28 +26,28 @@ def test_closed_pipe_is_detected_without_writing(
     reader, writer = os.pipe()
     monkeypatch.setattr(output, "STDOUT", writer)
     try:
-        output.refuse_unread()
+        output.check_stdout_reader()
         os.close(reader)
         with pytest.raises(BrokenPipeError):
-            output.refuse_unread()
+            output.check_stdout_reader()
     finally:
         os.close(writer)
 
 
 @pytest.mark.parametrize("text", ["plain", "grüße €", "tab inside", ""])
 def test_printable_text_is_unchanged(text: str) -> None:
-    assert output.visible(text) == text
+    assert output.escape_text(text) == text
 
 
 def test_control_and_bidi_characters_are_escaped() -> None:
-    assert output.visible(EVIL) == r"a\x1b[31mred\x07\r\x9b1m\u202eb"
-    assert output.visible("a\nb\tc") == r"a\nb\tc"
+    assert output.escape_text(EVIL) == r"a\x1b[31mred\x07\r\x9b1m\u202eb"
+    assert output.escape_text("a\nb\tc") == r"a\nb\tc"
 
 
 def test_escaped_record_bytes_keep_tabs_and_valid_utf8() -> None:
-    assert output.visible_bytes("ü\t1".encode()) == "ü\t1".encode()
-    assert output.visible_bytes(b"\xff\x1b[2J\n") == rb"\xff\x1b[2J\n"
-    assert output.visible_bytes(EVIL.encode()).isascii()
+    assert output.escape_bytes("ü\t1".encode()) == "ü\t1".encode()
+    assert output.escape_bytes(b"\xff\x1b[2J\n") == rb"\xff\x1b[2J\n"
+    assert output.escape_bytes(EVIL.encode()).isascii()
 
 
 def test_messages_tables_and_titles_are_escaped(
@@ -96,11 +96,11 @@ def test_info_messages_are_shown_only_on_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = logging.getLogger("steps.of.a.test")
-    output.show_steps("steps.of")
+    output.show_info_messages("steps.of")
     log.info("to nobody")
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
-    output.show_steps("steps.of")
+    output.show_info_messages("steps.of")
     log.info("run %d", 1)
     assert terminal.getvalue() == "ringlog: run 1\n"
     assert capsys.readouterr().err == ""

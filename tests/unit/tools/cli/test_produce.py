@@ -20,7 +20,7 @@ from ringlog.client.errors import (
 from ringlog.client.health import Health
 from ringlog.tools.cli import main, produce
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.produce import Ledger
+from ringlog.tools.cli.produce import DeliveryTracker
 
 Send = Callable[..., tuple[int, str]]
 """(content, *options) -> (exit code, standard error)."""
@@ -34,55 +34,63 @@ class Outcome:
 
     def __init__(self, error: RinglogError | None = None, *, ended: bool = True) -> None:
         self.error = error
-        self.ended = ended
+        self.on_complete = ended
         self.waited = False
 
     def done(self) -> bool:
-        return self.ended
+        return self.on_complete
 
     def exception(self) -> RinglogError | None:
-        self.waited = self.waited or not self.ended
+        self.waited = self.waited or not self.on_complete
         return self.error
 
 
-def ledger_of(*outcomes: Outcome) -> Ledger:
-    ledger = Ledger()
+def tracker_of(*outcomes: Outcome) -> DeliveryTracker:
+    tracker = DeliveryTracker()
     for outcome in outcomes:
-        ledger.add(cast("Delivery", outcome))
-    return ledger
+        tracker.add(cast("Delivery", outcome))
+    return tracker
 
 
 def test_add_counts_completed_deliveries_without_waiting() -> None:
     outcomes = [Outcome(), Outcome(), Outcome(ended=False), Outcome()]
-    ledger = ledger_of(*outcomes)
-    assert (ledger.sent, ledger.stored) == (4, 2)
+    tracker = tracker_of(*outcomes)
+    assert (tracker.sent, tracker.stored) == (4, 2)
     assert not any(outcome.waited for outcome in outcomes)
-    ledger.finish()
-    assert ledger.stored == 4
-    assert ledger.failed is None
+    tracker.finish()
+    assert tracker.stored == 4
+    assert tracker.failed is None
 
 
 def test_oldest_pending_delivery_is_the_progress_token() -> None:
-    assert Ledger().waits_for() is None
+    assert DeliveryTracker().oldest_pending() is None
     second = Outcome(ended=False)
-    ledger = ledger_of(Outcome(), second, Outcome(ended=False))
-    assert ledger.waits_for() is cast("Delivery", second)
-    second.ended = True
-    assert ledger.waits_for() is None, "a completed delivery is not pending, even if uncounted"
+    tracker = tracker_of(Outcome(), second, Outcome(ended=False))
+    assert tracker.oldest_pending() is cast("Delivery", second)
+    second.on_complete = True
+    assert tracker.oldest_pending() is None, (
+        "a completed delivery is not pending, even if uncounted"
+    )
 
 
 def test_stall_reason_comes_from_producer_health() -> None:
     made = Producer("h:1")
-    assert produce._why(cast("BatchProducer", made)) == "no acknowledgement for several seconds"
+    assert (
+        produce._stall_reason(cast("BatchProducer", made))
+        == "no acknowledgement for several seconds"
+    )
     made.state = Health("waiting", 0, "t-0: the disk is full", "free some space")
-    assert produce._why(cast("BatchProducer", made)) == "t-0: the disk is full; free some space"
+    assert (
+        produce._stall_reason(cast("BatchProducer", made))
+        == "t-0: the disk is full; free some space"
+    )
 
 
 def test_interrupt_message_includes_the_stall_reason(capsys: pytest.CaptureFixture[str]) -> None:
     made = Producer("h:1")
     made.state = Health("waiting", 0, "t-0: the disk is full", "free some space")
-    ledger = ledger_of(Outcome(FULL, ended=False))
-    produce._end_soon(cast("BatchProducer", made), ledger, quiet=False)
+    tracker = tracker_of(Outcome(FULL, ended=False))
+    produce._drain_after_interrupt(cast("BatchProducer", made), tracker, quiet=False)
     assert (
         "in-flight records (t-0: the disk is full); interrupt again to exit immediately"
         in capsys.readouterr().err
@@ -91,35 +99,35 @@ def test_interrupt_message_includes_the_stall_reason(capsys: pytest.CaptureFixtu
 
 def test_failure_is_noticed_with_the_next_record() -> None:
     first = Outcome(FULL, ended=False)
-    ledger = ledger_of(Outcome(), first)
-    first.ended = True
-    ledger.add(cast("Delivery", Outcome(ended=False)))
-    assert ledger.failed is FULL
-    assert ledger.stored == 1
+    tracker = tracker_of(Outcome(), first)
+    first.on_complete = True
+    tracker.add(cast("Delivery", Outcome(ended=False)))
+    assert tracker.failed is FULL
+    assert tracker.stored == 1
 
 
 def test_records_stored_after_a_failure_are_counted_separately() -> None:
-    ledger = ledger_of(Outcome(), Outcome(FULL), Outcome(), Outcome(FULL), Outcome())
-    ledger.finish()
-    assert (ledger.stored, ledger.stored_behind) == (1, 2)
-    assert ledger.failed is FULL
-    assert ledger.unknown is False
+    tracker = tracker_of(Outcome(), Outcome(FULL), Outcome(), Outcome(FULL), Outcome())
+    tracker.finish()
+    assert (tracker.stored, tracker.stored_after_failure) == (1, 2)
+    assert tracker.failed is FULL
+    assert tracker.unknown is False
 
 
 @pytest.mark.parametrize("outcomes", [(UNKNOWN, None), (UNKNOWN, FULL), (FULL, None, UNKNOWN)])
 def test_one_unknown_outcome_sets_the_unknown_flag(
     outcomes: tuple[RinglogError | None, ...],
 ) -> None:
-    ledger = ledger_of(Outcome(), *map(Outcome, outcomes))
-    ledger.finish()
-    assert ledger.unknown is True
-    assert ledger.failed is outcomes[0]
+    tracker = tracker_of(Outcome(), *map(Outcome, outcomes))
+    tracker.finish()
+    assert tracker.unknown is True
+    assert tracker.failed is outcomes[0]
 
 
 def test_window_limits_the_tracked_deliveries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(produce, "WINDOW", 3)
     outcomes = [Outcome(ended=False) for _ in range(5)]
-    ledger_of(*outcomes)
+    tracker_of(*outcomes)
     assert [outcome.waited for outcome in outcomes] == [True, True, True, False, False]
 
 
@@ -131,7 +139,7 @@ def test_interrupt_while_waiting_keeps_the_counts() -> None:
                 raise KeyboardInterrupt
             return None
 
-    ledger = ledger_of(Interrupted(ended=False), Outcome())
+    ledger = tracker_of(Interrupted(ended=False), Outcome())
     with pytest.raises(KeyboardInterrupt):
         ledger.finish()
     ledger.finish()
@@ -140,10 +148,10 @@ def test_interrupt_while_waiting_keeps_the_counts() -> None:
 
 def test_abandoned_deliveries_have_an_unknown_outcome() -> None:
     outcomes = [Outcome(ended=False) for _ in range(4)]
-    ledger = ledger_of(*outcomes)
-    outcomes[0].ended = outcomes[2].ended = True
-    ledger.give_up()
-    assert (ledger.stored, ledger.stored_behind, ledger.unknown) == (1, 1, True)
+    tracker = tracker_of(*outcomes)
+    outcomes[0].on_complete = outcomes[2].on_complete = True
+    tracker.abandon()
+    assert (tracker.stored, tracker.stored_after_failure, tracker.unknown) == (1, 1, True)
     assert not any(outcome.waited for outcome in outcomes)
 
 
@@ -303,14 +311,14 @@ def test_ctrl_c_after_an_error_reports_where_to_resume(
     producer: type[Producer], send: Send, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The interrupt arrives while the command waits for records sent before the invalid line."""
-    finish, interrupts = Ledger.finish, [KeyboardInterrupt()]
+    finish, interrupts = DeliveryTracker.finish, [KeyboardInterrupt()]
 
-    def interrupted(ledger: Ledger) -> None:
+    def interrupted(tracker: DeliveryTracker) -> None:
         if interrupts:
             raise interrupts.pop()
-        finish(ledger)
+        finish(tracker)
 
-    monkeypatch.setattr(Ledger, "finish", interrupted)
+    monkeypatch.setattr(DeliveryTracker, "finish", interrupted)
     producer.ended = False
     code, err = send(b"k:v\nnone\n", "--key-separator", ":", "--quiet")
     assert code == Exit.INTERRUPTED

@@ -6,7 +6,11 @@ import click
 import msgspec
 import pytest
 
-from ringlog.broker.handlers.replica_recovery import DURABLE_MS, RECOVERY_POLL_MS, WATCH_MS
+from ringlog.broker.handlers.replica_recovery import (
+    FLUSH_TIMEOUT_MS,
+    LEADER_WAIT_MS,
+    RECOVERY_POLL_MS,
+)
 from ringlog.client.errors import DeadlineExceeded, LeaderNotAvailable
 from ringlog.client.topic_info import PartitionInfo
 from ringlog.tools.cli import main, recover
@@ -23,8 +27,8 @@ END = len(VALUES)
 def brokers(monkeypatch: pytest.MonkeyPatch) -> Brokers:
     """Three replicas, of which broker 2 is one record behind, and one spare broker."""
     made = Brokers(spare=1)
-    made.part(1, 2)
-    made.part(2, 3)
+    made.cut_link(1, 2)
+    made.cut_link(2, 3)
     assert made.send(batch(b"more")) == [END]
     monkeypatch.setattr(recover, "Admin", BenchAdmin)
     monkeypatch.setattr(time, "sleep", lambda seconds: made.advance(int(seconds * 1000)))
@@ -121,7 +125,7 @@ def test_can_recover_from_a_replica_that_a_plan_is_adding(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     apply(brokers, plan(brokers, "replace", 3, 4))
-    group = brokers.part_of(1).group
+    group = brokers.partition_on(1).group
     brokers.until(lambda: group.configuration.learners and not group.is_changing)
     brokers.kill(3)
     brokers.advance(1_500)
@@ -161,7 +165,7 @@ def test_broker_with_a_damaged_replica_is_still_queried_for_other_partitions() -
     away: dict[int, str] = {}
     for topic in ("a", "b"):
         row = PartitionInfo(0, -1, 1, (1, 2), 0, 0, 0, 0)
-        recover._left(Damaged(), away, (topic, row))  # type: ignore[arg-type]  # partial fake
+        recover._query_replicas(Damaged(), away, (topic, row))  # type: ignore[arg-type]  # partial fake
     assert asked == [("a", 1), ("a", 2), ("b", 2)]
 
 
@@ -172,13 +176,13 @@ def test_advice_about_clients_is_printed_before_and_after(
     run("t")
     assert "stop the producers and consumers" in capsys.readouterr().err
     run("t", "--unsafe", "--yes")
-    told = capsys.readouterr().err
-    assert f"the recovered end offset is {END + 1}" in told
-    assert "applications that store their own offsets must lower them" in told
+    reported = capsys.readouterr().err
+    assert f"the recovered end offset is {END + 1}" in reported
+    assert "applications that store their own offsets must lower them" in reported
 
 
 def test_request_timeout_exceeds_the_brokers_recovery_time() -> None:
-    assert recover.ANSWER_MS > WATCH_MS + DURABLE_MS + 2 * RECOVERY_POLL_MS
+    assert recover.REQUEST_TIMEOUT_MS > LEADER_WAIT_MS + FLUSH_TIMEOUT_MS + 2 * RECOVERY_POLL_MS
 
 
 @pytest.mark.usefixtures("brokers")

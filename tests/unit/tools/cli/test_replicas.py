@@ -10,7 +10,7 @@ from ringlog.client.topic_info import NOT_THERE, TopicInfo
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 from tests.faults.brokers import VALUES, Brokers
-from tests.faults.test_d08_wrong_blocks import misdirect
+from tests.faults.test_wrong_blocks import misdirect
 from tests.unit.broker.core_bench import Bench, batch
 from tests.unit.broker.replicated import Replicated
 from tests.unit.tools.bench_admin import BenchAdmin
@@ -30,8 +30,8 @@ def test_equal_replicas_are_reported_as_equal(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["cluster", "compare", "t"]) == Exit.DONE
-    told = f"t-0: equal on brokers 1, 2, 3: offsets 0 to {END} (exclusive)\n"
-    assert capsys.readouterr() == (told, "")
+    reported = f"t-0: equal on brokers 1, 2, 3: offsets 0 to {END} (exclusive)\n"
+    assert capsys.readouterr() == (reported, "")
     assert brokers.leader == 1
 
 
@@ -47,7 +47,7 @@ def test_empty_partition_is_not_reported_as_equal(
 def test_difference_exits_6_and_the_suggested_refetch_fixes_it(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    brokers.differ(3, b"!")
+    brokers.diverge(3, b"!")
     assert main(["cluster", "compare", "t"]) == Exit.DAMAGED
     out, err = capsys.readouterr()
     assert "DIFFER: broker 3 disagrees with brokers 1, 2" in out
@@ -56,7 +56,7 @@ def test_difference_exits_6_and_the_suggested_refetch_fixes_it(
     (row,) = json.loads(capsys.readouterr().out)
     assert row["differences"][0]["odd"] == [3]
     assert main(["cluster", "refetch", "t", "0", "3"]) == Exit.DONE
-    brokers.until(lambda: brokers.is_whole(3))
+    brokers.until(lambda: brokers.is_caught_up(3))
     assert main(["cluster", "compare", "t"]) == Exit.DONE
 
 
@@ -69,7 +69,7 @@ def test_corruption_on_the_leader_is_detected(
     out, err = capsys.readouterr()
     assert "t-0: broker 1 was not compared: what was asked for of partition t-0 is damaged" in out
     assert "refetch" not in err
-    brokers.until(lambda: brokers.mended(1) == 1)
+    brokers.until(lambda: brokers.repaired_segments(1) == 1)
     assert main(["cluster", "compare", "t"]) == Exit.DONE
 
 
@@ -86,7 +86,7 @@ def test_offline_broker_is_reported_with_exit_1(
 def test_replicas_are_compared_without_a_leader(
     brokers: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    brokers.part(2, 3)
+    brokers.cut_link(2, 3)
     brokers.kill(1)
     brokers.advance(5_000)
     assert brokers.leaders() == []

@@ -8,7 +8,7 @@ import pytest
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.report import judge_file
+from ringlog.tools.history.report import check_file
 from ringlog.tools.soak.run import Report
 
 
@@ -54,9 +54,9 @@ def test_run_without_checked_records_fails(
     with Journal(tmp_path / "h", "t", lambda: 0) as journal:
         journal.add("send", "p1", 0, 0, 2)
     assert main(["soak", "--judge", str(tmp_path / "h")]) == Exit.FAILED
-    told = capsys.readouterr()
-    assert "no record was checked" in told.err
-    assert "passed the check" not in told.out
+    reported = capsys.readouterr()
+    assert "no record was checked" in reported.err
+    assert "passed the check" not in reported.out
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_run_without_checked_records_fails(
 def test_run_fails_unless_a_requested_fault_was_injected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: int, failed: int, code: Exit
 ) -> None:
-    verdict = judge_file(Path(written(tmp_path / "h", end=2)))
+    verdict = check_file(Path(written(tmp_path / "h", end=2)))
     report = Report(verdict, faults=begun, failed_faults=failed)
     monkeypatch.setattr("ringlog.tools.cli.soak.run", lambda _plan, _tell: report)
     assert main(["soak", "--check", "--fault", "harm"]) == code

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from ringlog.tools.cli import waiting
-from ringlog.tools.cli.waiting import QUIET_S, Patience, waits_told
+from ringlog.tools.cli.waiting import STALL_S, StallDetector, report_stalls
 
 
 def never() -> str:
@@ -14,24 +14,24 @@ def never() -> str:
 
 
 def test_no_report_before_the_delay_or_during_progress() -> None:
-    patience = Patience()
+    detector = StallDetector()
     for step in range(100):
-        assert patience.look(step, never, step * QUIET_S) == ""
-    assert patience.look(99, never, 99 * QUIET_S + QUIET_S - 0.1) == ""
+        assert detector.check(step, never, step * STALL_S) == ""
+    assert detector.check(99, never, 99 * STALL_S + STALL_S - 0.1) == ""
 
 
 def test_no_report_while_nothing_is_pending() -> None:
-    patience = Patience()
+    detector = StallDetector()
     for step in range(100):
-        assert patience.look(None, never, step * QUIET_S) == ""
+        assert detector.check(None, never, step * STALL_S) == ""
 
 
 def test_reason_is_repeated_only_after_a_change_or_progress() -> None:
-    patience = Patience()
-    now_s = itertools.count(0, QUIET_S)
+    detector = StallDetector()
+    now_s = itertools.count(0, STALL_S)
 
     def look(token: object, reason: str) -> str:
-        return patience.look(token, lambda: reason, next(now_s))
+        return detector.check(token, lambda: reason, next(now_s))
 
     assert look(1, "nobody leads") == ""
     assert look(1, "nobody\n leads") == "waiting: nobody leads"
@@ -47,8 +47,8 @@ def test_reason_is_repeated_only_after_a_change_or_progress() -> None:
 def test_stall_is_reported_on_standard_error_and_a_slow_reason_does_not_block(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(waiting, "QUIET_S", 0.0)
-    monkeypatch.setattr(waiting, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(waiting, "STALL_S", 0.0)
+    monkeypatch.setattr(waiting, "POLL_INTERVAL_S", 0.0)
     asked, hold = threading.Event(), threading.Event()
     reasons = iter(["nobody leads", "nobody leads", "later"])
 
@@ -59,7 +59,7 @@ def test_stall_is_reported_on_standard_error_and_a_slow_reason_does_not_block(
             hold.wait(60)  # an unresponsive broker must not block the command
         return text
 
-    with waits_told(lambda: 1, reason):
+    with report_stalls(lambda: 1, reason):
         assert asked.wait(60)
     hold.set()
     for thread in threading.enumerate():

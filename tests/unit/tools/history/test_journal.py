@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.history.journal import STRANGER, Journal, Sent, sent_as, value_of
+from ringlog.tools.history.journal import FOREIGN, Journal, RecordId, parse_record_id, value_of
 
 
 def written(path: Path) -> list[list[object]]:
@@ -17,8 +17,12 @@ def written(path: Path) -> list[list[object]]:
 
 def test_consecutive_records_are_merged_into_one_line(tmp_path: Path) -> None:
     with Journal(tmp_path / "h", "t", lambda: 5, group="g") as journal:
-        rows = [(0, 7, Sent("p1", 0, 3)), (0, 8, Sent("p1", 0, 4)), (0, 9, Sent("p2", 0, 5))]
-        rows += [(0, 11, Sent("p2", 0, 6)), (1, 12, Sent("p2", 1, 7))]
+        rows = [
+            (0, 7, RecordId("p1", 0, 3)),
+            (0, 8, RecordId("p1", 0, 4)),
+            (0, 9, RecordId("p2", 0, 5)),
+        ]
+        rows += [(0, 11, RecordId("p2", 0, 6)), (1, 12, RecordId("p2", 1, 7))]
         journal.add_read("read", "r1", rows)
         journal.add_read("there", "", [])
     assert written(tmp_path / "h") == [
@@ -31,18 +35,18 @@ def test_consecutive_records_are_merged_into_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("size", [0, 5, 7, 100, 101])
 def test_record_identity_round_trips_through_its_value(size: int) -> None:
-    record = Sent("p1", 2, 31)
+    record = RecordId("p1", 2, 31)
     value = value_of(record, size)
     assert len(value) == max(size, len(b"p1/2/31|"))
-    assert sent_as(value, 2) == record
+    assert parse_record_id(value, 2) == record
 
 
 def test_corrupt_or_misplaced_value_is_not_recognized() -> None:
-    value = value_of(Sent("p1", 2, 31), 50)
+    value = value_of(RecordId("p1", 2, 31), 50)
     for place in range(len(value)):
         flipped = bytearray(value)
         flipped[place] ^= 1
-        found = sent_as(bytes(flipped), 2)
-        assert found != Sent("p1", 2, 31), place
+        found = parse_record_id(bytes(flipped), 2)
+        assert found != RecordId("p1", 2, 31), place
     for strange, partition in ((value, 1), (b"", 0), (None, 0), (b"a|b", 0), (b"p/\xb2/1|", 0)):
-        assert sent_as(strange, partition).number == STRANGER
+        assert parse_record_id(strange, partition).number == FOREIGN

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.history.journal import Journal
-from ringlog.tools.history.report import judge_file
+from ringlog.tools.history.report import check_file
 
 
 def history(path: Path, *events: tuple[str | int, ...], **header: int) -> Path:
@@ -31,7 +31,7 @@ ROUND = (
 
 
 def test_outcomes_are_counted_and_unknown_is_not_an_anomaly(tmp_path: Path) -> None:
-    verdict = judge_file(history(tmp_path / "h", *ROUND))
+    verdict = check_file(history(tmp_path / "h", *ROUND))
     assert (verdict.sent, verdict.acknowledged, verdict.failed, verdict.unknown) == (4, 2, 1, 1)
     assert (verdict.judged, verdict.read, verdict.found) == (4, 2, 2)
     assert verdict.anomalies == {}
@@ -39,25 +39,25 @@ def test_outcomes_are_counted_and_unknown_is_not_an_anomaly(tmp_path: Path) -> N
 
 def test_records_never_read_back_are_not_checked(tmp_path: Path) -> None:
     more = (("send", "p1", 0, 4, 3), ("stored", "p1", 0, 4, 1, 12))
-    verdict = judge_file(history(tmp_path / "h", *ROUND, *more))
+    verdict = check_file(history(tmp_path / "h", *ROUND, *more))
     assert (verdict.sent, verdict.judged, verdict.not_judged) == (7, 4, 3)
     assert verdict.anomalies == {}
 
 
 def test_each_phase_is_checked_separately(tmp_path: Path) -> None:
     second = (("send", "p1", 0, 4, 1), ("stored", "p1", 0, 4, 1, 12), ("rest", 0, 12, 12))
-    verdict = judge_file(history(tmp_path / "h", *ROUND, *second, ("judge",)))
+    verdict = check_file(history(tmp_path / "h", *ROUND, *second, ("judge",)))
     assert verdict.anomalies == {"lost": 1}
     assert verdict.examples == ["lost: p1/0/4, acknowledged at t-0@12"]
 
 
 def test_write_with_unknown_outcome_may_appear_once_in_a_later_phase(tmp_path: Path) -> None:
     late = (("there", 0, 12, "p1", 2, 1), ("rest", 0, 12, 13), ("judge",))
-    assert judge_file(history(tmp_path / "h", *ROUND, *late)).anomalies == {}
+    assert check_file(history(tmp_path / "h", *ROUND, *late)).anomalies == {}
     again = (("there", 0, 13, "p1", 2, 1), ("rest", 0, 13, 14), ("judge",))
-    assert judge_file(history(tmp_path / "h", *ROUND, *late, *again)).anomalies == {"phantom": 1}
+    assert check_file(history(tmp_path / "h", *ROUND, *late, *again)).anomalies == {"phantom": 1}
     failed = (("there", 0, 12, "p1", 3, 1), ("rest", 0, 12, 13), ("judge",))
-    assert judge_file(history(tmp_path / "h", *ROUND, *failed)).anomalies == {"phantom": 1}
+    assert check_file(history(tmp_path / "h", *ROUND, *failed)).anomalies == {"phantom": 1}
 
 
 START = ("start", 0, 10)
@@ -67,14 +67,14 @@ GONE = (START, *ROUND[:6], ("start", 0, 12), ("rest", 0, 12, 12), ("judge",))
 def test_unexpected_deletion_reports_lost_records_and_the_log_start(
     tmp_path: Path,
 ) -> None:
-    verdict = judge_file(history(tmp_path / "h", *GONE))
+    verdict = check_file(history(tmp_path / "h", *GONE))
     assert verdict.anomalies["lost"] == 2
     assert verdict.examples[0] == "deleted: t-0 begins at 12, and nothing explains more than 10"
     assert (verdict.judged, verdict.deleted) == (4, 0)
 
 
 def test_validly_deleted_records_are_counted_but_not_checked(tmp_path: Path) -> None:
-    verdict = judge_file(history(tmp_path / "h", *GONE, keeps_ms=0))
+    verdict = check_file(history(tmp_path / "h", *GONE, keeps_ms=0))
     assert verdict.anomalies == {}
     assert (verdict.sent, verdict.deleted, verdict.judged) == (4, 2, 2)
 
@@ -90,29 +90,29 @@ def test_retention_excuses_deletion_only_after_keeps_ms(
         for event in GONE:
             journal.add(str(event[0]), *event[1:])
             now_ms = at_ms
-    assert set(judge_file(tmp_path / "h").anomalies) == kinds
+    assert set(check_file(tmp_path / "h").anomalies) == kinds
 
 
 def test_unexpected_log_start_is_reported_once(tmp_path: Path) -> None:
     later = (("start", 0, 12), ("rest", 0, 12, 12), ("judge",))
-    verdict = judge_file(history(tmp_path / "h", START, *ROUND, *later, *later))
+    verdict = check_file(history(tmp_path / "h", START, *ROUND, *later, *later))
     assert verdict.anomalies == {"deleted": 1}
 
 
 def test_incomplete_last_line_is_ignored(tmp_path: Path) -> None:
     path = history(tmp_path / "h", *ROUND)
     path.write_bytes(path.read_bytes() + b'[12,"se')
-    assert judge_file(path).judged == 4
+    assert check_file(path).judged == 4
 
 
 def test_altered_record_is_a_phantom(tmp_path: Path) -> None:
     events = (("there", 0, 0, "p1/0", -1, 1), ("rest", 0, 0, 1), ("judge",))
-    assert judge_file(history(tmp_path / "h", *events)).anomalies == {"phantom": 1}
+    assert check_file(history(tmp_path / "h", *events)).anomalies == {"phantom": 1}
 
 
 def test_back_event_is_an_anomaly_but_gone_event_is_not(tmp_path: Path) -> None:
     events = (("gone", "r1", 0, 0, 10), ("back", "r1", 0, 12, 11), ("judge",))
-    assert judge_file(history(tmp_path / "h", *events)).anomalies == {"backwards": 1}
+    assert check_file(history(tmp_path / "h", *events)).anomalies == {"backwards": 1}
 
 
 @pytest.mark.parametrize(
@@ -132,13 +132,13 @@ def test_invalid_history_is_rejected_with_its_line_number(
 ) -> None:
     (tmp_path / "h").write_text(text)
     with pytest.raises(InvalidArgument, match="ringlog soak") as refused:
-        judge_file(tmp_path / "h")
+        check_file(tmp_path / "h")
     assert why in str(refused.value)
 
 
 def test_progress_callback_receives_the_size_of_every_line(tmp_path: Path) -> None:
     path = history(tmp_path / "h", *ROUND)
     sizes: list[int] = []
-    judge_file(path, sizes.append)
+    check_file(path, sizes.append)
     assert sum(sizes) == path.stat().st_size
     assert json.loads(path.read_bytes().splitlines()[0])["topic"] == "t"

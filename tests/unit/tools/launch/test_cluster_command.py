@@ -119,7 +119,7 @@ class Admin:
 @pytest.fixture(autouse=True)
 def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
     monkeypatch.setattr("ringlog.client.Admin", Admin)
-    monkeypatch.setattr(plan, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(plan, "POLL_INTERVAL_S", 0.0)
     monkeypatch.setenv("COLUMNS", "200")
     Admin.calls, Admin.status, Admin.error, Admin.plans = [], HEALTHY, None, []
     return Admin

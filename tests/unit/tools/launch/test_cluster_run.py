@@ -81,11 +81,13 @@ def test_clean_broker_shutdown_is_not_a_crash(
 ) -> None:
     world.happens = [world.end(0)]
     world.watch()
-    told = capsys.readouterr().err.splitlines()
-    assert told[0].startswith("broker 1 stopped cleanly; restart it with: ringlog broker --listen ")
-    assert " --id 1 " in told[0]
-    assert told[1:] == ["no broker is running any more; exiting"]
-    assert not world.run.has_losses
+    output = capsys.readouterr().err.splitlines()
+    assert output[0].startswith(
+        "broker 1 stopped cleanly; restart it with: ringlog broker --listen "
+    )
+    assert " --id 1 " in output[0]
+    assert output[1:] == ["no broker is running any more; exiting"]
+    assert not world.run.has_crashes
 
 
 def test_killed_broker_is_reported_as_a_crash(
@@ -94,7 +96,7 @@ def test_killed_broker_is_reported_as_a_crash(
     world.happens = [world.end(-9)]
     world.watch()
     assert "error: broker 1 died: signal 9\n" in capsys.readouterr().err
-    assert world.run.has_losses
+    assert world.run.has_crashes
 
 
 def test_zookeeper_keeps_running_for_manually_restarted_brokers(
@@ -105,14 +107,14 @@ def test_zookeeper_keeps_running_for_manually_restarted_brokers(
     world.happens = [world.end(0), lambda: None]
     with pytest.raises(KeyboardInterrupt):
         world.watch()
-    told = capsys.readouterr().err
-    assert told.count("ZooKeeper keeps running so that you can restart them; press Ctrl-C") == 1
+    output = capsys.readouterr().err
+    assert output.count("ZooKeeper keeps running so that you can restart them; press Ctrl-C") == 1
     server.is_running = False
     world.watch()
-    told = capsys.readouterr().err
-    assert "error: ZooKeeper died; last log lines:\nout of memory" in told
-    assert told.endswith("no broker is running any more; exiting\n")
-    assert world.run.has_losses
+    output = capsys.readouterr().err
+    assert "error: ZooKeeper died; last log lines:\nout of memory" in output
+    assert output.endswith("no broker is running any more; exiting\n")
+    assert world.run.has_crashes
 
 
 def test_keeps_running_while_another_process_uses_a_broker_address(
@@ -121,8 +123,8 @@ def test_keeps_running_while_another_process_uses_a_broker_address(
     world.taken = ["127.0.0.1:1"]
     world.happens = [world.end(0), lambda: None, world.taken.clear]
     world.watch()
-    told = capsys.readouterr().err
-    assert told.count("another process is listening on 127.0.0.1:1; press Ctrl-C") == 1
+    output = capsys.readouterr().err
+    assert output.count("another process is listening on 127.0.0.1:1; press Ctrl-C") == 1
     assert world.happens == []
 
 

@@ -27,6 +27,6 @@ def test_port_shares_do_not_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
     found: list[set[int]] = []
     for number in range(2):
         monkeypatch.setattr(ports, "_share", ports._share)
-        ports.keep_to_share(number, 2)
+        ports.restrict_to_share(number, 2)
         found.append({ports.free_port() for _ in range(50)})
     assert max(found[0]) < min(found[1])

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.launch import signals
-from ringlog.tools.launch.signals import ASKED_TO_END, interrupted_by, interruptible
+from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by, interruptible
 
 pytestmark = pytest.mark.usefixtures("no_ignored_signals")
 
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 def send(number: signal.Signals) -> None:
@@ -27,27 +27,27 @@ def send(number: signal.Signals) -> None:
     signal.raise_signal(number)
 
 
-@pytest.mark.parametrize("number", ASKED_TO_END)
+@pytest.mark.parametrize("number", TERMINATION_SIGNALS)
 def test_first_signal_interrupts_and_duplicates_are_ignored(
     number: signal.Signals,
 ) -> None:
-    before = [signal.getsignal(each) for each in ASKED_TO_END]
+    before = [signal.getsignal(each) for each in TERMINATION_SIGNALS]
     cleaned_up = False
 
     def run() -> None:
         nonlocal cleaned_up
-        with interrupted_by(*ASKED_TO_END):
+        with interrupted_by(*TERMINATION_SIGNALS):
             try:
                 send(number)
             finally:
-                for each in ASKED_TO_END:
+                for each in TERMINATION_SIGNALS:
                     send(each)
                 cleaned_up = True
 
     with pytest.raises(KeyboardInterrupt):
         run()
     assert cleaned_up
-    assert [signal.getsignal(each) for each in ASKED_TO_END] == before
+    assert [signal.getsignal(each) for each in TERMINATION_SIGNALS] == before
 
 
 def test_event_loop_is_interrupted_between_callbacks_and_tasks_are_cancelled() -> None:
@@ -73,7 +73,7 @@ def test_interrupt_swallowed_by_a_finalizer_is_raised_again() -> None:
     def work() -> None:
         with interrupted_by(signal.SIGTERM):
             Finalized()
-            select.poll().poll(PATIENCE_S * 1_000)
+            select.poll().poll(TIMEOUT_S * 1_000)
 
     with pytest.raises(KeyboardInterrupt):
         work()
@@ -88,7 +88,7 @@ def test_loop_interrupted_in_its_last_callback_can_run_again() -> None:
     def work() -> None:
         with interrupted_by(signal.SIGTERM):
             runner.run(last_step())
-            select.poll().poll(PATIENCE_S * 1_000)
+            select.poll().poll(TIMEOUT_S * 1_000)
 
     with asyncio.Runner() as runner:
         with pytest.raises(KeyboardInterrupt):
@@ -104,12 +104,12 @@ def test_custom_handler_is_called_once() -> None:
     assert heard == [None]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, *ASKED_TO_END])
+@pytest.mark.parametrize("number", [signal.SIGINT, *TERMINATION_SIGNALS])
 def test_later_signal_forces_exit(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:
     ended = threading.Event()
-    monkeypatch.setattr(signals, "SAME_S", 0)
-    monkeypatch.setattr(signals, "end_at_once", ended.set)
-    with interrupted_by(signal.SIGINT, *ASKED_TO_END, hear=lambda: None):
+    monkeypatch.setattr(signals, "DUPLICATE_WINDOW_S", 0)
+    monkeypatch.setattr(signals, "force_exit", ended.set)
+    with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=lambda: None):
         send(signal.SIGINT)
         assert not ended.wait(0.01)
         send(number)
@@ -127,20 +127,20 @@ def test_blocked_main_thread_is_woken_if_it_missed_the_signal() -> None:
     def serve() -> None:
         with interrupted_by(signal.SIGTERM):
             serving.set()
-            select.poll().poll(PATIENCE_S * 1_000)
+            select.poll().poll(TIMEOUT_S * 1_000)
 
     threading.Thread(target=interrupt, daemon=True).start()
     began_s = time.monotonic()
     with pytest.raises(KeyboardInterrupt):
         serve()
-    assert time.monotonic() - began_s < PATIENCE_S
+    assert time.monotonic() - began_s < TIMEOUT_S
 
 
 PROGRAM = """
 import subprocess, sys
 from pathlib import Path
-from ringlog.tools.launch.signals import end_at_once, temporary_folder
-with temporary_folder(Path(sys.argv[1])) as folder:
+from ringlog.tools.launch.signals import force_exit, temporary_directory
+with temporary_directory(Path(sys.argv[1])) as folder:
     (folder / "data").touch()
     # A shell in its own session that starts a child and prints both process ids.
     begun = subprocess.Popen(
@@ -148,7 +148,7 @@ with temporary_folder(Path(sys.argv[1])) as folder:
     )
     print(begun.stdout.readline().decode(), flush=True)
     try:
-        end_at_once()
+        force_exit()
     finally:
         print("no exception, no clean-up")
 """
@@ -162,7 +162,7 @@ def test_forced_exit_leaves_no_processes_or_directories(tmp_path: Path) -> None:
     started = done.stdout.split()
     assert len(started) == 2
     tick = threading.Event()
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + TIMEOUT_S
     while any(runs(process) for process in started):  # SIGKILL takes effect asynchronously
         assert time.monotonic() < end_s
         tick.wait(0.01)
@@ -171,16 +171,16 @@ def test_forced_exit_leaves_no_processes_or_directories(tmp_path: Path) -> None:
 
 LAST_WORD = """
 import threading
-from ringlog.tools.launch.signals import end_at_once, last_word
+from ringlog.tools.launch.signals import force_exit, on_forced_exit
 told = threading.Event()
 def tell():
     print("known", flush=True)
     told.set()
     threading.Event().wait()  # block, as on a pipe that nobody reads
-with last_word(lambda: print("unregistered callback")):
+with on_forced_exit(lambda: print("unregistered callback")):
     pass
-with last_word(tell):
-    threading.Thread(target=end_at_once).start()
+with on_forced_exit(tell):
+    threading.Thread(target=force_exit).start()
     told.wait()
 print("went on", flush=True)
 """
@@ -192,7 +192,7 @@ def test_forced_exit_runs_callbacks_but_does_not_hang_on_them() -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
     )
     assert (done.returncode, done.stdout, done.stderr) == (130, "known\n", "")
 
@@ -209,7 +209,7 @@ def runs(process: str) -> bool:
 def test_signal_ignored_by_nohup_stays_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with interrupted_by(*ASKED_TO_END):
+        with interrupted_by(*TERMINATION_SIGNALS):
             send(signal.SIGHUP)
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
@@ -258,7 +258,7 @@ def test_killing_a_benchmark_kills_only_its_tied_children(tmp_path: Path) -> Non
         bench.kill()
     try:
         assert len(tied) >= 2
-        assert all(select.select([one], [], [], PATIENCE_S)[0] for one in tied)
+        assert all(select.select([one], [], [], TIMEOUT_S)[0] for one in tied)
         assert not select.select([free], [], [], 0)[0]
     finally:
         for one in (free, *tied):

@@ -45,7 +45,7 @@ def made(commands: list[Command], group_id: str = "g") -> Groups:
 
 
 def image(groups: Groups) -> list[tuple[str, Command]]:
-    return [(name, command) for name, part in groups.images() for command in part]
+    return [(name, command) for name, part in groups.snapshot_parts() for command in part]
 
 
 def test_snapshot_rebuilds_an_equal_state() -> None:
@@ -59,14 +59,14 @@ def test_snapshot_rebuilds_an_equal_state() -> None:
     assert group.settings.max_attempts == 3
     assert group.membership.members["a"].owned == {(UUID, 0): 2, (UUID, 1): 2, (UUID, 2): 3}
     assert group.membership.members["b"].epoch == 4
-    assert group.came_later("t", (UUID, 3))
+    assert group.is_added_later("t", (UUID, 3))
     assert group.ledgers[UUID, 0].committed == 5
 
 
 def test_large_snapshot_is_split_into_parts() -> None:
     ranges = [offset for start in range(0, 300_000, 3) for offset in (start + 10, start + 11)]
     groups = made([*LIFE[:8], Settled(UUID, 0, ranges)])
-    parts = list(groups.images())
+    parts = list(groups.snapshot_parts())
     assert len(parts) > 3
     again = Groups()
     for group_id, part in parts:
@@ -95,7 +95,7 @@ def test_looking_up_a_missing_ledger_does_not_store_it() -> None:
     groups = made(LIFE)
     group = groups.get("g")
     assert group is not None
-    assert not group.ledger((UUID, 9)).has_begun
+    assert not group.ledger((UUID, 9)).has_offset
     assert (UUID, 9) not in group.ledgers
     groups.clear()
     assert groups.get("g") is None

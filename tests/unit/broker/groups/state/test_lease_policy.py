@@ -4,15 +4,15 @@ from collections import Counter
 
 import pytest
 
-from ringlog.broker.groups.state.lease_policy import acquire, held_alone, hold_alone
+from ringlog.broker.groups.state.lease_policy import acquire, isolation_batch, start_isolation_batch
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.settings import Settings
-from ringlog.client.protocol.groups import GIVEN_BACK, REJECT
-from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, holds, nack
+from ringlog.client.protocol.groups import REJECT, RELEASED
+from tests.unit.broker.groups.ledger_driver import UUID, LedgerDriver, failure, holds, nack
 
 
 def test_fresh_records_are_leased_once_and_in_order() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.high_watermark = 12
     assert steps.acquire(5) == [(0, 5, 1, False)]
     assert steps.acquire(5, "n") == [(5, 10, 1, False)]
@@ -21,7 +21,7 @@ def test_fresh_records_are_leased_once_and_in_order() -> None:
 
 
 def test_finished_dead_lettered_and_backing_off_records_are_skipped() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([1, 2, 8, 9], nack(3), failure(5, None, REJECT))
     assert steps.acquire(6) == [
         (0, 1, 1, False),
@@ -33,7 +33,7 @@ def test_finished_dead_lettered_and_backing_off_records_are_skipped() -> None:
 
 
 def test_due_retries_are_leased_first() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.acquire(9)
     steps.settle([], nack(3, 6), nack(7))
     assert steps.acquire(2, "n") == [(9, 11, 1, False)]
@@ -45,24 +45,24 @@ def test_due_retries_are_leased_first() -> None:
 
 
 def test_returned_records_are_leased_first_and_block_nothing() -> None:
-    steps = Steps(Settings(retry_order="key"))
+    steps = LedgerDriver(Settings(retry_order="key"))
     steps.acquire(2)
-    steps.settle([], failure(1, None, GIVEN_BACK))
+    steps.settle([], failure(1, None, RELEASED))
     assert steps.acquire(1, "n") == [(1, 2, 1, False)]
     assert steps.acquire(1, "o") == [(2, 3, 1, False)]
 
 
 def test_clean_leave_keeps_the_attempt_number() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([], nack(0, delay_ms=0))
     assert steps.acquire(1) == [(0, 1, 2, False)]
-    steps.run(steps.ledger.let_go("m"))
+    steps.run(steps.ledger.release_leases("m"))
     assert steps.acquire(1, "n") == [(0, 1, 2, False)]
 
 
 @pytest.mark.parametrize("retry_order", ["block", "key"])
 def test_ordered_retries_block_fresh_records(retry_order: str) -> None:
-    steps = Steps(Settings(retry_order=retry_order))
+    steps = LedgerDriver(Settings(retry_order=retry_order))
     steps.acquire(2)
     steps.settle([1, 2], nack(0))
     assert steps.acquire(9) == []
@@ -74,7 +74,7 @@ def test_ordered_retries_block_fresh_records(retry_order: str) -> None:
 
 
 def test_full_ledger_leases_no_fresh_records() -> None:
-    steps = Steps(max_unsettled=3)
+    steps = LedgerDriver(max_unsettled=3)
     steps.acquire(1)
     steps.acquire(1, "n")
     steps.settle([1, 2])
@@ -85,14 +85,14 @@ def test_full_ledger_leases_no_fresh_records() -> None:
 
 
 def test_suspects_are_leased_in_isolation_to_idle_members() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.acquire(4, "lost")
     steps.acquire(2, "busy")
-    steps.lose(None, "lost")
+    steps.crash(None, "lost")
     assert steps.acquire(9, "busy") == [], "the member must become idle first"
     assert steps.acquire(9) == [(0, 1, 2, True)]
-    assert held_alone(steps.ledger, "m") == [(0, 1)]
-    assert held_alone(steps.ledger, "busy") == []
+    assert isolation_batch(steps.ledger, "m") == [(0, 1)]
+    assert isolation_batch(steps.ledger, "busy") == []
     assert steps.acquire(9, "n") == [(1, 2, 1, True)]
     steps.settle([0, 2])
     assert steps.acquire(9, "n") == [(2, 3, 1, True)]
@@ -102,9 +102,9 @@ def test_suspects_are_leased_in_isolation_to_idle_members() -> None:
 
 
 def test_suspects_in_backoff_block_nothing() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.acquire(1, "lost")
-    steps.lose(None, "lost")
+    steps.crash(None, "lost")
     assert steps.ledger.careful_until == 1
     assert steps.acquire(1) == [(0, 1, 2, True)]
     steps.settle([], nack(0, attempt=2))
@@ -119,20 +119,20 @@ def test_nothing_is_leased_without_an_initial_offset() -> None:
     ledger = Ledger(UUID, 0)
     given = acquire(ledger, "m", 5, is_idle=True, high_watermark=9, settings=Settings(), now_ms=0)
     assert given == []
-    assert hold_alone(ledger, "m", 0, high_watermark=9) == []
-    steps = Steps()
+    assert start_isolation_batch(ledger, "m", 0, high_watermark=9) == []
+    steps = LedgerDriver()
     steps.settle([], nack(3, delay_ms=0))
     assert steps.acquire(0) == [], "zero records were requested"
 
 
 def test_owner_declares_its_isolated_record() -> None:
-    steps = Steps()
-    steps.hold(5)
-    assert held_alone(steps.ledger, "m") == [(5, 6)]
-    assert steps.hold(5) == []
-    steps.hold(6)
+    steps = LedgerDriver()
+    steps.isolate(5)
+    assert isolation_batch(steps.ledger, "m") == [(5, 6)]
+    assert steps.isolate(5) == []
+    steps.isolate(6)
     assert steps.leases == [(6, 7, "m")]
-    steps.hold(6, "n")
+    steps.isolate(6, "n")
     assert steps.leases == [(6, 7, "n")], "there is one owner"
     assert holds(steps.ledger, "n")
     assert not holds(steps.ledger, "m")
@@ -142,41 +142,41 @@ def test_owner_declares_its_isolated_record() -> None:
 
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_isolation_batch_has_consecutive_fresh_records_or_one_retry(*, is_shared: bool) -> None:
-    steps = Steps()
-    steps.most_alone = 4
+    steps = LedgerDriver()
+    steps.max_isolated = 4
     steps.acquire(12, "lost")
     steps.settle([8, 9], nack(0, delay_ms=0))
-    steps.lose(None, "lost")  # charges the first record of each lease
+    steps.crash(None, "lost")  # charges the first record of each lease
     steps.now_ms += 60_000
     for start, end in ((0, 1), (1, 2), (2, 6), (6, 8), (9, 10), (10, 12)):
         if is_shared:
-            ((*lot, _, is_alone),) = steps.acquire(9)
-            assert (tuple(lot), is_alone) == ((start, end), True)
+            ((*batch, _, is_alone),) = steps.acquire(9)
+            assert (tuple(batch), is_alone) == ((start, end), True)
         else:
-            steps.hold(start)
+            steps.isolate(start)
         further = [(10, 12)] if start == 6 and not is_shared else []
-        assert held_alone(steps.ledger, "m") == [(start, end), *further]
+        assert isolation_batch(steps.ledger, "m") == [(start, end), *further]
         steps.settle([start, end])
-        steps.run(steps.ledger.let_go("m"))
+        steps.run(steps.ledger.release_leases("m"))
 
 
 def test_undeliverable_record_cannot_be_isolated() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([0, 2, 4, 5], failure(7, None, REJECT))
     for offset in (-1, 1, 4, 7, 1_000, 2**63):
-        assert steps.hold(offset) == []
+        assert steps.isolate(offset) == []
     assert steps.leases == []
 
 
 def test_search_hint_does_not_affect_leases() -> None:
     """A ledger rebuilt from a snapshot leases the same records as the original."""
-    steps = Steps()
+    steps = LedgerDriver()
     steps.acquire(20, "lost")
     steps.settle([3, 5])
-    steps.run(steps.ledger.let_go("lost"))
-    moved = Steps()
+    steps.run(steps.ledger.release_leases("lost"))
+    moved = LedgerDriver()
     moved.ledger = Ledger(UUID, 0)
-    moved.run(steps.ledger.image())
+    moved.run(steps.ledger.snapshot())
     assert steps.acquire(30) == moved.acquire(30) == [(0, 3, 1, False), (5, 32, 1, False)]
 
 
@@ -187,10 +187,10 @@ def test_records_that_keep_failing_do_not_starve_others(
     most: int, crashed: int, settings: Settings
 ) -> None:
     """The first 20 always fail and are due at once. A tenth of the rest fail three times."""
-    steps = Steps(settings)
+    steps = LedgerDriver(settings)
     if crashed:
         steps.acquire(crashed, "lost")
-        steps.lose(None, "lost")
+        steps.crash(None, "lost")
     given: Counter[int] = Counter()
     while given.total() < 1_200:
         leased = steps.acquire(most)
@@ -208,7 +208,7 @@ def test_records_that_keep_failing_do_not_starve_others(
 
 
 def test_retry_is_not_delayed_when_no_fresh_record_can_be_leased() -> None:
-    steps = Steps(Settings(retry_order="block", dead_letter_topic=""))
+    steps = LedgerDriver(Settings(retry_order="block", dead_letter_topic=""))
     for attempt in range(1, 7):
         assert steps.acquire(1) == [(0, 1, attempt, False)]
         steps.settle([], nack(0, attempt=attempt, delay_ms=0))
@@ -216,7 +216,7 @@ def test_retry_is_not_delayed_when_no_fresh_record_can_be_leased() -> None:
 
 def failing_all(settings: Settings, deliveries: int) -> list[int]:
     """Return the offsets in delivery order when every record fails and is due at once."""
-    steps, given = Steps(settings), []
+    steps, given = LedgerDriver(settings), []
     for _ in range(deliveries):
         ((at, _, attempt, _),) = steps.acquire(1)
         steps.settle([], nack(at, attempt=attempt, delay_ms=0))
@@ -233,12 +233,12 @@ def test_sweep_ends_even_if_later_records_keep_failing() -> None:
     assert 0 in given[200:]
 
 
-def failed_often(count: int) -> Steps:
+def failed_often(count: int) -> LedgerDriver:
     """Return a ledger whose records failed four times and were then in flight during a crash."""
-    steps = Steps(Settings(max_attempts=20))
+    steps = LedgerDriver(Settings(max_attempts=20))
     steps.settle([], nack(0, count, attempt=4, delay_ms=0))
     assert steps.acquire(count, "lost") == [(0, count, 5, False)]
-    steps.lose(None, "lost")
+    steps.crash(None, "lost")
     steps.ledger.fresh_owed = 0
     return steps
 
@@ -259,16 +259,16 @@ def test_long_failing_record_is_isolated_once_per_crash() -> None:
         assert steps.acquire(9) == [(0, 1, attempt + 1, False)]
         steps.settle([], nack(0, attempt=attempt + 1, delay_ms=0))
         assert steps.acquire(9, "lost") == [(0, 1, attempt + 2, False)]
-        steps.lose(None, "lost")
+        steps.crash(None, "lost")
 
 
 def test_record_stays_isolated_if_it_is_returned_or_crashes_its_member() -> None:
     steps = failed_often(1)
     steps.high_watermark = 1
     assert steps.acquire(9) == [(0, 1, 6, True)]
-    steps.settle([], failure(0, None, GIVEN_BACK, attempt=6))
+    steps.settle([], failure(0, None, RELEASED, attempt=6))
     assert steps.acquire(9) == [(0, 1, 6, True)]
-    steps.lose(None)
+    steps.crash(None)
     assert steps.acquire(9) == [(0, 1, 7, True)]
 
 
@@ -282,11 +282,13 @@ def test_harmless_records_are_not_leased_with_suspects_and_do_not_delay_them() -
 
 
 def test_declared_isolation_batch_skips_processed_records() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([2, 3, 4, 6, 7, 8, 10, 11], nack(0, delay_ms=0), nack(9))
-    steps.lose(12)
-    steps.most_alone = 9
-    steps.hold(1)
-    assert held_alone(steps.ledger, "m") == [(1, 2), (3, 4), (6, 7), (8, 9), (11, 12)]
-    steps.hold(1, "n")
-    assert held_alone(steps.ledger, "n") == [(1, 2)], "the previous owner's batch cannot be skipped"
+    steps.crash(12)
+    steps.max_isolated = 9
+    steps.isolate(1)
+    assert isolation_batch(steps.ledger, "m") == [(1, 2), (3, 4), (6, 7), (8, 9), (11, 12)]
+    steps.isolate(1, "n")
+    assert isolation_batch(steps.ledger, "n") == [(1, 2)], (
+        "the previous owner's batch cannot be skipped"
+    )

@@ -3,15 +3,15 @@
 import pytest
 
 from ringlog.broker.groups.state.commands import Begun, Gone, decode_commands, encode_commands
-from ringlog.broker.groups.state.ledger import CopyNumbers, Ledger
+from ringlog.broker.groups.state.ledger import CopySequence, Ledger
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, REJECT, Retry
-from tests.unit.broker.groups.ledger_steps import UUID, Steps, failure, nack
+from tests.unit.broker.groups.ledger_driver import UUID, LedgerDriver, failure, nack
 
 
 def test_only_the_first_initial_offset_counts() -> None:
     ledger = Ledger(UUID, 0)
-    assert not ledger.has_begun
+    assert not ledger.has_offset
     (begun,) = ledger.begin(7, 2)
     ledger.apply(begun)
     assert (ledger.committed, ledger.leader_epoch) == (7, 2)
@@ -21,7 +21,7 @@ def test_only_the_first_initial_offset_counts() -> None:
 
 
 def test_committed_offset_advances_over_contiguous_finished_records() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([3, 5, 6, 8])
     assert (steps.ledger.committed, steps.ledger.settled.flat()) == (0, [3, 5, 6, 8])
     steps.settle([0, 3])
@@ -30,21 +30,21 @@ def test_committed_offset_advances_over_contiguous_finished_records() -> None:
 
 
 def test_committed_offset_stops_at_a_retry_or_pending_dead_letter() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([1, 3, 4, 9], nack(0), failure(3, None, REJECT))
     assert steps.ledger.committed == 0
     steps.settle([0, 1])
     assert steps.ledger.committed == 3
     steps.settle([3, 4])
     assert steps.ledger.committed == 3, "an ack does not finish a pending dead letter"
-    steps.run(steps.ledger.copied(3))
+    steps.run(steps.ledger.finish_copy(3))
     assert (steps.ledger.committed, steps.ledger.parked) == (9, 1)
 
 
 def test_commit_finishes_lower_records_and_clears_higher_state() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([3, 5], nack(7), failure(9, None, REJECT))
-    steps.lose(20)
+    steps.crash(20)
     steps.acquire(5)
     steps.run(steps.ledger.commit(2, 4, "x"))
     ledger = steps.ledger
@@ -58,27 +58,27 @@ def test_commit_finishes_lower_records_and_clears_higher_state() -> None:
 
 
 def test_pending_dead_letter_survives_a_higher_commit_without_rewinding_it() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([], failure(4, None, REJECT))
     steps.run(steps.ledger.commit(9, 1, ""))
     assert steps.ledger.view(0).parking == []
-    assert [each.offset for each in steps.ledger.to_copy(9)] == [4]
-    steps.run(steps.ledger.copied(4))
+    assert [each.offset for each in steps.ledger.pending_dead_letters(9)] == [4]
+    steps.run(steps.ledger.finish_copy(4))
     assert (steps.ledger.committed, steps.ledger.parked) == (9, 1)
     assert steps.ledger.unsettled_ranges == 0
 
 
 def test_stored_dead_letter_advances_a_commit_at_its_offset() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([], failure(4, None, REJECT))
     steps.run(steps.ledger.commit(4, 1, ""))
-    steps.run(steps.ledger.copied(4))
+    steps.run(steps.ledger.finish_copy(4))
     assert steps.ledger.committed == 5
 
 
 @pytest.mark.parametrize("offset", [-1, 2**62 + 1])
 def test_invalid_offset_is_rejected(offset: int) -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     with pytest.raises(InvalidRequest, match="not a valid offset"):
         steps.ledger.commit(offset, 1, "")
     with pytest.raises(InvalidRequest, match="not a valid offset"):
@@ -86,102 +86,102 @@ def test_invalid_offset_is_rejected(offset: int) -> None:
 
 
 def test_metadata_is_limited_in_bytes() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.ledger.commit(1, 1, "é" * (MAX_METADATA_BYTES // 2))
     with pytest.raises(InvalidRequest, match="4098 bytes"):
         steps.ledger.commit(1, 1, "é" * (MAX_METADATA_BYTES // 2 + 1))
 
 
 def test_unfinished_records_deleted_by_retention_count_as_lost() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([2, 4], nack(5, 7), failure(8, None, REJECT))
-    steps.run(steps.ledger.gone(10))
+    steps.run(steps.ledger.skip_expired(10))
     assert (steps.ledger.committed, steps.ledger.lost) == (10, 8)
     assert steps.ledger.unsettled_ranges == 0
-    assert steps.ledger.gone(10) == []
+    assert steps.ledger.skip_expired(10) == []
 
 
 def test_retention_removes_pending_dead_letters_below_the_committed_offset() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([], failure(4, 6, REJECT))
-    steps.run(steps.ledger.number_copy(4, 7, 0, 1))
+    steps.run(steps.ledger.set_copy_sequence(4, 7, 0, 1))
     steps.run(steps.ledger.commit(20, 1, ""))
-    steps.run(steps.ledger.gone(5))
+    steps.run(steps.ledger.skip_expired(5))
     assert (steps.ledger.lost, steps.ledger.copies) == (1, {})
-    assert [each.offset for each in steps.ledger.to_copy(9)] == [5]
+    assert [each.offset for each in steps.ledger.pending_dead_letters(9)] == [5]
     assert steps.ledger.committed == 20
 
 
 def test_retention_below_the_committed_offset_changes_nothing() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([0, 5])
-    assert steps.ledger.gone(5) == []
-    assert Ledger(UUID, 0).gone(5) == []
+    assert steps.ledger.skip_expired(5) == []
+    assert Ledger(UUID, 0).skip_expired(5) == []
     unbegun = Ledger(UUID, 0)
     unbegun.apply(Gone(UUID, 0, 5))
     assert (unbegun.committed, unbegun.lost) == (-1, 0)
 
 
 def test_dead_letter_with_a_sequence_is_copied_first() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([], failure(4, None, REJECT))
-    steps.run(steps.ledger.number_copy(4, 70, 0, 0))
+    steps.run(steps.ledger.set_copy_sequence(4, 70, 0, 0))
     steps.settle([], failure(1, 3, REJECT))
-    assert [each.offset for each in steps.ledger.to_copy(9)] == [4, 1, 2]
+    assert [each.offset for each in steps.ledger.pending_dead_letters(9)] == [4, 1, 2]
 
 
 def test_dead_letter_uses_the_last_logged_sequence() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([], failure(4, 6, REJECT))
-    (first, second) = steps.ledger.to_copy(2)
+    (first, second) = steps.ledger.pending_dead_letters(2)
     assert (first.offset, first.numbers, first.why.reason) == (4, None, "why")
     assert (second.offset, second.why.member_id) == (5, "m")
-    steps.run(steps.ledger.number_copy(4, 69, 1, 4))
-    steps.run(steps.ledger.number_copy(4, 70, 1, 5))
-    assert steps.ledger.to_copy(1)[0].numbers == CopyNumbers(70, 1, 5)
-    assert steps.ledger.number_copy(9, 70, 1, 6) == [], "no dead letter is pending there"
-    steps.run(steps.ledger.copied(4))
+    steps.run(steps.ledger.set_copy_sequence(4, 69, 1, 4))
+    steps.run(steps.ledger.set_copy_sequence(4, 70, 1, 5))
+    assert steps.ledger.pending_dead_letters(1)[0].numbers == CopySequence(70, 1, 5)
+    assert steps.ledger.set_copy_sequence(9, 70, 1, 6) == [], "no dead letter is pending there"
+    steps.run(steps.ledger.finish_copy(4))
     assert steps.ledger.copies == {}
 
 
 def test_view_has_the_state_that_a_new_owner_needs() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([4, 6], nack(1, 3, delay_ms=700), failure(8, None, REJECT))
     steps.now_ms += 200
     view = steps.ledger.view(steps.now_ms)
     assert (view.committed, view.settled, view.parking) == (0, [4, 6], [8, 9])
     assert view.retries == [Retry(1, 3, 2, 500)]
     assert steps.ledger.view(steps.now_ms + 9_000).retries == [Retry(1, 3, 2, 0)]
-    steps.lose(30)
+    steps.crash(30)
     assert steps.ledger.view(0).careful_until == 30
 
 
 def test_snapshot_rebuilds_an_equal_ledger() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([4, 6, 11, 12], nack(1), nack(2, 3, attempt=2), failure(8, None, REJECT))
-    steps.run(steps.ledger.number_copy(8, 1, 2, 3))
+    steps.run(steps.ledger.set_copy_sequence(8, 1, 2, 3))
     steps.acquire(1)
-    steps.lose(30, "other")
-    steps.hold(20)
-    image = steps.ledger.image()
+    steps.crash(30, "other")
+    steps.isolate(20)
+    image = steps.ledger.snapshot()
     made = Ledger(UUID, 0)
     for command in decode_commands(encode_commands(image)):
         made.apply(command)  # type: ignore[arg-type]  # the snapshot has only ledger commands
-    assert made.image() == image
+    assert made.snapshot() == image
     assert made.view(5) == steps.ledger.view(5)
 
 
 def test_snapshot_of_many_ranges_is_split() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.high_watermark = 100_000
     steps.settle([bound for at in range(1, 20_000, 2) for bound in (at, at + 1)])
-    image = steps.ledger.image()
+    image = steps.ledger.snapshot()
     assert len(image) == 1 + 3
     assert max(len(encode_commands([each])) for each in image) < 80 << 10
 
 
 def test_ledger_limit_counts_ranges() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.settle([2, 3], nack(4), failure(6, None, REJECT))
     assert steps.ledger.is_full(3)
     assert not steps.ledger.is_full(4)
@@ -189,18 +189,18 @@ def test_ledger_limit_counts_ranges() -> None:
 
 
 def test_releasing_leases_charges_no_attempt() -> None:
-    steps = Steps()
+    steps = LedgerDriver()
     steps.acquire(5)
     steps.acquire(5, "n")
-    steps.run(steps.ledger.let_go("m"))
+    steps.run(steps.ledger.release_leases("m"))
     assert (steps.leases, steps.retries) == ([(5, 10, "n")], [])
-    assert steps.ledger.let_go("m") == []
+    assert steps.ledger.release_leases("m") == []
     assert steps.acquire(5, "o") == [(0, 5, 1, False)]
 
 
 def test_isolation_ends_when_all_suspects_are_finished() -> None:
-    steps = Steps()
-    steps.lose(4)
+    steps = LedgerDriver()
+    steps.crash(4)
     steps.settle([0, 3])
     assert steps.ledger.careful_until == 4
     steps.settle([3, 4])

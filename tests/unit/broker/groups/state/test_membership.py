@@ -94,12 +94,12 @@ def test_owner_check_needs_the_epoch_of_the_grant_or_later() -> None:
 
 def test_unlisted_partition_is_released_if_the_member_knew_of_the_grant() -> None:
     membership = two()
-    assert membership.returned("a", 3, {(ORDERS, 0), (ORDERS, 1)}) == []
-    assert membership.returned("a", 3, {(ORDERS, 1), (USERS, 0)}) == [
+    assert membership.release_missing("a", 3, {(ORDERS, 0), (ORDERS, 1)}) == []
+    assert membership.release_missing("a", 3, {(ORDERS, 1), (USERS, 0)}) == [
         PartitionsReleased("a", (Partitions(ORDERS, (0,)),))
     ]
-    assert membership.returned("a", 2, {(ORDERS, 0)}) == []
-    assert membership.returned("a", 2, set()) == [
+    assert membership.release_missing("a", 2, {(ORDERS, 0)}) == []
+    assert membership.release_missing("a", 2, set()) == [
         PartitionsReleased("a", (Partitions(ORDERS, (0,)),))
     ]
 
@@ -150,11 +150,11 @@ def test_inconsistent_commands_are_rejected(command: MembershipCommand) -> None:
 def test_snapshot_rebuilds_the_membership_with_grant_epochs() -> None:
     membership = two()
     membership.apply(PartitionsReleased("a", by_topic([(ORDERS, 1)])))
-    copy = group(*membership.image())
+    copy = group(*membership.snapshot())
     assert copy.members == membership.members
     assert copy.owners == membership.owners
     assert copy.members["a"].epoch == 3
-    assert list(copy.image()) == list(membership.image())
+    assert list(copy.snapshot()) == list(membership.snapshot())
     copy.apply(grant("a", 4, (ORDERS, 1)))
     assert (ORDERS, 1) not in membership.members["a"].owned
 

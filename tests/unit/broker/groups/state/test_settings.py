@@ -4,7 +4,12 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.groups.state.settings import Settings, altered, refuse_other, wished
+from ringlog.broker.groups.state.settings import (
+    Settings,
+    altered,
+    check_same_settings,
+    requested_settings,
+)
 from ringlog.client.errors import GroupSettingsDiffer, InvalidGroup
 from ringlog.client.protocol.groups import GroupSettings
 
@@ -34,19 +39,19 @@ def test_invalid_settings_are_rejected(named: dict[str, Any], said: str) -> None
     with pytest.raises(InvalidGroup, match=said):
         altered(Settings(), GroupSettings(**named))
     with pytest.raises(InvalidGroup, match=said):
-        refuse_other("g", Settings(), GroupSettings(**named))
+        check_same_settings("g", Settings(), GroupSettings(**named))
 
 
 def test_alias_is_resolved() -> None:
-    assert wished(GroupSettings(group_mode="failover")) == {"group_mode": "ordered"}
-    refuse_other("g", Settings(), GroupSettings(group_mode="failover"))
+    assert requested_settings(GroupSettings(group_mode="failover")) == {"group_mode": "ordered"}
+    check_same_settings("g", Settings(), GroupSettings(group_mode="failover"))
 
 
 def test_only_requested_settings_are_compared() -> None:
-    refuse_other("g", Settings(max_attempts=9), GroupSettings(assignor="sticky"))
-    refuse_other("g", Settings(max_attempts=9), None)
+    check_same_settings("g", Settings(max_attempts=9), GroupSettings(assignor="sticky"))
+    check_same_settings("g", Settings(max_attempts=9), None)
     with pytest.raises(GroupSettingsDiffer) as raised:
-        refuse_other("g", Settings(), GroupSettings(dead_letter_topic=""))
+        check_same_settings("g", Settings(), GroupSettings(dead_letter_topic=""))
     assert "'auto'" in raised.value.cause
     assert "ringlog group alter g --config dead_letter_topic=off" in raised.value.hint
 

@@ -3,7 +3,7 @@
 import random
 
 from ringlog.tools.simulator.cluster.events import EventLoop
-from ringlog.tools.simulator.cluster.network import Frames, Pipe, Weather
+from ringlog.tools.simulator.cluster.network import Frames, Network, Pipe
 
 
 class Net:
@@ -11,7 +11,7 @@ class Net:
 
     def __init__(self, seed: int = 0) -> None:
         self.events = EventLoop(random.Random(seed))
-        self.weather = Weather(self.events, random.Random(seed), latency_us=1_000)
+        self.weather = Network(self.events, random.Random(seed), latency_us=1_000)
         self.arrived: list[bytes] = []
         self.pipe = self.make()
 
@@ -19,7 +19,7 @@ class Net:
         return Pipe(self.weather, ("a", "b"), self._arrived)
 
     def _arrived(self, frames: Frames) -> None:
-        self.pipe.taken()
+        self.pipe.mark_read()
         self.arrived.append(bytes(frames[0]))
 
     def send(self, *words: bytes) -> None:
@@ -50,7 +50,7 @@ def test_closing_a_pipe_loses_only_its_last_messages() -> None:
     for seed in range(20):
         net = Net(seed)
         net.send(*[b"%d" % number for number in range(10)])
-        net.pipe.die(2_000)
+        net.pipe.close(2_000)
         net.run()
         assert net.arrived == [b"%d" % number for number in range(len(net.arrived))]
         some += 0 < len(net.arrived) < 10
@@ -59,7 +59,7 @@ def test_closing_a_pipe_loses_only_its_last_messages() -> None:
 
 def test_closed_pipe_delivers_nothing() -> None:
     net = Net()
-    net.pipe.die(0)
+    net.pipe.close(0)
     net.send(b"late")
     net.run()
     assert net.arrived == []
@@ -72,7 +72,7 @@ def test_messages_held_by_a_cut_arrive_in_order_when_it_heals() -> None:
     net.run(50_000)
     assert net.arrived == []
     net.send(b"1")
-    net.weather.mend(("a", "b"))
+    net.weather.heal(("a", "b"))
     net.send(b"2")
     net.run()
     assert sorted(net.arrived) == [b"0", b"1", b"2"]
@@ -84,8 +84,8 @@ def test_pipe_closed_during_a_cut_delivers_nothing() -> None:
     net.weather.cut(("a", "b"))
     net.send(b"0")
     net.run(50_000)
-    net.pipe.die(0)
-    net.weather.mend(("a", "b"))
+    net.pipe.close(0)
+    net.weather.heal(("a", "b"))
     net.run()
     assert net.arrived == []
 
@@ -108,12 +108,12 @@ def test_cut_since_returns_the_time_of_the_oldest_cut() -> None:
     net.run(9_000)
     net.weather.cut(("b", "a"))
     assert net.weather.cut_since_us("a", "b") == 7_000
-    net.weather.mend_all()
+    net.weather.heal_all()
     assert net.weather.cut_since_us("a", "b") == -1
 
 
 def test_congestion_slows_only_one_direction() -> None:
     net = Net()
-    net.weather.clogs["a", "b"] = 100
+    net.weather.congestion["a", "b"] = 100
     assert net.weather.delay_us(("a", "b")) >= 100_000
     assert net.weather.delay_us(("b", "a")) < 100_000

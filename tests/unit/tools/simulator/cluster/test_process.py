@@ -15,7 +15,7 @@ class Recorder(Process):
         super().__init__("p", events, Clock(events, 1_000, 0))
         self.seen: list[tuple[int, object]] = []
 
-    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+    def run_event(self, kind: Kind, action: Action, argument: object) -> None:
         self.seen.append((self.events.now_us, argument))
 
 
@@ -36,7 +36,7 @@ def run(events: EventLoop) -> None:
 def test_events_scheduled_before_a_restart_are_dropped() -> None:
     events, process = make()
     process.later(10, Kind.TIMER, nothing, "old")
-    process.end_life()
+    process.next_generation()
     process.later(20, Kind.TIMER, nothing, "new")
     run(events)
     assert process.seen == [(20, "new")]
@@ -47,7 +47,7 @@ def test_events_during_a_pause_run_in_order_on_resume() -> None:
     for number in range(3):
         process.later(10 + number, Kind.MESSAGE, nothing, number)
     process.pause()
-    events.at(100, lambda _: process.go_on(), None)
+    events.at(100, lambda _: process.resume(), None)
     run(events)
     assert process.seen == [(100, 0), (100, 1), (100, 2)]
 
@@ -57,8 +57,8 @@ def test_exit_during_a_pause_drops_the_queued_events() -> None:
     process.later(10, Kind.MESSAGE, nothing, "lost")
     process.pause()
     run(events)
-    process.end_life()
-    process.go_on()
+    process.next_generation()
+    process.resume()
     assert process.seen == []
 
 
@@ -79,9 +79,9 @@ def test_delay_in_milliseconds_is_the_shortest_that_reaches_the_deadline() -> No
         clock = Clock(scheduler, rate, 12_345)
         for due_ms in (12_400, 13_001, 99_999):
             delay_ms = clock.delay_ms(due_ms)
-            scheduler.run_until(scheduler.now_ms + delay_ms - 1)
+            scheduler.run_until_ms(scheduler.now_ms + delay_ms - 1)
             assert clock.monotonic_ms() < due_ms
-            scheduler.run_until(scheduler.now_ms + 1)
+            scheduler.run_until_ms(scheduler.now_ms + 1)
             assert clock.monotonic_ms() >= due_ms
             assert clock.delay_ms(due_ms - 10) == 0
 
@@ -119,7 +119,7 @@ def test_checksum_covers_time_process_kind_and_output() -> None:
     ):
         events = EventLoop(random.Random(0))
         events.now_us = time_us
-        events.note(kind, place)
-        events.effect(data)
+        events.record_event(kind, place)
+        events.record_output(data)
         sums.add(events.crc)
     assert len(sums) == 5

@@ -16,7 +16,7 @@ class Broker(Process):
     def __init__(self, events: EventLoop) -> None:
         super().__init__("b1", events, Clock(events, 1_000, 0))
 
-    def happen(self, kind: Kind, action: Action, argument: object) -> None:
+    def run_event(self, kind: Kind, action: Action, argument: object) -> None:
         del kind
         action(argument)
 
@@ -39,11 +39,11 @@ def test_restarted_broker_registers_after_reconnecting_while_its_old_session_exi
         service.join(broker, info(1))
         run_for(events, 50_000)
         service.leave(broker, at_once=False)
-        broker.end_life()
+        broker.next_generation()
         service.join(broker, info(2))
-        service.set_away(1, is_away=True)
+        service.set_disconnected(1, is_disconnected=True)
         run_for(events, 100_000)
         assert service.shared.brokers == {1: info(1)}, "the old session is still there"
-        service.set_away(1, is_away=False)
+        service.set_disconnected(1, is_disconnected=False)
         run_for(events, SESSION_US)
         assert service.shared.brokers == {1: info(2)}

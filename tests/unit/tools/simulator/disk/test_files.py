@@ -406,5 +406,5 @@ def test_cancelled_fault_does_not_occur() -> None:
     root = disk.directory()
     root.create()
     disk.fail(Call.CREATE)
-    disk.forgive()
+    disk.cancel_faults()
     root.open("file", create=True).sync()

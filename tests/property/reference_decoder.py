@@ -68,7 +68,7 @@ def _count(count: int) -> int:
     return count
 
 
-def decode_plainly(section: bytes, header: BatchHeader) -> list[Record]:
+def reference_decode(section: bytes, header: BatchHeader) -> list[Record]:
     """Decode an uncompressed records section, or raise CorruptBatch."""
     reader = Reader(section)
     records = [read_record(reader, header) for _ in range(header.record_count)]

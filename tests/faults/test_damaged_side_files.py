@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.broker.peers.replica_states import HoldingState
+from ringlog.broker.peers.replica_states import ReplicaStatus
 from ringlog.storage.errors import FileMissing
 from ringlog.storage.fs.interface import Directory
 from tests.faults.brokers import SEGMENT_BYTES, VALUES, Brokers
@@ -34,7 +34,7 @@ def flipped(directory: Directory, name: str, _other: Directory) -> None:
     file.pwrite([bytes(data)], 0)
 
 
-def of_another(directory: Directory, name: str, other: Directory) -> None:
+def from_another_partition(directory: Directory, name: str, other: Directory) -> None:
     file = other.open(name)
     data = file.pread(file.size_bytes(), 0)
     mine = directory.open(name)
@@ -42,7 +42,7 @@ def of_another(directory: Directory, name: str, other: Directory) -> None:
     mine.pwrite([data], 0)
 
 
-WAYS = [missing, empty, torn, flipped, of_another]
+CORRUPTIONS = [missing, empty, torn, flipped, from_another_partition]
 CACHES = [
     "00000000000000000000.index", "00000000000000000000.timeindex", "00000000000000000000.seal",
     "producer-snapshot-roll",
@@ -50,7 +50,7 @@ CACHES = [
 STATE = ["start-state", "raft-log"]
 IDENTITY = ["raft-state", "partition.json"]
 
-Way = Callable[[Directory, str, Directory], None]
+Corruption = Callable[[Directory, str, Directory], None]
 
 
 @pytest.fixture
@@ -71,48 +71,50 @@ def another_partition() -> Directory:
     return bench.disk.directory().subdirectory("t-0")
 
 
-def damage(brokers: Brokers, way: Way, name: str) -> None:
+def damage(brokers: Brokers, way: Corruption, name: str) -> None:
     way(brokers.disk(3).directory().subdirectory("t-0"), name, another_partition())
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", CORRUPTIONS)
 @pytest.mark.parametrize("name", CACHES)
-def test_damaged_cache_file_is_rebuilt(brokers: Brokers, way: Way, name: str) -> None:
+def test_damaged_cache_file_is_rebuilt(brokers: Brokers, way: Corruption, name: str) -> None:
     damage(brokers, way, name)
-    brokers.come_back(3)
+    brokers.restart_as_leader(3)
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", CORRUPTIONS)
 def test_segment_without_indexes_and_seal_is_verified_against_other_replicas(
-    brokers: Brokers, way: Way
+    brokers: Brokers, way: Corruption
 ) -> None:
     for name in CACHES[:3]:
         damage(brokers, way, name)
-    brokers.come_back(3)
-    assert (brokers.mended(3), brokers.renewed(3)) == (1, 0)
+    brokers.restart_as_leader(3)
+    assert (brokers.repaired_segments(3), brokers.discarded_replicas(3)) == (1, 0)
     brokers.kill(3)
-    brokers.come_back(3)
-    assert brokers.mended(3) == 0, "it was sealed anew"
+    brokers.restart_as_leader(3)
+    assert brokers.repaired_segments(3) == 0, "it was sealed anew"
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", CORRUPTIONS)
 @pytest.mark.parametrize("name", STATE)
-def test_log_with_damaged_state_is_replicated_again(brokers: Brokers, way: Way, name: str) -> None:
+def test_log_with_damaged_state_is_replicated_again(
+    brokers: Brokers, way: Corruption, name: str
+) -> None:
     damage(brokers, way, name)
-    brokers.come_back(3)
-    assert brokers.renewed(3) == 1
+    brokers.restart_as_leader(3)
+    assert brokers.discarded_replicas(3) == 1
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", CORRUPTIONS)
 @pytest.mark.parametrize("name", IDENTITY)
 def test_replica_with_damaged_identity_stays_offline_and_keeps_its_files(
-    brokers: Brokers, way: Way, name: str
+    brokers: Brokers, way: Corruption, name: str
 ) -> None:
     damage(brokers, way, name)
     before = files(brokers.disk(3).directory().subdirectory("t-0"))
     brokers.start(3)
     brokers.advance(5_000)
-    assert brokers.row(1, 3) is HoldingState.DOWN
+    assert brokers.replica_status(1, 3) is ReplicaStatus.DOWN
     assert files(brokers.bench(3).disk.directory().subdirectory("t-0")) == before
     assert brokers.serves(brokers.leader)
     assert brokers.produce(b"next") == [len(VALUES)]
@@ -124,11 +126,11 @@ def test_replica_with_damaged_identity_stays_offline_and_keeps_its_files(
 
 
 @pytest.mark.parametrize("way", [missing, empty])
-def test_logs_are_replicated_again_without_durable_marks(brokers: Brokers, way: Way) -> None:
+def test_logs_are_replicated_again_without_durable_marks(brokers: Brokers, way: Corruption) -> None:
     root = brokers.disk(3).directory()
     way(root, "durable-marks", root)
-    brokers.come_back(3)
-    assert brokers.renewed(3) == 1
+    brokers.restart_as_leader(3)
+    assert brokers.discarded_replicas(3) == 1
 
 
 def files(directory: Directory) -> dict[str, bytes]:

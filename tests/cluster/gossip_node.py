@@ -1,7 +1,7 @@
 """A broker reduced to its gossip and Raft transport, which runs on a thread or as a process.
 
-`python -m tests.cluster.mesh_node ID DIRECTORY` announces one replica state, writes its address to
-`DIRECTORY/ID`, and connects to the other addresses in that directory until it is killed. Its
+`python -m tests.cluster.gossip_node ID DIRECTORY` announces one replica state, writes its address
+to `DIRECTORY/ID`, and connects to the other addresses in that directory until it is killed. Its
 replica of partition 0 of `TOPIC` responds to every heartbeat and append.
 """
 
@@ -15,10 +15,10 @@ from typing import TypeVar
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.network.reactor import Reactor
-from ringlog.broker.peers.gossip import Mesh, PeerIdentity
-from ringlog.broker.peers.raft_transport import ReplicaLinks
-from ringlog.broker.peers.replica_states import Holding, HoldingState
-from ringlog.broker.peers.transport import Peers
+from ringlog.broker.peers.gossip import Gossip, PeerIdentity
+from ringlog.broker.peers.raft_transport import RaftTransport
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus
+from ringlog.broker.peers.transport import PeerTransport
 from ringlog.registry.model import BrokerInfo
 from ringlog.replication.messages import (
     Accepted,
@@ -39,14 +39,14 @@ FOLLOW_MS = 20
 LOOPBACK = Endpoint("127.0.0.1", 0)
 
 
-def leading(partition: int, epoch: int = 1) -> Holding:
-    return Holding(TOPIC, partition, HoldingState.LEADING, epoch)
+def leading(partition: int, epoch: int = 1) -> ReplicaState:
+    return ReplicaState(TOPIC, partition, ReplicaStatus.LEADING, epoch)
 
 
 class EchoReplica:
     """A `broker.peers.raft_transport.Replica` that acknowledges every heartbeat and append."""
 
-    def __init__(self, links: ReplicaLinks) -> None:
+    def __init__(self, links: RaftTransport) -> None:
         self._links = links
 
     def on_message(self, sender: str, message: Message, payload: Payload) -> None:
@@ -65,7 +65,7 @@ class EchoReplica:
         """Ignore peer state changes."""
 
 
-class MeshNode:
+class GossipNode:
     """The reactor, peer sockets and gossip of one broker."""
 
     def __init__(
@@ -85,25 +85,25 @@ class MeshNode:
         self.directory_id = directory_id or f"directory-{broker_id}"
         self.reactor = Reactor(self.config)
         self.reactor.on_broken = self._broken
-        self.peers = Peers(self.reactor, self.config)
+        self.peers = PeerTransport(self.reactor, self.config)
         self.endpoint = self.peers.bind(listen)
-        self.wished: list[str] = []
+        self.requested_topics: list[str] = []
         self.changes = 0
         self.broken: list[Exception] = []
         identity = PeerIdentity(cluster_id, broker_id, boot_id, self.directory_id, "test")
-        self.replica_links = ReplicaLinks(
+        self.replica_links = RaftTransport(
             broker_id, self.directory_id, links=self.peers, shell=self.reactor
         )
-        self.mesh = Mesh(
+        self.gossip = Gossip(
             identity,
             links=self.peers,
             replicas=self.replica_links,
             shell=self.reactor,
             digest_interval_ms=self.config.digest_interval_ms,
             on_change=self._changed,
-            on_wish=self._wished,
+            on_topics_requested=self._on_topics_requested,
         )
-        self.peers.attach(self.mesh)
+        self.peers.attach(self.gossip)
         self._thread = threading.Thread(target=self.reactor.run, daemon=True)
 
     @property
@@ -120,7 +120,7 @@ class MeshNode:
     def start(self) -> None:
         self._thread.start()
 
-    def do(self, call: Callable[[], T]) -> T:
+    def call(self, call: Callable[[], T]) -> T:
         """Run `call` on the reactor thread and return its result."""
         done = threading.Event()
         results: list[T] = []
@@ -135,7 +135,7 @@ class MeshNode:
 
     def stop(self) -> None:
         """Stop the reactor and close the sockets, as in a clean shutdown."""
-        self.mesh.close()
+        self.gossip.close()
         if self._thread.is_alive():
             self.reactor.post(self.reactor.end)
             self._thread.join(20)
@@ -143,37 +143,37 @@ class MeshNode:
         self.reactor.close()
         assert self.broken == []
 
-    def know(self, brokers: Sequence[BrokerInfo]) -> None:
+    def set_brokers(self, brokers: Sequence[BrokerInfo]) -> None:
         """Set the list of brokers, as a registry update would."""
         self.replica_links.set_brokers(brokers)
-        self.mesh.set_peers(brokers)
+        self.gossip.set_peers(brokers)
 
-    def sees(self, other: "MeshNode") -> bool:
-        return self.do(lambda: self.mesh.is_connected(other.broker_id))
+    def sees(self, other: "GossipNode") -> bool:
+        return self.call(lambda: self.gossip.is_connected(other.broker_id))
 
-    def rows(self) -> dict[int, dict[int, Holding]]:
+    def replica_states(self) -> dict[int, dict[int, ReplicaState]]:
         """Return the known replica states of `TOPIC`, by partition and broker id."""
-        return self.do(
-            lambda: {number: dict(rows) for number, rows in self.mesh.rows_of(TOPIC).items()}
+        return self.call(
+            lambda: {number: dict(rows) for number, rows in self.gossip.states_of(TOPIC).items()}
         )
 
     def _changed(self) -> None:
         self.changes += 1
 
-    def _wished(self, names: Sequence[str]) -> None:
-        self.wished.extend(names)
+    def _on_topics_requested(self, names: Sequence[str]) -> None:
+        self.requested_topics.extend(names)
 
     def _broken(self, error: Exception) -> None:
         self.broken.append(error)
 
 
 @contextlib.contextmanager
-def running(*nodes: MeshNode, list_each_other: bool = True) -> Iterator[None]:
+def running(*nodes: GossipNode, list_each_other: bool = True) -> Iterator[None]:
     """Run the nodes on background threads. By default, each node is given all nodes as peers."""
     try:
         if list_each_other:
             for node in nodes:
-                node.know([other.info for other in nodes])
+                node.set_brokers([other.info for other in nodes])
         for node in nodes:
             node.start()
         yield
@@ -182,7 +182,7 @@ def running(*nodes: MeshNode, list_each_other: bool = True) -> Iterator[None]:
             node.stop()
 
 
-def follow(node: MeshNode, directory: Path) -> None:
+def follow(node: GossipNode, directory: Path) -> None:
     """Periodically set the node's peers to the addresses found in `directory`."""
     infos = [
         BrokerInfo(
@@ -194,15 +194,15 @@ def follow(node: MeshNode, directory: Path) -> None:
         for path in directory.iterdir()
         if path.name.isdigit() and path.name != str(node.broker_id)
     ]
-    node.know(infos)
+    node.set_brokers(infos)
     node.reactor.call_at(node.reactor.monotonic_ms() + FOLLOW_MS, lambda: follow(node, directory))
 
 
 def main() -> None:
     broker_id, directory = int(sys.argv[1]), Path(sys.argv[2])
-    node = MeshNode(broker_id, boot_id=f"process-{broker_id}")
-    node.mesh.hold(leading(broker_id))
-    node.replica_links.join(TOPIC, 0, EchoReplica(node.replica_links))
+    node = GossipNode(broker_id, boot_id=f"process-{broker_id}")
+    node.gossip.set_state(leading(broker_id))
+    node.replica_links.register(TOPIC, 0, EchoReplica(node.replica_links))
     half_written = directory / f"{broker_id}.new"
     half_written.write_text(str(node.endpoint), encoding="utf-8")
     half_written.rename(directory / str(broker_id))

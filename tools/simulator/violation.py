@@ -1,7 +1,7 @@
 """The exception that the invariant checkers of both simulators raise."""
 
 
-class Broken(AssertionError):
+class Violation(AssertionError):
     """An invariant was violated.
 
     Attributes:

@@ -18,7 +18,7 @@ def another_batch(segment: bytes) -> bytes:
     return segment[size : 2 * size]
 
 
-def a_twin(segment: bytes) -> bytes:
+def lookalike_batch(segment: bytes) -> bytes:
     """Return a valid batch with the first batch's offset, epoch and size, but another value."""
     header = read_header(segment)
     return encode_batch(
@@ -29,18 +29,18 @@ def a_twin(segment: bytes) -> bytes:
     )
 
 
-def yesterdays_block(segment: bytes) -> bytes:
+def stale_block(segment: bytes) -> bytes:
     """Return the first block as it was before any write."""
     return bytes(BLOCK_BYTES)
 
 
-def a_block_of_elsewhere(segment: bytes) -> bytes:
+def misplaced_block(segment: bytes) -> bytes:
     """Return the segment's start, with a block of the first value taken from the second value."""
     size = read_header(segment).size_bytes
     return segment[:BLOCK_BYTES] + segment[size + BLOCK_BYTES : size + 2 * BLOCK_BYTES]
 
 
-@pytest.mark.parametrize("wrong", [another_batch, a_twin, yesterdays_block, a_block_of_elsewhere])
+@pytest.mark.parametrize("wrong", [another_batch, lookalike_batch, stale_block, misplaced_block])
 def test_wrong_block_is_repaired_and_never_served(wrong: Callable[[bytes], bytes]) -> None:
     brokers = Brokers()
     brokers.kill(3)
@@ -48,9 +48,9 @@ def test_wrong_block_is_repaired_and_never_served(wrong: Callable[[bytes], bytes
     brokers.write(3, FIRST, 0, wrong(good))
     assert brokers.file(3, FIRST) != good
     assert len(brokers.file(3, FIRST)) == len(good)
-    brokers.come_back(3)
-    assert (brokers.mended(3), brokers.renewed(3)) == (1, 0)
-    assert brokers.file_now(3, FIRST) == good
+    brokers.restart_as_leader(3)
+    assert (brokers.repaired_segments(3), brokers.discarded_replicas(3)) == (1, 0)
+    assert brokers.flushed_file(3, FIRST) == good
 
 
 def test_wrong_block_in_the_active_segment_is_detected_after_a_crash() -> None:
@@ -58,16 +58,16 @@ def test_wrong_block_in_the_active_segment_is_detected_after_a_crash() -> None:
     brokers = Brokers()
     brokers.kill(3)
     good = brokers.file(3, LAST)
-    brokers.write(3, LAST, 0, a_twin(good))
-    brokers.come_back(3)
-    assert brokers.renewed(3) == 1
+    brokers.write(3, LAST, 0, lookalike_batch(good))
+    brokers.restart_as_leader(3)
+    assert brokers.discarded_replicas(3) == 1
 
 
 def misdirect(brokers: Brokers, number: int) -> None:
     """Replace a batch in a closed segment that a running broker has already served."""
     assert served(brokers.bench(number)) == VALUES
-    good = brokers.file_now(number, FIRST)
-    brokers.bench(number).disk.damage(FIRST, 0, a_twin(good))
+    good = brokers.flushed_file(number, FIRST)
+    brokers.bench(number).disk.damage(FIRST, 0, lookalike_batch(good))
     assert served(brokers.bench(number)) != VALUES, "batches do not say whose they are"
 
 
@@ -75,9 +75,11 @@ def test_wrong_block_on_a_running_leader_is_not_replicated() -> None:
     brokers = Brokers()
     misdirect(brokers, 1)
     brokers.refetch(2)
-    brokers.until(lambda: brokers.mended(1) == 1)  # detected before it was sent to the follower
-    brokers.until(lambda: all(brokers.is_whole(n) for n in (1, 2, 3)))
-    assert [brokers.renewed(n) for n in (1, 2, 3)] == [0, 1, 0]
+    brokers.until(
+        lambda: brokers.repaired_segments(1) == 1
+    )  # detected before it was sent to the follower
+    brokers.until(lambda: all(brokers.is_caught_up(n) for n in (1, 2, 3)))
+    assert [brokers.discarded_replicas(n) for n in (1, 2, 3)] == [0, 1, 0]
     for number in (1, 2, 3):
-        brokers.until(lambda number=number: brokers.leads(number))  # type: ignore[misc]
+        brokers.until(lambda number=number: brokers.try_to_lead(number))  # type: ignore[misc]
         assert served(brokers.bench(number)) == VALUES

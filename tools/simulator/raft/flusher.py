@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from ringlog.tools.simulator.raft.node import Node
     from ringlog.tools.simulator.raft.replica import Replica
 
-ALONE = (DiskFull, DamagedLog, DamagedState, ReadFailed)
+PER_JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 """Errors that fail only their own job and not the whole round."""
 
 
@@ -35,19 +35,19 @@ class Entry(NamedTuple):
     sync: bool
 
 
-class FlushRounds:
+class SimulatedFlusher:
     """The flusher of one node."""
 
     def __init__(self, node: "Node") -> None:
         self._node = node
         self._waiting: list[Entry] = []
         self._is_busy = False
-        self._marks_put = False
+        self._marks_dirty = False
 
     def reset(self) -> None:
         """Drop all pending work when the process exits."""
         self._waiting.clear()
-        self._is_busy = self._marks_put = False
+        self._is_busy = self._marks_dirty = False
 
     def submit(self, entry: Entry) -> None:
         """Add a job to the next round, and start a round if none is running."""
@@ -57,8 +57,8 @@ class FlushRounds:
 
     def flush_marks(self) -> None:
         """Flush the durable marks if they have changed since they were last flushed."""
-        if self._marks_put:
-            self._marks_put = False
+        if self._marks_dirty:
+            self._marks_dirty = False
             try:
                 self._node.marks.flush()
             except LogDirFailed as error:
@@ -71,11 +71,11 @@ class FlushRounds:
     def _write(self) -> None:
         entries, self._waiting = self._waiting, []
         refused: dict[int, StorageError] = {}
-        for place, entry in enumerate(entries):
+        for index, entry in enumerate(entries):
             try:
                 entry.job.write()
-            except ALONE as error:
-                refused[place] = error
+            except PER_JOB_ERRORS as error:
+                refused[index] = error
             except LogDirFailed as error:
                 self._node.fatal(error)
                 return
@@ -89,24 +89,24 @@ class FlushRounds:
                 file.sync()
             if marked:
                 self.flush_marks()
-            for place, entry in marked:
+            for index, entry in marked:
                 try:
                     entry.job.mark()
                 except DiskFull as error:
-                    refused[place] = error
+                    refused[index] = error
         except LogDirFailed as error:
             self._node.fatal(error)
             return
-        self._marks_put |= bool(marked)
-        for place, entry in enumerate(entries):
-            self._answer(entry, refused.get(place))
+        self._marks_dirty |= bool(marked)
+        for index, entry in enumerate(entries):
+            self._complete(entry, refused.get(index))
         self._is_busy = False
         if self._waiting:
             self._begin()
-        elif self._marks_put:
+        elif self._marks_dirty:
             self._node.later(self._node.disk_ms(), "marks", self.flush_marks)
 
-    def _answer(self, entry: Entry, error: StorageError | None) -> None:
+    def _complete(self, entry: Entry, error: StorageError | None) -> None:
         self._node.later(
             0, "stored", lambda: entry.on_done(entry.job, error), replica=entry.replica
         )

@@ -5,9 +5,9 @@ from typing import Final
 import msgspec
 
 from ringlog.broker.config.topic import parse_settings
-from ringlog.broker.peers.replica_states import Holding, HoldingState, rounded_up
+from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStatus, rounded_up
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.replicas.slots import HostedTopic, Slot, identity_of
+from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot, identity_of
 from ringlog.client.errors import BrokerError, LeaderNotAvailable
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from ringlog.storage.state.partition_identity import PartitionIdentity
@@ -17,7 +17,7 @@ DEFAULTS: Final = parse_settings({}, replication_factor=1)
 NO_EPOCH: Final = -1
 
 
-class TopicShare:
+class LocalTopic:
     """The local state of one topic, managed by `TopicLifecycle`.
 
     Attributes:
@@ -30,8 +30,18 @@ class TopicShare:
     """
 
     __slots__ = (
-        "_broker_id", "_voter", "busy", "failed", "gone", "hosted", "is_missed", "left",
-        "leftovers", "slots", "topic", "unreadable",
+        "_broker_id",
+        "_voter",
+        "busy",
+        "failed",
+        "gone",
+        "hosted",
+        "is_missing_logged",
+        "leftovers",
+        "removed",
+        "settings_error",
+        "slots",
+        "topic",
     )  # fmt: skip
 
     def __init__(self, topic: TopicInfo, broker_id: int, voter: str) -> None:
@@ -40,25 +50,25 @@ class TopicShare:
         self._voter = voter
         self.topic = topic
         self.hosted = HostedTopic(topic.name, topic.topic_uuid, DEFAULTS)
-        self.unreadable: BrokerError | None = None
-        self.slots: dict[int, Slot] = {}
+        self.settings_error: BrokerError | None = None
+        self.slots: dict[int, ReplicaSlot] = {}
         self.failed: dict[int, BrokerError] = {}
         self.leftovers: set[int] = set()
-        self.left: set[int] = set()
+        self.removed: set[int] = set()
         self.busy = False
         self.gone = False
-        self.is_missed = False
+        self.is_missing_logged = False
 
-    def numbers(self) -> list[int]:
+    def assigned_partitions(self) -> list[int]:
         """Return the partitions assigned to this broker, including those that are moving here."""
         return [n for n, row in enumerate(self.topic.partitions) if self._broker_id in row.holders]
 
-    def to_leave(self) -> list[int]:
+    def partitions_to_remove(self) -> list[int]:
         """Return the local partitions that are no longer assigned to this broker."""
-        others = (self.slots.keys() | self.leftovers).difference(self.numbers())
-        return sorted(number for number in others if not self._knows_better(number))
+        others = (self.slots.keys() | self.leftovers).difference(self.assigned_partitions())
+        return sorted(number for number in others if not self._has_newer_assignment(number))
 
-    def _knows_better(self, number: int) -> bool:
+    def _has_newer_assignment(self, number: int) -> bool:
         """Return True if the open replica knows a newer assignment than the registry does."""
         slot = self.slots.get(number)
         if slot is None or slot.partition is None:
@@ -66,7 +76,7 @@ class TopicShare:
         known = slot.partition.group.configuration.generation
         return known > self.topic.partitions[number].generation
 
-    def follow(self, topic: TopicInfo) -> list[Slot]:
+    def follow(self, topic: TopicInfo) -> list[ReplicaSlot]:
         """Apply the topic's new registry state, and return the slots whose assignment changed."""
         self.topic = topic
         changed = []
@@ -82,14 +92,14 @@ class TopicShare:
         state = self.topic.state
         return state is TopicState.CREATING or self.topic.partitions[number].creating
 
-    def made_slots(self) -> dict[int, Slot]:
+    def created_slots(self) -> dict[int, ReplicaSlot]:
         """Return the slots of the partitions that the registry no longer marks as being created."""
         rows = self.topic.partitions
         return {number: slot for number, slot in self.slots.items() if not rows[number].creating}
 
-    def slot(self, number: int) -> Slot:
+    def new_slot(self, number: int) -> ReplicaSlot:
         """Return a new, unopened slot for a partition."""
-        return Slot(
+        return ReplicaSlot(
             self.identity(number), assignment=self._assignment(number), broker_id=self._broker_id
         )
 
@@ -104,41 +114,48 @@ class TopicShare:
             return row
         return msgspec.structs.replace(row, directories=(self._voter,))
 
-    def row(self, number: int, slot: Slot, loss: BrokerError | None = None) -> Holding:
+    def replica_state(
+        self, number: int, slot: ReplicaSlot, loss: BrokerError | None = None
+    ) -> ReplicaState:
         """Return the replica state to gossip for a slot.
 
         `loss` describes data that the replica cannot read although its log is open.
         """
         error = slot.failure
         info = error.info() if error is not None else None
-        state, epoch, news, size_bytes = HoldingState.DOWN, NO_EPOCH, None, 0
-        filling = False
+        state, epoch, report, size_bytes = ReplicaStatus.DOWN, NO_EPOCH, None, 0
+        is_restricted = False
         if self.is_creating(number):
-            state = HoldingState.READY
+            state = ReplicaStatus.READY
         elif slot.partition is not None and error is None:
             state, epoch = _role(slot.partition)
-            if state is HoldingState.LEADING:
-                news, size_bytes = slot.news, rounded_up(slot.partition.log.size_bytes)
+            if state is ReplicaStatus.LEADING:
+                report, size_bytes = (
+                    slot.membership_report,
+                    rounded_up(slot.partition.log.size_bytes),
+                )
                 info = None if loss is None else loss.info()
-            elif slot.partition.group.holds_up_election:
-                info = _no_vote(self.topic.name).info()
+            elif slot.partition.group.blocks_election:
+                info = _cannot_vote_error(self.topic.name).info()
             else:
-                filling = slot.partition.group.is_being_filled
-        return Holding(self.topic.topic_uuid, number, state, epoch, info, news, size_bytes, filling)
+                is_restricted = slot.partition.group.is_restricted
+        return ReplicaState(
+            self.topic.topic_uuid, number, state, epoch, info, report, size_bytes, is_restricted
+        )
 
-    def failed_row(self, number: int, error: BrokerError) -> Holding:
+    def failed_state(self, number: int, error: BrokerError) -> ReplicaState:
         """Return the state to gossip after a failed creation or for invalid topic settings."""
-        state = HoldingState.FAILED if self.is_creating(number) else HoldingState.DOWN
-        return Holding(self.topic.topic_uuid, number, state, NO_EPOCH, error.info())
+        state = ReplicaStatus.FAILED if self.is_creating(number) else ReplicaStatus.DOWN
+        return ReplicaState(self.topic.topic_uuid, number, state, NO_EPOCH, error.info())
 
 
-def _role(partition: Partition) -> tuple[HoldingState, int]:
+def _role(partition: Partition) -> tuple[ReplicaStatus, int]:
     if partition.is_leader:
-        return HoldingState.LEADING, partition.leader_epoch
-    return HoldingState.FOLLOWING, NO_EPOCH
+        return ReplicaStatus.LEADING, partition.leader_epoch
+    return ReplicaStatus.FOLLOWING, NO_EPOCH
 
 
-def _no_vote(topic: str) -> BrokerError:
+def _cannot_vote_error(topic: str) -> BrokerError:
     return LeaderNotAvailable(
         "cannot vote until a leader has restored its log; if all brokers are up, "
         f"ringlog cluster recover {topic} lets the most up-to-date replica lead"

@@ -16,8 +16,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.client.consumer.scheduler import Crew
-from ringlog.client.fetch.prefetch import MAX_ASIDE, Turn
+from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.fetch.prefetch import MAX_DEFERRED, RunningRecord
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.group.group_world import joined
@@ -29,10 +29,10 @@ MAX_ATTEMPTS = 3
 MAX_PROCESSING_MS = 1_000
 
 
-class Word(contextlib.AbstractContextManager[bool]):
+class NoOpSync(contextlib.AbstractContextManager[bool]):
     """A stub for the consumer's lock and the handlers' semaphore. Waiting on it fails the test."""
 
-    is_mine = False
+    is_owned = False
 
     def __enter__(self) -> bool:
         return True
@@ -65,8 +65,10 @@ class World:
             max_processing_ms=MAX_PROCESSING_MS,
         )
         self.group.leader.keys = keys
-        self.crew = Crew(self.client.core, self.client.ahead, Word(), Word(), handlers)
-        self.handlers: list[Turn | None] = [None] * handlers
+        self.scheduler = HandlerScheduler(
+            self.client.core, self.client.prefetched, NoOpSync(), NoOpSync(), handlers
+        )
+        self.handlers: list[RunningRecord | None] = [None] * handlers
         self.begun: Counter[tuple[int, int, int]] = Counter()
         self.acked: set[tuple[int, int]] = set()
         """Records that handlers have acked. The coordinator may not know yet."""
@@ -89,16 +91,16 @@ class World:
         elif what < 6:
             self.read()
         else:
-            self.go_on(self.rng.randrange(len(self.handlers)), self.rng.random() < 0.8)
+            self.advance_handler(self.rng.randrange(len(self.handlers)), self.rng.random() < 0.8)
 
     def read(self) -> None:
         """Do what the reader thread of `run()` does when it wakes up."""
-        self.crew.look(self.group.now_ms)
+        self.scheduler.check_handlers(self.group.now_ms)
         self.has_hung |= self.client.core.member.hanging is not None
-        self.client.attend()
-        if not self.client.ahead:
+        self.client.handle_events()
+        if not self.client.prefetched:
             self.client.fill()
-        assert self.client.ahead._aside_count <= MAX_ASIDE
+        assert self.client.prefetched._deferred_count <= MAX_DEFERRED
 
     def pause(self) -> None:
         core = self.client.core
@@ -106,20 +108,20 @@ class World:
             core.paused.clear()
         else:
             core.paused.add(TopicPartition("t", self.rng.randrange(2)))
-            core.shut(self.client.ahead)
+            core.suspend_inactive(self.client.prefetched)
         self.group.run()
 
-    def go_on(self, handler: int, is_well: bool) -> None:
+    def advance_handler(self, handler: int, is_well: bool) -> None:
         """Finish the handler's current record, and give it the next one."""
         before = self.handlers[handler]
         if before is not None:
-            self.judge(before.record, is_well)
-        turn = self.handlers[handler] = self.crew.next(before, self.group.now_ms)
+            self.ack_or_nack(before.record, is_well)
+        turn = self.handlers[handler] = self.scheduler.next(before, self.group.now_ms)
         if turn is not None:
             self.check(turn.record, [one for one in self.handlers if one not in (None, turn)])
 
-    def judge(self, record: Record, is_well: bool) -> None:
-        held = self.client.core.held
+    def ack_or_nack(self, record: Record, is_well: bool) -> None:
+        held = self.client.core.in_flight
         if is_well:
             if held.ack(record):
                 self.acked.add((record.partition, record.offset))
@@ -127,13 +129,13 @@ class World:
             self.client.core.failed(record)
         self.group.run()
 
-    def waits_for(self, record: Record) -> object:
+    def ordering_key(self, record: Record) -> object:
         """Return the value that records running at the same time must not share."""
         if self.order == "block":
             return record.partition
         return record.offset if record.key is None else record.key
 
-    def check(self, record: Record, busy: list[Turn]) -> None:
+    def check(self, record: Record, busy: list[RunningRecord]) -> None:
         place = record.partition, record.offset
         assert all((one.record.partition, one.record.offset) != place for one in busy), "twice"
         lost_ms = self.group.now_ms - MAX_ATTEMPTS * MAX_PROCESSING_MS
@@ -145,7 +147,7 @@ class World:
         self.begun[(*place, record.attempt)] += 1
         assert self.begun[(*place, record.attempt)] == 1, "the same delivery twice"
         if record.attempt == 1 and not (self.has_hung and self.order == "shared"):
-            lane = record.partition, self.waits_for(record)
+            lane = record.partition, self.ordering_key(record)
             assert self.last.get(lane, -1) < record.offset, "out of order"
             self.last[lane] = record.offset
         retries = self.group.coordinator.ledger(record.partition).retries
@@ -166,7 +168,7 @@ class World:
             self.group.run(50)
             self.read()
             for handler in range(hung, len(self.handlers)):
-                self.go_on(handler, is_well=True)
+                self.advance_handler(handler, is_well=True)
         raise AssertionError("it comes to no end")
 
 
@@ -201,6 +203,6 @@ def test_no_handler_starts_after_stop(order: str, handlers: int, seed: int) -> N
     world.client.core.stop()
     for handler in range(handlers):
         world.read()
-        world.go_on(handler, is_well=True)
+        world.advance_handler(handler, is_well=True)
     assert world.handlers == [None] * handlers
-    assert world.client.ahead.running == 0
+    assert world.client.prefetched.running == 0

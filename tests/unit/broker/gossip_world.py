@@ -7,16 +7,16 @@ connection, and it delivers messages that were sent on a connection that has sin
 import random
 from collections.abc import Callable, Sequence
 
-from ringlog.broker.peers.gossip import REPLICA_MARK, Mesh, PeerIdentity
+from ringlog.broker.peers.gossip import RAFT_FIRST_BYTE, Gossip, PeerIdentity
 from ringlog.broker.peers.messages import Message, decode
-from ringlog.broker.peers.replica_states import Holding, Key
+from ringlog.broker.peers.replica_states import Key, ReplicaState
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.types import Buffer
 from tests.unit.broker.replica_bench import Clock
 
 CLUSTER_ID = "cluster"
 INTERVAL_MS = 1000
-LONGEST_DELAY_MS = 700
+MAX_DELAY_MS = 700
 
 
 def topic(number: int) -> bytes:
@@ -35,7 +35,7 @@ class Faults:
         self.full = full
 
 
-class Heard:
+class RecordingReplicaEvents:
     """A `ReplicaEvents` implementation that records link events and received Raft frames."""
 
     def __init__(self) -> None:
@@ -66,28 +66,28 @@ class Node:
         self.broker_id = broker_id
         self.boot = boot
         self.alive = True
-        self.truth: dict[Key, Holding] = {}
+        self.actual_states: dict[Key, ReplicaState] = {}
         self.version = -1
         self.changes = 0
-        self.wished: list[str] = []
+        self.requested_topics: list[str] = []
         self.dialled: dict[int, str] = {}
         self.connections: dict[int, bytes] = {}
         """The connection id that the receiver sees for each open control link, by broker id."""
         self.bulk: dict[int, bytes] = {}
         """The connection id that the receiver sees for each open bulk link, by broker id."""
         self.sent: list[tuple[int, Message]] = []
-        self.heard = Heard()
+        self.replica_events = RecordingReplicaEvents()
         identity = PeerIdentity(
             CLUSTER_ID, broker_id, self.boot_id, f"directory-{broker_id}", "test"
         )
-        self.mesh = Mesh(
+        self.gossip = Gossip(
             identity,
             links=self,
-            replicas=self.heard,
+            replicas=self.replica_events,
             shell=world,
             digest_interval_ms=INTERVAL_MS,
             on_change=self._changed,
-            on_wish=self.wished.extend,
+            on_topics_requested=self.requested_topics.extend,
         )
 
     @property
@@ -104,31 +104,31 @@ class Node:
             directory_id=f"directory-{self.broker_id}",
         )
 
-    def hold(self, row: Holding) -> None:
-        self.truth[row.key] = row
+    def set_state(self, state: ReplicaState) -> None:
+        self.actual_states[state.key] = state
         self._world.remember(self)
-        self.mesh.hold(row)
+        self.gossip.set_state(state)
 
-    def release(self, key: Key) -> None:
-        self.truth.pop(key, None)
+    def remove_state(self, key: Key) -> None:
+        self.actual_states.pop(key, None)
         self._world.remember(self)
-        self.mesh.release(*key)
+        self.gossip.remove_state(*key)
 
-    def saw_version(self, version: int) -> None:
+    def set_registry_version(self, version: int) -> None:
         self.version = version
-        self.mesh.saw_version(version)
+        self.gossip.set_registry_version(version)
 
-    def shown(self, broker_id: int) -> dict[Key, Holding]:
+    def known_states(self, broker_id: int) -> dict[Key, ReplicaState]:
         """Return the replica states of another broker as known to this broker."""
-        return dict(self.mesh._holdings.of(broker_id).rows)
+        return dict(self.gossip._table.of(broker_id).states)
 
     # PeerLinks
 
-    def dial(self, broker_id: int, endpoint: str) -> None:
+    def connect(self, broker_id: int, endpoint: str) -> None:
         assert broker_id not in self.dialled
         self.dialled[broker_id] = endpoint
 
-    def hang_up(self, broker_id: int) -> None:
+    def disconnect(self, broker_id: int) -> None:
         del self.dialled[broker_id]
         self.connections.pop(broker_id, None)
         self.bulk.pop(broker_id, None)
@@ -137,15 +137,15 @@ class Node:
         assert self.alive
         if broker_id not in self.connections or self._world.chance(self._world.faults.full):
             return False
-        if frames[0][:1] != REPLICA_MARK:
+        if frames[0][:1] != RAFT_FIRST_BYTE:
             self.sent.append((broker_id, decode(frames)))
-        self._world.carry(broker_id, self.connections[broker_id], list(frames))
+        self._world.transmit(broker_id, self.connections[broker_id], list(frames))
         return True
 
     def send_bulk(self, broker_id: int, frames: Sequence[Buffer]) -> bool:
         if broker_id not in self.bulk or self._world.chance(self._world.faults.full):
             return False
-        self._world.carry(broker_id, self.bulk[broker_id], list(frames))
+        self._world.transmit(broker_id, self.bulk[broker_id], list(frames))
         return True
 
     def _changed(self) -> None:
@@ -161,9 +161,9 @@ class World(Clock):
         self.faults = Faults()
         self._boots = 0
         self._connections = 0
-        self.believed: set[bytes] = set()
+        self.identified_connections: set[bytes] = set()
         """Connections with an accepted message. The real transport times out all others."""
-        self.history: dict[int, list[dict[Key, Holding]]] = {}
+        self.history: dict[int, list[dict[Key, ReplicaState]]] = {}
         """Every set of replica states that each broker has had, oldest first, by broker id."""
         self.after_message: Callable[[Node], None] = lambda _node: None
         self.nodes: list[Node] = []
@@ -179,7 +179,7 @@ class World(Clock):
     def list_all(self) -> None:
         """Give every node the current broker list, as the registry would."""
         for node in self.nodes:
-            node.mesh.set_peers([other.info for other in self.nodes])
+            node.gossip.set_peers([other.info for other in self.nodes])
 
     # Network
 
@@ -192,13 +192,13 @@ class World(Clock):
         if other in node.dialled and other not in node.connections:
             self._connections += 1
             node.connections[other] = self._connections.to_bytes(4, "big")
-            node.mesh.on_up(other)
+            node.gossip.on_up(other)
 
     def cut(self, one: int, other: int) -> None:
         """Take down the control link from `one` to `other`."""
         node = self.nodes[one]
         if node.connections.pop(other, None) is not None:
-            node.mesh.on_down(other, "cut")
+            node.gossip.on_down(other, "cut")
 
     def connect_bulk(self, one: int, other: int) -> None:
         """Bring up the bulk link from `one` to `other` if `one` is trying to connect."""
@@ -206,13 +206,13 @@ class World(Clock):
         if other in node.dialled and other not in node.bulk:
             self._connections += 1
             node.bulk[other] = self._connections.to_bytes(4, "big")
-            node.mesh.on_bulk_up(other)
+            node.gossip.on_bulk_up(other)
 
     def cut_bulk(self, one: int, other: int) -> None:
         """Take down the bulk link from `one` to `other`."""
         node = self.nodes[one]
         if node.bulk.pop(other, None) is not None:
-            node.mesh.on_bulk_down(other)
+            node.gossip.on_bulk_down(other)
 
     def connect_all(self) -> None:
         for one in range(len(self.nodes)):
@@ -225,20 +225,20 @@ class World(Clock):
             for other in range(len(self.nodes)):
                 self.cut(one, other)
 
-    def carry(self, receiver: int, connection: bytes, frames: list[Buffer]) -> None:
+    def transmit(self, receiver: int, connection: bytes, frames: list[Buffer]) -> None:
         """Schedule the delivery of a message, subject to the configured faults."""
         if self.chance(self.faults.loss):
             return
         for _ in range(2 if self.chance(self.faults.double) else 1):
             delay_ms = 0
             if self.chance(self.faults.delay):
-                delay_ms = self.rng.randrange(LONGEST_DELAY_MS)
+                delay_ms = self.rng.randrange(MAX_DELAY_MS)
 
             def arrive() -> None:
                 # Deliver even if the receiver has restarted and does not know this connection.
                 node = self.nodes[receiver]
-                if node.mesh.on_message(connection, frames):
-                    self.believed.add(connection)
+                if node.gossip.on_message(connection, frames):
+                    self.identified_connections.add(connection)
                 self.after_message(node)
 
             self.call_at(self.now_ms + delay_ms, arrive)
@@ -249,15 +249,15 @@ class World(Clock):
         """Kill a broker and restart it with its previous peer list."""
         before = self.nodes[broker_id]
         before.alive = False
-        before.mesh.close()
+        before.gossip.close()
         for other in range(len(self.nodes)):
             self.cut(other, broker_id)
         node = self.nodes[broker_id] = self._boot(broker_id)
-        node.mesh.set_peers([peer.info for peer in before.mesh._peers.values()])
+        node.gossip.set_peers([peer.info for peer in before.gossip._peers.values()])
         return node
 
     def remember(self, node: Node) -> None:
-        self.history.setdefault(node.broker_id, []).append(dict(node.truth))
+        self.history.setdefault(node.broker_id, []).append(dict(node.actual_states))
 
     def _boot(self, broker_id: int) -> Node:
         self._boots += 1

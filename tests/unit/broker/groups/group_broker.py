@@ -4,9 +4,9 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ringlog.broker.network.internal_client import OnAnswer
+from ringlog.broker.network.internal_client import OnResponse
 from ringlog.client.errors import BrokerError, RinglogError
-from ringlog.client.network.requests import API_OF, Answer, Route
+from ringlog.client.network.requests import API_OF, Response, Route
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
@@ -20,10 +20,10 @@ GROUP = "billing"
 TOPIC = "orders"
 
 
-class Replying(FakeReply):
+class CallbackReply(FakeReply):
     """A fake reply that calls a callback when it is sent or fails."""
 
-    def __init__(self, then: Callable[["Replying"], None]) -> None:
+    def __init__(self, then: Callable[["CallbackReply"], None]) -> None:
         super().__init__()
         self._then = then
 
@@ -36,7 +36,7 @@ class Replying(FakeReply):
         self._then(self)
 
 
-class LoopCourier:
+class LoopbackClient:
     """An internal client that sends every request to its own broker."""
 
     def __init__(self) -> None:
@@ -47,17 +47,17 @@ class LoopCourier:
         self.asked: list[m.Message] = []
         self.last_timeout_ms = 0
         self.closed = False
-        self.hears_epochs = True
+        self.reports_epochs = True
         """If False, leaders omit epochs from their responses, as older versions do."""
 
-    def ask(
+    def request(
         self,
         route: Route,
         body: m.Message,
         frames: Sequence[Buffer] = (),
         *,
         timeout_ms: int,
-        on_done: OnAnswer,
+        on_done: OnResponse,
     ) -> None:
         del route
         self.last_timeout_ms = timeout_ms
@@ -66,18 +66,18 @@ class LoopCourier:
         self.asked.append(body)
         refusal = self.refuse(body)
         if refusal is not None:
-            bench.post(lambda: on_done(Answer(error=refusal)))
+            bench.post(lambda: on_done(Response(error=refusal)))
             return
 
-        def answered(reply: Replying) -> None:
-            if not self.hears_epochs and isinstance(reply.body, WatchEndsResponse):
+        def answered(reply: CallbackReply) -> None:
+            if not self.reports_epochs and isinstance(reply.body, WatchEndsResponse):
                 for row in reply.body.changed:
                     row.leader_epoch, row.starts = -1, ()
-            answer = Answer(body=reply.body, frames=reply.frames, error=reply.error)
+            answer = Response(body=reply.body, frames=reply.frames, error=reply.error)
             bench.post(lambda: on_done(answer))
 
         def send() -> None:
-            bench.send(API_OF[type(body)], body, frames, Replying(answered))
+            bench.send(API_OF[type(body)], body, frames, CallbackReply(answered))
 
         bench.post(send)
 
@@ -88,15 +88,15 @@ class LoopCourier:
         self.closed = True
 
 
-def office(partitions: int = 2, **settings: Any) -> tuple[Bench, LoopCourier, bytes]:
+def group_broker(partitions: int = 2, **settings: Any) -> tuple[Bench, LoopbackClient, bytes]:
     """Start a broker with `TOPIC` and `__groups`. Return it, its client and the topic UUID."""
-    courier = LoopCourier()
-    bench = Bench(courier=courier, **settings)
-    courier.bench = bench
+    client = LoopbackClient()
+    bench = Bench(courier=client, **settings)
+    client.bench = bench
     topic_uuid = bench.create(TOPIC, partitions)
     request = g.PrepareGroupRequest(GROUP, [], "", 10_000)
-    bench.ask(m.ApiKey.PREPARE_GROUP, request, g.PrepareGroupResponse)
-    return bench, courier, topic_uuid
+    bench.request(m.ApiKey.PREPARE_GROUP, request, g.PrepareGroupResponse)
+    return bench, client, topic_uuid
 
 
 def fill(bench: Bench, count: int, partition: int = 0) -> None:
@@ -124,39 +124,41 @@ def records_of(bench: Bench, topic: str, partition: int = 0, start: int = 0) -> 
     return found
 
 
-def again(bench: Bench, courier: LoopCourier, mode: CrashMode = CrashMode.LOSE_ALL) -> Bench:
+def restart_after_crash(
+    bench: Bench, client: LoopbackClient, mode: CrashMode = CrashMode.LOSE_ALL
+) -> Bench:
     """Crash the broker and restart it with the given internal client."""
     disk = bench.disk.crash(random.Random(1), mode)
-    after = Bench(disk, life=bench.life + 1, start=False, courier=courier)
+    after = Bench(disk, life=bench.incarnation + 1, start=False, courier=client)
     after.wall_ms = bench.wall_ms
-    courier.bench = after
+    client.bench = after
     after.start()
     return after
 
 
-def shortened() -> Bench:
+def broker_with_truncated_log() -> Bench:
     """Return a broker that lost, in a power failure, 10 records that the group had finished.
 
     The leader reports no epochs, so the group does not rewind.
     """
-    bench, _, topic_uuid = office(1)
+    bench, _, topic_uuid = group_broker(1)
     body = m.AlterTopicRequest(TOPIC, {"flush.policy": "os"}, 10_000)
     bench.send(m.ApiKey.ALTER_TOPIC, body)
     bench.settle()
     fill(bench, 10)
-    user = User(bench)
+    user = ScriptedMember(bench)
     user.join()
     user.begin()
     user.settle(topic_uuid, [0, 10])
-    user.beat(epoch=-1)
-    courier = LoopCourier()
-    courier.hears_epochs = False
-    after = again(bench, courier)
+    user.heartbeat(epoch=-1)
+    client = LoopbackClient()
+    client.reports_epochs = False
+    after = restart_after_crash(bench, client)
     assert (committed(after), after.offset_at(m.LATEST, topic=TOPIC)) == ({0: 10}, 0)
     return after
 
 
-class User:
+class ScriptedMember:
     """A group member whose requests are scripted by the test."""
 
     def __init__(self, bench: Bench, name: str = "m", group_id: str = GROUP) -> None:
@@ -169,15 +171,15 @@ class User:
     def join(self, *topics: str, **settings: Any) -> g.GroupHeartbeatResponse:
         """Join the group and return the response."""
         wanted = g.GroupSettings(**settings)
-        return self.beat(epoch=g.JOINING, topics=list(topics or (TOPIC,)), settings=wanted)
+        return self.heartbeat(epoch=g.JOINING, topics=list(topics or (TOPIC,)), settings=wanted)
 
-    def beat(self, epoch: int | None = None, **named: Any) -> g.GroupHeartbeatResponse:
+    def heartbeat(self, epoch: int | None = None, **named: Any) -> g.GroupHeartbeatResponse:
         """Send a heartbeat with no wait, and return the response."""
-        reply = self.send_beat(0, epoch=epoch, **named)
+        reply = self.send_heartbeat(0, epoch=epoch, **named)
         self.bench.settle()
-        return self.heard(reply)
+        return self.apply_response(reply)
 
-    def send_beat(
+    def send_heartbeat(
         self,
         wait_ms: int,
         *,
@@ -189,7 +191,7 @@ class User:
         body = g.GroupHeartbeatRequest(self.group_id, self.name, said, "client", wait_ms, **named)
         return self.bench.send(m.ApiKey.GROUP_HEARTBEAT, body)
 
-    def heard(self, reply: FakeReply) -> g.GroupHeartbeatResponse:
+    def apply_response(self, reply: FakeReply) -> g.GroupHeartbeatResponse:
         """Update the member's epoch and assignment from a heartbeat response."""
         answer = reply.result(g.GroupHeartbeatResponse)
         self.epoch = answer.member_epoch
@@ -212,7 +214,7 @@ class User:
             g.CommitPartition(row.topic, *key, offset) for key, row in sorted(self.held.items())
         ]
         body = g.CommitOffsetsRequest(self.group_id, self.name, self.epoch, rows, only_first=True)
-        answer = self.bench.ask(m.ApiKey.COMMIT_OFFSETS, body, g.CommitOffsetsResponse)
+        answer = self.bench.request(m.ApiKey.COMMIT_OFFSETS, body, g.CommitOffsetsResponse)
         assert all(row.error is None for row in answer.results)
 
     def settle(
@@ -255,9 +257,9 @@ class User:
         return self.bench.send(m.ApiKey.ACQUIRE, body)
 
 
-def shared_pair(bench: Bench) -> tuple[User, User]:
+def shared_pair(bench: Bench) -> tuple[ScriptedMember, ScriptedMember]:
     """Return two members of a shared-mode group whose initial and end offsets are known."""
-    first, second = User(bench, "a"), User(bench, "b")
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
     first.join(group_mode="shared")
     second.join()
     first.begin()
@@ -272,7 +274,7 @@ def nack(start: int, attempt: int, *, kind: int = g.NACK, delay_ms: int = -1) ->
 
 def described(bench: Bench, group_id: str = GROUP) -> ga.DescribeGroupResponse:
     """Return the group's description."""
-    return bench.ask(
+    return bench.request(
         m.ApiKey.DESCRIBE_GROUP, ga.DescribeGroupRequest(group_id), ga.DescribeGroupResponse
     )
 
@@ -280,5 +282,5 @@ def described(bench: Bench, group_id: str = GROUP) -> ga.DescribeGroupResponse:
 def committed(bench: Bench) -> dict[int, int]:
     """Return the group's committed offsets in `TOPIC`, by partition."""
     body = g.FetchCommittedRequest(GROUP, [TOPIC])
-    answer = bench.ask(m.ApiKey.FETCH_COMMITTED, body, g.FetchCommittedResponse)
+    answer = bench.request(m.ApiKey.FETCH_COMMITTED, body, g.FetchCommittedResponse)
     return {row.partition: row.offset for row in answer.partitions}

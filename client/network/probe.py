@@ -25,11 +25,11 @@ NO_ADDRESS = "the host name has no IP address"
 SHARES = 3
 """The last IP address gets 1/SHARES of the timeout, or more if there are fewer addresses."""
 
-Place = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
+AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 """One entry in the result of `socket.getaddrinfo`."""
 
 
-class Dialled:
+class ProbeResult:
     """The result of a probe: a ZeroMQ endpoint, or None and the reason for the failure."""
 
     __slots__ = ("endpoint", "reason")
@@ -39,73 +39,79 @@ class Dialled:
         self.reason = reason
 
 
-class Progress:
+class ProbeState:
     """Identifies one probe and tracks whether it is resolving a name. Readable by any thread."""
 
     is_late = False
     """True if the probe was abandoned during the DNS lookup."""
-    _is_looking_up = False
+    _is_resolving = False
 
-    def is_looking_up(self) -> bool:
+    def is_resolving(self) -> bool:
         """Return True if the DNS lookup has started and has not succeeded."""
-        return self._is_looking_up
+        return self._is_resolving
 
     @contextmanager
-    def looking_up(self, host: str) -> Iterator[None]:
+    def resolving(self, host: str) -> Iterator[None]:
         """Mark the block as a DNS lookup, unless `host` is an IP address."""
-        self._is_looking_up = ":" not in host and not host.replace(".", "").isdigit()
+        self._is_resolving = ":" not in host and not host.replace(".", "").isdigit()
         yield  # no `finally`: a failed lookup ends the probe
-        self._is_looking_up = False
+        self._is_resolving = False
 
 
 Wait = tuple[list[int], float]
 """A request to wait until one of the descriptors is writable, for at most this many seconds."""
 
 
-def dial(
-    address: str, timeout_s: float, in_vain: Sequence[str] = (), progress: Progress | None = None
-) -> Dialled:
+def probe_address(
+    address: str,
+    timeout_s: float,
+    unverified: Sequence[str] = (),
+    progress: ProbeState | None = None,
+) -> ProbeResult:
     """Resolve `host:port` and probe its IP addresses.
 
-    Blocks for the DNS lookup plus at most `timeout_s`. The endpoints in `in_vain` are tried last.
+    Blocks for the DNS lookup plus at most `timeout_s`. The endpoints in `unverified` are tried
+    last.
     """
     host, port = split_address(address)
     try:
-        with (progress or Progress()).looking_up(host):
+        with (progress or ProbeState()).resolving(host):
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
-        return unresolved(host, error)
+        return dns_failure(host, error)
     clock_s = time.monotonic  # noqa: TID251 this function does blocking I/O
-    with closing(attempt(in_order(found, port, in_vain), port, timeout_s, clock_s)) as steps:
-        while not isinstance(step := next(steps), Dialled):
+    with closing(
+        attempt(order_addresses(found, port, unverified), port, timeout_s, clock_s)
+    ) as steps:
+        while not isinstance(step := next(steps), ProbeResult):
             _writable(*step)
     return step
 
 
 def attempt(
-    places: Sequence[Place], port: int, timeout_s: float, clock_s: Callable[[], float]
-) -> Generator[Wait | Dialled, None, None]:
+    addresses: Sequence[AddressInfo], port: int, timeout_s: float, clock_s: Callable[[], float]
+) -> Generator[Wait | ProbeResult, None, None]:
     """Probe the given addresses with staggered, overlapping connects.
 
     Yields a `Wait` whenever the caller must wait, and finally the result. The caller must then
     close the generator to release the sockets.
     """
     end_s = clock_s() + timeout_s
-    shares = min(len(places), SHARES) or 1
-    head_start_s = (timeout_s - timeout_s / shares) / max(1, len(places) - 1)
-    left, reason = list(places), NO_ADDRESS
-    probes: dict[int, tuple[socket.socket, Dialled]] = {}
+    shares = min(len(addresses), SHARES) or 1
+    head_start_s = (timeout_s - timeout_s / shares) / max(1, len(addresses) - 1)
+    left, reason = list(addresses), NO_ADDRESS
+    probes: dict[int, tuple[socket.socket, ProbeResult]] = {}
     with ExitStack() as stack:
         while left or (probes and clock_s() < end_s):
             if left:
-                family, kind, protocol, _, place = left.pop(0)
+                family, kind, protocol, _, sockaddr = left.pop(0)
                 try:
                     probe = stack.enter_context(socket.socket(family, kind, protocol))
-                    _begin(probe, place)
+                    _start_connect(probe, sockaddr)
                 except OSError as error:
-                    reason = unconnected(error, timeout_s)
+                    reason = connect_failure_reason(error, timeout_s)
                     continue
-                probes[probe.fileno()] = probe, reached(place, port)
+                probes[probe.fileno()] = probe, probe_success(sockaddr, port)
             yield list(probes), head_start_s if left else max(0, end_s - clock_s())
             for descriptor in _writable(list(probes), 0):
                 probe, found = probes.pop(descriptor)
@@ -114,13 +120,13 @@ def attempt(
                     yield found
                     return
                 reason = os.strerror(code).lower()
-    yield Dialled(None, unconnected(TimeoutError(), timeout_s) if probes else reason)
+    yield ProbeResult(None, connect_failure_reason(TimeoutError(), timeout_s) if probes else reason)
 
 
-def _begin(probe: socket.socket, place: tuple[object, ...]) -> None:
+def _start_connect(probe: socket.socket, sockaddr: tuple[object, ...]) -> None:
     probe.setblocking(False)  # noqa: FBT003 standard library signature
     with suppress(BlockingIOError):
-        probe.connect(place)
+        probe.connect(sockaddr)
 
 
 def _writable(descriptors: Sequence[int], wait_s: float) -> list[int]:
@@ -132,39 +138,41 @@ def _writable(descriptors: Sequence[int], wait_s: float) -> list[int]:
     return [descriptor for descriptor in descriptors if descriptor in ready]
 
 
-def in_order(found: Sequence[Place], port: int, in_vain: Sequence[str]) -> list[Place]:
-    """Return `found` with the endpoints in `in_vain` moved to the end, in that list's order."""
-    ranks: dict[str | None, int] = {endpoint: rank for rank, endpoint in enumerate(in_vain)}
-    return sorted(found, key=lambda one: ranks.get(reached(one[4], port).endpoint, -1))
+def order_addresses(
+    found: Sequence[AddressInfo], port: int, unverified: Sequence[str]
+) -> list[AddressInfo]:
+    """Return `found` with the endpoints in `unverified` moved to the end, in that list's order."""
+    ranks: dict[str | None, int] = {endpoint: rank for rank, endpoint in enumerate(unverified)}
+    return sorted(found, key=lambda one: ranks.get(probe_success(one[4], port).endpoint, -1))
 
 
-def unresolved(host: str, error: Exception) -> Dialled:
+def dns_failure(host: str, error: Exception) -> ProbeResult:
     """Return the result for a failed DNS lookup."""
     if getattr(error, "errno", None) in {errno.EMFILE, errno.ENFILE}:
-        return Dialled(None, _text(error).lower())  # a local limit, not a DNS problem
-    return Dialled(None, f"the name {host!r} does not resolve ({_text(error)})")
+        return ProbeResult(None, _text(error).lower())  # a local limit, not a DNS problem
+    return ProbeResult(None, f"the name {host!r} does not resolve ({_text(error)})")
 
 
-def unconnected(error: OSError, timeout_s: float) -> str:
+def connect_failure_reason(error: OSError, timeout_s: float) -> str:
     """Return the failure reason for a connect error or timeout."""
     if isinstance(error, TimeoutError):
         return f"no connection within {timeout_s:g} s"
     return (_text(error) if error.errno is None else os.strerror(error.errno)).lower()
 
 
-def reached(place: Sequence[object], port: int) -> Dialled:
+def probe_success(sockaddr: Sequence[object], port: int) -> ProbeResult:
     """Return a successful result with the ZeroMQ endpoint of a socket address."""
-    ip = ip_of(place)
-    return Dialled(f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}")
+    ip = ip_of(sockaddr)
+    return ProbeResult(f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}")
 
 
-def ip_of(place: Sequence[object]) -> str:
+def ip_of(sockaddr: Sequence[object]) -> str:
     """Return the IP of a socket address, including the interface if it is link-local."""
-    match place:
+    match sockaddr:
         case ip, _, _, interface if interface:
             return f"{ip}%{interface}"
         case _:
-            return str(place[0])
+            return str(sockaddr[0])
 
 
 def _text(error: Exception) -> str:

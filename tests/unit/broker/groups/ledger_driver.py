@@ -3,25 +3,25 @@
 import random
 from collections.abc import Sequence
 
-from ringlog.broker.groups.state.acks import Judge, Settlement, settle
+from ringlog.broker.groups.state.acks import AckContext, AckResult, settle
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, Leased
-from ringlog.broker.groups.state.lease_policy import acquire, hold_alone
+from ringlog.broker.groups.state.lease_policy import acquire, start_isolation_batch
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.state.poison_isolation import Held, lose
+from ringlog.broker.groups.state.poison_isolation import HeldPartition, handle_crash
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.protocol.groups import NACK, Failure
 
 UUID = b"0123456789abcdef"
 
 
-class Middle(random.Random):
+class NoJitter(random.Random):
     """A random source that returns the midpoint of each range, which removes backoff jitter."""
 
     def uniform(self, a: float, b: float) -> float:
         return (a + b) / 2
 
 
-class Steps:
+class LedgerDriver:
     """A ledger under test. `now_ms` and `settings` may be changed between steps."""
 
     def __init__(self, settings: Settings | None = None, *, max_unsettled: int = 10_000) -> None:
@@ -30,26 +30,26 @@ class Steps:
         self.now_ms = 1_000
         self.high_watermark = 1_000
         self.max_unsettled = max_unsettled
-        self.most_alone = 1
+        self.max_isolated = 1
         self.run(self.ledger.begin(0, 1))
 
     @property
-    def judge(self) -> Judge:
-        return Judge(self.settings, self.now_ms, Middle(), self.max_unsettled)
+    def ack_context(self) -> AckContext:
+        return AckContext(self.settings, self.now_ms, NoJitter(), self.max_unsettled)
 
     def run(self, commands: Sequence[AnyLedgerCommand]) -> Sequence[AnyLedgerCommand]:
         for command in commands:
             self.ledger.apply(command)
         return commands
 
-    def settle(self, acked: Sequence[int], *failed: Failure) -> Settlement:
+    def settle(self, acked: Sequence[int], *failed: Failure) -> AckResult:
         outcome = settle(
             self.ledger,
             acked,
             failed,
             member_id="m",
             high_watermark=self.high_watermark,
-            judge=self.judge,
+            ack_context=self.ack_context,
         )
         self.run(outcome.commands)
         return outcome
@@ -63,25 +63,27 @@ class Steps:
             high_watermark=self.high_watermark,
             settings=self.settings,
             now_ms=self.now_ms,
-            most_alone=self.most_alone,
+            most_alone=self.max_isolated,
             max_unsettled=self.max_unsettled,
         )
         self.run(found)
         return [_plain(each) for each in found]
 
-    def hold(self, offset: int, member_id: str = "m") -> Sequence[AnyLedgerCommand]:
+    def isolate(self, offset: int, member_id: str = "m") -> Sequence[AnyLedgerCommand]:
         return self.run(
-            hold_alone(
+            start_isolation_batch(
                 self.ledger,
                 member_id,
                 offset,
                 high_watermark=self.high_watermark,
-                most=self.most_alone,
+                most=self.max_isolated,
             )
         )
 
-    def lose(self, handed_end: int | None, member_id: str = "m") -> Sequence[AnyLedgerCommand]:
-        return self.run(lose([Held(self.ledger, handed_end)], member_id, self.judge))
+    def crash(self, handed_end: int | None, member_id: str = "m") -> Sequence[AnyLedgerCommand]:
+        return self.run(
+            handle_crash([HeldPartition(self.ledger, handed_end)], member_id, self.ack_context)
+        )
 
     @property
     def retries(self) -> list[tuple[int, int, int, int]]:

@@ -39,9 +39,9 @@ class World:
         # The broker has one thread and cannot long-poll, so it sends an empty response at once.
         return self.coordinator.nothing_new(body) if answer is None else answer
 
-    def goodbye(self) -> tuple[int, dict[int, int]]:
+    def leave_request(self) -> tuple[int, dict[int, int]]:
         """Return the member epoch of the last heartbeat, and the pending retries."""
-        heard = [one for one in self.coordinator.heard if isinstance(one, GroupHeartbeatRequest)]
+        heard = [one for one in self.coordinator.requests if isinstance(one, GroupHeartbeatRequest)]
         return heard[-1].member_epoch, self.coordinator.ledger().retries
 
     def consumer(self, **settings: object) -> Consumer:

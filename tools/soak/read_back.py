@@ -12,7 +12,7 @@ from ringlog.client import Consumer
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.storage.types import TopicPartition
-from ringlog.tools.history.journal import Journal, Sent
+from ringlog.tools.history.journal import Journal, RecordId
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.reader import row_of
 
@@ -24,7 +24,7 @@ class Bounds(NamedTuple):
     ends: tuple[int, ...]
 
 
-class Found(NamedTuple):
+class ReadBack(NamedTuple):
     """The records and offsets found by reading a topic back. Tuples are indexed by partition."""
 
     begins: tuple[int, ...]
@@ -32,7 +32,7 @@ class Found(NamedTuple):
     ends: tuple[int, ...]
     log_starts: tuple[int, ...]
     """Log start offsets, queried after the records were read."""
-    rows: list[tuple[int, int, Sent]]
+    rows: list[tuple[int, int, RecordId]]
 
     def write(self, journal: Journal) -> None:
         """Journal these contents, then a `judge` event that triggers the check of the phase."""
@@ -58,7 +58,7 @@ def bounds_of(load: Load) -> Bounds:
     return Bounds(tuple(starts[one] for one in wanted), tuple(ends[one] for one in wanted))
 
 
-def read_from(load: Load, begins: Sequence[int]) -> Found:
+def read_from(load: Load, begins: Sequence[int]) -> ReadBack:
     """Read all records from the offsets in `begins` to the current end of each partition.
 
     Raises:
@@ -67,7 +67,7 @@ def read_from(load: Load, begins: Sequence[int]) -> Found:
     """
     ends, starts = bounds_of(load).ends, list(begins)
     wanted = [TopicPartition(load.topic, number) for number in range(len(ends))]
-    rows: list[tuple[int, int, Sent]] = []
+    rows: list[tuple[int, int, RecordId]] = []
 
     def on_lost(lost: Lost) -> None:
         starts[lost.partition.partition] = lost.to_offset
@@ -86,7 +86,7 @@ def read_from(load: Load, begins: Sequence[int]) -> Found:
             rows += map(row_of, consumer.poll(1.0, 10_000))
         found = consumer.beginning_offsets(wanted)
     log_starts = tuple(found[one] for one in wanted)
-    return Found(tuple(starts), ends, log_starts, [row for row in rows if row[1] < ends[row[0]]])
+    return ReadBack(tuple(starts), ends, log_starts, [row for row in rows if row[1] < ends[row[0]]])
 
 
 def _consumer(load: Load, on_lost: Callable[[Lost], object] | None = None) -> Consumer:

@@ -16,17 +16,17 @@ from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.record import Record
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
-from ringlog.tools.simulator.cluster.group_invariants import GroupJudge
-from ringlog.tools.simulator.cluster.group_member import Fate, GroupMember, Habits
+from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
+from ringlog.tools.simulator.cluster.group_member import ConsumeStyle, GroupMember, Outcome
 from ringlog.tools.simulator.cluster.group_workload import GROUP_ID
 from ringlog.tools.simulator.cluster.options import Options, Topic
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 
 TOPIC = "t"
-PATIENCE_US = 600_000_000
+TIMEOUT_US = 600_000_000
 
 
-class CalmWorld(ClusterWorld):
+class FaultFreeWorld(ClusterWorld):
     """A cluster of three brokers and one topic, to which tests add group members."""
 
     def __init__(self, partitions: int, *, session_timeout_ms: int | None = None) -> None:
@@ -59,7 +59,7 @@ class CalmWorld(ClusterWorld):
     def _begin_load(self) -> None:
         """Start no producers or readers."""
 
-    def come(self, number: int) -> None:
+    def start_member(self, number: int) -> None:
         """Start a member that looks up the topic and then joins, as `subscribe` does."""
         client = self.client(f"g{number}")
         body = MetadataRequest([TOPIC])
@@ -73,25 +73,25 @@ class CalmWorld(ClusterWorld):
         member = GroupMember(
             client,
             self._config,
-            mock.Mock(spec=GroupJudge),
+            mock.Mock(spec=GroupChecker),
             random.Random(number),
             topics={TOPIC: (topic.topic_uuid, len(topic.partitions))},
-            habits=Habits.POLL,
-            fate=self._process,
+            style=ConsumeStyle.POLL,
+            outcome_of=self._process,
             busy_us=1,
-            on_gone=lambda _member: None,
+            on_exit=lambda _member: None,
         )
         self.members.append(member)
 
-    def _process(self, record: Record) -> Fate:
+    def _process(self, record: Record) -> Outcome:
         self.processed.append((record.partition, self.events.now_us))
-        return Fate.ACK
+        return Outcome.ACK
 
-    def are_in(self, count: int) -> bool:
+    def have_joined(self, count: int) -> bool:
         """Return True if exactly `count` members exist and all of them have joined."""
-        return len(self.members) == count and all(member.is_in for member in self.members)
+        return len(self.members) == count and all(member.has_joined for member in self.members)
 
-    def is_settled(self) -> bool:
+    def is_balanced(self) -> bool:
         """Return True if the assignment is balanced and each partition has exactly one owner."""
         held = Counter(one for member in self.members for one in member.core.assignment)
         shares = [len(member.core.assignment) for member in self.members]
@@ -99,5 +99,5 @@ class CalmWorld(ClusterWorld):
 
     def until(self, holds: Callable[[], bool]) -> float:
         """Run until `holds()` is true. Return the simulated time in seconds, up to 0.2 s late."""
-        self._until(holds, PATIENCE_US, lambda: f"{len(self.members)} members have started")
+        self._until(holds, TIMEOUT_US, lambda: f"{len(self.members)} members have started")
         return self.events.now_us / 1e6

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ringlog.broker.peers.messages import Hello, encode
-from tests.cluster.mesh_node import CLUSTER_ID
+from tests.cluster.gossip_node import CLUSTER_ID
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 
@@ -15,7 +15,7 @@ from tests.fixtures.waiting import until
 @contextlib.contextmanager
 def process(broker_id: int, directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
     """Run a gossip node in a child process, and kill it when the block ends."""
-    command = [sys.executable, "-m", "tests.cluster.mesh_node", str(broker_id), str(directory)]
+    command = [sys.executable, "-m", "tests.cluster.gossip_node", str(broker_id), str(directory)]
     child = subprocess.Popen(command, cwd=ROOT)
     try:
         until((directory / str(broker_id)).exists)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ringlog.broker.groups.log import DEFAULT_LIMITS, GroupLog, Limits
-from ringlog.broker.groups.shards import GroupHost
+from ringlog.broker.groups.shards import CoordinatorShards
 from ringlog.broker.groups.state.commands import Command, MemberJoined, MemberLeft
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client.errors import BrokerError
@@ -21,7 +21,7 @@ PREPARE = g.PrepareGroupRequest("g", [], "auto", 10_000)
 SETTINGS = g.GroupSettings()
 
 
-class Tally:
+class FakeGroupState:
     """A `broker.groups.loader.GroupState` that stores the commands of each group."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Tally:
             assert isinstance(command, MemberJoined)
             self.groups.setdefault(group_id, []).append(command)
 
-    def images(self) -> Iterator[tuple[str, Sequence[Command]]]:
+    def snapshot_parts(self) -> Iterator[tuple[str, Sequence[Command]]]:
         for group_id, commands in self.groups.items():
             for first in range(0, len(commands), self.part):
                 yield group_id, commands[first : first + self.part]
@@ -55,10 +55,10 @@ def names(commands: Sequence[MemberJoined]) -> list[str]:
     return [command.member_id for command in commands]
 
 
-class Clerk:
+class FakeCoordinator:
     """A `broker.groups.shards.Coordinator` that logs the member id of each heartbeat."""
 
-    def __init__(self, number: int, log: GroupLog, state: Tally) -> None:
+    def __init__(self, number: int, log: GroupLog, state: FakeGroupState) -> None:
         self.number = number
         self.log = log
         self.state = state
@@ -104,20 +104,22 @@ class Clerk:
             reply.fail(error)
 
 
-def host_of(bench: Bench, limits: Limits = DEFAULT_LIMITS) -> GroupHost[Tally]:
+def install_fake_coordinators(
+    bench: Bench, limits: Limits = DEFAULT_LIMITS
+) -> CoordinatorShards[FakeGroupState]:
     """Replace the broker's coordinators with fake ones."""
-    host = GroupHost(bench, bench.core.partitions, Tally, Clerk, limits)
+    host = CoordinatorShards(bench, bench.core.partitions, FakeGroupState, FakeCoordinator, limits)
     bench.handlers = {**bench.handlers, **host.handlers()}
     return host
 
 
 def prepared(bench: Bench) -> Bench:
     """Create the `__groups` topic and return `bench`."""
-    bench.ask(ApiKey.PREPARE_GROUP, PREPARE, g.PrepareGroupResponse)
+    bench.request(ApiKey.PREPARE_GROUP, PREPARE, g.PrepareGroupResponse)
     return bench
 
 
-def knock(bench: Bench, group_id: str, member_id: str, wait_ms: int = 0) -> FakeReply:
+def send_heartbeat(bench: Bench, group_id: str, member_id: str, wait_ms: int = 0) -> FakeReply:
     """Send a heartbeat without running the event loop."""
     body = g.GroupHeartbeatRequest(group_id, member_id, 0, "client", wait_ms)
     return bench.send(ApiKey.GROUP_HEARTBEAT, body)

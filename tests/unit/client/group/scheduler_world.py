@@ -3,12 +3,12 @@
 from types import SimpleNamespace
 from typing import cast
 
-from ringlog.client.consumer.scheduler import Bell, Crew
-from ringlog.client.fetch.prefetch import Ahead
-from ringlog.client.group.leases import Stock
+from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore
+from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.processing_limits import Limits
-from ringlog.client.network.operations import Changed
+from ringlog.client.group.processing_limits import ProcessingLimits
+from ringlog.client.network.operations import StateCondition
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from ringlog.client.runtime.signal_safe import Monitor
@@ -20,16 +20,16 @@ def record(offset: int, key: object = None, *, partition: int = 0, attempt: int 
     return Record("t", partition, offset, -1, key, b"", (), attempt)
 
 
-class Ready:
+class PrefetchedRecords:
     """A prefetch queue of records that handlers can start on."""
 
     def __init__(
         self,
         *records: Record,
-        changed: Changed | None = None,
+        changed: StateCondition | None = None,
         max_processing_ms: int = MAX_PROCESSING_MS,
     ) -> None:
-        self.ahead = Ahead()
+        self.prefetched = PrefetchQueue()
         self.changed = Monitor() if changed is None else changed
         self.is_open = True
         self.over: set[int] = set()
@@ -42,28 +42,30 @@ class Ready:
             member=SimpleNamespace(
                 in_force=GroupSettings(max_processing_ms=max_processing_ms),
                 hanging=None,
-                hangs=lambda _hanging: None,
+                set_hanging=lambda _hanging: None,
             ),
             is_in_sequence=False,
-            stock=Stock(),
+            backlog=LeaseBacklog(),
             give_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
             held=SimpleNamespace(
                 begin=self.begin,
                 late_ms=lambda _record: None,
                 is_over=False,
-                set_unheard=lambda _record, **_how: None,
+                set_error_pending=lambda _record, **_how: None,
             ),
         )
-        self.ahead.extend(list(records))
+        self.prefetched.extend(list(records))
 
-    def crew(self, bell: Bell, size: int = 1) -> Crew:
-        return Crew(cast("GroupCore", self.core), self.ahead, self.changed, bell, size)
+    def scheduler(self, idle_semaphore: IdleSemaphore, size: int = 1) -> HandlerScheduler:
+        return HandlerScheduler(
+            cast("GroupCore", self.core), self.prefetched, self.changed, idle_semaphore, size
+        )
 
-    def begin(self, record: Record, _now_ms: int, limits: Limits) -> bool:
+    def begin(self, record: Record, _now_ms: int, limits: ProcessingLimits) -> bool:
         self.given.append((record.offset, limits.late_ms))
         return record.offset not in self.over
 
     def left(self) -> list[int]:
         """Remove and return the offsets that no handler has started."""
-        return [one.offset for one in self.ahead.take(1_000)]
+        return [one.offset for one in self.prefetched.take(1_000)]

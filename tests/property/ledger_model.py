@@ -7,11 +7,11 @@ from typing import NamedTuple
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.protocol.groups import REJECT, Failure
 
-Wait = Callable[[int], int]
+RetryTime = Callable[[int], int]
 """Maps an offset to its retry time, as chosen with jitter by the real ledger."""
 
 
-class Again(NamedTuple):
+class ModelRetry(NamedTuple):
     """A record that is waiting to be retried."""
 
     attempt: int
@@ -19,7 +19,7 @@ class Again(NamedTuple):
     reason: str
 
 
-class Out(NamedTuple):
+class ModelDeadLetter(NamedTuple):
     """A record that is being dead-lettered."""
 
     attempts: int
@@ -28,7 +28,7 @@ class Out(NamedTuple):
     started_ms: int
 
 
-class Lent(NamedTuple):
+class ModelLease(NamedTuple):
     """A record that is leased to a member."""
 
     member_id: str
@@ -36,7 +36,7 @@ class Lent(NamedTuple):
     is_alone: bool
 
 
-class LedgerTwin:
+class LedgerModel:
     def __init__(self) -> None:
         self.committed = -1
         self.leader_epoch = -1
@@ -44,20 +44,24 @@ class LedgerTwin:
         self.careful_until = 0
         self.parked = self.lost = self.rejected = 0
         self.settled: set[int] = set()
-        self.again: dict[int, Again] = {}
-        self.out: dict[int, Out] = {}
+        self.retries: dict[int, ModelRetry] = {}
+        self.dead_letters: dict[int, ModelDeadLetter] = {}
         self.copies: dict[int, tuple[int, int, int]] = {}
-        self.lent: dict[int, Lent] = {}
+        self.leases: dict[int, ModelLease] = {}
         self.sweep, self.owed = range(0), 0
         self.harmless: set[int] = set()
 
     def attempt(self, offset: int) -> int:
-        return self.again[offset].attempt if offset in self.again else 1
+        return self.retries[offset].attempt if offset in self.retries else 1
 
     def is_open(self, offset: int) -> bool:
-        return offset >= self.committed and offset not in self.settled and offset not in self.out
+        return (
+            offset >= self.committed
+            and offset not in self.settled
+            and offset not in self.dead_letters
+        )
 
-    def tidy(self) -> None:
+    def advance_committed(self) -> None:
         while self.committed in self.settled:
             self.settled.remove(self.committed)
             self.committed += 1
@@ -65,15 +69,15 @@ class LedgerTwin:
             self.careful_until = 0
 
     def done(self, offset: int) -> None:
-        self.again.pop(offset, None)
-        self.lent.pop(offset, None)
+        self.retries.pop(offset, None)
+        self.leases.pop(offset, None)
         if offset >= self.committed:
             self.settled.add(offset)
 
-    def park(self, offset: int, fate: Out) -> None:
-        self.again.pop(offset, None)
-        self.lent.pop(offset, None)
-        self.out[offset] = fate
+    def dead_letter(self, offset: int, fate: ModelDeadLetter) -> None:
+        self.retries.pop(offset, None)
+        self.leases.pop(offset, None)
+        self.dead_letters[offset] = fate
 
     # -- Acks, nacks and rejects -----------------------------------------------------------------
 
@@ -84,7 +88,7 @@ class LedgerTwin:
         member_id: str,
         settings: Settings,
         now_ms: int,
-        wait: Wait,
+        wait: RetryTime,
     ) -> None:
         for offset in acked:
             if self.is_open(offset):
@@ -93,7 +97,7 @@ class LedgerTwin:
             for offset in range(failure.start, failure.end):
                 if self.is_open(offset) and failure.attempt >= self.attempt(offset):
                     self.fail(offset, failure, member_id, settings, now_ms, wait)
-        self.tidy()
+        self.advance_committed()
 
     def fail(
         self,
@@ -102,7 +106,7 @@ class LedgerTwin:
         member_id: str,
         settings: Settings,
         now_ms: int,
-        wait: Wait,
+        wait: RetryTime,
     ) -> None:
         if failure.kind == REJECT and not settings.dead_letters:
             self.rejected += 1
@@ -110,7 +114,9 @@ class LedgerTwin:
         elif failure.kind == REJECT or (
             failure.attempt >= settings.max_attempts and settings.dead_letters
         ):
-            self.park(offset, Out(failure.attempt, failure.reason, member_id, now_ms))
+            self.dead_letter(
+                offset, ModelDeadLetter(failure.attempt, failure.reason, member_id, now_ms)
+            )
         else:
             least, most = bounds(failure.attempt, settings)
             if failure.attempt >= settings.max_attempts:
@@ -119,45 +125,47 @@ class LedgerTwin:
             if failure.delay_ms >= 0:
                 least = most = failure.delay_ms
             assert least <= wait(offset) - now_ms <= most
-            lent = self.lent.pop(offset, None)
+            lent = self.leases.pop(offset, None)
             if lent is not None and lent.is_alone:
                 self.harmless.add(offset)
-            self.again[offset] = Again(failure.attempt + 1, wait(offset), failure.reason)
+            self.retries[offset] = ModelRetry(failure.attempt + 1, wait(offset), failure.reason)
 
     # -- Expired members -------------------------------------------------------------------------
 
-    def lose(
+    def expire_member(
         self,
         member_id: str,
         handed_end: int | None,
         settings: Settings,
         now_ms: int,
         reason: str,
-        wait: Wait,
+        wait: RetryTime,
     ) -> None:
-        lent = {at: lease for at, lease in self.lent.items() if lease.member_id == member_id}
+        lent = {at: lease for at, lease in self.leases.items() if lease.member_id == member_id}
         alone = sorted(at for at, lease in lent.items() if lease.is_alone)
         if handed_end is None:
             hands = sorted(lent)
-            firsts = [at for at in hands if self.begins(at) and at >= self.careful_until]
+            firsts = [at for at in hands if self.lease_begins_at(at) and at >= self.careful_until]
             until = hands[-1] + 1 if hands else 0
         else:
             hands = [
                 at
                 for at in range(max(self.committed, self.careful_until), handed_end)
-                if self.is_open(at) and not (at in self.again and self.again[at][1] > now_ms)
+                if self.is_open(at) and not (at in self.retries and self.retries[at][1] > now_ms)
             ]
             firsts = hands[:1]
             until = handed_end if hands else 0
-        firsts = [at for at in firsts if at not in self.again or self.again[at].reason != reason]
+        firsts = [
+            at for at in firsts if at not in self.retries or self.retries[at].reason != reason
+        ]
         if alone:
             firsts = alone
             until = alone[-1] + 1
         for offset in lent:
-            del self.lent[offset]
+            del self.leases[offset]
         self.careful_until = max(self.careful_until, until)
         self.harmless = set() if until else self.harmless
-        is_sure = len(alone) == 1 and (alone[0] in self.again or not self.lost)
+        is_sure = len(alone) == 1 and (alone[0] in self.retries or not self.lost)
         for offset in firsts:
             self.blame(
                 offset,
@@ -168,7 +176,7 @@ class LedgerTwin:
                 wait,
                 is_sure=is_sure,
             )
-        self.tidy()
+        self.advance_committed()
 
     def blame(
         self,
@@ -177,17 +185,17 @@ class LedgerTwin:
         settings: Settings,
         now_ms: int,
         reason: str,
-        wait: Wait,
+        wait: RetryTime,
         *,
         is_sure: bool,
     ) -> None:
-        self.lent.pop(offset, None)
+        self.leases.pop(offset, None)
         attempt = self.attempt(offset)
         is_last = attempt >= settings.max_attempts
         if is_last and is_sure and settings.dead_letters:
-            self.park(offset, Out(attempt, reason, member_id, now_ms))
+            self.dead_letter(offset, ModelDeadLetter(attempt, reason, member_id, now_ms))
             return
-        self.again[offset] = Again(
+        self.retries[offset] = ModelRetry(
             attempt if is_last and not is_sure else attempt + 1, wait(offset), reason
         )
 
@@ -209,26 +217,28 @@ class LedgerTwin:
         places = [
             at
             for at in range(self.committed, high_watermark)
-            if self.is_open(at) and at not in self.lent
+            if self.is_open(at) and at not in self.leases
         ]
-        due = [at for at in places if at in self.again and self.again[at].not_before_ms <= now_ms]
+        due = [
+            at for at in places if at in self.retries and self.retries[at].not_before_ms <= now_ms
+        ]
         due, due_end = self.in_sweep(due), max(due, default=-1) + 1
-        fresh = [at for at in places if at not in self.again]
+        fresh = [at for at in places if at not in self.retries]
         together = list(takewhile(lambda at: at >= self.careful_until or at in self.harmless, due))
         first_due = [] if together else due[:1]
         careful = sorted(at for at in [*first_due, *fresh] if at < self.careful_until)
         if careful and not is_idle:
             return {}, False
-        if settings.retry_order != "continue" and any(self.attempt(at) > 1 for at in self.again):
+        if settings.retry_order != "continue" and any(self.attempt(at) > 1 for at in self.retries):
             fresh = []
         is_owed = bool(self.owed and fresh)
         usual = [*due, *fresh] if together == due else together
         chosen = fresh[: min(self.owed, most)] if is_owed else careful or usual[:most]
         is_alone = bool(chosen) and chosen[0] in careful
         if is_alone:
-            chosen = self.lot(chosen[0], most_alone, high_watermark)
+            chosen = self.isolation_batch(chosen[0], most_alone, high_watermark)
         stubborn = [at for at in chosen if self.attempt(at) > 4]
-        paid = sum(at not in self.again for at in chosen)
+        paid = sum(at not in self.retries for at in chosen)
         for_lot = most if is_alone and self.attempt(chosen[0]) > 4 else 0
         self.owed = max(0, (self.owed if is_owed else len(stubborn) + for_lot) - paid)
         if not (is_owed or is_alone) and together == due and len(due) < most:
@@ -243,35 +253,35 @@ class LedgerTwin:
         """Return the due offsets in the current pass over the retries, or all if it has none."""
         return [at for at in due if at in self.sweep] or due
 
-    def lot(self, start: int, most: int, high_watermark: int) -> list[int]:
+    def isolation_batch(self, start: int, most: int, high_watermark: int) -> list[int]:
         """Return the isolation batch at `start`: one retry, or consecutive undelivered records."""
         found = [start]
         while (
-            start not in self.again
+            start not in self.retries
             and len(found) < most
             and (following := found[-1] + 1) < high_watermark
             and self.is_open(following)
-            and not (following in self.again or self.begins(following))
+            and not (following in self.retries or self.lease_begins_at(following))
             and not found[-1] < self.careful_until <= following
         ):
             found.append(following)
         return found
 
-    def named_lot(self, start: int, most: int, high_watermark: int) -> list[int]:
+    def requested_isolation_batch(self, start: int, most: int, high_watermark: int) -> list[int]:
         """Return the isolation batch that a partition's owner requests at `start`.
 
         Unlike `isolation_batch`, it may extend over gaps to later suspect records that are not
         retries.
         """
-        found = self.lot(start, most, high_watermark)
-        if not (self.lent or start in self.again):
+        found = self.isolation_batch(start, most, high_watermark)
+        if not (self.leases or start in self.retries):
             later = range(found[-1] + 1, min(self.careful_until, high_watermark))
-            found += [at for at in later if self.is_open(at) and at not in self.again]
+            found += [at for at in later if self.is_open(at) and at not in self.retries]
         return found[:most]
 
-    def begins(self, offset: int) -> bool:
+    def lease_begins_at(self, offset: int) -> bool:
         """Return True if a lease begins at `offset`."""
-        return offset in self.lent and self.lent.get(offset - 1) != self.lent[offset]
+        return offset in self.leases and self.leases.get(offset - 1) != self.leases[offset]
 
     # -- Offsets -------------------------------------------------------------------------------
 
@@ -279,13 +289,13 @@ class LedgerTwin:
         self.committed, self.leader_epoch, self.metadata = offset, leader_epoch, metadata
         self.careful_until = 0
         self.settled.clear()
-        self.again.clear()
-        self.lent.clear()
-        self.tidy()
+        self.retries.clear()
+        self.leases.clear()
+        self.advance_committed()
 
     def gone(self, log_start: int) -> None:
-        for offset in [at for at in self.out if at < log_start]:
-            del self.out[offset]
+        for offset in [at for at in self.dead_letters if at < log_start]:
+            del self.dead_letters[offset]
             self.copies.pop(offset, None)
             self.lost += offset < self.committed
         if self.committed < 0:
@@ -293,15 +303,15 @@ class LedgerTwin:
         for offset in range(self.committed, log_start):
             self.lost += offset not in self.settled
             self.done(offset)
-        self.tidy()
+        self.advance_committed()
 
     def copied(self, offset: int) -> None:
-        if offset in self.out:
-            del self.out[offset]
+        if offset in self.dead_letters:
+            del self.dead_letters[offset]
             self.copies.pop(offset, None)
             self.parked += 1
             self.done(offset)
-            self.tidy()
+            self.advance_committed()
 
 
 def bounds(attempt: int, settings: Settings) -> tuple[int, int]:

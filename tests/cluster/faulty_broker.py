@@ -15,38 +15,38 @@ from pathlib import Path
 from typing import NamedTuple
 
 
-class Troubles(NamedTuple):
+class BrokerFaults(NamedTuple):
     """The faults to inject into one broker."""
 
     clock_ms: int = 0
     """The offset added to the wall clock."""
     flush_ms: int = 0
     """The delay added to each flush."""
-    lies: bool = False
+    skip_flush: bool = False
     """If true, flushes report success without doing anything."""
 
 
-LOOK_EVERY_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
-def write(path: Path, troubles: Troubles) -> None:
+def write(path: Path, faults: BrokerFaults) -> None:
     """Atomically replace a broker's fault file. The broker picks it up within about 20 ms."""
     new = path.with_suffix(".new")
-    new.write_text(json.dumps(troubles))
+    new.write_text(json.dumps(faults))
     new.replace(path)
 
 
-def _read(path: Path) -> Troubles:
-    return Troubles(*json.loads(path.read_text())) if path.exists() else Troubles()
+def _read(path: Path) -> BrokerFaults:
+    return BrokerFaults(*json.loads(path.read_text())) if path.exists() else BrokerFaults()
 
 
-def _exchange_calls(path: Path) -> None:
+def _patch_system_calls(path: Path) -> None:
     now = _read(path)
 
     def follow() -> None:
         nonlocal now
         while True:
-            pause.wait(LOOK_EVERY_S)
+            pause.wait(POLL_INTERVAL_S)
             now = _read(path)
 
     pause = threading.Event()
@@ -58,12 +58,12 @@ def _exchange_calls(path: Path) -> None:
 
     def fdatasync(fd: int) -> None:
         pause.wait(now.flush_ms / 1000)
-        if not now.lies:
+        if not now.skip_flush:
             true_fdatasync(fd)
 
     def fsync(fd: int) -> None:
         pause.wait(now.flush_ms / 1000)
-        if not now.lies:
+        if not now.skip_flush:
             true_fsync(fd)
 
     time.time_ns = time_ns
@@ -72,7 +72,7 @@ def _exchange_calls(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    _exchange_calls(Path(sys.argv.pop(1)))
+    _patch_system_calls(Path(sys.argv.pop(1)))
     from ringlog.tools.cli import main
 
     sys.exit(main())

@@ -13,7 +13,7 @@ from pathlib import Path
 
 FOLDERS = ("storage", "replication", "broker", "client")
 
-_TURNED: dict[type[ast.cmpop], str] = {
+_REPLACEMENTS: dict[type[ast.cmpop], str] = {
     ast.Lt: "<=",
     ast.LtE: "<",
     ast.Gt: ">=",
@@ -29,7 +29,7 @@ _REMOVABLE = (ast.Expr, ast.Assign, ast.AugAssign, ast.Raise, ast.Return, ast.Co
 
 
 @dataclass(frozen=True, slots=True)
-class Break:
+class Mutation:
     """A mutation that replaces the bytes [start, end) of one file with `new`."""
 
     path: Path
@@ -49,11 +49,11 @@ class Break:
         return f"{self.path}:{self.line}: {self.kind}: `{old}` became `{self.new}`"
 
 
-class _Places(ast.NodeVisitor):
+class _MutationFinder(ast.NodeVisitor):
     """Collects the possible mutations of one file."""
 
     def __init__(self, path: Path, source: bytes) -> None:
-        self.found: list[Break] = []
+        self.found: list[Mutation] = []
         self._path = path
         self._source = source
         self._line_starts = [0]
@@ -68,13 +68,13 @@ class _Places(ast.NodeVisitor):
         assert node.end_col_offset is not None
         start = self._offset(node.lineno, node.col_offset)
         end = self._offset(node.end_lineno, node.end_col_offset)
-        self.found.append(Break(self._path, node.lineno, start, end, new, kind))
+        self.found.append(Mutation(self._path, node.lineno, start, end, new, kind))
 
     def visit_Compare(self, node: ast.Compare) -> None:
         """Change the operator, for example from `<` to `<=`. Skip chained comparisons."""
         if len(node.ops) == 1:
             left, right = (ast.unparse(part) for part in (node.left, node.comparators[0]))
-            turned = f"(({left}) {_TURNED[type(node.ops[0])]} ({right}))"
+            turned = f"(({left}) {_REPLACEMENTS[type(node.ops[0])]} ({right}))"
             self._add(node, turned, "comparison")
         self.generic_visit(node)
 
@@ -109,9 +109,9 @@ class _Places(ast.NodeVisitor):
         super().generic_visit(node)
 
 
-def breaks_of(path: Path, source: bytes) -> list[Break]:
+def mutations_of(path: Path, source: bytes) -> list[Mutation]:
     """Return all possible mutations of one file, in syntax tree order."""
-    places = _Places(path, source)
+    places = _MutationFinder(path, source)
     places.visit(ast.parse(source))
     return places.found
 
@@ -123,9 +123,9 @@ def source_files(root: Path) -> Iterator[Path]:
             yield path.relative_to(root)
 
 
-def draw(found: Iterable[Break], count: int, seed: int) -> Sequence[Break]:
+def sample(found: Iterable[Mutation], count: int, seed: int) -> Sequence[Mutation]:
     """Sample `count` mutations on distinct lines. Raise ValueError if there are too few lines."""
-    by_line: dict[tuple[str, int], list[Break]] = {}
+    by_line: dict[tuple[str, int], list[Mutation]] = {}
     for each in found:
         by_line.setdefault((str(each.path), each.line), []).append(each)
     chance = random.Random(seed)

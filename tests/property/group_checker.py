@@ -14,20 +14,20 @@ from ringlog.client.record import Record
 from ringlog.storage.records.codec import encode_batch
 from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.core_bench import NOW_MS
-from tests.unit.broker.groups.office_bench import GROUP, TOPIC, records_of
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC, records_of
 
 PARTITIONS = 3
 ALWAYS = 1_000
 
-Place = tuple[int, int]
+RecordPosition = tuple[int, int]
 """A record's partition and offset."""
 
 
-def place_of(record: Record) -> Place:
+def position_of(record: Record) -> RecordPosition:
     return record.partition, record.offset
 
 
-class Witness:
+class DeliveryChecker:
     """Produces the test's records, and tracks and checks the outcome of each."""
 
     def __init__(self, loop: VirtualLoop, settings: dict[str, Any]) -> None:
@@ -35,29 +35,29 @@ class Witness:
         self.is_shared = settings["group_mode"] == "shared"
         self.order = "continue" if self.is_shared else settings["retry_order"]
         self.keys: list[list[bytes | None]] = [[] for _ in range(PARTITIONS)]
-        self.story: list[str] = []
-        self.through: set[Place] = set()
+        self.trace_lines: list[str] = []
+        self.finished: set[RecordPosition] = set()
         """Records that are processed, deleted, rejected or being dead-lettered."""
-        self.processed: set[Place] = set()
-        self.repeatable: set[Place] = set()
+        self.processed: set[RecordPosition] = set()
+        self.repeatable: set[RecordPosition] = set()
         """Records that may be redelivered at any time, because of a lost ack, a seek or a reset."""
-        self.deleted: set[Place] = set()
-        self.parked: set[Place] = set()
-        self.will_fail: Counter[Place] = Counter()
-        self.guilt: Counter[Place] = Counter()
+        self.deleted: set[RecordPosition] = set()
+        self.dead_lettered: set[RecordPosition] = set()
+        self.will_fail: Counter[RecordPosition] = Counter()
+        self.failures: Counter[RecordPosition] = Counter()
         """Per record, how often it failed, timed out, or was in progress when its process died."""
-        self.not_before_ms: dict[Place, int] = {}
+        self.not_before_ms: dict[RecordPosition, int] = {}
         self.has_losses = False
         """True if a member's session may have expired, which can cost any record one attempt."""
-        self.is_fair = True
+        self.crashes_only_while_busy = True
         """True if members have crashed only while processing a record."""
-        self._letters = [0] * PARTITIONS
+        self._dead_letter_counts = [0] * PARTITIONS
 
-    def tell(self, *words: object) -> None:
+    def trace(self, *words: object) -> None:
         """Add a line to the trace that is shown when a test fails."""
-        self.story.append(" ".join(map(str, (self.loop.bench.clock_ms, *words))))
+        self.trace_lines.append(" ".join(map(str, (self.loop.bench.clock_ms, *words))))
 
-    def places(self, partition: int, start: int = 0) -> set[Place]:
+    def positions(self, partition: int, start: int = 0) -> set[RecordPosition]:
         """Return the positions of the partition's records from offset `start` on."""
         return {(partition, at) for at in range(start, len(self.keys[partition]))}
 
@@ -72,32 +72,32 @@ class Witness:
             if value != b"1" and self.settings["deserialization_errors"] != "fail":
                 self.give_up(place)
             elif value != b"1" and "ack_timeout_ms" in self.settings:
-                self.guilt[place] += ALWAYS  # can time out while `run()` awaits other handlers
+                self.failures[place] += ALWAYS  # can time out while `run()` awaits other handlers
             self.keys[partition].append(key)
         batch = encode_batch(values, keys=keys, timestamps=NOW_MS)
         self.loop.bench.produce(batch, topic=TOPIC, partition=partition)
 
     def delete(self, partition: int) -> None:
         """Delete the finished records at the start of a partition, and up to three more."""
-        offset = self.first_open(partition) + self.loop.rng.randrange(4)
+        offset = self.first_unfinished(partition) + self.loop.rng.randrange(4)
         offset = min(len(self.keys[partition]), offset)
-        self.tell(f"p{partition} deleted below", offset)
+        self.trace(f"p{partition} deleted below", offset)
         body = m.DeleteRecordsRequest(TOPIC, b"", partition, offset, 10_000)
-        self.loop.bench.ask(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
+        self.loop.bench.request(m.ApiKey.DELETE_RECORDS, body, m.DeleteRecordsResponse)
         self.deleted.update((partition, at) for at in range(offset))
-        self.through |= self.deleted
+        self.finished |= self.deleted
 
-    def give_up(self, place: Place) -> None:
+    def give_up(self, place: RecordPosition) -> None:
         """Mark a record as finished without being processed, so that it may be dead-lettered."""
-        self.through.add(place)
-        self.guilt[place] += ALWAYS
+        self.finished.add(place)
+        self.failures[place] += ALWAYS
 
     def group(self) -> Group | None:
         """Return the coordinator's state of the group, or None if it is not loaded."""
-        host = self.loop.bench.core._groups._host
+        host = self.loop.bench.core._groups._shards
         coordinator = host.coordinators().get(coordinator_partition(GROUP))
         is_there = isinstance(coordinator, GroupCoordinator)
-        return coordinator.desk.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]
+        return coordinator.context.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]
 
     def ledgers(self) -> list[Ledger]:
         """Return the group's ledgers, one per partition."""
@@ -106,17 +106,17 @@ class Witness:
 
     def check_ledgers(self) -> None:
         """Assert that only finished records are acked or committed."""
-        self._read_letters()
+        self._read_dead_letters()
         for ledger in self.ledgers():
             for start, end in pairs([0, ledger.committed, *ledger.settled.flat()]):
-                passed = {(ledger.partition, at) for at in range(start, end)} - self.through
+                passed = {(ledger.partition, at) for at in range(start, end)} - self.finished
                 assert not passed, f"passed over: {passed}"
 
-    def first_open(self, partition: int) -> int:
+    def first_unfinished(self, partition: int) -> int:
         """Return the partition's lowest unfinished offset."""
-        return next(self._open(partition), len(self.keys[partition]))
+        return next(self._unfinished(partition), len(self.keys[partition]))
 
-    def waits(self, record: Record, older: Place) -> bool:
+    def must_wait(self, record: Record, older: RecordPosition) -> bool:
         """Return True if `retry_order` makes `record` wait for the record at `older`."""
         partition, offset = older
         if partition != record.partition or offset >= record.offset:
@@ -124,32 +124,36 @@ class Witness:
         has_key = record.key is not None and self.keys[partition][offset] == record.key
         return self.order == "block" or (self.order == "key" and has_key)
 
-    def begins(self, record: Record, *, in_order: bool) -> None:
+    def check_delivery(self, record: Record, *, in_order: bool) -> None:
         """Assert that a delivery is not an unexplained duplicate, too early, or out of order."""
-        place = place_of(record)
+        place = position_of(record)
         if place not in self.repeatable and place not in self.deleted:
             assert place not in self.processed, f"comes twice: {place}"
             now_ms = self.loop.bench.clock_ms
             assert now_ms >= self.not_before_ms.get(place, 0), f"comes early: {place}"
-        for at in self._open(record.partition) if in_order else ():
-            assert not self.waits(record, (record.partition, at)), f"overtakes {at}: {place}"
+        for at in self._unfinished(record.partition) if in_order else ():
+            assert not self.must_wait(record, (record.partition, at)), f"overtakes {at}: {place}"
 
-    def _open(self, partition: int) -> Iterator[int]:
-        self._read_letters()
+    def _unfinished(self, partition: int) -> Iterator[int]:
+        self._read_dead_letters()
         offsets = range(len(self.keys[partition]))
-        return (at for at in offsets if (partition, at) not in self.through)
+        return (at for at in offsets if (partition, at) not in self.finished)
 
-    def _read_letters(self) -> None:
+    def _read_dead_letters(self) -> None:
         """Note new dead letters, and assert that each record had used up its attempts."""
-        least = max(1, self.settings["max_attempts"] - self.has_losses) if self.is_fair else 0
+        least = (
+            max(1, self.settings["max_attempts"] - self.has_losses)
+            if self.crashes_only_while_busy
+            else 0
+        )
         for ledger in self.ledgers():
             number = ledger.partition
             parked = {at for start, end, _ in ledger.parking for at in range(start, end)}
-            if ledger.parked > self._letters[number]:
-                self._letters[number] = ledger.parked
+            if ledger.parked > self._dead_letter_counts[number]:
+                self._dead_letter_counts[number] = ledger.parked
                 letters = records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", number)
                 parked |= {int(dict(one.headers)["ringlog.dlq.offset"] or b"") for one in letters}
-            for place in {(number, at) for at in parked} - self.parked:
-                assert self.guilt[place] >= least, f"parked too soon: {place}"
-                self.parked.add(place)
-                self.through.add(place)
+            for place in {(number, at) for at in parked} - self.dead_lettered:
+                assert self.failures[place] >= least, f"parked too soon: {place}"
+                self.dead_lettered.add(place)
+                self.finished.add(place)

@@ -8,7 +8,7 @@ from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.memory import MemoryDirectory
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 
-SEAMS: dict[str, Callable[[Path], Directory]] = {
+FILE_SYSTEMS: dict[str, Callable[[Path], Directory]] = {
     "real": lambda path: RealDirectory(path / "data", handle_limit=3),
     "memory": lambda path: MemoryDirectory(),
     "simulated": lambda path: SimulatedDisk().directory(),
