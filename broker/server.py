@@ -397,14 +397,14 @@ class Server:
             self._stop_timer.cancel()
         deadline_ms = self._reactor.monotonic_ms() + LAST_REPLIES_MS
 
-        def look() -> None:
+        def check() -> None:
             now_ms = self._reactor.monotonic_ms()
             if not self._reactor.sessions.has_unsent_replies or now_ms >= deadline_ms:
                 self._reactor.end()
             else:
-                self._reactor.call_at(now_ms + 5, look)
+                self._reactor.call_at(now_ms + 5, check)
 
-        look()
+        check()
 
     def _arm_forced_exit(self) -> None:
         give_up, self._give_up = self._give_up, None

@@ -343,13 +343,13 @@ class Reassigner:
         self._runtime.run(fn, done)
 
     def _retry_later(self) -> None:
-        def look() -> None:
+        def check() -> None:
             self._retry = None
             self._epoch = -1  # reload the plans, since the failed write may have been applied
             self.poll()
 
         if self._retry is None and not self._stopped:
-            self._retry = self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, look)
+            self._retry = self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, check)
 
 
 def next_moves(

@@ -254,10 +254,10 @@ class GroupLog:
             self.queue_callback(callback, gone)
             return
 
-        def told(error: BrokerError | None) -> None:
+        def on_result(error: BrokerError | None) -> None:
             callback(error if error is None else _unknown_outcome(error))
 
-        self._partition.await_commit(position, _Wait(self, told))
+        self._partition.await_commit(position, _Wait(self, on_result))
 
     def before_reply(self, position: Position, callback: OnDone) -> None:
         """Wait like `when_committed`, but fail early if full disks are blocking the commit."""
@@ -271,13 +271,13 @@ class GroupLog:
         if self._space_timer is None:
             self._schedule_space_check()
 
-        def told(error: BrokerError | None) -> None:
+        def on_result(error: BrokerError | None) -> None:
             if self._replies.pop(key, None) is None:
                 self._overdue -= 1
             else:
                 callback(error)
 
-        self.when_committed(position, told)
+        self.when_committed(position, on_result)
 
     def _schedule_space_check(self) -> None:
         due_ms = self._runtime.monotonic_ms() + SPACE_CHECK_MS

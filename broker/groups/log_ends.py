@@ -269,15 +269,15 @@ class LogEndTracker:
             missing.discard(key)
             if not missing:
                 timer.cancel()
-                look()
+                check()
 
-        def look() -> None:
+        def check() -> None:
             try:
                 then()
             finally:
                 self.forget(asked, heard)
 
-        timer = self._clock.call_at(self._clock.monotonic_ms() + BRIEF_WAIT_MS, look)
+        timer = self._clock.call_at(self._clock.monotonic_ms() + BRIEF_WAIT_MS, check)
         for key, topic in asked.items():
             self.watch(topic, *key, heard)
 
@@ -404,20 +404,22 @@ class LogEndTracker:
         waiting = [row for row in rows if row.polled_broker == leader]
         for row in waiting:
             row.polled_broker = None
-        told: dict[_Watched, PartitionEnds] = {}
+        reported: dict[_Watched, PartitionEnds] = {}
         if isinstance(answer.body, WatchEndsResponse):
-            told = {
+            reported = {
                 rows[one.index]: one for one in answer.body.changed if 0 <= one.index < len(rows)
             }
-            for row in {*waiting, *told}:
-                self._set_error(row, told[row].error if row in told else None)
+            for row in {*waiting, *reported}:
+                self._set_error(row, reported[row].error if row in reported else None)
             for row in waiting:
-                row.lost = told[row].lost if row in told else ()
+                row.lost = reported[row].lost if row in reported else ()
         else:
             for row in waiting:
                 self._set_error(row, ErrorInfo(0, str(answer.error), ""))
-        changed = [row for row, one in told.items() if one.error is None and self._update(row, one)]
-        has_failed = answer.body is None or any(one.error is not None for one in told.values())
+        changed = [
+            row for row, one in reported.items() if one.error is None and self._update(row, one)
+        ]
+        has_failed = answer.body is None or any(one.error is not None for one in reported.values())
         self._poll_within(FAILED_PAUSE_MS if has_failed else PAUSE_MS)
         for row in changed:
             for listener in tuple(row.listeners):
@@ -431,13 +433,13 @@ class LogEndTracker:
     def _update(self, row: _Watched, found: PartitionEnds) -> bool:
         before = (row.ends, row.epoch)
         row.reported_end, row.reported_epoch = found.high_watermark, found.leader_epoch
-        told = Ends(found.log_start, found.high_watermark)
-        known = row.ends or told
+        reported = Ends(found.log_start, found.high_watermark)
+        known = row.ends or reported
         is_later = found.leader_epoch > row.epoch
-        if is_later and told.high_watermark < known.high_watermark:
-            row.ends = told
+        if is_later and reported.high_watermark < known.high_watermark:
+            row.ends = reported
         else:
-            row.ends = Ends(*map(max, told, known))
+            row.ends = Ends(*map(max, reported, known))
         if found.leader_epoch == NO_EPOCH or (found.starts and found.leader_epoch >= row.epoch):
             row.epoch, row.starts = found.leader_epoch, found.starts
         return (row.ends, row.epoch) != before

@@ -103,7 +103,7 @@ class OffsetCommitHandler:
     ) -> None:
         """Fetch the end offsets of the partitions in `asked`, then call `proceed` with them."""
 
-        def told(ends: LatestEnds) -> None:
+        def on_result(ends: LatestEnds) -> None:
             if reply in self._waiting:
                 self._waiting.remove(reply)
                 try:
@@ -115,7 +115,7 @@ class OffsetCommitHandler:
             proceed({})
             return
         self._waiting.add(reply)
-        self._context.ends.fetch_latest(asked, told, wait_for_election=wait_for_election)
+        self._context.ends.fetch_latest(asked, on_result, wait_for_election=wait_for_election)
 
     def _is_beyond(self, key: PartitionKey, offset: int) -> bool:
         """Return True if `offset` is beyond the partition's cached high watermark."""

@@ -326,14 +326,14 @@ class RecoveryHandler:
         end_ms = self._runtime.monotonic_ms() + LEADER_WAIT_MS
         self._check(request)
 
-        def look() -> None:
+        def check() -> None:
             if self._runtime.monotonic_ms() < end_ms:
                 self._check(request)
-                self._poll_later(look, reply)
+                self._poll_later(check, reply)
             else:
                 self._audit_and_force(request, reply)
 
-        self._poll_later(look, reply)
+        self._poll_later(check, reply)
 
     def _poll_later(self, poll: Callable[[], None], reply: Reply) -> None:
         def due() -> None:
@@ -402,11 +402,11 @@ class RecoveryHandler:
         end_ms = self._runtime.monotonic_ms() + FLUSH_TIMEOUT_MS
         forced = found.log.end
 
-        def look() -> None:
+        def check() -> None:
             if found.log.durable >= forced and found.group.leader is not None:
                 reply.send(ForceReplicaResponse(voters, found.leader_epoch))
             elif self._runtime.monotonic_ms() < end_ms:
-                self._poll_later(look, reply)
+                self._poll_later(check, reply)
             else:
                 raise RequestTimedOut(
                     f"the recovery of partition {found.key} is not on disk yet; the outcome is "
@@ -414,7 +414,7 @@ class RecoveryHandler:
                     hint="run ringlog cluster recover to see whether it has a leader now",
                 )
 
-        self._poll_later(look, reply)
+        self._poll_later(check, reply)
 
     def _force(self, request: ForceReplicaRequest, voters: list[str]) -> None:
         found = self._check(request)

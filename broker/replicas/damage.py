@@ -368,7 +368,7 @@ class DamageHandler:
             _rebuild_producer_state(loss.partition)
             return
 
-        def mended(lost_bytes: int | None, missing: Offset | None) -> None:
+        def on_repaired(lost_bytes: int | None, missing: Offset | None) -> None:
             if loss.is_obsolete:
                 self._repair(loss)
                 return
@@ -389,7 +389,7 @@ class DamageHandler:
             due_ms = self._runtime.monotonic_ms() + pause_ms
             self._runtime.call_at(due_ms, partial(self._repair, loss, tries + 1))
 
-        self.repairer.repair(loss.partition, loss.error, mended)
+        self.repairer.repair(loss.partition, loss.error, on_repaired)
 
     def _blocks_commits(self, loss: _DamagedRange) -> bool:
         """Return True if this leader should step aside because of uncommitted damage.

@@ -119,7 +119,7 @@ class FetchAgent:
                 fetcher.on_response(outgoing, response, now_ms)
                 self.changed.notify_all()
 
-        def on_look(is_arriving: bool) -> None:  # noqa: FBT001 the callback's signature is fixed
+        def on_transfer_check(is_arriving: bool) -> None:  # noqa: FBT001 the callback's signature is fixed
             with self.changed:
                 outgoing.set_arriving(is_arriving=is_arriving)
 
@@ -131,7 +131,7 @@ class FetchAgent:
             on_done=on_done,
             retry=False,
         )
-        request.on_transfer_check = on_look
+        request.on_transfer_check = on_transfer_check
         return request
 
     def _measure_round_trips(self, now_ms: int) -> None:

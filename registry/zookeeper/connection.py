@@ -396,13 +396,13 @@ class ZooKeeperLink:
         connection = client._connection  # noqa: SLF001  no public API; covered by a test
         connect = connection._connect  # noqa: SLF001  no public API
 
-        def connect_and_tell(host: str, hostip: str, port: int) -> tuple[float, float]:
+        def connect_and_report(host: str, hostip: str, port: int) -> tuple[float, float]:
             read_timeout_ms, connect_timeout_ms = connect(host, hostip, port)
             self.session_timeout_ms = round(read_timeout_ms * 3 / 2)
             return read_timeout_ms, connect_timeout_ms
 
         # Patch kazoo's private method. mypy does not allow assigning to a method.
-        connection._connect = connect_and_tell  # type: ignore[method-assign]  # noqa: SLF001
+        connection._connect = connect_and_report  # type: ignore[method-assign]  # noqa: SLF001
 
 
 def once_it_can(

@@ -227,12 +227,12 @@ def _plan(options: _Options) -> Plan:
 
 def _print(report: Report) -> None:
     rows: list[tuple[str, object]] = []
-    verdict = report.verdict
-    if verdict is None:
+    result = report.verdict
+    if result is None:
         rows.append(("acknowledged", f"{report.acknowledged:,}"))
     else:
         rows += [
-            (name.replace("_", " ").replace("judged", "checked"), f"{getattr(verdict, name):,}")
+            (name.replace("_", " ").replace("judged", "checked"), f"{getattr(result, name):,}")
             for name in (
                 "sent",
                 "acknowledged",
@@ -254,20 +254,20 @@ def _print(report: Report) -> None:
     if report.trouble:
         rows.append(("did not catch up", report.trouble))
     print_table(("records", ""), rows)
-    if verdict is not None:
-        _print_anomalies(verdict)
+    if result is not None:
+        _print_anomalies(result)
 
 
-def _print_anomalies(verdict: CheckResult) -> None:
-    if verdict.deleted:
+def _print_anomalies(result: CheckResult) -> None:
+    if result.deleted:
         click.echo(
-            f"Not checked: {verdict.deleted:,} acknowledged records below the log start "
+            f"Not checked: {result.deleted:,} acknowledged records below the log start "
             "offset, which retention or delete-records may have removed."
         )
-    if not verdict.anomalies:
-        if verdict.judged:
-            click.echo(f"All {verdict.judged:,} records passed the check.")
+    if not result.anomalies:
+        if result.judged:
+            click.echo(f"All {result.judged:,} records passed the check.")
         return
-    print_table(("violation", "count"), sorted(verdict.anomalies.items()))
-    for example in verdict.examples:
+    print_table(("violation", "count"), sorted(result.anomalies.items()))
+    for example in result.examples:
         click.echo(escape_text(example))

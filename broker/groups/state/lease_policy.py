@@ -50,7 +50,7 @@ def acquire(
     if suspect is not None and not is_idle:
         return []
 
-    def lot(start: int) -> list[Leased]:
+    def isolation_batch(start: int) -> list[Leased]:
         end = _batch_end(ledger, start, high_watermark, most_alone)
         return [_lease(ledger, start, end, member_id, is_alone=True)]
 
@@ -64,11 +64,11 @@ def acquire(
     left = 0  # quota left over after the last retry of a sweep
     if ledger.fresh_owed and (found := fresh(min(ledger.fresh_owed, max_records), 0)):
         if found[0].start < ledger.careful_until:
-            found = lot(found[0].start)
+            found = isolation_batch(found[0].start)
     elif suspect is not None:
         # An isolation batch is expensive, so fresh records are owed a whole lease in return.
         is_long_failing = ledger.attempt_of(suspect) > DEFAULT_MAX_ATTEMPTS
-        found, ledger.fresh_owed = lot(suspect), max_records if is_long_failing else 0
+        found, ledger.fresh_owed = isolation_batch(suspect), max_records if is_long_failing else 0
     else:
         found, left = _lease_due(ledger, member_id, max_records, now_ms)
         ledger.fresh_owed = 0

@@ -148,11 +148,11 @@ class FaultInjector:
             self._world.clients.start_timeouts(place)
         longest_ms = rng.choice((400, 2_500, 8_000))
 
-        def mend() -> None:
+        def heal() -> None:
             for direction in directions:
                 network.heal(direction)
 
-        self._later(rng, longest_ms, mend)
+        self._later(rng, longest_ms, heal)
 
     def _cut(self, rng: random.Random) -> None:
         """Isolate one broker, split the cluster at random, or cut the link of one pair."""
@@ -197,10 +197,10 @@ class FaultInjector:
         speed = self._random_broker(rng).speed
         speed.slowness = rng.choice((10, 100))
 
-        def mend() -> None:
+        def heal() -> None:
             speed.slowness = 1
 
-        self._later(rng, 3_000, mend)
+        self._later(rng, 3_000, heal)
 
     def _failed_flush(self, rng: random.Random) -> None:
         broker = self._random_broker(rng)
@@ -213,11 +213,11 @@ class FaultInjector:
         used_bytes = disk.capacity_bytes - disk.free_bytes()
         disk.capacity_bytes = used_bytes + rng.choice((0, 500, 5_000, RESERVE_BYTES))
 
-        def mend() -> None:
+        def heal() -> None:
             # A crash may have replaced the disk object, so look it up again.
             broker.disk.capacity_bytes = CAPACITY_BYTES
 
-        self._later(rng, 4_000, mend)
+        self._later(rng, 4_000, heal)
 
     def _flip(self, rng: random.Random) -> None:
         partition = str(rng.choice(self._world.partitions))

@@ -272,12 +272,12 @@ class NodeLinks:
         del topic_uuid
         self.joined[partition] = replica
 
-        def tell() -> None:
+        def notify() -> None:
             if self.joined.get(partition) is replica:
                 for peer in sorted(self._up):
                     replica.on_peer(peer, is_up=True)
 
-        self._node.later(0, "join", tell, self._node.replicas[partition])
+        self._node.later(0, "join", notify, self._node.replicas[partition])
 
     def unregister(self, topic_uuid: bytes, partition: int) -> None:
         """Unregister the replica of a partition."""
