@@ -163,9 +163,9 @@ def test_topic_name_conflict_prevents_adoption(
         joining.folder.mkdir(exist_ok=True)
         (tmp_path / "broker-1").rename(joining.data)
         joining.spawn()
-        with pytest.raises(BrokerFailed, match="exit code 1"):
+        with pytest.raises(BrokerFailed, match="exited with code 1"):
             joining.wait_until_ready()
-        assert "topic Orders.eu cannot be adopted: the cluster has" in joining.log()
+        assert "cannot adopt topic Orders.eu: the cluster already has" in joining.log()
         assert "delete one of the two" in joining.log()
         with cluster.admin() as admin:
             assert admin.list_topics() == ["orders_eu"]

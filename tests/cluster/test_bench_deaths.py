@@ -58,9 +58,9 @@ def test_killed_child_process_is_reported_by_name(
             bench.terminate()  # SIGKILL would orphan its child processes
             bench.wait(WAIT_TIMEOUT_S)
     assert bench.returncode == 1
-    message = f"ringlog: {name} (process {victim}) was ended by signal 9 (Killed); "
+    message = f"ringlog: {name} (process {victim}) was killed by signal 9 (Killed); "
     assert stderr.decode().splitlines()[-1].startswith(message)
-    assert stderr.count(b" (process ") == 1, "those that were ended behind it are not named"
+    assert stderr.count(b" (process ") == 1, "only the first process to die is named"
     assert b"Traceback" not in stderr
     until(lambda: not any(map(command_line, started)), "all child processes exit")
     assert not list(tmp_path.iterdir())

@@ -54,7 +54,7 @@ if "BREAK_SYNC" in os.environ:
     from ringlog.storage.fs.local import RealFile
     def sync(self, real=RealFile.sync):
         if self.name.endswith(".log") and os.path.exists(os.environ["BREAK_SYNC"]):
-            raise LogDirFailed(f"{self.name}: planted EIO", hint="look at the disk")
+            raise LogDirFailed(f"{self.name}: planted EIO", hint="check the disk")
         real(self)
     RealFile.sync = sync
 sys.exit(server.run(BrokerConfig(**json.loads(sys.argv[1]))))
@@ -215,7 +215,7 @@ def test_failed_flush_exits_1_with_cause_and_hint(tmp_path: Path) -> None:
     last = stderr.strip().splitlines()[-1]
     assert last.startswith("ringlog broker: ")
     assert "planted EIO" in last
-    assert "look at the disk" in last
+    assert "check the disk" in last
 
 
 def response_error_code(header: ResponseHeader) -> int:

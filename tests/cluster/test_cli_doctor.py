@@ -40,7 +40,7 @@ def test_unreachable_advertised_address_is_reported(tmp_path: Path) -> None:
     assert examined.returncode == 1, examined.stdout
     row = rows_of(examined)[wrong, "advertised"]
     assert row["level"] == "WRONG"
-    assert "connection refused; start it, or set advertise" in row["text"]
+    assert "connection refused; start the broker, or set advertise" in row["text"]
 
 
 def test_free_space_below_reserve_is_reported(tmp_path: Path) -> None:

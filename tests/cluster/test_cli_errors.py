@@ -35,9 +35,9 @@ def assert_rejected(result: Result, code: int, *texts: str) -> str:
 @pytest.mark.parametrize(
     ("redirection", "arguments", "text"),
     [
-        (">&-", "topic list", "standard output is closed; send it to a file"),
-        (">&-", "broker", "standard output is closed; send it to a file"),
-        ("<&-", "produce t", "standard input is closed; name a file"),
+        (">&-", "topic list", "standard output is closed; redirect it to a file"),
+        (">&-", "broker", "standard output is closed; redirect it to a file"),
+        ("<&-", "produce t", "standard input is closed; use --file"),
     ],
 )
 def test_closed_standard_stream_is_reported(
@@ -156,7 +156,9 @@ def test_oversized_record_is_reported_and_earlier_records_are_stored(
         assert "the first 100 records are stored; resume at record 101" in line
         # The next line may have been sent before the error arrived. If so, the message says so.
         came = broker.everything_in("limited")
-        assert came == good + (b"after\n" if "1 behind it are stored too" in line else b"")
+        assert came == good + (
+            b"after\n" if "1 of the later records are stored too" in line else b""
+        )
         huge = broker.run("produce", "limited", stdin=b"z" * (11 << 20))
         assert_rejected(huge, 1, "max.message.bytes")
     finally:
@@ -167,7 +169,7 @@ def test_oversized_record_is_reported_and_earlier_records_are_stored(
     ("options", "settings", "text"),
     [
         ((), {"RINGLOG_LISEN": "127.0.0.1:0"}, "did you mean RINGLOG_LISTEN?"),
-        ((), {"RINGLOG_MAX_TOPICS": "many"}, "'many' is no whole number"),
+        ((), {"RINGLOG_MAX_TOPICS": "many"}, "'many' is not an integer"),
         (("--listen", "192.0.2.1:5555"), {}, "--insecure"),
         (("--listen", "0.0.0.0:0", "--insecure"), {}, "--advertise"),
         (("--listen", "127.0.0.1"), {}, "127.0.0.1"),

@@ -37,7 +37,7 @@ def test_unknown_partition_exits_3_with_partition_count(broker: CliBroker) -> No
 
 def test_oversized_first_record_is_rejected_before_sending(broker: CliBroker) -> None:
     with BatchProducer(broker.address) as producer:
-        with pytest.raises(RecordTooLarge, match="take at most"):
+        with pytest.raises(RecordTooLarge, match="accept at most"):
             producer.send("t", b"x" * 300_000)
         assert producer.send("t", b"c").result(30).offset == 2
 

@@ -40,7 +40,7 @@ def conditions(cluster: LocalCluster, name: str) -> list[dict[int, str]]:
 
 def test_default_is_three_replicas_and_describe_shows_each(cluster: LocalCluster) -> None:
     made = topic(cluster, "create", "orders", "--partitions", "3")
-    assert made == (0, "", "created orders with 3 partitions of 3 replicas\n")
+    assert made == (0, "", "created orders with 3 partitions and replication factor 3\n")
     wanted = ["following", "following", "leading"]
     until(
         lambda: [sorted(row.values()) for row in conditions(cluster, "orders")] == [wanted] * 3,
@@ -63,16 +63,19 @@ def test_default_is_three_replicas_and_describe_shows_each(cluster: LocalCluster
     assert code == 0
     assert out.count("replica on broker 3: not there") == 3
     status = ringlog("cluster", "status", "-b", cluster.addresses[0])
-    assert b"3 partitions have a replica less" in status.stdout + status.stderr
+    assert b"3 partitions are under-replicated" in status.stdout + status.stderr
 
 
 def test_two_replicas_get_a_warning_and_too_many_are_rejected(cluster: LocalCluster) -> None:
     code, _, stderr = topic(cluster, "create", "pair", "--replication-factor", "2")
     assert code == 0
-    assert "created pair with 1 partition of 2 replicas\nwarning: topic pair: repl" in stderr
+    assert (
+        "created pair with 1 partition and replication factor 2\n"
+        "warning: topic pair: replication factor 2" in stderr
+    )
     code, _, stderr = topic(cluster, "create", "many", "--replication-factor", "4")
     assert code == 3
-    assert "replication factor 4 was asked for; 3 brokers are registered" in stderr
+    assert "replication factor 4 was requested; 3 brokers are registered" in stderr
     assert "start 1 more" in stderr
     weak = ("--config", "flush.policy=os")
     code, _, stderr = topic(cluster, "create", "weak", "--replication-factor", "3", *weak)

@@ -111,7 +111,7 @@ def test_second_ctrl_c_ends_soak_while_fault_command_runs(tmp_path: Path) -> Non
         assert program.stderr is not None
         lines = [program.stderr.readline().decode() for _ in range(2)]
         assert lines[0].startswith("interrupted: ")
-        assert lines[1].endswith(f"for the end of: {fault}\n")
+        assert lines[1].endswith(f"for this command to finish: {fault}\n")
         by_terminal(program)
         program.communicate(timeout=WAIT_TIMEOUT_S)
         assert program.returncode == 130
@@ -135,7 +135,10 @@ def test_second_ctrl_c_ends_produce_while_broker_hangs(tmp_path: Path) -> None:
             by_double_ctrl_c(program)
             _, err = program.communicate(timeout=WAIT_TIMEOUT_S)
             assert program.returncode == 130
-            assert b"; again to end at once\n" in err
-            assert b"the first 1 records are stored; resume at record 2, which may be" in err
+            assert b"; interrupt again to exit immediately\n" in err
+            assert (
+                b"the first 1 records are stored; resume at record 2; that record and later ones may"
+                in err
+            )
         finally:
             broker.signal(signal.SIGCONT)

@@ -246,7 +246,7 @@ def test_dead_letter_topic_can_be_consumed_with_a_group(broker: CliBroker) -> No
         until(lambda: consumer.committed("lines", 0) == 1, "the record is dead-lettered")
     args = ("consume", "lines.g.dlq", "--until-end", "--group")
     assert broker.output_of(*args, "new") == b"bad\n"
-    hint = broker.run(*args, "g").stderr.decode().partition("or: ringlog ")[2]
+    hint = broker.run(*args, "g").stderr.decode().partition("or run: ringlog ")[2]
     broker.output_of(*hint.split())
     assert broker.output_of(*args, "g") == b"bad\n"
 

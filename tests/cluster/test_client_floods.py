@@ -76,7 +76,9 @@ def flooders_of(broker: CliBroker, text: bytes, count: int) -> list[threading.Th
 
 def closed_for_flooding(broker: CliBroker) -> int:
     """Return the number of connections that the broker logged as closed for flooding."""
-    return len(re.findall("closed a connection: [0-9]+ bytes .* wait to be read", broker.log()))
+    return len(
+        re.findall("closed a connection with a backlog of [0-9]+ unread bytes", broker.log())
+    )
 
 
 def test_sender_of_endless_message_is_disconnected_and_others_are_served(tmp_path: Path) -> None:

@@ -125,7 +125,8 @@ def check_dead_broker_is_named(address: str, others: list[int], dead: int) -> No
             assert isinstance(error, LeaderNotAvailable)
             assert error.retriable
             assert error.cause == (
-                f"nobody leads partition orders-{number}; it is held by broker {dead} (not there)"
+                f"partition orders-{number} has no leader; "
+                f"its replicas are on broker {dead} (not there)"
             )
 
 
@@ -161,7 +162,7 @@ def test_errors_name_killed_broker_and_other_partitions_keep_working(cluster: Lo
         end_session_of(cluster.broker(dead))
         for address in survivors:
             check_dead_broker_is_named(address, others, dead)
-        message = f"held by broker {dead} (not there)"
+        message = f"its replicas are on broker {dead} (not there)"
         until(lambda: message in consumer.health().why, "health() names the dead broker")
         assert (consumer.health().state, consumer.health().halted) == ("waiting", ())
         lost = [impatient.send("orders", b"lost", partition=number) for number in missing]

@@ -61,10 +61,13 @@ def test_only_the_connection_over_the_limit_is_closed(listener: socket.socket) -
 @pytest.mark.parametrize(
     ("sent_bytes", "said"),
     [
-        (0, "nothing was said on it"),
-        (64, "64 bytes came, a handshake that was not finished in time"),
-        (256, "256 bytes came, a handshake"),
-        (257, "257 bytes came and no greeting of a broker; clients belong on the port of --listen"),
+        (0, "it sent nothing"),
+        (64, "sent 64 bytes but did not finish the handshake in time"),
+        (256, "sent 256 bytes but did not finish the handshake"),
+        (
+            257,
+            "257 bytes without identifying itself as a broker; clients must connect to the --listen",
+        ),
     ],
 )
 def test_log_of_unidentified_connection_depends_on_bytes_received(
@@ -167,7 +170,7 @@ def test_flooding_and_rejected_connections_are_closed_counted_and_logged(
         1,
         0,
     )
-    assert "1234 bytes that it sent wait to be read, the limit is 1000" in caplog.text
+    assert "a backlog of 1234 unread bytes; the limit is 1000" in caplog.text
     assert "raise max_session_bytes" in caplog.text
     assert "max_request_bytes" in caplog.text
 

@@ -244,7 +244,7 @@ def test_invalid_arguments_raise_and_close_interrupts_poll(broker: InProcessBrok
             auto_offset_reset="middle",  # type: ignore[arg-type]  # deliberately invalid
         )
     consumer = Consumer(bootstrap_servers=broker.address)
-    with pytest.raises(UnknownPartition, match="assign or subscribe"):
+    with pytest.raises(UnknownPartition, match=r"call assign\(\) or subscribe\(\)"):
         consumer.seek("t", 0, 0)
     fill(broker.address, "t", 1)
     consumer.subscribe("t")

@@ -193,7 +193,7 @@ def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
             return consumer.health().state == "stuck"
 
         until(is_stuck, timeout_s=WAIT_TIMEOUT_S)
-        assert "1 record of full-0 cannot be parked" in consumer.health().why
+        assert "1 record of full-0 cannot be dead-lettered" in consumer.health().why
         found = admin.describe_group("full")
         assert (found.health, found.partitions[0].committed) == ("stuck", 1)
         assert (found.partitions[0].parked, found.partitions[0].lost) == (1, 0)

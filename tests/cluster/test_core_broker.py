@@ -55,7 +55,7 @@ def test_produce_and_fetch_round_trip_in_order(broker_process: CliBroker) -> Non
         with pytest.raises(CorruptBatch):
             client.produce("orders", batch(b"x")[:-1])
         client.create_topic("small", 1, {"max.message.bytes": "1024"})
-        with pytest.raises(BatchTooLarge, match=r"1024 are allowed"):
+        with pytest.raises(BatchTooLarge, match="the limit is 1024"):
             client.produce("small", batch(bytes(2000)))
         assert client.list_offset("orders", m.LATEST) == 200
 

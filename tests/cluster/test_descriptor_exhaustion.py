@@ -52,7 +52,7 @@ def test_broker_without_descriptors_reconnects_to_zookeeper_later(
     with few_files(broker):
         proxy.cut()
         until(
-            lambda: "no new client of ZooKeeper" in broker.log() or not broker.is_running,
+            lambda: "cannot create a new ZooKeeper client" in broker.log() or not broker.is_running,
             timeout_s=WAIT_TIMEOUT_S,
         )
         assert broker.is_running

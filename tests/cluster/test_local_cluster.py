@@ -83,7 +83,7 @@ def test_unexpected_exit_is_reported_by_died_and_stop(cluster: LocalCluster) -> 
     broker.wait()
     assert cluster.died() == [broker]
     assert broker.exit_code == -9
-    with pytest.raises(BrokerFailed, match=r"broker 1 ended with exit code -9(?s:.*)listening on"):
+    with pytest.raises(BrokerFailed, match=r"broker 1 exited with code -9(?s:.*)listening on"):
         cluster.stop_broker(1)
     assert cluster.died() == []
 
@@ -101,7 +101,7 @@ def test_exception_in_block_gets_broker_logs_attached(
     with pytest.raises(KeyError) as failure:
         fail_inside()
     (note,) = failure.value.__notes__
-    assert "log of broker 1 ends:" in note
+    assert "last log lines of broker 1:" in note
     assert "listening on" in note
     assert not cluster.broker(1).is_running
 
@@ -109,7 +109,7 @@ def test_exception_in_block_gets_broker_logs_attached(
 def test_failed_start_stops_the_other_brokers(tmp_path: Path, zookeeper: ZooKeeperChroot) -> None:
     (tmp_path / "broker-2").write_text("no folder")
     cluster = LocalCluster(tmp_path, zookeeper.hosts, brokers=2)
-    with pytest.raises(BrokerFailed, match="broker 2 ended with exit code"), cluster:
+    with pytest.raises(BrokerFailed, match="broker 2 exited with code"), cluster:
         raise AssertionError("not reached")
     assert not any(broker.is_running for broker in cluster.brokers)
 

@@ -157,7 +157,7 @@ def test_refused_connection_is_retried_until_peer_listens() -> None:
         recorder.call(lambda: recorder.peers.connect(5, f"127.0.0.1:{port}"))
         until(lambda: len(recorder.events) >= 2)
         assert {reason for _, reason in recorder.events} == {
-            "nothing listens there, or it cannot be reached"
+            "the connection was refused or the host is unreachable"
         }
         with running(GossipNode(5, listen=Endpoint("127.0.0.1", port))):
             until(lambda: recorder.events[-1] == (5, "up"))

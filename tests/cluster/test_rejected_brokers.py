@@ -42,7 +42,7 @@ def startup_error(place: BrokerPlace, **settings: str) -> str:
     broker = LocalBroker(place, settings, [])
     broker.spawn()
     try:
-        with pytest.raises(BrokerFailed, match="ended with exit code 1"):
+        with pytest.raises(BrokerFailed, match="exited with code 1"):
             broker.wait_until_ready()
     finally:
         broker.kill()
@@ -123,7 +123,7 @@ def test_new_broker_without_zookeeper_exits_without_creating_data(tmp_path: Path
     address = f"{HOST}:{free_port()}"
     place = place_in(tmp_path, address, 1)
     line = startup_error(place, RINGLOG_ZOOKEEPER_START_TIMEOUT_MS="700")
-    assert f"no ZooKeeper answered in 700 ms: {address}" in line
+    assert f"no ZooKeeper server responded within 700 ms: {address}" in line
     assert not place.data.exists()
 
 
@@ -139,10 +139,10 @@ def test_peer_port_in_use_is_reported(tmp_path: Path, zookeeper: ZooKeeperChroot
 
 def test_replication_factor_above_broker_count_is_rejected(cluster: LocalCluster) -> None:
     with cluster.admin() as admin:
-        with pytest.raises(InvalidReplicationFactor, match="replication factor 2 was asked for"):
+        with pytest.raises(InvalidReplicationFactor, match="replication factor 2 was requested"):
             admin.create_topic("twice", replication_factor=2)
         assert admin.list_topics() == ["orders"]
     args = ("topic", "create", "twice", "--replication-factor", "2")
     result = ringlog(*args, "-b", cluster.bootstrap_servers)
     assert result.returncode == 3
-    assert b"replication factor 2 was asked for" in result.stderr
+    assert b"replication factor 2 was requested" in result.stderr

@@ -44,7 +44,7 @@ class Run:
         assert self.process.stdout is not None
         for line in self.process.stdout:
             self.text += line
-            if line.startswith("Ctrl-C"):
+            if line.startswith("Press Ctrl-C"):
                 return
         raise AssertionError(self.end()[1])
 
@@ -137,9 +137,9 @@ def test_dead_broker_is_reported_and_others_keep_running(
             report += line
             if line.startswith("hint: "):
                 break
-        assert "error: broker 1 died: signal 9; its log ends:" in report
+        assert "error: broker 1 died: signal 9; last log lines:" in report
         assert f"listening on 127.0.0.1:{base}" in report
-        assert re.search(r"^hint: start it again: ringlog broker .*--id 1 ", report, re.MULTILINE)
+        assert re.search(r"^hint: restart it with: ringlog broker .*--id 1 ", report, re.MULTILINE)
         assert runs(second)
         run.process.terminate()
         code, rest = run.end()
@@ -188,7 +188,7 @@ def test_failed_broker_start_shows_its_log_and_stops_the_others(
     with script(tmp_path, *options) as run:
         code, stderr = run.end()
     assert code == 1
-    assert "error: broker 2 ended with exit code" in stderr
+    assert "error: broker 2 exited with code" in stderr
     assert str(tmp_path / "broker-2") in stderr
     assert "Traceback" not in stderr
     assert is_free(base)
@@ -203,7 +203,8 @@ def test_ports_in_use_are_reported_before_anything_starts(tmp_path: Path) -> Non
         code, stderr = run.end()
     assert code == 1
     assert stderr == (
-        f"error: 127.0.0.1:{base + 10} taken\nhint: choose other ports with --base-port\n"
+        f"error: address already in use: 127.0.0.1:{base + 10}\n"
+        "hint: choose other ports with --base-port\n"
     )
     assert not list((tmp_path / "cluster").iterdir())
 

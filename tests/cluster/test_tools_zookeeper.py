@@ -38,7 +38,7 @@ def text_of(process: "subprocess.Popen[str]") -> str:
     lines = []
     for line in process.stdout:
         lines.append(line)
-        if line.startswith("Ctrl-C"):
+        if line.startswith("Press Ctrl-C"):
             break
     return "".join(lines)
 
@@ -79,7 +79,7 @@ def test_repeated_signals_during_shutdown_leave_no_server_running(tmp_path: Path
         for _ in range(20):
             process.send_signal(signal.SIGINT)
         process.communicate(timeout=WAIT_TIMEOUT_S)
-    assert process.returncode in {0, 130}, "the later ones are from somebody who does not wait"
+    assert process.returncode in {0, 130}, "a repeated signal may force the exit"
     assert not runs(pid)
 
 
@@ -88,7 +88,7 @@ def test_server_crash_exits_1_and_shows_its_log(tmp_path: Path) -> None:
         os.kill(server_in(text_of(process)), signal.SIGKILL)
         _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 1
-    assert "error: ZooKeeper ended by itself" in stderr
+    assert "error: ZooKeeper exited unexpectedly" in stderr
     assert (tmp_path / "zookeeper.log").read_text().splitlines()[-1] in stderr
     assert "Traceback" not in stderr
 
@@ -99,7 +99,10 @@ def test_port_in_use_prints_error_and_hint(
     with script("--port", str(shared_zookeeper.port), "--data-dir", tmp_path) as process:
         _, stderr = process.communicate(timeout=WAIT_TIMEOUT_S)
     assert process.returncode == 1
-    assert stderr == f"error: {shared_zookeeper.address} is taken\nhint: choose another port\n"
+    assert (
+        stderr
+        == f"error: address already in use: {shared_zookeeper.address}\nhint: choose another port\n"
+    )
 
 
 @pytest.mark.parametrize("port", ["0", "65536", "x"])

@@ -41,7 +41,7 @@ def fail_every_other(consumer: Consumer, record: Record) -> object:
     return consumer.nack(record, delay_ms=DAY_MS, reason="no good")
 
 
-def read(broker: CliBroker, group_id: str, verdict: AckPolicy, mode: str) -> tuple[float, int]:
+def read(broker: CliBroker, group_id: str, policy: AckPolicy, mode: str) -> tuple[float, int]:
     """Consume until delivery stops. Return the broker's memory in MiB and its count of ranges."""
     with (
         Admin(broker.address) as admin,
@@ -51,7 +51,7 @@ def read(broker: CliBroker, group_id: str, verdict: AckPolicy, mode: str) -> tup
 
         def is_over() -> bool:
             for record in consumer.poll(0.2, max_records=1_000):
-                verdict(consumer, record)
+                policy(consumer, record)
             rows = admin.describe_group(group_id).partitions
             return len(rows) == PARTITIONS and all(
                 row.committed == RECORDS or row.unsettled >= MAX_UNSETTLED for row in rows
@@ -65,13 +65,13 @@ def read(broker: CliBroker, group_id: str, verdict: AckPolicy, mode: str) -> tup
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("verdict", "mode", "most_bytes"),
+    ("policy", "mode", "max_bytes"),
     [(ack_every_other, "ordered", 100), (fail_every_other, "shared", 400)],
 )
 def test_unacked_records_use_little_coordinator_memory(
-    tmp_path: Path, verdict: AckPolicy, mode: str, most_bytes: int
+    tmp_path: Path, policy: AckPolicy, mode: str, max_bytes: int
 ) -> None:
-    """`most_bytes` is the limit per range: 16 bytes of bounds, plus a retry's reason and time."""
+    """`max_bytes` is the limit per range: 16 bytes of bounds, plus a retry's reason and time."""
     with CliBroker(tmp_path) as broker:
         with Admin(broker.address) as admin:
             admin.create_topic(TOPIC, partitions=PARTITIONS)
@@ -80,7 +80,7 @@ def test_unacked_records_use_little_coordinator_memory(
                 producer.send(TOPIC, b"", partition=number % PARTITIONS)
             producer.flush(WAIT_TIMEOUT_S)
         before, _ = read(broker, "nothing-open", ack_all, mode)
-        after, kept = read(broker, "every-other", verdict, mode)
+        after, kept = read(broker, "every-other", policy, mode)
     print(f"{before:.1f} MiB, then {after:.1f} MiB with {kept} ranges")  # noqa: T201  for -rP
     assert kept >= PARTITIONS * MAX_UNSETTLED
-    assert (after - before) * 2**20 <= most_bytes * kept
+    assert (after - before) * 2**20 <= max_bytes * kept

@@ -52,7 +52,9 @@ def test_unsafe_recovery_continues_from_the_remaining_replica(cluster: LocalClus
     message = recover()
     assert message.returncode == 1
     assert (
-        f"go on from broker {left} LOSES every record from offset 1000".encode() in message.stdout
+        f"recovering from broker {left} LOSES any records that the other replicas held "
+        "from offset 1000".encode()
+        in message.stdout
     )
     done = recover("--unsafe", "--yes")
     assert done.returncode == 0, done.stderr

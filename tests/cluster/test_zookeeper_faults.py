@@ -98,14 +98,14 @@ def test_zookeeper_outage_affects_only_administration(
             for address in cluster.addresses:
                 error, after_s = failed_create_topic(address)
                 assert isinstance(error, RegistryUnavailable)
-                assert "ZooKeeper does not answer" in error.cause
-                assert "check that ZooKeeper runs" in error.hint
+                assert "ZooKeeper is not responding" in error.cause
+                assert "check that ZooKeeper is running" in error.hint
                 assert after_s < FAIL_FAST_S
             for address in cluster.addresses:
                 shown = ringlog("cluster", "status", "-b", address)
                 assert shown.returncode == 1
-                assert b"NOT healthy: the registry has trouble" in shown.stdout
-                assert b"ZooKeeper does not answer" in shown.stdout.replace(b"\n", b" ")
+                assert b"NOT healthy: the registry has a problem" in shown.stdout
+                assert b"ZooKeeper is not responding" in shown.stdout.replace(b"\n", b" ")
             traffic.advance()
         send(cluster.addresses, b"from a new producer")
         before = read(cluster.addresses)

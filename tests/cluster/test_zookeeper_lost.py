@@ -75,7 +75,7 @@ def test_restored_zookeeper_rolls_back_no_topics(
         own_zookeeper.restore()
         own_zookeeper.start()
         cluster.start()
-        check_serves_but_rejects_changes(cluster, "the registry was put back", held)
+        check_serves_but_rejects_changes(cluster, "the registry was rolled back", held)
         send(cluster.addresses, b"while it was lost", "later")
         with zookeeper_client(own_zookeeper.address) as client:
             until(lambda: registered_ids(client) == [])
@@ -152,7 +152,7 @@ def try_republish(cluster: LocalCluster) -> bool:
     """Run `ringlog cluster republish`. Return False if it timed out and must be retried."""
     # The source must have the newest registry version, which all brokers have in these tests.
     done = ringlog("cluster", "republish", "--broker", "2", "-b", cluster.bootstrap_servers)
-    stalled = b"ZooKeeper does not answer" in done.stderr.replace(b"\n", b" ")
+    stalled = b"ZooKeeper is not responding" in done.stderr.replace(b"\n", b" ")
     assert done.returncode == 0 or stalled, done.stderr
     return done.returncode == 0
 

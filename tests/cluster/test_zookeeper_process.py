@@ -135,14 +135,18 @@ def test_relative_paths_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_failed_start_shows_server_log(tmp_path: Path) -> None:
     server = ZooKeeperProcess(tmp_path)
     server.settings = replace(server.settings, extra={"tickTime": "soon"})
-    with pytest.raises(ZooKeeperFailed, match=r'exit code \d+(?s:.*)For input string: "soon"'):
+    with pytest.raises(
+        ZooKeeperFailed, match=r'exited with code \d+(?s:.*)For input string: "soon"'
+    ):
         server.start()
     assert not server.is_running
 
 
 def test_port_in_use_is_reported(tmp_path: Path, shared_zookeeper: ZooKeeperProcess) -> None:
     server = ZooKeeperProcess(tmp_path, port=shared_zookeeper.port)
-    with pytest.raises(ZooKeeperFailed, match=f"{shared_zookeeper.address} is taken"):
+    with pytest.raises(
+        ZooKeeperFailed, match=f"address already in use: {shared_zookeeper.address}"
+    ):
         server.start()
     assert not server.is_running
     until(shared_zookeeper.serves)

@@ -333,7 +333,7 @@ def test_adoption_publishes_standalone_topics(world: Registries) -> None:
     assert adopted.partitions == (row,)
     assert other.view().version == 2
     until(lambda: one.view() == two.view())
-    with pytest.raises(RegistryRefused, match="cannot join"):
+    with pytest.raises(RegistryRefused, match="cannot adopt topic"):
         controller.adopt([topic("c", 3), topic("A", 9)])
     assert "c" not in controller.view().topics
     controller.create_topic(topic("d", 4))  # the controller can still append to the journal

@@ -50,7 +50,7 @@ def test_outage_fails_changes_but_keeps_cached_metadata(
     assert "refused" in until(lambda: one.membership().trouble)
     assert one.membership().controller_id != 1
     began_s = time.monotonic()
-    with pytest.raises(RegistryUnreachable, match="ZooKeeper does not answer"):
+    with pytest.raises(RegistryUnreachable, match="ZooKeeper is not responding"):
         one.create_topic(topic("b", 2))
     assert time.monotonic() - began_s < FAST_S  # the change timeout is 30 s
     assert one.view() is known
@@ -172,14 +172,15 @@ def test_running_broker_fails_when_a_copy_of_its_directory_registers(
     twin = registries.open(1)  # a copy with the same directory id
     message.clear()
     proxy.restore()
-    # "by a later run" shows that it failed at once. The 8 s wait (two session timeouts plus 2 s)
+    # "by a process that registered later" shows that it failed at once. The 8 s wait (two session timeouts plus 2 s)
     # applies only when the other registration may be from an earlier run.
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
-    assert "this data directory at 127.0.0.1:5001, by a later run" in str(failure)
+    cause = "this data directory at 127.0.0.1:5001, by a process that registered later"
+    assert cause in str(failure)
     assert "stop one of the two" in failure.hint
     assert message.wait(WAIT_TIMEOUT_S)
-    assert "registry ended" in one.membership().trouble
+    assert "registry failed" in one.membership().trouble
     assert not is_disconnected(twin)
 
 
@@ -196,7 +197,7 @@ def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
     proxy.restore()
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
-    assert "at 127.0.0.1:5001, and stays so beyond 5000 ms" in str(failure)
+    assert "at 127.0.0.1:5001, and has stayed registered for over 5000 ms" in str(failure)
     assert not is_disconnected(twin)
 
 
@@ -260,7 +261,7 @@ def test_outcome_is_unknown_if_lookup_times_out(
         return False
 
     proxy.lose_reply(request, and_nobody_gets_in)
-    with pytest.raises(ChangeUnknown, match="no answer came"):
+    with pytest.raises(ChangeUnknown, match="the change was sent, but ZooKeeper did not respond"):
         one.create_topic(topic())
     assert refused.is_set()
     proxy.restore()

@@ -105,7 +105,7 @@ def test_manually_created_controller_znode_is_reported(world: Registries) -> Non
     with world.client() as client:
         client.create("/ringlog/controller", b'{"format":1,"broker_id":9,"epoch":9,"boot_id":"x"}')
         one = world.open(1)
-        until(lambda: "made by hand" in one.membership().trouble)
+        until(lambda: "created manually" in one.membership().trouble)
         assert one.membership().connected
         client.delete("/ringlog/controller")
         controller_of(one)
@@ -129,7 +129,7 @@ def test_newer_feature_level_is_rejected(world: Registries) -> None:
     with world.client() as client:
         client.set("/ringlog/feature_level", znodes.encode_feature_level(2))
     for start in (world.fetch, lambda: world.open(2)):
-        with pytest.raises(RegistryRefused, match="feature level 2, this software knows"):
+        with pytest.raises(RegistryRefused, match="feature level 2, but this version supports"):
             start()
     # A running broker continues until its next full resync, and then reports the feature level.
     seen = one.membership()
@@ -181,7 +181,7 @@ def test_credentials_restrict_access_to_all_znodes(world: Registries) -> None:
         insider.stop()
         insider.close()
     for wrong in (None, ("ringlog", "guess")):
-        with pytest.raises(RegistryRefused, match="does not let this broker use znode") as info:
+        with pytest.raises(RegistryRefused, match="denied this broker access to znode") as info:
             world.fetch(world.settings(credentials=wrong))
         assert "zookeeper_auth_file" in info.value.hint
         assert "secret" not in str(info.value)
@@ -196,7 +196,7 @@ def test_world_writable_znodes_are_rejected_when_credentials_are_set(world: Regi
     one.close()
     settings = world.settings(credentials=("ringlog", "secret"))
     for start in (lambda: world.fetch(settings), lambda: world.open(1, settings=settings)):
-        with pytest.raises(RegistryRefused, match="/ringlog can be written by everybody") as info:
+        with pytest.raises(RegistryRefused, match="/ringlog can be written by anyone") as info:
             start()
         assert "setAcl -R" in info.value.hint
     closed = [make_digest_acl("ringlog", "secret", all=True)]
@@ -216,7 +216,7 @@ def test_topic_too_large_for_a_znode_is_rejected(world: Registries) -> None:
     one = world.open(1)
     controller_of(one)
     config = {f"k{number}": "x" * 1000 for number in range(1000)}
-    with pytest.raises(RegistryRefused, match="ZooKeeper takes"):
+    with pytest.raises(RegistryRefused, match=r"would have \d+ bytes; the limit is"):
         one.create_topic(
             topic().__class__("big", b"\x01" * 16, topic().state, config, topic().partitions, 1)
         )

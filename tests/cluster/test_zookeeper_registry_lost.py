@@ -72,7 +72,7 @@ def test_wiped_registry_is_ignored_until_republished(
     until(lambda: two.view() == one.view())
     assert controller_of(one, two).membership().controller_epoch > epoch
     create(topic("new", 50), one, two)
-    with pytest.raises(RegistryRefused, match="was not lost"):
+    with pytest.raises(RegistryRefused, match="has not lost any data"):
         one.republish()
 
 
@@ -92,7 +92,7 @@ def test_restored_registry_is_ignored_until_republished(
     own_zookeeper.restore()
     own_zookeeper.start()
     await_lost(one, two)
-    assert "put back" in one.membership().trouble
+    assert "rolled back" in one.membership().trouble
     assert one.view() is known
     with world.client() as client:
         until(lambda: not client.get_children("/ringlog/brokers/ids"))
@@ -121,11 +121,11 @@ def test_restored_and_modified_registry_is_also_ignored(
     create(topic("c", 3), fresh)
     assert fresh.view().version == known.version
     one = world.open(1)
-    assert "put back and changed" in one.membership().trouble
+    assert "rolled back and then changed" in one.membership().trouble
     create(topic("d", 4), fresh)
     until(lambda: one.membership().is_lost)
     assert one.view() == known
-    with pytest.raises(RegistryRefused, match="not behind"):
+    with pytest.raises(RegistryRefused, match="not older than this broker's copy"):
         one.republish()
     with world.client() as client:
         assert "1" not in client.get_children("/ringlog/brokers/ids")
@@ -151,7 +151,7 @@ def test_topic_recreated_beyond_journal_range_is_detected_by_uuid(
         create(topic(f"t{number}", number), fresh)
     create(topic("a", 200), fresh)
     one = world.open(1)
-    assert f"does not know topic 'a' ({'01' * 16})" in one.membership().trouble
+    assert f"lacks topic 'a' ({'01' * 16})" in one.membership().trouble
     assert one.membership().is_lost
     assert one.view() == known
     with world.client() as client:
