@@ -46,19 +46,19 @@ def run(
                     rounds += 1
         died = [broker.failed("died by itself") for broker in world.cluster.died()]
         assert not died, died
-    verdict = check_file(folder / "history")
-    assert not verdict.anomalies, (verdict.anomalies, verdict.examples)
-    assert verdict.judged == verdict.sent > 0, verdict
-    assert verdict.found >= verdict.acknowledged, "nothing is deleted in these runs"
+    checked = check_file(folder / "history")
+    assert not checked.anomalies, (checked.anomalies, checked.examples)
+    assert checked.judged == checked.sent > 0, checked
+    assert checked.found >= checked.acknowledged, "nothing is deleted in these runs"
     return {
         "scenario": name,
         "seed": seed,
         "rounds": rounds,
-        "judged": verdict.judged,
-        "acknowledged": verdict.acknowledged,
-        "unknown": verdict.unknown,
-        "failed": verdict.failed,
-        "read": verdict.read,
+        "judged": checked.judged,
+        "acknowledged": checked.acknowledged,
+        "unknown": checked.unknown,
+        "failed": checked.failed,
+        "read": checked.read,
         "slowest_ms": round(soak.slowest_s * 1000),
         "recovered_ms": round(world.recovered_s * 1000),
     }

@@ -26,4 +26,4 @@ def process(broker_id: int, directory: Path) -> Iterator["subprocess.Popen[bytes
 
 
 def hello(broker_id: int, cluster_id: str = CLUSTER_ID) -> bytes:
-    return encode(Hello(cluster_id, broker_id, "stranger", "stranger"))
+    return encode(Hello(cluster_id, broker_id, "unknown", "unknown"))

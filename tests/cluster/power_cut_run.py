@@ -168,12 +168,12 @@ def run(mode: str, folder: Path, *, seed: int, images: int) -> dict[str, object]
         take_images(machine, load, folder, rng, images)
         machine.kill()
         for number in range(images):
-            verdict = check_image(machine, load, folder, number)
-            acknowledged += verdict.acknowledged
-            wrong = sum(verdict.anomalies.values())
-            lost += verdict.anomalies.get("lost", 0)
+            checked = check_image(machine, load, folder, number)
+            acknowledged += checked.acknowledged
+            wrong = sum(checked.anomalies.values())
+            lost += checked.anomalies.get("lost", 0)
             images_that_lost += bool(wrong)
-            assert loses or not wrong, (number, verdict.anomalies, verdict.examples)
+            assert loses or not wrong, (number, checked.anomalies, checked.examples)
         machine.start()  # the context manager expects to stop running brokers
     assert not loses or images_that_lost, f"{images} images lost nothing: nothing is proved"
     return {

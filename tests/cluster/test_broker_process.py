@@ -39,16 +39,16 @@ if "STICK" in os.environ:
         ctypes.CDLL(None).sleep(600)
     server.Server._core_started = stick
     server.LAST_REPLIES_MS = 0
-if "TELL" in os.environ:
+if "LOG_AT_START" in os.environ:
     import logging, threading, warnings
-    def tell(self, error, real=server.Server._core_started):
+    def log_at_start(self, error, real=server.Server._core_started):
         logging.warning("a line")
         warnings.warn("a warning")
         thread = threading.Thread(target=lambda: 1 / 0)
         thread.start()
         thread.join()
         real(self, error)
-    server.Server._core_started = tell
+    server.Server._core_started = log_at_start
 if "BREAK_SYNC" in os.environ:
     from ringlog.storage.errors import LogDirFailed
     from ringlog.storage.fs.local import RealFile
@@ -161,7 +161,7 @@ def test_second_signal_exits_immediately(tmp_path: Path) -> None:
 
 def test_broker_serves_and_stops_cleanly_with_blocked_stderr(tmp_path: Path) -> None:
     with full_pipe() as (_, unread):
-        broker = PipedServer(tmp_path, environment={"TELL": "1"}, stderr=unread.fileno())
+        broker = PipedServer(tmp_path, environment={"LOG_AT_START": "1"}, stderr=unread.fileno())
         with WireClient(broker.endpoint()) as client:
             client.create_topic("orders")
         broker.process.terminate()
@@ -184,7 +184,7 @@ def test_fatal_error_with_stuck_reactor_exits_and_reports_it(tmp_path: Path) -> 
 
 def test_second_signal_exits_with_stuck_reactor_and_blocked_stderr(tmp_path: Path) -> None:
     with full_pipe() as (_, unread):
-        environment = {"STICK": "1", "TELL": "1"}
+        environment = {"STICK": "1", "LOG_AT_START": "1"}
         broker = PipedServer(tmp_path, environment=environment, stderr=unread.fileno())
         broker.endpoint()
         broker.process.terminate()

@@ -90,8 +90,8 @@ def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged
     assert planned.returncode == 6
     assert f"LOSES offsets {broker.offset} to 6 (exclusive)" in planned.stdout.decode()
     assert path.read_bytes() == damaged
-    mended = ringlog("log", "verify", "--repair", broker.data)
-    assert mended.returncode == 0, mended.stderr
+    repaired = ringlog("log", "verify", "--repair", broker.data)
+    assert repaired.returncode == 0, repaired.stderr
     copy = path.with_name(f"{path.name}.damaged-{position}")
     assert damaged == damaged[:position] + copy.read_bytes()
     broker.start()

@@ -137,7 +137,7 @@ def test_second_ctrl_c_ends_produce_while_broker_hangs(tmp_path: Path) -> None:
             assert program.returncode == 130
             assert b"; interrupt again to exit immediately\n" in err
             assert (
-                b"the first 1 records are stored; resume at record 2; that record and later ones may"
+                b"the first 1 records are stored; resume at record 2; that record and later ones"
                 in err
             )
         finally:

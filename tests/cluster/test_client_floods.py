@@ -43,25 +43,25 @@ def test_connection_reset_after_burst_and_ping_does_not_crash_broker(tmp_path: P
     tick = threading.Event()
     with serving(tmp_path) as broker:
         for number in range(50):
-            with zmtp_connection(broker.address) as stranger:
-                stranger.sendall(SMALL * 500 + PING + SMALL * 5)
+            with zmtp_connection(broker.address) as raw_socket:
+                raw_socket.sendall(SMALL * 500 + PING + SMALL * 5)
                 # libzmq must read the data before the reset, but the reactor must not have consumed
                 # it yet. That is a race, so try a range of delays.
                 tick.wait(number / 20_000)
-                stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+                raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         send_one(broker)
 
 
 def flood(broker: CliBroker, text: bytes, flooders: int) -> None:
     """Send `text` repeatedly until the broker closes the connection."""
-    with contextlib.suppress(ConnectionError), zmtp_connection(broker.address) as stranger:
-        stranger.settimeout(0.2)
+    with contextlib.suppress(ConnectionError), zmtp_connection(broker.address) as raw_socket:
+        raw_socket.settimeout(0.2)
         sent_bytes = 0
         # A send that is blocked when the peer closes may block forever, so check the log too.
         while closed_for_flooding(broker) < flooders:
             with contextlib.suppress(TimeoutError):
                 while True:
-                    sent_bytes += stranger.send(text[sent_bytes % len(text) :])
+                    sent_bytes += raw_socket.send(text[sent_bytes % len(text) :])
 
 
 def flooders_of(broker: CliBroker, text: bytes, count: int) -> list[threading.Thread]:

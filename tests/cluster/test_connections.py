@@ -59,19 +59,16 @@ def test_only_the_connection_over_the_limit_is_closed(listener: socket.socket) -
 
 
 @pytest.mark.parametrize(
-    ("sent_bytes", "said"),
+    ("sent_bytes", "expected"),
     [
         (0, "it sent nothing"),
         (64, "sent 64 bytes but did not finish the handshake in time"),
         (256, "sent 256 bytes but did not finish the handshake"),
-        (
-            257,
-            "257 bytes without identifying itself as a broker; clients must connect to the --listen",
-        ),
+        (257, "without identifying itself as a broker; clients must connect to the --listen port"),
     ],
 )
 def test_log_of_unidentified_connection_depends_on_bytes_received(
-    listener: socket.socket, caplog: pytest.LogCaptureFixture, sent_bytes: int, said: str
+    listener: socket.socket, caplog: pytest.LogCaptureFixture, sent_bytes: int, expected: str
 ) -> None:
     connections = make_connections(listener)
     with caplog.at_level(logging.INFO), connected(listener) as (peer, ours):
@@ -82,7 +79,8 @@ def test_log_of_unidentified_connection_depends_on_bytes_received(
         connections.close_unidentified(ours.fileno(), NOW_MS)
         (line,) = (row.getMessage() for row in caplog.records)
     assert line.startswith(f"closed a connection on port {connections.port}, which is for other")
-    assert said in line
+    assert expected in line
+    assert f"it sent {sent_bytes or 'nothing'}" in line
 
 
 def test_closed_connection_frees_its_slot(listener: socket.socket) -> None:

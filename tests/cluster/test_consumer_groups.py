@@ -92,7 +92,7 @@ def test_nacked_record_is_redelivered_with_backoff(cluster: LocalCluster) -> Non
     times_ms: list[float] = []
     with consumer_of(cluster, "twice", group_id="twice") as consumer:
 
-        def verdict(record: Record) -> None:
+        def on_record(record: Record) -> None:
             seen.append((record.value or b"", record.attempt))
             if record.value == b"1":
                 times_ms.append(1000 * time.monotonic())
@@ -101,7 +101,7 @@ def test_nacked_record_is_redelivered_with_backoff(cluster: LocalCluster) -> Non
             else:
                 consumer.ack(record)
 
-        handle(consumer, verdict, lambda: len(seen) == 5)
+        handle(consumer, on_record, lambda: len(seen) == 5)
         consumer.commit()
         assert consumer.committed("twice", 0) == 3
     assert sorted(seen) == [(b"0", 1), (b"1", 1), (b"1", 2), (b"1", 3), (b"2", 1)]
@@ -125,7 +125,7 @@ def test_record_that_always_fails_is_dead_lettered_unchanged_and_alone(
     acked: list[bytes | None] = []
     with consumer_of(cluster, "always", group_id="always") as consumer:
 
-        def verdict(record: Record) -> None:
+        def on_record(record: Record) -> None:
             if record.value == b"1":
                 attempts.append(record.attempt)
                 consumer.nack(record, reason="cannot")
@@ -133,7 +133,7 @@ def test_record_that_always_fails_is_dead_lettered_unchanged_and_alone(
                 acked.append(record.value)
                 consumer.ack(record)
 
-        handle(consumer, verdict, lambda: len(attempts) == ATTEMPTS and len(acked) == 2)
+        handle(consumer, on_record, lambda: len(attempts) == ATTEMPTS and len(acked) == 2)
         consumer.commit()
         letter = wait_for_dead_letter(cluster, "always", "always")
         until(lambda: consumer.committed("always", 0) == 3, timeout_s=WAIT_TIMEOUT_S)
@@ -391,18 +391,18 @@ def test_replay_keeps_committed_offset_and_reset_moves_it(cluster: LocalCluster)
     with consumer_of(cluster, "replay", group_id="replay") as consumer:
         handled: list[int] = []
 
-        def verdict(record: Record) -> None:
+        def on_record(record: Record) -> None:
             handled.append(record.offset)
             consumer.ack(record)
 
-        handle(consumer, verdict, lambda: len(handled) == 10)
+        handle(consumer, on_record, lambda: len(handled) == 10)
         consumer.commit()
         again = [record.offset for record in consumer.replay("replay", {0: 2}, {0: 6})]
         assert again == [2, 3, 4, 5]
         assert consumer.committed("replay", 0) == 10
         with cluster.admin() as admin:
             admin.reset_group("replay", "replay", {0: 7}, force=True)
-        handle(consumer, verdict, lambda: len(handled) == 13)
+        handle(consumer, on_record, lambda: len(handled) == 13)
         assert handled[10:] == [7, 8, 9]
     with cluster.admin() as admin:
         assert admin.reset_group("replay", "replay", {0: 8}) == {0: 8}
@@ -412,35 +412,38 @@ def test_replay_keeps_committed_offset_and_reset_moves_it(cluster: LocalCluster)
 
 
 def test_member_continues_after_topic_is_recreated(cluster: LocalCluster) -> None:
-    make_topic(cluster, "anew", 2)
-    fill(cluster, "anew", [b"old"])
-    with consumer_of(cluster, "anew", group_id="anew") as consumer, cluster.admin() as admin:
+    make_topic(cluster, "recreated", 2)
+    fill(cluster, "recreated", [b"old"])
+    with (
+        consumer_of(cluster, "recreated", group_id="recreated") as consumer,
+        cluster.admin() as admin,
+    ):
         handled: list[int] = []
         handle(consumer, acking_callback(consumer, handled), lambda: len(handled) == 1)
-        admin.delete_topic("anew")
+        admin.delete_topic("recreated")
         until(
             lambda: consumer.poll(0.1) == [] == list(consumer.assignment), timeout_s=WAIT_TIMEOUT_S
         )
         until(lambda: "does not exist" in consumer.health().why, timeout_s=WAIT_TIMEOUT_S)
-        make_topic(cluster, "anew", 2)
-        fill(cluster, "anew", [b"new 0", b"new 1"], partition=1)
+        make_topic(cluster, "recreated", 2)
+        fill(cluster, "recreated", [b"new 0", b"new 1"], partition=1)
         values: list[object] = []
 
-        def verdict(record: Record) -> None:
+        def on_record(record: Record) -> None:
             values.append(record.value)
             consumer.ack(record)
 
-        handle(consumer, verdict, lambda: len(values) == 2)
+        handle(consumer, on_record, lambda: len(values) == 2)
         consumer.commit()
         assert values == [b"new 0", b"new 1"]
-        assert consumer.committed("anew", 1) == 2
+        assert consumer.committed("recreated", 1) == 2
 
 
 def acking_callback(consumer: Consumer, handled: list[int]) -> Callable[[Record], object]:
     """Return a callback that acks each record and appends its offset to `handled`."""
 
-    def verdict(record: Record) -> None:
+    def on_record(record: Record) -> None:
         handled.append(record.offset)
         consumer.ack(record)
 
-    return verdict
+    return on_record

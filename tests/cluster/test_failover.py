@@ -118,7 +118,7 @@ def test_killed_leader_is_replaced_without_loss(
     topic = f"kills-{zookeeper}"
     stopped = replicas.zookeeper if zookeeper == "stopped" else None
 
-    def is_calm(gaps: tuple[list[float], list[float]]) -> bool:
+    def is_unaffected(gaps: tuple[list[float], list[float]]) -> bool:
         hit, others = gaps
         # Followers detect a kill from the closed connection, without waiting for missed heartbeats.
         # Partitions with other leaders are not delayed.
@@ -126,7 +126,9 @@ def test_killed_leader_is_replaced_without_loss(
 
     with load_on(cluster, topic, stopped=stopped) as load:
         for _ in range(2 if stopped is None else 1):
-            hit, _ = first_fast_attempt(lambda: kill_and_restart(cluster, topic, load), is_calm)
+            hit, _ = first_fast_attempt(
+                lambda: kill_and_restart(cluster, topic, load), is_unaffected
+            )
             assert max(hit) <= BUSY_FACTOR * KILL_TARGET_MS, hit
 
 

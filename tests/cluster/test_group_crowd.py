@@ -110,12 +110,12 @@ def test_large_group_reaches_stable_assignment(
         terms_before = terms(cluster, name)
         began_ns, began_s = time.monotonic_ns(), (cpu_time_s(brokers), cpu_time_s(members))
         joined_ns = join(crowds, MEMBERS)
-        settled_ns = wait_until_stable(crowds, MEMBERS)
+        stable_ns = wait_until_stable(crowds, MEMBERS)
         row = {
             "join method": name,
             "members": MEMBERS,
             "joined after s": round((joined_ns - began_ns) / 1e9, 1),
-            "stable after last join s": round((settled_ns - joined_ns) / 1e9, 1),
+            "stable after last join s": round((stable_ns - joined_ns) / 1e9, 1),
             "broker CPU s": round(cpu_time_s(brokers) - began_s[0], 1),
             "member CPU s": round(cpu_time_s(members) - began_s[1], 1),
             "elections": terms(cluster, name) - terms_before,
@@ -126,4 +126,4 @@ def test_large_group_reaches_stable_assignment(
     sys.stdout.write(json.dumps(row) + "\n")
     owned = sorted([one.partition for one in member.partitions] for member in group.members)
     assert owned == [[number] for number in range(MEMBERS)]
-    assert (settled_ns - joined_ns) / 1e9 <= TARGET_S
+    assert (stable_ns - joined_ns) / 1e9 <= TARGET_S

@@ -242,7 +242,7 @@ def test_clients_that_fill_response_buffer_without_reading_are_disconnected(
         for connection in deaf:
             connection.sendall(zmtp(request, more=False))
 
-        def has_room_again() -> bool:
+        def is_accepted_again() -> bool:
             for connection in deaf:
                 with contextlib.suppress(ConnectionError):
                     connection.sendall(PING)  # avoid the idle timeout
@@ -250,7 +250,7 @@ def test_clients_that_fill_response_buffer_without_reading_are_disconnected(
             return is_one_ended and sessions.available_bytes(b"anybody") > 0
 
         honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
-        until(has_room_again)
+        until(is_accepted_again)
         honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
 
 
@@ -319,11 +319,11 @@ def test_incomplete_handshake_is_disconnected_after_timeout(tmp_path: Path, text
     # Use a long heartbeat interval, so that only the handshake timeout can close the connection.
     with (
         serving(tmp_path, handshake_timeout_ms=200, heartbeat_interval_ms=60_000) as broker,
-        connect(broker) as stranger,
+        connect(broker) as raw_socket,
     ):
-        stranger.sendall(text)
+        raw_socket.sendall(text)
         with contextlib.suppress(ConnectionResetError):
-            while stranger.recv(4096):
+            while raw_socket.recv(4096):
                 pass
 
 
@@ -331,10 +331,10 @@ def test_silent_http_connection_is_closed_and_idle_client_is_kept(tmp_path: Path
     with serving(tmp_path, heartbeat_interval_ms=100) as broker, broker.client() as idle:
         idle.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         connections = broker.server._reactor.connections
-        with connect(broker) as stranger:
-            stranger.sendall(b"GET / HTTP/1.1\r\n")
+        with connect(broker) as raw_socket:
+            raw_socket.sendall(b"GET / HTTP/1.1\r\n")
             with contextlib.suppress(ConnectionResetError):
-                while stranger.recv(4096):
+                while raw_socket.recv(4096):
                     pass
         until(lambda: connections.silent_or_unidentified == 1)
         until(lambda: len(connections) == 1)
@@ -349,9 +349,9 @@ def test_connections_over_limit_are_closed_and_others_are_served(tmp_path: Path)
             honest.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
             flood = [stack.enter_context(connect(broker)) for _ in range(20)]
             closed = 0
-            for stranger in flood[2:]:
+            for raw_socket in flood[2:]:
                 with contextlib.suppress(ConnectionResetError):
-                    while stranger.recv(4096):
+                    while raw_socket.recv(4096):
                         pass
                 closed += 1
             assert closed == 18

@@ -375,9 +375,9 @@ def test_garbage_is_rejected_and_counted() -> None:
     # Use a long handshake timeout, so that every message is read before the connection is closed.
     with pair(handshake_timeout_ms=60_000) as node:
         for times in (1, 2):
-            with dealer(node.endpoint) as stranger:
+            with dealer(node.endpoint) as raw_socket:
                 for message in GARBAGE:
-                    stranger.send_multipart(message)
+                    raw_socket.send_multipart(message)
                 until(partial(has_rejected, node, len(GARBAGE) * times))
             assert node.gossip.refused == {
                 Refusal.MALFORMED: 4 * times,
@@ -395,10 +395,10 @@ def test_sender_of_only_garbage_is_disconnected() -> None:
     with pair(handshake_timeout_ms=100) as node:
         before = node.peers.connections.silent_or_unidentified
         for _ in range(2):
-            with dealer(node.endpoint, RECONNECT_IVL=-1) as stranger:
-                monitor: zmq.Socket[bytes] = stranger.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+            with dealer(node.endpoint, RECONNECT_IVL=-1) as raw_socket:
+                monitor: zmq.Socket[bytes] = raw_socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
                 for message in GARBAGE:
-                    stranger.send_multipart(message)
+                    raw_socket.send_multipart(message)
                 assert monitor.poll(20_000)
                 monitor.close(linger=0)
         # The real peer's connection is older than the second garbage connection, and stayed open.
@@ -415,9 +415,9 @@ def test_sender_of_only_garbage_is_disconnected() -> None:
 def test_non_zeromq_connection_is_closed(text: bytes) -> None:
     with pair(handshake_timeout_ms=100) as node:
         place = (node.endpoint.host, node.endpoint.port)
-        with socket.create_connection(place, timeout=20) as stranger:
-            stranger.sendall(text)
-            assert is_closed_by_peer(stranger)
+        with socket.create_connection(place, timeout=20) as raw_socket:
+            raw_socket.sendall(text)
+            assert is_closed_by_peer(raw_socket)
 
 
 @pytest.mark.parametrize(
@@ -434,15 +434,15 @@ def test_old_zmtp_versions_are_disconnected_without_affecting_brokers(text: byte
     with pair(handshake_timeout_ms=100) as node:
         place = (node.endpoint.host, node.endpoint.port)
         for _ in range(2):
-            with socket.create_connection(place, timeout=20) as stranger:
-                stranger.sendall(text)
-                assert is_closed_by_peer(stranger)
+            with socket.create_connection(place, timeout=20) as raw_socket:
+                raw_socket.sendall(text)
+                assert is_closed_by_peer(raw_socket)
 
 
 def test_oversized_frame_closes_only_its_connection() -> None:
-    with pair() as node, zmtp_connection(str(node.endpoint)) as stranger:
-        stranger.sendall(struct.pack(">BQ", 2, MAX_FRAME_BYTES + 1))  # only the frame header
-        assert is_closed_by_peer(stranger)
+    with pair() as node, zmtp_connection(str(node.endpoint)) as raw_socket:
+        raw_socket.sendall(struct.pack(">BQ", 2, MAX_FRAME_BYTES + 1))  # only the frame header
+        assert is_closed_by_peer(raw_socket)
         assert node.call(lambda: node.peers.connections.silent_or_unidentified) == 0, (
             "not for its silence"
         )
@@ -457,6 +457,6 @@ def test_connections_over_limit_are_closed_and_brokers_stay_connected() -> None:
             flood = [
                 stack.enter_context(socket.create_connection(place, timeout=20)) for _ in range(20)
             ]
-            assert all(is_closed_by_peer(stranger) for stranger in flood[2:])
+            assert all(is_closed_by_peer(raw_socket) for raw_socket in flood[2:])
         # Some may have been closed as unidentified before they were counted against the limit.
         assert node.peers.connections.refused >= 10

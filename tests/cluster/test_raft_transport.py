@@ -78,7 +78,9 @@ class ReplicaNode:
         return (directory(broker_id), False) in self.replica.peers
 
     def has_received(self, message: Message) -> bool:
-        return any(said == message for _, said, _ in list(self.replica.received))
+        return any(
+            received_message == message for _, received_message, _ in list(self.replica.received)
+        )
 
     def send_in_condition(self, to: int, message: Message, payload: Payload = ()) -> bool:
         """Send a message and return True, for use inside an `until` condition."""
@@ -293,13 +295,13 @@ def send_until_disconnected(node: GossipNode, frames: list[bytes], *, ends: bool
     )
     taken_bytes = 0
     with (
-        zmtp_connection(str(node.endpoint)) as stranger,
+        zmtp_connection(str(node.endpoint)) as raw_socket,
         # A send that is blocked when the peer closes may block forever, hence the timeout.
         contextlib.suppress(ConnectionError, TimeoutError),
     ):
-        stranger.settimeout(2)
+        raw_socket.settimeout(2)
         while taken_bytes < 1 << 30:
-            taken_bytes += stranger.send(text[taken_bytes % len(text) :])
+            taken_bytes += raw_socket.send(text[taken_bytes % len(text) :])
     return taken_bytes
 
 
@@ -314,11 +316,11 @@ STREAM = encode([Addressed(TOPIC, 0, append(1), (bytes(MIB),))])
 def test_unidentified_sender_of_bulk_data_is_disconnected(frames: list[bytes], ends: bool) -> None:
     # Use a long handshake timeout, so that only the byte limit can close the connection.
     with pair(handshake_timeout_ms=60_000) as (one, other):
-        strangers = one.node.peers.connections
+        listener = one.node.peers.connections
         taken_bytes = send_until_disconnected(one.node, frames, ends=ends)
         # The bound is loose, because loopback can carry a lot of data between two checks.
         assert taken_bytes < 1 << 30
-        until(lambda: strangers.silent_or_unidentified >= 1)
+        until(lambda: listener.silent_or_unidentified >= 1)
         other.send(1, append(5), (bytes(MIB),))
         until(lambda: one.has_received(append(5)))
         assert {message for _, message, _ in one.replica.received} == {append(5)}
@@ -326,11 +328,11 @@ def test_unidentified_sender_of_bulk_data_is_disconnected(frames: list[bytes], e
 
 
 def test_messages_from_impersonated_broker_are_not_delivered() -> None:
-    with pair() as (one, other), dealer(one.node.endpoint) as stranger:
+    with pair() as (one, other), dealer(one.node.endpoint) as raw_socket:
         words = encode([Addressed(TOPIC, 0, beat(66))])
-        stranger.send_multipart(words)
-        stranger.send(hello(2))
-        stranger.send_multipart(words)
+        raw_socket.send_multipart(words)
+        raw_socket.send(hello(2))
+        raw_socket.send_multipart(words)
         until(lambda: one.node.gossip.refused.total() >= 3)
         assert one.node.gossip.refused == {Refusal.BEFORE_HELLO: 1, Refusal.OTHER_DIRECTORY: 2}
         other.send(1, beat(5))
@@ -359,11 +361,11 @@ def test_connection_reset_after_burst_and_ping_does_not_crash_process(tmp_path: 
     with with_peer_process(tmp_path) as (local, other):
         tick = threading.Event()
         for number in range(40):
-            with zmtp_connection((tmp_path / "2").read_text(encoding="utf-8")) as stranger:
-                stranger.sendall(b"\x00\x01x" * 20 + PING + b"\x00\x01x" * 5)
+            with zmtp_connection((tmp_path / "2").read_text(encoding="utf-8")) as raw_socket:
+                raw_socket.sendall(b"\x00\x01x" * 20 + PING + b"\x00\x01x" * 5)
                 # libzmq must read the data before the reset, but the reactor must not have consumed
                 # it yet. That is a race, so try a range of delays.
                 tick.wait(number / 20_000)
-                stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+                raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         until(lambda: local.heartbeat_answered(2, 9))
         assert other.poll() is None

@@ -35,10 +35,10 @@ def test_clean_run_passes_and_foreign_record_is_reported(tmp_path: Path) -> None
         assert topics(broker) == []
 
         produce = shlex.join(command("produce", "verified", "-b", broker.address))
-        stranger = f"echo not-mine | {produce}"
+        foreign_producer = f"echo not-mine | {produce}"
         path = tmp_path / "history"
-        troubled = ("--duration", "1", "--fault", stranger, "--fault-every", "0.5")
-        result = broker.run("soak", "verified", "--check", *troubled, "--history", path)
+        with_fault = ("--duration", "1", "--fault", foreign_producer, "--fault-every", "0.5")
+        result = broker.run("soak", "verified", "--check", *with_fault, "--history", path)
         assert result.returncode == 6, result.stderr
         assert b"phantom" in result.stdout
         assert b"not-mine" in result.stdout

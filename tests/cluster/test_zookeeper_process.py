@@ -115,10 +115,10 @@ def test_chroots_are_isolated(
     zookeeper: ZooKeeperChroot, shared_zookeeper: ZooKeeperProcess
 ) -> None:
     other = shared_zookeeper.make_chroot("other-test")
-    with zookeeper_client(zookeeper.hosts) as client, zookeeper_client(other) as stranger:
+    with zookeeper_client(zookeeper.hosts) as client, zookeeper_client(other) as outsider:
         assert client.get_children("/") == []
         client.create("/mine")
-        assert stranger.get_children("/") == []
+        assert outsider.get_children("/") == []
     assert zookeeper.server is shared_zookeeper
 
 
@@ -202,9 +202,9 @@ def test_tls_requires_a_trusted_client_certificate(tmp_path: Path) -> None:
         with zookeeper_client(server.address, **options) as client:
             client.create("/over-tls")
             assert "over-tls" in client.get_children("/")
-        stranger = replace(tls, client_certificate=make_pair(tmp_path, "stranger"))
+        untrusted = replace(tls, client_certificate=make_pair(tmp_path, "untrusted"))
         for settings in (
-            replace(server.settings, tls=stranger),
+            replace(server.settings, tls=untrusted),
             replace(server.settings, tls=None),
         ):
             outsider = ZooKeeperServer(tmp_path, port=server.port, settings=settings)

@@ -177,13 +177,13 @@ def test_start_completes_only_after_own_registration_is_visible(
     start = RegistryThread.start
 
     def watched(thread: RegistryThread) -> None:
-        settle = thread.first_sync_done.set
+        set_sync_done = thread.first_sync_done.set
 
-        def settled() -> None:
+        def on_sync_done() -> None:
             seen.append(thread.membership)
-            settle()
+            set_sync_done()
 
-        monkeypatch.setattr(thread.first_sync_done, "set", settled)
+        monkeypatch.setattr(thread.first_sync_done, "set", on_sync_done)
         start(thread)
 
     monkeypatch.setattr(RegistryThread, "start", watched)

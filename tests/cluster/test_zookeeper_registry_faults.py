@@ -169,10 +169,10 @@ def test_running_broker_fails_when_a_copy_of_its_directory_registers(
     with registries.client() as client:
         until(lambda: not client.exists("/ringlog/brokers/ids/1"))
     registries.directories.pop(1)
-    twin = registries.open(1)  # a copy with the same directory id
+    duplicate = registries.open(1)  # a copy with the same directory id
     message.clear()
     proxy.restore()
-    # "by a process that registered later" shows that it failed at once. The 8 s wait (two session timeouts plus 2 s)
+    # "registered later" shows that it failed at once. The 8 s wait (two session timeouts plus 2 s)
     # applies only when the other registration may be from an earlier run.
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
@@ -181,7 +181,7 @@ def test_running_broker_fails_when_a_copy_of_its_directory_registers(
     assert "stop one of the two" in failure.hint
     assert message.wait(WAIT_TIMEOUT_S)
     assert "registry failed" in one.membership().trouble
-    assert not is_disconnected(twin)
+    assert not is_disconnected(duplicate)
 
 
 def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
@@ -193,12 +193,12 @@ def test_broker_started_without_zookeeper_fails_when_a_copy_is_registered(
         registries, proxy, 1, session_timeout_ms=SHORT_SESSION_MS, start_timeout_ms=300
     )
     registries.directories.pop(1)
-    twin = registries.open(1)
+    duplicate = registries.open(1)
     proxy.restore()
     failure = until(one.failure)
     assert isinstance(failure, RegistryRefused)
     assert "at 127.0.0.1:5001, and has stayed registered for over 5000 ms" in str(failure)
-    assert not is_disconnected(twin)
+    assert not is_disconnected(duplicate)
 
 
 def test_outcome_of_change_is_looked_up_after_lost_response(
@@ -300,8 +300,8 @@ def assert_packets_at_most(
 def test_departing_broker_costs_each_other_broker_two_reads(zookeeper: ZooKeeperChroot) -> None:
     world = Registries(zookeeper.hosts)
     world.fetch()
-    calm = world.settings(session_timeout_ms=60_000)  # no heartbeats during the measurement
-    brokers = {number: world.open(number, settings=calm) for number in range(1, 7)}
+    long_session = world.settings(session_timeout_ms=60_000)  # no heartbeats during the measurement
+    brokers = {number: world.open(number, settings=long_session) for number in range(1, 7)}
     controller = controller_of(*brokers.values())
     for number in range(1, 31):
         controller.create_topic(topic(f"t{number}", number))
@@ -320,7 +320,7 @@ def test_departing_broker_costs_each_other_broker_two_reads(zookeeper: ZooKeeper
         until_listed(5)
 
     def come() -> None:
-        brokers[leaver] = world.open(leaver, settings=calm)
+        brokers[leaver] = world.open(leaver, settings=long_session)
         until_listed(6)
 
     until_listed(6)

@@ -43,7 +43,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     make_pair(folder, "authority")
     for name in ("server", "client"):
         make_pair(folder, name, "authority")
-    make_pair(folder, "stranger")
+    make_pair(folder, "untrusted")
     _make_for(folder, "elsewhere", "IP:127.9.9.9")
     return Certificates(folder)
 
@@ -68,14 +68,14 @@ def test_registry_works_over_tls_and_rejects_untrusted_certificates(
         controller_of(one, two).create_topic(topic())
         world.close()
         mine = certificates.settings(world, "client", start_timeout_ms=START_TIMEOUT_MS)
-        stranger = str(certificates.folder / "stranger.crt")
+        untrusted = str(certificates.folder / "untrusted.crt")
         with ThreadPoolExecutor() as pool:  # in parallel, since each retries until its timeout
             refused = [
                 pool.submit(world.fetch, each)
                 for each in (
                     world.settings(start_timeout_ms=START_TIMEOUT_MS),  # plain TCP
-                    certificates.settings(world, "stranger", start_timeout_ms=START_TIMEOUT_MS),
-                    msgspec.structs.replace(mine, tls_ca=stranger),  # the server is not trusted
+                    certificates.settings(world, "untrusted", start_timeout_ms=START_TIMEOUT_MS),
+                    msgspec.structs.replace(mine, tls_ca=untrusted),  # the server is not trusted
                 )
             ]
         for each in refused:
