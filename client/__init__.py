@@ -7,6 +7,8 @@ which keeps `import ringlog.client` fast.
 import importlib
 from typing import TYPE_CHECKING
 
+from ringlog._moved import MOVED
+
 if TYPE_CHECKING:
     from ringlog.client.admin.sync import Admin
     from ringlog.client.aio.admin import AsyncAdmin
@@ -172,6 +174,8 @@ _MODULES = {
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use (PEP 562)."""
+    if f"{__name__}.{name}" in MOVED:
+        return importlib.import_module(f"{__name__}.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "TopicPartition":

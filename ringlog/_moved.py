@@ -64,6 +64,8 @@ def forward_attributes(old: str) -> Callable[[str], object]:
         # `from package import submodule` tries the attribute first. Importing the target module
         # at that point could be circular.
         is_package = "__path__" in vars(sys.modules[old])
+        if name == "__all__" and is_package:  # for `from old import *`
+            return [n for n in vars(importlib.import_module(MOVED[old])) if not n.startswith("_")]
         if name.startswith("_") or (is_package and importlib.util.find_spec(f"{old}.{name}")):
             raise AttributeError(f"module {old!r} has no attribute {name!r}")
         return getattr(importlib.import_module(MOVED[old]), name)

@@ -170,7 +170,10 @@ class AckHandler:
     def _update_isolation(
         self, ledger: Ledger, request: SettleRequest, offset: int, high_watermark: int
     ) -> None:
-        """Start or end an isolation batch, or end isolation, as `SettlePartition.alone` asks."""
+        """Apply a member's request in the search for a poison record (`SettlePartition.alone`).
+
+        The member may start or finish a batch of suspected records, or end the search.
+        """
         member_id, key = request.member_id, (ledger.topic_uuid, ledger.partition)
         if offset == END_ISOLATION_BATCH:
             self._change(ledger.release_leases(member_id))

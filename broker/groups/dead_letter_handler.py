@@ -104,7 +104,10 @@ class DeadLetterHandler:
         self._context.log.when_committed(self._context.log.end, on_done)
 
     def on_stored(self, dead_letter: DeadLetter) -> None:
-        """Mark a record finished because its copy is stored. Raises BrokerError if not logged."""
+        """Mark a record as finished once it is stored in the dead-letter topic.
+
+        Raises BrokerError if the change cannot be appended to the group log.
+        """
         ledger = self._ledger(dead_letter)
         if ledger is not None:
             self._log(dead_letter, ledger.finish_copy(dead_letter.offset))

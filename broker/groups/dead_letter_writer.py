@@ -118,7 +118,10 @@ class DeadLetterSource(Protocol):
         """Record that the copy is stored. Raises BrokerError if this cannot be logged now."""
 
     def on_expired(self, dead_letter: DeadLetter, log_start: int) -> None:
-        """Record that retention deleted the record. Raises BrokerError if not logged."""
+        """Note that retention deleted the record before it could be dead-lettered.
+
+        Raises BrokerError if the change cannot be appended to the group log.
+        """
 
     def on_read_failed(self, dead_letter: DeadLetter) -> None:
         """Report that the record could not be read. The writer retries unless it is stopped."""

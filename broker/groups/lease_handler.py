@@ -9,6 +9,9 @@
   most once, to the next member that asks for records of that topic.
 - When one waiting request finds no records, the search is skipped for equivalent requests. Most
   workers in a pool are idle, and every event would otherwise cost one search per worker.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 from collections.abc import Callable, Collection, Container, Mapping
@@ -102,7 +105,11 @@ class LeaseScheduler:
     def schedule(
         self, request: AcquireRequest, waiting: Backlogs, most: int, now_ms: int, give: LeaseFn
     ) -> None:
-        """Lease up to `most` records by calling `give`. Ties follow the order of `waiting`."""
+        """Choose the partitions for one lease of at most `most` records.
+
+        `waiting` maps each partition that has records to its backlog, and its order breaks ties.
+        `give` is called to lease records from each chosen partition.
+        """
         state = self._members.setdefault(request.member_id, _MemberState())
         before, state.paused = state.paused, frozenset(request.paused)
         if not waiting:
@@ -310,7 +317,7 @@ class LeaseHandler:
         self._context.reply_after_commit(reply, body)
 
     def _holders(self) -> dict[str, _Holds]:
-        """Map each member with leases to "lot" if it holds an isolation batch, else "leases"."""
+        """Map each member with leases to "lot" (suspected poison records) or "leases" (others)."""
         found: dict[str, _Holds] = {}
         for ledger in self._group.ledgers.values():
             for _, _, lease in ledger.leases:
@@ -371,7 +378,11 @@ class LeaseHandler:
         return NO_OFFSET if ends is None else ends.high_watermark
 
     def _eligible_partitions(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
-        """Return the partitions that a member may lease from. Isolation batches come first."""
+        """Return the partitions that a member may lease from.
+
+        Partitions with suspected poison records take priority, so that the search for the record
+        that crashed a consumer is not delayed.
+        """
         paused = set(request.paused)
         keys = [key for key in self._keys_of(request.member_id) if key not in paused]
         with_suspects = [key for key in keys if self._has_suspect(key)]

@@ -527,7 +527,7 @@ class Group:
     # -- Polling -----------------------------------------------------------------------------
 
     def poll(self, poller: Poller, max_records: int, wait_ms: int) -> Operation[list[Record]]:
-        """Take a list of records from `poller` and start its ack timeout."""
+        """Poll for records, and start one ack timeout for the whole returned list."""
         poll_batch = PollBatch(NEVER_MS, is_returned=False)
         try:
             return (yield from self._take_batch(poller, poll_batch, max_records, wait_ms))

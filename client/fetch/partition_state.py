@@ -41,7 +41,7 @@ Until then it waits for the coordinator to correct the position.
 """
 
 ERROR_COOLDOWN_MS = 5_000
-"""How long a non-retriable error excludes a partition from isolation batches and leases."""
+"""How long a non-retriable error excludes a partition from leases and poison record searches."""
 
 ARRIVING_GRACE_MS = 10_000
 """Extra time that a response gets, while its data is arriving, before it counts as stalled."""

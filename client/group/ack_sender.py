@@ -8,6 +8,9 @@
   success. A coordinator at its limit accepts only some ranges and does not say which.
 - Partitions that were refused are sent in separate requests, because the coordinator may delay its
   response while it waits for an unavailable partition leader.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 import logging

@@ -39,6 +39,9 @@ application is *paused*: it gives up its buffer space and is not fetched until i
 partition that only waits for the coordinator to be notified keeps its buffer. Nothing is read ahead
 among suspect records, because each isolation batch needs coordinator responses, which would queue
 behind the fetched data on a slow link.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 import logging
@@ -178,7 +181,7 @@ class AssignedPartition:
         self._inherited: list[Redelivery] = []
         """The retries that were pending when the partition was granted, in offset order."""
         self._cleared_suspects: set[int] = set()
-        """Suspect offsets that failed in an isolation batch without crashing this process."""
+        """Offsets of suspected poison records that failed without crashing this process."""
 
     # -- First deliveries --------------------------------------------------------------------
 
@@ -432,11 +435,14 @@ class AssignedPartition:
         )
 
     def needs_isolation(self, offset: int) -> bool:
-        """Return True if the redelivery of `offset` must be an isolation batch of its own."""
+        """Return True if `offset` may be a poison record and must be redelivered on its own."""
         return offset < self.suspect_end and offset not in self._cleared_suspects
 
     def _clear_suspects(self, failed: Iterable[Failure]) -> None:
-        """Clear the suspicion on records of the isolation batch that failed without a crash."""
+        """Stop treating nacked or timed-out records as possible poison records.
+
+        They were delivered in isolation and did not crash this process.
+        """
         for one in failed if self.isolation_batch else ():
             if one.kind in {NACK, ACK_TIMEOUT}:
                 self._cleared_suspects.update(

@@ -6,6 +6,9 @@ hold the consumer's lock, except to ack a record of the most recently used block
 - The first acknowledgement of a delivery wins. Later ones are ignored, and so are those for a
   record that has since been redelivered or whose offset now belongs to a different record.
 - A record's ack timeout starts when the application receives it, not when it is prefetched.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 from collections.abc import Iterable

@@ -11,6 +11,9 @@ fetchers, it is guarded by the consumer's lock.
 - While an isolation batch is active, nothing else is delivered from any partition.
 - Nothing is delivered while the session may have expired, or after `stop`.
 - A topic that is no longer subscribed to is treated as paused until it is revoked.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 from collections.abc import Iterable, Sequence
@@ -433,7 +436,10 @@ class GroupCore:
             self._on_initialized(assigned)
 
     def _on_settled(self, assigned: AssignedPartition, isolation_batch: range) -> None:
-        """Handle stored acknowledgements and any isolation batch that the response confirms."""
+        """Handle the coordinator's confirmation that acknowledgements are stored.
+
+        `isolation_batch` holds the suspected poison records that may now be delivered, if any.
+        """
         self._isolation.on_confirmed(assigned, isolation_batch)
         self._fetcher.lost += assigned.lost
         assigned.lost.clear()

@@ -470,7 +470,9 @@ class Batch(Completion):
             found = bisect_left(positions, position)
             if found < len(positions) and positions[found] == position:
                 return part, found
-        raise AssertionError("the record is in none of the batch's parts")
+        raise AssertionError(
+            "the batch was split, but none of the resulting batches has this record"
+        )
 
     def timestamp_of(self, index: int) -> int:
         """Return the timestamp of the record in slot `index`, in milliseconds since the epoch."""

@@ -9,6 +9,9 @@ follow KIP-932.
   ranges are sorted and not adjacent.
 - Every request from a member carries its id and epoch. A removed member always gets an error.
 - Future times are sent as delays in milliseconds, because client and broker clocks may differ.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 import zlib

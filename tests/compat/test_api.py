@@ -27,6 +27,13 @@ def test_module_keeps_its_public_names(path):
     assert_compatible(path, snapshot.describe_module(path, names))
 
 
+@pytest.mark.parametrize("path", ["ringlog.client.consumer", "ringlog.storage.log"])
+def test_star_import_of_a_module_that_became_a_package(path):
+    namespace = {}
+    exec(f"from {path} import *", namespace)
+    assert {name for name in RELEASE[path] if "." not in name} <= set(namespace)
+
+
 def test_client_package_exports_the_same_objects():
     for name, path in RELEASE["exports"].items():
         assert name in ringlog.client.__all__

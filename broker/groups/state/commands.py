@@ -185,7 +185,7 @@ class Leased(LedgerCommand, frozen=True, gc=False, array_like=True, tag=28):
     attempt: int
     """Attempt number of this delivery."""
     is_alone: bool
-    """True for an isolation batch: the member holds no other records, so these caused any crash."""
+    """True if the member holds no other records, so that a crash is blamed on these."""
 
 
 class LetGo(LedgerCommand, frozen=True, gc=False, array_like=True, tag=29):

@@ -143,7 +143,7 @@ def _update_fairness(ledger: Ledger, found: list[Leased]) -> None:
 def start_isolation_batch(
     ledger: Ledger, member_id: str, offset: int, *, high_watermark: int, most: int = 1
 ) -> list[AnyLedgerCommand]:
-    """Return the commands that record an owner's isolation batch starting at `offset`.
+    """Return the commands that lease suspected poison records, from `offset`, to the owner.
 
     This is for ordered and exclusive mode. The batch has up to `most` records, which need not be
     contiguous. All other leases end, since the partition has only one owner. The result is empty if
@@ -198,7 +198,7 @@ def unreported_leases(ledger: Ledger, member_id: str, held: RangeSet) -> list[Le
 
 
 def isolation_batch(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
-    """Return the unacknowledged ranges of the member's isolation batch."""
+    """Return the unacknowledged ranges of the suspected poison records that a member holds."""
     return [
         (start, end)
         for start, end, lease in ledger.leases
@@ -217,7 +217,10 @@ def first_suspect(ledger: Ledger, high_watermark: int, now_ms: int) -> int | Non
 
 
 def _batch_end(ledger: Ledger, start: int, high_watermark: int, most: int) -> int:
-    """Return an isolation batch's exclusive end. A retry may be the poison, so it goes alone."""
+    """Return the exclusive end offset of a batch of suspected poison records.
+
+    A record that is being retried may be the poison record, so it forms a batch of its own.
+    """
     if start in ledger.retries:
         return start + 1
     return min(start + most, _fresh_end(ledger, start, high_watermark))

@@ -22,6 +22,9 @@ and `poison_isolation`, return commands. Repeating a decision returns none.
 - A truncation removes all state from its offset onwards and keeps the state below it.
 
 The states follow KIP-932, and the deduplication of dead letters follows KIP-98.
+
+An isolation batch is a small set of suspected poison records that is delivered with nothing else in
+flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
 """
 
 from collections.abc import Callable, Iterator
@@ -156,7 +159,7 @@ class DeadLetterState(msgspec.Struct, frozen=True, gc=False):
 
 
 class Lease(msgspec.Struct, frozen=True, gc=False):
-    """A member's lease on a record. `is_alone` marks an isolation batch."""
+    """A member's lease on a record. `is_alone` means that it may be a poison record under test."""
 
     member_id: str
     attempt: int
