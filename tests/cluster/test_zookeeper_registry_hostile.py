@@ -77,7 +77,7 @@ def test_malformed_broker_znode_affects_only_that_broker(world: Registries, kind
         two = world.open(2)
         until(lambda: len(one.membership().brokers) == 2)
         assert [broker.broker_id for broker in two.membership().brokers] == [1, 2]
-        with pytest.raises(RegistryRefused, match="brokers/ids/7 cannot be used"):
+        with pytest.raises(RegistryRefused, match="brokers/ids/7 is invalid"):
             world.open(7)
 
 
@@ -91,7 +91,7 @@ def test_malformed_journal_blocks_changes_until_restored(world: Registries) -> N
         good, _ = client.get("/ringlog/topics")
         for garbage in (*GARBAGE.values(), b'{"format":1,"version":9,"stamp":"","recent":[]}'):
             client.set("/ringlog/topics", garbage)
-            until(lambda: "znode /ringlog/topics cannot be used" in one.membership().trouble)
+            until(lambda: "znode /ringlog/topics is invalid" in one.membership().trouble)
             assert one.view() is known
             with pytest.raises(RegistryRefused, match="znode /ringlog/topics"):
                 one.create_topic(topic("b", 2))
