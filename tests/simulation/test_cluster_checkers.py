@@ -33,7 +33,7 @@ def _forget_votes(
 
 def _answer_at_once(self: Partition, end: Position, wait: Any) -> None:
     del self, end
-    wait.ended(None)
+    wait.on_complete(None)
 
 
 BROKEN: list[tuple[type, str, object, set[str]]] = [
@@ -58,13 +58,13 @@ def _hunt(owner: type, name: str, broken: object) -> Result:
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "broken", "judges"), BROKEN, ids=[f"{o.__name__}.{n}" for o, n, *_ in BROKEN]
+    ("owner", "name", "broken", "invariants"), BROKEN, ids=[f"{o.__name__}.{n}" for o, n, *_ in BROKEN]
 )
 def test_deliberate_bug_is_detected(
-    owner: type, name: str, broken: object, judges: set[str]
+    owner: type, name: str, broken: object, invariants: set[str]
 ) -> None:
     result = _hunt(owner, name, broken)
-    assert result.invariant in judges, result.failure
+    assert result.invariant in invariants, result.failure
     assert f"--seed {result.seed} --steps {STEPS}" in result.command
 
 
@@ -86,7 +86,7 @@ def test_stale_end_offset_from_a_deposed_leader_is_detected() -> None:
         "producers": 2, "send_ms": 15, "value_bytes": 30, "latency_us": 500, "sync_us": 300,
         "clock_rates": (1_000, 600, 1_900), "troubles": {"cut": 2_000},
     }  # fmt: skip
-    with mock.patch.object(Partition, "confirm", lambda _self, wait: wait.ended(None)):
+    with mock.patch.object(Partition, "confirm", lambda _self, wait: wait.on_complete(None)):
         for seed in range(10, 90):
             options = msgspec.structs.replace(draw_options(seed), **replaced)
             failure = _failure_of(ClusterWorld(seed, options=options))

@@ -69,7 +69,7 @@ def test_clean_stop_needs_no_recovery(caplog: pytest.LogCaptureFixture) -> None:
     bench.produce(batch())
     caplog.clear()
     bench.restarted()
-    assert "not closed in order" not in caplog.text
+    assert "unclean shutdown" not in caplog.text
 
 
 def test_stop_waits_for_a_running_topic_operation() -> None:
@@ -187,7 +187,7 @@ def test_retention_pass_is_split_into_slices() -> None:
     looked_at: list[int] = []
 
     class Spy:
-        def retain(self, now_ms: int) -> None:
+        def apply_retention(self, now_ms: int) -> None:
             looked_at.append(bench.clock_ms)
 
     bench.core.partitions.on_state_change = lambda _spy: None
@@ -226,7 +226,7 @@ def test_inodes_are_measured_reserved_and_reported() -> None:
         inodes.return_value = Inodes(99, 800)
         bench.advance(100)
     (said,) = bench.core.cluster.space.full().values()
-    assert "of inodes 99, and it keeps 100" in said.cause
+    assert "99 inodes were free, with 100 reserved" in said.cause
 
 
 def test_failed_start_reports_its_error() -> None:

@@ -253,10 +253,10 @@ def test_first_signal_stops_cleanly_and_second_exits_unless_it_is_sighup(
     exits: list[tuple[int]],
 ) -> None:
     def send_signals(_address: str) -> None:
-        numbers, hear = process.hear_signals.call_args.args
+        numbers, handler = process.handle_signals.call_args.args
         for number in (signal.SIGTERM, second):
             assert number in numbers
-            hear(number)
+            handler(number)
 
     config = BrokerConfig(listen="127.0.0.1:0", data_dir=str(tmp_path))
     with mock.patch("ringlog.broker.server.ReadyFile.announce", side_effect=send_signals):

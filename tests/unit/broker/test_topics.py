@@ -244,7 +244,7 @@ def test_topic_life_cycle_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     bench.alter(retention_ms=None)
     bench.delete()
     assert [record.getMessage() for record in caplog.records] == [
-        "topic t created, partitions: 2, replicas of each: 1",
+        "topic t created, partitions: 2, replication factor: 1",
         "topic t grew, partitions: 5",
         "topic t altered: retention.ms=5000, flush.policy=os",
         "topic t: flush.policy=os; a power loss may lose acknowledged records",

@@ -53,7 +53,7 @@ class Cluster:
         return self.state
 
     def membership(self) -> Membership:
-        trouble = "" if self.connected else "ZooKeeper does not answer"
+        trouble = "" if self.connected else "ZooKeeper is not responding"
         return Membership(self.brokers, connected=self.connected, trouble=trouble)
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
@@ -363,7 +363,7 @@ def test_cached_cluster_state_is_not_enough_to_adopt(disk: SimulatedDisk) -> Non
     before = snapshot(disk.directory())
     with (
         adopting(disk.directory()) as data,
-        pytest.raises(RegistryUnreachable, match="ZooKeeper does not answer") as caught,
+        pytest.raises(RegistryUnreachable, match="ZooKeeper is not responding") as caught,
     ):
         adopt(data, cluster, cluster_id="c", broker_id=ONE)
     assert "--adopt" in caught.value.hint

@@ -110,7 +110,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     """A stub for all calls to ZooKeeper."""
     stand_in = mock.Mock()
     stand_in.fetch_cluster_id.return_value = CLUSTER_ID
-    for name in ("fetch_cluster_id", "ZooKeeperRegistry", "adopt", "forget_attempt"):
+    for name in ("fetch_cluster_id", "ZooKeeperRegistry", "adopt", "delete_stale_cache"):
         monkeypatch.setattr(bootstrap, name, getattr(stand_in, name))
     return stand_in
 
@@ -131,6 +131,6 @@ def test_failed_adoption_closes_its_session(tmp_path: Path, cluster: mock.Mock) 
     data = open_data(settings, RealDirectory(tmp_path), RNG, never)
     with contextlib.closing(data), pytest.raises(RegistryUnreachable):
         open_registry(settings, data, BrokerInfo(4, "h:1"), RNG, never)
-    cluster.forget_attempt.assert_called_once_with(data)
+    cluster.delete_stale_cache.assert_called_once_with(data)
     assert cluster.adopt.call_args.kwargs == {"cluster_id": CLUSTER_ID, "broker_id": 4}
     cluster.ZooKeeperRegistry.open().close.assert_called_once()

@@ -46,19 +46,19 @@ class Announcements:
 
     def __init__(self) -> None:
         self.rows: dict[int, dict[int, ReplicaState]] = {}
-        self.rows_version = 0
+        self.states_version = 0
         self.connected = {2, 3}
 
     def say(
         self, broker: int, state: ReplicaStatus, epoch: int = -1, error: ErrorInfo | None = None
     ) -> None:
         self.rows.setdefault(0, {})[broker] = ReplicaState(UUID, 0, state, epoch, error)
-        self.rows_version += 1
+        self.states_version += 1
 
     def is_connected(self, broker_id: int) -> bool:
         return broker_id in self.connected
 
-    def rows_of(self, topic_uuid: bytes) -> dict[int, dict[int, ReplicaState]]:
+    def states_of(self, topic_uuid: bytes) -> dict[int, dict[int, ReplicaState]]:
         return self.rows if topic_uuid == UUID else {}
 
 

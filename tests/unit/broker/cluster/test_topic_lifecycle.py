@@ -27,10 +27,10 @@ class Announced:
     def __init__(self) -> None:
         self.rows: dict[tuple[bytes, int], ReplicaState] = {}
 
-    def hold(self, row: ReplicaState) -> None:
+    def set_state(self, row: ReplicaState) -> None:
         self.rows[row.key] = row
 
-    def release(self, topic_uuid: bytes, partition: int) -> None:
+    def remove_state(self, topic_uuid: bytes, partition: int) -> None:
         self.rows.pop((topic_uuid, partition), None)
 
     def states(self, topic_uuid: bytes = UUID) -> dict[int, ReplicaStatus]:

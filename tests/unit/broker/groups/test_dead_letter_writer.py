@@ -480,4 +480,4 @@ def test_record_with_too_many_headers_is_reported_as_a_failure(
     world.look()
     world.read()
     world.numbered()
-    assert "cannot be copied: over 9 headers" in str(world.parker.failure("g", UUID, 0))
+    assert "cannot be copied: more than 9 headers" in str(world.parker.failure("g", UUID, 0))

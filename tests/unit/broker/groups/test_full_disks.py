@@ -124,14 +124,14 @@ def test_full_disks_are_named_when_there_is_no_leader() -> None:
     cluster.kill(cluster.leader)
     cluster.advance(3_000)
     (failure,) = cluster.troubles()
-    assert failure.startswith("nobody leads")
+    assert failure.startswith(f"partition __groups-{NUMBER} has no leader")
     assert failure.endswith(f"; no disk space on broker {left}")
 
 
 def test_status_reports_blocked_groups_only_once_the_reserve_runs_low() -> None:
     cluster, refuses = (
         ThreeBrokers(),
-        "refuses the commits and joins of its groups: no disk space on",
+        "rejects commits and joins of its groups: no disk space on",
     )
     cluster.leave_followers(10 << 20)
     cluster.advance(1_500)

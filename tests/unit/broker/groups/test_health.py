@@ -59,9 +59,9 @@ def test_pending_dead_letter_is_reported_as_waiting() -> None:
     steps.settle(ALTERNATE, nack(0, 1, kind=REJECT))
     group = Group(steps.settings)
     group.ledgers[UUID, 0] = steps.ledger
-    writer = SimpleNamespace(trouble=lambda *_: None)
-    log = SimpleNamespace(now_ms=lambda: 0, lack_of_room=lambda: None)
-    context = SimpleNamespace(parker=writer, topics=dict, ends_for=lambda _: None, log=log)
+    writer = SimpleNamespace(failure=lambda *_: None)
+    log = SimpleNamespace(now_ms=lambda: 0, disk_space_error=lambda: None)
+    context = SimpleNamespace(dead_letter_writer=writer, topics=dict, ends_for=lambda _: None, log=log)
     found = group_health("g", group, cast("CoordinatorContext", context), [])
     assert found.state == "waiting"
     assert "being copied to the dead-letter topic" in found.why
@@ -103,4 +103,4 @@ def test_group_is_stuck_when_its_coordinator_has_no_disk_space() -> None:
     bench.advance(1_500)
     space.measured(999, space.begin_measurement(0))
     found = described(bench)
-    assert (found.health, "groups store nothing" in found.why) == ("stuck", True)
+    assert (found.health, "consumer groups may not use" in found.why) == ("stuck", True)

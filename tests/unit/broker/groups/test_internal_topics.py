@@ -427,9 +427,9 @@ def test_broker_outage_blocks_only_groups_that_need_new_topics() -> None:
     assert ask_cluster(cluster, cluster.controller, "t") == ["t.g.dlq"]
     reply = send(cluster.controller, "t", group_id="new")
     cluster.advance(3000)
-    with pytest.raises(InvalidReplicationFactor, match="need 3 brokers, and 2 are") as caught:
+    with pytest.raises(InvalidReplicationFactor, match="need 3 brokers, but only 2 are") as caught:
         reply.result(g.PrepareGroupResponse)
-    assert "ask" not in str(caught.value)
+    assert "requested" not in str(caught.value)
 
 
 def test_broker_outage_does_not_lower_the_replication_of_the_groups_topic() -> None:
@@ -441,9 +441,9 @@ def test_broker_outage_does_not_lower_the_replication_of_the_groups_topic() -> N
     body = g.PrepareGroupRequest("g", [], "", TIMEOUT_MS)
     reply = cluster.controller.send(m.ApiKey.PREPARE_GROUP, body)
     cluster.advance(3000)
-    with pytest.raises(InvalidReplicationFactor, match=f"away: {away}") as caught:
+    with pytest.raises(InvalidReplicationFactor, match=f"down: {away}") as caught:
         reply.result(g.PrepareGroupResponse)
-    assert caught.value.hint == "start 1 more; ringlog cluster brokers shows who is there"
+    assert caught.value.hint == "start 1 more; ringlog cluster brokers shows which are up"
     assert GROUPS_TOPIC not in cluster.shared.state.topics
 
 

@@ -145,7 +145,7 @@ def test_replay_fails_when_its_term_ends(
 ) -> None:
     error = NotLeader("it is over")
     kind = type(bench.partition(GROUPS_TOPIC, 3))
-    monkeypatch.setattr(kind, name, lambda _self, _end, wait: wait.ended(error))
+    monkeypatch.setattr(kind, name, lambda _self, _end, wait: wait.on_complete(error))
     context = LogWithState(bench)
     bench.settle()
     assert context.replayed == [error]
@@ -260,7 +260,7 @@ def test_leaders_and_followers_keep_disk_space_reserved_for_deletions(
     space.measured(free_bytes, space.begin_measurement(0))
     assert context.partition.group._raft._replica.has_space() == (free_bytes >= 250)
     has_room = free_bytes >= 1_000
-    with nullcontext() if has_room else pytest.raises(DiskFull, match="groups store nothing"):
+    with nullcontext() if has_room else pytest.raises(DiskFull, match="consumer groups may not use"):
         context.put("g", "a")
     assert (context.log.end > end) == has_room
 

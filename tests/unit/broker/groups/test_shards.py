@@ -283,7 +283,7 @@ def test_coordinator_rejects_changes_when_followers_are_nearly_out_of_space(
     leave_free(20 << 20)
     cluster.ask("in the reserve", leader)
     leave_free(10 << 20)
-    with pytest.raises(DiskFull, match="lacks a majority with room: no disk space on brokers"):
+    with pytest.raises(DiskFull, match="lacks a majority with free space: no disk space on brokers"):
         cluster.ask("refused", leader)
     leave_free(20 << 20)
     cluster.ask("again", leader)

@@ -16,10 +16,10 @@ class Table:
         self.rows = ReplicaStateTable()
         self.said = 0
 
-    def hold(self, row: ReplicaState) -> None:
+    def set_state(self, row: ReplicaState) -> None:
         self.said += self.rows.put(1, row)
 
-    def rows_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
+    def states_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
         return self.rows.states_of(topic_uuid)
 
 

@@ -69,7 +69,7 @@ def test_small_topic_is_created_while_a_large_one_is_in_progress() -> None:
     large.result(m.CreateTopicResponse)
 
 
-@pytest.mark.parametrize("name", ["put_aside", "remove_aside"])
+@pytest.mark.parametrize("name", ["rename_to_deleted", "remove_renamed"])
 def test_deleting_a_large_topic_does_not_occupy_a_worker_for_long(name: str) -> None:
     bench = Bench()
     bench.create("t", MANY)

@@ -310,7 +310,7 @@ def test_emfile_fails_if_nothing_can_be_evicted(
         lambda _, files: files[0].pwrite([b"x"], 0),
         lambda _, files: files[0].pread(1, 0),
         lambda _, files: files[0].sync(),
-        lambda _, files: files[1].put_back(),
+        lambda _, files: files[1].restore_name(),
     ],
 )
 def test_opening_calls_wait_for_a_descriptor_and_log_a_warning(
