@@ -58,7 +58,9 @@ def _hunt(owner: type, name: str, broken: object) -> Result:
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "broken", "invariants"), BROKEN, ids=[f"{o.__name__}.{n}" for o, n, *_ in BROKEN]
+    ("owner", "name", "broken", "invariants"),
+    BROKEN,
+    ids=[f"{o.__name__}.{n}" for o, n, *_ in BROKEN],
 )
 def test_deliberate_bug_is_detected(
     owner: type, name: str, broken: object, invariants: set[str]

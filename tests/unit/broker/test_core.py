@@ -219,10 +219,10 @@ def test_inodes_are_measured_reserved_and_reported() -> None:
             bench.create(partitions=2)
         bench.create(segment_bytes="16384")
         bench.produce(batch(bytes(9000)))
-        told = bench.request(
+        response = bench.request(
             ApiKey.DESCRIBE_BROKER, m.DescribeBrokerRequest(), m.DescribeBrokerResponse
         )
-        assert (told.free_inodes, told.reserve_inodes) == (101, 100)
+        assert (response.free_inodes, response.reserve_inodes) == (101, 100)
         inodes.return_value = Inodes(99, 800)
         bench.advance(100)
     (said,) = bench.core.cluster.space.full().values()

@@ -63,13 +63,13 @@ def nothing_is_left() -> Iterator[None]:
 
 def test_server_closes_files_that_the_core_left_open(tmp_path: Path) -> None:
     def serving() -> None:
-        assert life.server._data is not None
-        life.server._data.directory.open("segment", create=True)
-        life.server.request_stop()
+        assert harness.server._data is not None
+        harness.server._data.directory.open("segment", create=True)
+        harness.server.request_stop()
 
-    life = ServerHarness(tmp_path)
-    life.then = serving
-    assert life.server.serve() == 0
+    harness = ServerHarness(tmp_path)
+    harness.then = serving
+    assert harness.server.serve() == 0
     assert not any(path.is_relative_to(tmp_path) for path in descriptors())
 
 
@@ -77,56 +77,59 @@ def test_server_announces_readiness_and_stops_the_core_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def serving() -> None:
-        assert life.ready.read_text() == f"{life.server.endpoint}\n"
-        life.server.request_stop()
-        life.server.request_stop()
+        assert harness.ready.read_text() == f"{harness.server.endpoint}\n"
+        harness.server.request_stop()
+        harness.server.request_stop()
 
     def stop(on_done: Callable[[], None]) -> None:
-        assert not life.ready.exists()
-        assert life.server._dispatcher is not None
-        assert life.server._dispatcher.stopping
+        assert not harness.ready.exists()
+        assert harness.server._dispatcher is not None
+        assert harness.server._dispatcher.stopping
         on_done()
 
     caplog.set_level(logging.INFO, server_module.__name__)
-    life = ServerHarness(tmp_path)
-    life.ready.write_text("of a broker that was killed")
-    life.then, life.core.stop.side_effect = serving, stop
-    assert (life.server.serve(), life.server.failure) == (0, None)
-    directory, policy, address = life.lines
-    assert life.config.data_dir in directory
+    harness = ServerHarness(tmp_path)
+    harness.ready.write_text("of a broker that was killed")
+    harness.then, harness.core.stop.side_effect = serving, stop
+    assert (harness.server.serve(), harness.server.failure) == (0, None)
+    directory, policy, address = harness.lines
+    assert harness.config.data_dir in directory
     assert "flush policy" in policy
-    assert address == f"listening on {life.server.endpoint}"
+    assert address == f"listening on {harness.server.endpoint}"
     assert caplog.messages[-2:] == ["stopping", "stopped"]
-    assert (life.core.stop.call_count, life.core.abandon.call_count) == (1, 0)
+    assert (harness.core.stop.call_count, harness.core.abandon.call_count) == (1, 0)
 
 
 def test_startup_that_finishes_during_shutdown_announces_nothing(tmp_path: Path) -> None:
-    life = ServerHarness(tmp_path)
-    life.core.start.side_effect = lambda _: life.server.request_stop()
-    life.core.stop.side_effect = lambda done: (life.core.start.call_args.args[0](None), done())
-    assert (life.server.serve(), life.lines) == (0, [])
+    harness = ServerHarness(tmp_path)
+    harness.core.start.side_effect = lambda _: harness.server.request_stop()
+    harness.core.stop.side_effect = lambda done: (
+        harness.core.start.call_args.args[0](None),
+        done(),
+    )
+    assert (harness.server.serve(), harness.lines) == (0, [])
 
 
 def test_core_startup_error_becomes_the_server_failure(tmp_path: Path) -> None:
-    life = ServerHarness(tmp_path)
-    life.core.start.side_effect = lambda on_done: on_done(KeyError("bug"))
+    harness = ServerHarness(tmp_path)
+    harness.core.start.side_effect = lambda on_done: on_done(KeyError("bug"))
     with pytest.raises(KeyError):
-        life.server.start()
-    assert (life.server.wait(), life.lines, life.core.abandon.call_count) == (1, [], 0)
+        harness.server.start()
+    assert (harness.server.wait(), harness.lines, harness.core.abandon.call_count) == (1, [], 0)
 
 
 def test_data_directory_stays_locked_until_shutdown(tmp_path: Path) -> None:
-    life = ServerHarness(tmp_path)
-    life.then = lambda: None
-    assert life.server.start() == life.server.endpoint
+    harness = ServerHarness(tmp_path)
+    harness.then = lambda: None
+    assert harness.server.start() == harness.server.endpoint
     try:
         with pytest.raises(TimeoutError):
-            life.server.wait(0)
+            harness.server.wait(0)
         with pytest.raises(StorageError):
             ServerHarness(tmp_path).server.start()
-        assert life.ready.exists(), "the file is the first one's"
+        assert harness.ready.exists(), "the file is the first one's"
     finally:
-        assert life.server.stop() == 0
+        assert harness.server.stop() == 0
     assert ServerHarness(tmp_path).server.serve() == 0
 
 
@@ -135,32 +138,32 @@ def test_first_fatal_error_fails_all_pending_requests(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, error: Exception
 ) -> None:
     def fail() -> None:
-        life.server.fatal(error)
-        life.server.fatal(ValueError("a second"))
-        life.server.request_stop()
+        harness.server.fatal(error)
+        harness.server.fatal(ValueError("a second"))
+        harness.server.request_stop()
 
-    life = ServerHarness(tmp_path)
-    life.then = fail
-    assert (life.server.serve(), life.server.failure) == (1, error)
-    (call,) = life.core.abandon.mock_calls
+    harness = ServerHarness(tmp_path)
+    harness.then = fail
+    assert (harness.server.serve(), harness.server.failure) == (1, error)
+    (call,) = harness.core.abandon.mock_calls
     assert isinstance(call.args[0], StorageFailed)
-    assert (life.core.stop.call_count, life.ready.exists()) == (0, False)
+    assert (harness.core.stop.call_count, harness.ready.exists()) == (0, False)
     assert ("please report it" in caplog.text) == isinstance(error, KeyError)
 
 
 def test_server_exits_after_a_second_core_failure(tmp_path: Path) -> None:
-    life = ServerHarness(tmp_path)
-    life.core.stop.side_effect, life.core.abandon.side_effect = None, KeyError("again")
-    life.then = lambda: life.server.fatal(ValueError("first"))
-    assert (life.server.serve(), str(life.server.failure)) == (1, "first")
+    harness = ServerHarness(tmp_path)
+    harness.core.stop.side_effect, harness.core.abandon.side_effect = None, KeyError("again")
+    harness.then = lambda: harness.server.fatal(ValueError("first"))
+    assert (harness.server.serve(), str(harness.server.failure)) == (1, "first")
 
 
 def test_hung_shutdown_is_aborted(tmp_path: Path) -> None:
-    life = ServerHarness(tmp_path, stop_timeout_ms=100)
-    life.core.stop.side_effect = None
-    assert life.server.serve() == 1
-    assert "stop_timeout_ms = 100" in str(life.server.failure)
-    assert isinstance(life.core.abandon.call_args.args[0], BrokerStopping)
+    harness = ServerHarness(tmp_path, stop_timeout_ms=100)
+    harness.core.stop.side_effect = None
+    assert harness.server.serve() == 1
+    assert "stop_timeout_ms = 100" in str(harness.server.failure)
+    assert isinstance(harness.core.abandon.call_args.args[0], BrokerStopping)
 
 
 def refuse_opens(monkeypatch: pytest.MonkeyPatch, name: str, while_: Callable[[], bool]) -> None:
@@ -179,54 +182,54 @@ def refuse_opens(monkeypatch: pytest.MonkeyPatch, name: str, while_: Callable[[]
 def test_startup_out_of_descriptors_closes_excess_connections_and_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    life = ServerHarness(tmp_path)
+    harness = ServerHarness(tmp_path)
     monkeypatch.setattr(server_module, "connection_cap", lambda *_: 0)
     tries = iter(range(TIMEOUT_S * 1000))
     with socket.socket() as stranger:
 
         def is_held() -> bool:
-            assert life.server.endpoint is not None
-            stranger.connect_ex((life.server.endpoint.host, life.server.endpoint.port))
+            assert harness.server.endpoint is not None
+            stranger.connect_ex((harness.server.endpoint.host, harness.server.endpoint.port))
             return next(tries) == 0 or not is_closed_by_peer(stranger)
 
         refuse_opens(monkeypatch, name, is_held)
-        assert life.server.serve() == 0
-    assert life.server._reactor.connections.refused == 1
+        assert harness.server.serve() == 0
+    assert harness.server._reactor.connections.refused == 1
 
 
 def test_stop_aborts_a_startup_waiting_for_a_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    life = ServerHarness(tmp_path)
+    harness = ServerHarness(tmp_path)
     tries = iter(range(100))
     refuse_opens(monkeypatch, "durable-marks", lambda: next(tries) >= 0)
-    life.server.request_stop()
-    assert life.server.serve() == 1
-    assert isinstance(life.server.failure, LogDirFailed)
+    harness.server.request_stop()
+    assert harness.server.serve() == 1
+    assert isinstance(harness.server.failure, LogDirFailed)
 
 
 def test_worker_waits_for_a_descriptor_until_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    life = ServerHarness(tmp_path)
+    harness = ServerHarness(tmp_path)
     tries: list[None] = []
 
     def stop_at_the_third() -> bool:
         tries.append(None)
         if len(tries) == 3:
-            life.server.request_stop()
+            harness.server.request_stop()
         return len(tries) < TIMEOUT_S * 1000
 
     def open_one() -> None:
-        directory = life.server._directory
+        directory = harness.server._directory
         assert directory is not None
-        life.server._workers.run(
-            lambda: directory.open("wanted", create=True), lambda *_: life.server.request_stop()
+        harness.server._workers.run(
+            lambda: directory.open("wanted", create=True), lambda *_: harness.server.request_stop()
         )
 
     refuse_opens(monkeypatch, "wanted", stop_at_the_third)
-    life.then = open_one
-    assert life.server.serve() == 0
+    harness.then = open_one
+    assert harness.server.serve() == 0
     assert 3 <= len(tries) < TIMEOUT_S * 1000
 
 
@@ -278,11 +281,11 @@ def test_first_signal_stops_cleanly_and_second_exits_unless_it_is_sighup(
 def test_forced_exit_is_armed_by_the_caller_not_the_reactor(
     tmp_path: Path, end: Callable[[Server], None]
 ) -> None:
-    life = ServerHarness(tmp_path)
-    life.server._give_up = give_up = mock.Mock()
-    end(life.server)
+    harness = ServerHarness(tmp_path)
+    harness.server._give_up = give_up = mock.Mock()
+    end(harness.server)
     armed = give_up.call_count
-    life.server.serve()
+    harness.server.serve()
     assert (armed, give_up.call_count) == (1, 1)
 
 
@@ -306,17 +309,17 @@ def test_failed_run_prints_one_error_line(
 def test_unavailable_registry_is_not_a_failure_after_a_stop_request(
     tmp_path: Path, is_stopped: bool, code: int
 ) -> None:
-    life = ServerHarness(tmp_path)
+    harness = ServerHarness(tmp_path)
     if is_stopped:
-        life.server.request_stop()
+        harness.server.request_stop()
     with mock.patch.object(server_module, "open_registry", side_effect=RegistryUnreachable("away")):
-        assert life.server.serve() == code
+        assert harness.server.serve() == code
 
 
 def test_callback_exception_is_fatal_and_closes_the_registry(tmp_path: Path) -> None:
-    life = ServerHarness(tmp_path)
-    life.core.stop.side_effect = KeyError("bug")
+    harness = ServerHarness(tmp_path)
+    harness.core.stop.side_effect = KeyError("bug")
     with mock.patch.object(server_module, "open_registry") as open_registry:
-        assert life.server.serve() == 1
-    life.core.abandon.assert_called_once()
+        assert harness.server.serve() == 1
+    harness.core.abandon.assert_called_once()
     open_registry().close.assert_called_once()

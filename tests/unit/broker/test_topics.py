@@ -160,7 +160,7 @@ def test_memory_topic_reuses_no_offset_after_a_power_loss(policy: str, count: in
         end = bench.offset_at(m.EARLIEST)
         assert used <= end <= used + max(1 + count, MIN_RESERVE)
         bench = bench.crashed()
-        assert bench.offset_at(m.LATEST) == end, "a life without records skips nothing"
+        assert bench.offset_at(m.LATEST) == end, "a run without records skips no offsets"
 
 
 def test_memory_topic_rarely_waits_for_the_disk() -> None:

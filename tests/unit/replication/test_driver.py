@@ -47,7 +47,7 @@ class World:
         self.log: PartitionLog = opened.log
         self.jobs: list[tuple[LogJob, Done, bool]] = []
         self.saves: list[tuple[RaftState, Callable[[Exception | None], None]]] = []
-        self.told: list[tuple[str, object]] = []
+        self.notified: list[tuple[str, object]] = []
         self.stored: list[Position] = []
         self.deadlines: list[int | None] = []
         state = load_raft_state(self.directory, seed=IDENTITY.checksum_seed)
@@ -87,7 +87,7 @@ class World:
         raise error
 
     def on_confirmed(self, ticket: int, *, ok: bool) -> None:
-        self.told.append(("confirmed", (ticket, ok)))
+        self.notified.append(("confirmed", (ticket, ok)))
 
     def on_deadline(self, deadline_ms: int | None) -> None:
         self.deadlines.append(deadline_ms)
@@ -95,26 +95,26 @@ class World:
     # -- Owner
 
     def on_batch_received(self, size_bytes: int) -> None:
-        self.told.append(("taken", size_bytes))
+        self.notified.append(("taken", size_bytes))
 
     def on_stored(self, position: Position) -> None:
         self.stored.append(position)
 
     def on_released(self, size_bytes: int) -> None:
         if size_bytes:
-            self.told.append(("released", size_bytes))
+            self.notified.append(("released", size_bytes))
 
     def on_committed(self, position: Position) -> None:
-        self.told.append(("committed", position))
+        self.notified.append(("committed", position))
 
     def on_log_start(self, log_start: Offset, *, by_reset: bool) -> None:
-        self.told.append(("log start by reset" if by_reset else "log start", log_start))
+        self.notified.append(("log start by reset" if by_reset else "log start", log_start))
 
     def on_disk_full(self, error: Exception) -> None:
-        self.told.append(("full", str(error)))
+        self.notified.append(("full", str(error)))
 
     def on_storage_failed(self, error: Exception) -> None:
-        self.told.append(("failed", str(error)))
+        self.notified.append(("failed", str(error)))
 
     # -- steps
 
@@ -136,7 +136,7 @@ class World:
         save_raft_state(self.directory, state, seed=IDENTITY.checksum_seed)
         saved(None)
         self.finish()
-        self.told.clear()
+        self.notified.clear()
         return self
 
     def append(self) -> Offset:
@@ -163,16 +163,16 @@ def test_term_start_entry_waits_until_the_term_is_saved() -> None:
     assert facts(world) == (True, False)
     world.finish()
     assert facts(world) == (True, True)
-    assert world.told == [("committed", at(0))]
+    assert world.notified == [("committed", at(0))]
 
 
 def test_commit_advances_on_job_completion_and_never_on_append() -> None:
     world = World().begin()
     assert world.append() == 0
-    assert world.told == []
+    assert world.notified == []
     assert world.driver.committed == at(0)
     world.finish()
-    assert world.told == [("released", len(BATCH)), ("committed", at(1))]
+    assert world.notified == [("released", len(BATCH)), ("committed", at(1))]
 
 
 def test_appends_during_a_job_are_grouped_into_the_next_job() -> None:
@@ -222,15 +222,15 @@ def test_log_start_moves_on_commit_and_is_reported_when_durable() -> None:
     world.append()
     world.finish()
     world.finish()
-    world.told.clear()
+    world.notified.clear()
     assert world.driver.propose_log_start(Offset(1)) == at(2, 2)
     world.driver.pump()
     assert world.log.log_start == 0
     world.finish()
     assert world.log.log_start == 1
-    assert world.told == [("committed", at(2, 2))]
+    assert world.notified == [("committed", at(2, 2))]
     world.finish()
-    assert world.told[1:] == [("log start", 1)]
+    assert world.notified[1:] == [("log start", 1)]
 
 
 def test_recommitting_control_entries_after_a_restart_undoes_nothing() -> None:
@@ -252,13 +252,15 @@ def test_nothing_is_committed_or_stored_after_a_failed_job() -> None:
     world.append()
     world.append()
     world.finish(LogDirFailed("no"))
-    assert world.told[0][0] == "released"
-    assert world.told[-1] == ("failed", "no")
+    assert world.notified[0][0] == "released"
+    assert world.notified[-1] == ("failed", "no")
     assert world.driver.committed == at(0)
     world.append()
     world.driver.pump(sync=True)
     assert world.jobs == []
-    released = sum(size for what, size in world.told if what == "released" and type(size) is int)
+    released = sum(
+        size for what, size in world.notified if what == "released" and type(size) is int
+    )
     assert released == 2 * len(BATCH)
 
 
@@ -266,7 +268,7 @@ def test_failure_to_save_the_term_is_a_storage_failure() -> None:
     world = World()
     world.driver.start(0)
     world.saves.pop()[1](LogDirFailed("no"))
-    assert world.told == [("failed", "no")]
+    assert world.notified == [("failed", "no")]
     assert not world.driver.leads
 
 
@@ -275,7 +277,7 @@ def test_job_is_retried_in_order_after_a_full_disk() -> None:
     world.append()
     job = world.jobs[0][0]
     world.finish(DiskFull("full"))
-    assert world.told == [("full", "full")]
+    assert world.notified == [("full", "full")]
     world.append()
     assert world.jobs == [], "a later job overtook the one that waits"
     world.driver.retry()
@@ -298,7 +300,9 @@ def test_abandoned_driver_releases_memory_and_stops_writing() -> None:
     world.finish()
     assert idle == [True]
     assert world.jobs == []
-    released = sum(size for what, size in world.told if what == "released" and type(size) is int)
+    released = sum(
+        size for what, size in world.notified if what == "released" and type(size) is int
+    )
     assert released == 2 * len(BATCH)
 
 
@@ -363,7 +367,7 @@ def test_idle_callback_waits_for_the_job_in_flight_after_a_failed_save() -> None
     world.driver.perform([SaveState(RaftState(term=LeaderEpoch(2)))])
     world.driver.when_idle(lambda: idle.append("idle"))
     world.saves.pop()[1](LogDirFailed("gone"))
-    assert world.told[-1] == ("failed", "gone")
+    assert world.notified[-1] == ("failed", "gone")
     assert idle == []
     world.finish()
     assert idle == ["idle"]
@@ -452,30 +456,30 @@ def test_job_started_before_a_reset_does_not_report_a_stored_position() -> None:
     one.append_control_entry()
     start = StartState(base_offset=Offset(5), base_own=2, configuration=("a",), log_start=Offset(5))
     one.raft.view.reset(start)
-    told: list[Position] = []
-    one.on_stored = told.append  # type: ignore[method-assign,assignment]  # a spy
+    notified: list[Position] = []
+    one.on_stored = notified.append  # type: ignore[method-assign,assignment]  # a spy
     one.flush(1)
-    assert told == []
+    assert notified == []
     one.flush()
-    assert told == [at(5, 2)]
+    assert notified == [at(5, 2)]
 
 
 def test_log_start_from_a_reset_is_reported_with_by_reset() -> None:
     bench = Bench("abc")
     one = bench["a"]
     one.hold = True
-    told: list[tuple[Offset, bool]] = []
+    notified: list[tuple[Offset, bool]] = []
 
     def spy(log_start: Offset, *, by_reset: bool) -> None:
-        told.append((log_start, by_reset))
+        notified.append((log_start, by_reset))
 
     one.on_log_start = spy  # type: ignore[method-assign]  # a spy
     start = StartState(base_offset=Offset(5), base_own=2, configuration=("a",), log_start=Offset(5))
     one.raft.view.reset(start)
     one.driver.perform([Truncated(start.base, is_reset=True)])
-    assert told == []
+    assert notified == []
     one.flush()
-    assert told == [(5, True)]
+    assert notified == [(5, True)]
 
 
 def test_unreadable_batch_for_a_follower_is_reported_as_damage() -> None:

@@ -26,14 +26,14 @@ def hand_over(bench: Bench) -> tuple[int, int, int]:
     """
     one, two = bench["a"], bench["b"]
     one.driver.perform(one.raft.transfer("b", bench.now_ms))
-    leads = knows = told = 0
+    leads = knows = notified = 0
     for number in range(1, 20):
         bench.round()
         leads = leads or (number if two.raft.leads else 0)
         knows = knows or (number if two.raft.knows_commit else 0)
-        told = told or (number if one.raft.leader == "b" else 0)
-        if leads and knows and told:
-            return leads, knows, told
+        notified = notified or (number if one.raft.leader == "b" else 0)
+        if leads and knows and notified:
+            return leads, knows, notified
     raise AssertionError("leadership is not handed over without a pause")
 
 

@@ -286,14 +286,14 @@ def test_restriction_is_also_reported_to_a_stale_leader() -> None:
 def test_life_known_is_sent_only_to_restricted_followers() -> None:
     bench = lost()
     bench["a"].time_out()
-    told = []
+    confirmations = []
     for _ in range(100):
-        told += [sent for sent in bench.sent(LifeKnown) if sent not in told]
+        confirmations += [sent for sent in bench.sent(LifeKnown) if sent not in confirmations]
         if bench.disk_work:
             bench.work_disks()
         elif bench.network:
             bench.deliver(bench.network[0])
-    assert [(sent.to, sent.message) for sent in told] == [("b", LifeKnown(1, at(3, 1), 1))]
+    assert [(sent.to, sent.message) for sent in confirmations] == [("b", LifeKnown(1, at(3, 1), 1))]
     beat(bench)
     bench["a"].time_out()
     bench.round()

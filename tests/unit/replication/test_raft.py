@@ -72,8 +72,8 @@ def test_section_5_1_messages_of_earlier_terms_change_nothing() -> None:
 def test_leader_change_is_reported_once() -> None:
     bench = led()
     bench.pass_time(2_000)
-    told = [news for news in bench.leader_changes if news[0] == "b"]
-    assert told == [("b", "a", 1)]
+    notified = [news for news in bench.leader_changes if news[0] == "b"]
+    assert notified == [("b", "a", 1)]
 
 
 def test_restart_restores_the_configuration_and_recommits_from_the_base() -> None:

@@ -140,8 +140,8 @@ def test_assignment_lists_the_data_directory_of_each_replica() -> None:
 def test_brokers_with_the_same_directory_uuid_share_no_partition() -> None:
     cluster = ClusterBench(2)
     for number, info in cluster.shared.brokers.items():
-        twin = info.__class__(number, info.endpoint, directory_id="the same")
-        cluster.shared.register(twin)
+        duplicate = info.__class__(number, info.endpoint, directory_id="the same")
+        cluster.shared.register(duplicate)
     for registry in cluster.registries.values():
         registry.catch_up()
     cluster.settle()

@@ -13,20 +13,20 @@ NEEDED_BYTES = SIZE_BYTES + NEW_PARTITION_BYTES
 
 
 class Space:
-    def __init__(self, room: Mapping[int, int]) -> None:
-        self._room = room
+    def __init__(self, available: Mapping[int, int]) -> None:
+        self._available = available
 
-    def room_bytes(self, broker_id: int) -> int | None:
-        return self._room.get(broker_id)
+    def available_bytes(self, broker_id: int) -> int | None:
+        return self._available.get(broker_id)
 
 
-def checker_of(room: Mapping[int, int], partitions: int = 9) -> MoveSpaceChecker:
+def checker_of(available: Mapping[int, int], partitions: int = 9) -> MoveSpaceChecker:
     """Return a space checker for partitions of 1 MiB each, led by broker 1."""
     rows = ReplicaStateTable()
     for number in range(partitions):
         rows.put(1, ReplicaState(TOPIC, number, ReplicaStatus.LEADING, 5, size_bytes=SIZE_BYTES))
         rows.put(2, ReplicaState(TOPIC, number, ReplicaStatus.FOLLOWING))
-    return MoveSpaceChecker(rows, Space(room))
+    return MoveSpaceChecker(rows, Space(available))
 
 
 def move(number: int, after: tuple[int, ...]) -> Move:
@@ -52,13 +52,13 @@ def test_empty_partition_needs_space_and_a_broker_without_a_report_has_enough() 
 
 def test_moves_start_in_order_while_there_is_space_next_to_active_ones() -> None:
     waiting = [move(1, (1, 3)), move(2, (1, 3)), move(3, (1, 4))]
-    room = checker_of({3: 2 * NEEDED_BYTES})
-    assert room.next_moves(moves([], waiting), 2) == (waiting[:2], None)
-    begun, shortage = room.next_moves(moves([move(0, (1, 3))], waiting), 5)
+    checker = checker_of({3: 2 * NEEDED_BYTES})
+    assert checker.next_moves(moves([], waiting), 2) == (waiting[:2], None)
+    begun, shortage = checker.next_moves(moves([move(0, (1, 3))], waiting), 5)
     assert begun == waiting[:1]
     assert shortage == Shortage(3, 3 * NEEDED_BYTES, 2 * NEEDED_BYTES)
 
 
 def test_concurrency_limit_is_not_a_shortage() -> None:
-    room = checker_of({3: 0})
-    assert room.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), 1) == ([], None)
+    checker = checker_of({3: 0})
+    assert checker.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), 1) == ([], None)

@@ -76,8 +76,8 @@ class World:
         self.topic = TopicInfo("t", UUID, state, {}, (row,), 0)
         shared.state = RegistryState(1, {"t": self.topic})
         self.registry = Fixed(shared, ME)
-        self.mesh = Announcements()
-        self.routing = Routing(self.registry, self.mesh, ME)
+        self.gossip = Announcements()
+        self.routing = Routing(self.registry, self.gossip, ME)
 
     @property
     def leader(self) -> Leader:
@@ -88,7 +88,7 @@ class World:
         self.routing.replicas_of = lambda topic_uuid: replicas if topic_uuid == UUID else {}
 
     def lose(self, broker: int, *, registered: bool = False) -> None:
-        self.mesh.connected.discard(broker)
+        self.gossip.connected.discard(broker)
         if not registered:
             rows = tuple(b for b in self.registry.members.brokers if b.broker_id != broker)
             self.registry.members = msgspec.structs.replace(self.registry.members, brokers=rows)
@@ -101,15 +101,15 @@ class World:
 
 def test_highest_epoch_leads() -> None:
     world = World(2, 3)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
-    world.mesh.say(3, ReplicaStatus.LEADING, 5)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(3, ReplicaStatus.LEADING, 5)
     assert world.routing.leaders(world.topic)[0][:2] == (3, 5)
 
 
 def test_leadership_claim_of_a_dead_broker_is_ignored() -> None:
     world = World(2, 3)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
-    world.mesh.say(3, ReplicaStatus.LEADING, 5)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(3, ReplicaStatus.LEADING, 5)
     world.lose(3)
     assert world.routing.leaders(world.topic)[0][:2] == (2, 4)
 
@@ -120,7 +120,7 @@ def test_disconnected_broker_is_alive_while_it_is_registered(
     leader: int,
 ) -> None:
     world = World(2)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     world.lose(2, registered=True)
     if registry_away:
         world.away()
@@ -130,13 +130,13 @@ def test_disconnected_broker_is_alive_while_it_is_registered(
 def test_sole_replica_leads_before_its_gossip_arrives() -> None:
     world = World(2)
     assert world.routing.leaders(world.topic)[0] == (2, -1, None)
-    world.mesh.say(2, ReplicaStatus.READY)  # created, and the topic has since gone online
+    world.gossip.say(2, ReplicaStatus.READY)  # created, and the topic has since gone online
     assert world.routing.leaders(world.topic)[0].broker_id == 2
-    world.mesh.say(2, ReplicaStatus.FOLLOWING)  # open and about to lead
+    world.gossip.say(2, ReplicaStatus.FOLLOWING)  # open and about to lead
     assert world.routing.leaders(world.topic)[0].broker_id == 2
-    world.mesh.say(2, ReplicaStatus.DOWN)
+    world.gossip.say(2, ReplicaStatus.DOWN)
     assert world.routing.leaders(world.topic)[0].broker_id == -1
-    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost"))
+    world.gossip.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost"))
     assert world.routing.leaders(world.topic)[0].broker_id == -1
     world = World(2)
     world.lose(2)
@@ -147,7 +147,7 @@ def test_sole_replica_leads_before_its_gossip_arrives() -> None:
 
 def test_leaderless_partition_keeps_the_last_epoch_and_names_its_replica() -> None:
     world = World(2)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     world.lose(2)
     row = world.routing.leaders(world.topic)[0]
     assert row[:2] == (-1, 4)
@@ -157,7 +157,7 @@ def test_leaderless_partition_keeps_the_last_epoch_and_names_its_replica() -> No
 
 def test_error_of_a_failed_replica_is_quoted() -> None:
     world = World(2)
-    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
+    world.gossip.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
     error = world.routing.leaders(world.topic)[0].error
     assert isinstance(error, PartitionDamaged)
     assert error.cause == "bytes are lost"
@@ -165,8 +165,8 @@ def test_error_of_a_failed_replica_is_quoted() -> None:
 
 def test_condition_of_each_replica_is_reported() -> None:
     world = World(ME, 2, 3)
-    world.mesh.say(ME, ReplicaStatus.FOLLOWING)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(ME, ReplicaStatus.FOLLOWING)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     world.lose(2)
     error = world.leader.error
     assert isinstance(error, LeaderNotAvailable)
@@ -178,12 +178,12 @@ def test_condition_of_each_replica_is_reported() -> None:
 
 def test_conditions_are_in_replica_order() -> None:
     world = World(3, ME, 2)
-    world.mesh.say(ME, ReplicaStatus.FOLLOWING)
-    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost"))
-    world.mesh.say(3, ReplicaStatus.LEADING, 4)
+    world.gossip.say(ME, ReplicaStatus.FOLLOWING)
+    world.gossip.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost"))
+    world.gossip.say(3, ReplicaStatus.LEADING, 4)
     reported = ("leading", "following", "does not serve: bytes are lost")
     assert world.routing.conditions(world.topic, 0, 3) == reported
-    world.mesh.say(2, ReplicaStatus.READY)
+    world.gossip.say(2, ReplicaStatus.READY)
     # Two brokers claim leadership, and one of them is out of date.
     reported = ("following", "leading", "starting")
     assert world.routing.conditions(world.topic, 0, ME) == reported
@@ -207,8 +207,8 @@ def test_broker_that_never_gossiped_is_named_with_its_address() -> None:
 def test_new_data_directory_is_reported_as_non_voting() -> None:
     world = World(ME, 2, 3)
     for broker in (ME, 3):
-        world.mesh.say(broker, ReplicaStatus.FOLLOWING)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+        world.gossip.say(broker, ReplicaStatus.FOLLOWING)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     listed = tuple(
         msgspec.structs.replace(row, directory_id="new") if row.broker_id == 3 else row
         for row in world.registry.members.brokers
@@ -221,7 +221,7 @@ def test_new_data_directory_is_reported_as_non_voting() -> None:
     error = world.leader.error
     assert error is not None
     assert "broker 2 (not there), broker 3 (learner, does not vote)" in error.cause
-    world.mesh.say(3, ReplicaStatus.READY)
+    world.gossip.say(3, ReplicaStatus.READY)
     assert world.routing.conditions(world.topic, 0, 2)[2] == "starting"
 
 
@@ -235,13 +235,13 @@ def test_vote_is_assumed_for_a_sole_replica_or_an_assignment_without_directories
 
 def test_error_of_one_replica_is_not_the_partitions_error() -> None:
     world = World(2, 3)
-    world.mesh.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
+    world.gossip.say(2, ReplicaStatus.DOWN, -1, ErrorInfo(20, "bytes are lost", "repair"))
     error = world.leader.error
     assert isinstance(error, LeaderNotAvailable)
     assert "broker 2 (does not serve: bytes are lost), broker 3 (starting)" in error.cause
-    world.mesh.say(3, ReplicaStatus.DOWN, -1, ErrorInfo(20, "more are lost", "repair"))
+    world.gossip.say(3, ReplicaStatus.DOWN, -1, ErrorInfo(20, "more are lost", "repair"))
     assert isinstance(world.leader.error, PartitionDamaged)
-    world.mesh.say(3, ReplicaStatus.LEADING, 5)
+    world.gossip.say(3, ReplicaStatus.LEADING, 5)
     assert world.leader == (3, 5, None)
 
 
@@ -250,15 +250,15 @@ def test_local_replica_wins_when_its_epoch_is_newer(directory: str) -> None:
     world = World(ME, 2, 3)
     world.know(directory, 5)
     assert world.leader == (int(directory[1]), 5, None)  # before any gossip
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     assert world.leader == (int(directory[1]), 5, None)
-    world.mesh.say(2, ReplicaStatus.LEADING, 6)
+    world.gossip.say(2, ReplicaStatus.LEADING, 6)
     assert world.leader == (2, 6, None)
 
 
 def test_newer_epoch_without_a_leader_invalidates_the_old_leader() -> None:
     world = World(ME, 2, 3)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     world.know(None, 5)
     assert world.leader[:2] == (-1, 5)
     assert isinstance(world.leader.error, LeaderNotAvailable)
@@ -303,7 +303,7 @@ def test_replacement_of_a_broker_is_noticed() -> None:
 
 def test_request_is_redirected_to_the_leader() -> None:
     world = World(2)
-    world.mesh.say(2, ReplicaStatus.LEADING, 4)
+    world.gossip.say(2, ReplicaStatus.LEADING, 4)
     error = world.routing.routing_error("t", UUID, 0)
     assert isinstance(error, NotLeader)
     assert (error.broker_id, error.endpoint, error.leader_epoch) == (2, "b2:5", 4)
@@ -311,7 +311,7 @@ def test_request_is_redirected_to_the_leader() -> None:
 
 def test_locally_led_partition_that_is_not_open_yet_is_busy() -> None:
     world = World(ME)
-    world.mesh.say(ME, ReplicaStatus.LEADING, 1)
+    world.gossip.say(ME, ReplicaStatus.LEADING, 1)
     assert isinstance(world.routing.routing_error("t", UUID, 0), Busy)
 
 
@@ -361,9 +361,9 @@ def test_only_the_controller_accepts_admin_requests() -> None:
     world.registry.members = msgspec.structs.replace(world.registry.members, controller_id=ME)
     assert world.routing.controller_error() is None
     world.registry.members = msgspec.structs.replace(world.registry.members, controller_id=-1)
-    nobody = world.routing.controller_error()
-    assert isinstance(nobody, NotController)
-    assert nobody.broker_id == -1
+    no_controller = world.routing.controller_error()
+    assert isinstance(no_controller, NotController)
+    assert no_controller.broker_id == -1
 
 
 @pytest.mark.parametrize(("is_lost", "kind"), [(False, RegistryUnavailable), (True, RegistryLost)])

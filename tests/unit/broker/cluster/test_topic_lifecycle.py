@@ -43,7 +43,7 @@ class Host:
     def __init__(self, bench: Bench | None = None) -> None:
         self.bench = bench or Bench()
         self.announced = Announced()
-        self.hosting = TopicLifecycle(
+        self.lifecycle = TopicLifecycle(
             self.bench,
             self.bench.core.partitions,
             self.announced,
@@ -53,13 +53,13 @@ class Host:
         self.ended: list[Exception | None] = []
 
     def start(self, *topics: TopicInfo) -> None:
-        self.hosting.start(state(*topics), self.ended.append)
+        self.lifecycle.start(state(*topics), self.ended.append)
         self.bench.settle()
 
     def follow(self, *topics: TopicInfo, deleted: tuple[TopicInfo, ...] = ()) -> None:
         gone = {t.topic_uuid.hex(): DeletedTopic(t, (ME,)) for t in deleted}
         view = msgspec.structs.replace(state(*topics), deleted=gone)
-        self.hosting.follow(view)
+        self.lifecycle.follow(view)
         self.bench.settle()
 
     @property
@@ -184,7 +184,7 @@ def test_topic_deleted_during_downtime_is_removed_before_its_name_is_reused() ->
     old_gone = topic(DELETING, ME)
     made = topic(CREATING, ME, uuid=new)
     view = msgspec.structs.replace(state(made), deleted={UUID.hex(): DeletedTopic(old_gone, (ME,))})
-    host.hosting.start(view, host.ended.append)
+    host.lifecycle.start(view, host.ended.append)
     host.bench.settle()
     assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
     assert host.announced.states(new) == {0: ReplicaStatus.READY}
@@ -273,11 +273,11 @@ def test_stop_finishes_the_running_step_and_starts_no_other() -> None:
     host = Host()
     host.start()
     host.bench.hold_flushes = True
-    host.hosting.follow(state(topic(CREATING, ME)))
+    host.lifecycle.follow(state(topic(CREATING, ME)))
     host.bench.settle()
     idle: list[bool] = []
-    host.hosting.when_idle(lambda: idle.append(True))
-    host.hosting.follow(state(topic(DELETING, ME)))
+    host.lifecycle.when_idle(lambda: idle.append(True))
+    host.lifecycle.follow(state(topic(DELETING, ME)))
     assert not idle
     host.bench.hold_flushes = False
     host.bench.settle()

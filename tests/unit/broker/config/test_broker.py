@@ -162,7 +162,7 @@ def test_peer_port_defaults_to_the_client_port_plus_one(
 
 
 @pytest.mark.parametrize(
-    ("values", "told"),
+    ("values", "expected"),
     [
         ({}, "127.0.0.1:7777"),
         ({"advertise": "b1.example.org:5555"}, "b1.example.org:7777"),
@@ -170,10 +170,10 @@ def test_peer_port_defaults_to_the_client_port_plus_one(
         ({"listen": "0.0.0.0:1", "advertise": "b1:1", "insecure": True}, "b1:7777"),
     ],
 )
-def test_advertised_peer_address(values: dict[str, object], told: str) -> None:
+def test_advertised_peer_address(values: dict[str, object], expected: str) -> None:
     config = cluster(**values)
     bound = config.peer_listen_endpoint._replace(port=7777)
-    assert str(config.peer_endpoint(bound)) == told
+    assert str(config.peer_endpoint(bound)) == expected
 
 
 def test_non_loopback_peer_listener_requires_insecure() -> None:

@@ -73,7 +73,9 @@ def test_malformed_file_is_rejected_without_quoting_it(path: Path, data: bytes, 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o602, 0o660, 0o644, 0o610])
 def test_file_accessible_to_other_users_is_rejected(path: Path, mode: int) -> None:
     name = put(path, b"ringlog:hunter2\n", mode)
-    with pytest.raises(ConfigError, match=f"has mode {mode:04o}, so other users can open it") as caught:
+    with pytest.raises(
+        ConfigError, match=f"has mode {mode:04o}, so other users can open it"
+    ) as caught:
         read_credentials(name)
     assert f"chmod 600 {path}" in caught.value.hint
     with pytest.raises(ConfigError, match=r"zookeeper_tls_key: .* other users can open it"):

@@ -117,19 +117,19 @@ def test_description_includes_partitions_added_while_the_group_was_empty() -> No
     user.begin()
     user.heartbeat(g.LEAVING)
 
-    def told() -> list[tuple[bytes, int, int]]:
+    def reported() -> list[tuple[bytes, int, int]]:
         rows = described(bench).partitions
         assert {row.topic for row in rows} <= {TOPIC}
         return [(row.topic_uuid, row.partition, row.committed) for row in rows]
 
     bench.create("other", 1)
     bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 2, 10_000), m.Done)
-    assert told() == [(old, 0, 0), (old, 1, 0)]
+    assert reported() == [(old, 0, 0), (old, 1, 0)]
     bench.delete(TOPIC)
     bench.advance(2_000)
-    assert told() == []
+    assert reported() == []
     new = bench.create(TOPIC, 1)
-    assert told() == [(new, 0, 0)]
+    assert reported() == [(new, 0, 0)]
 
 
 def test_description_includes_partitions_without_offsets() -> None:

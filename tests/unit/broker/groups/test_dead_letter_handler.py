@@ -332,7 +332,7 @@ def test_unwritable_dead_letter_topic_blocks_the_record_and_is_reported() -> Non
 
 @pytest.mark.parametrize("at", ["begun", "made", "numbered", "written"])
 def test_copy_started_by_a_previous_coordinator_is_stored_once(at: str) -> None:
-    bench, courier, topic_uuid = group_broker()
+    bench, client, topic_uuid = group_broker()
     fill(bench, 3)
     user = ScriptedMember(bench)
     user.join(max_attempts=1)
@@ -350,11 +350,11 @@ def test_copy_started_by_a_previous_coordinator_is_stored_once(at: str) -> None:
     def die(body: m.Message) -> DiskFull | None:
         if type(body) is not next_steps.get(at):
             return None
-        if at == "begun" and sum(type(one) is type(body) for one in courier.asked) == 1:
+        if at == "begun" and sum(type(one) is type(body) for one in client.asked) == 1:
             return DiskFull("what is to be parked is not even in the log yet")
         raise Lost
 
-    courier.refuse = die
+    client.refuse = die
     if at == "written":
         send = bench.core.partitions.on_readable
 
@@ -371,8 +371,8 @@ def test_copy_started_by_a_previous_coordinator_is_stored_once(at: str) -> None:
 
     with pytest.raises(Lost):
         live_until_then()
-    courier.refuse = lambda _body: None
-    after = restart_after_crash(bench, courier, CrashMode.SURVIVE_ALL)
+    client.refuse = lambda _body: None
+    after = restart_after_crash(bench, client, CrashMode.SURVIVE_ALL)
     after.advance(1_000)
     assert len(records_of(after, DLQ)) == 1
     assert described(after).partitions[0].committed == 1

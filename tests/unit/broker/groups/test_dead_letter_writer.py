@@ -57,7 +57,7 @@ class World:
         self.asked: list[tuple[m.Message, Sequence[Buffer], OnResponse]] = []
         self.numbering: list[Callable[[RinglogError | None], None]] = []
         self.begin: Callable[[Callable[[], None]], None] = lambda job: job()
-        self.parker = DeadLetterWriter(self, self, self, random.Random(1))
+        self.writer = DeadLetterWriter(self, self, self, random.Random(1))
 
     def run(
         self, topic: str, fn: Callable[[], Any], on_done: Callable[[Any, Exception | None], None]
@@ -140,7 +140,7 @@ class World:
         self.troubled_groups.append(group_id)
 
     def look(self) -> None:
-        self.parker.start(self, "g", UUID, 0)
+        self.writer.start(self, "g", UUID, 0)
 
     def read(self, frame: bytes = SOURCE) -> None:
         _, _, on_done = self.asked.pop()
@@ -235,7 +235,7 @@ def test_failed_step_is_reported_and_retried_with_backoff() -> None:
     pause_ms = INITIAL_BACKOFF_MS
     for _ in range(8):
         world.refuse_read(DiskFull("no room"))
-        failure = world.parker.failure("g", UUID, 0)
+        failure = world.writer.failure("g", UUID, 0)
         assert failure is not None
         assert failure.cause == "no room"
         world.advance(pause_ms - 1)
@@ -246,16 +246,16 @@ def test_failed_step_is_reported_and_retried_with_backoff() -> None:
     world.read()
     world.numbered()
     world.write()
-    assert world.parker.failure("g", UUID, 0) is None
+    assert world.writer.failure("g", UUID, 0) is None
 
 
 def test_slow_response_is_reported_before_the_request_times_out() -> None:
     world = World(7)
     world.look()
     world.advance(SLOW_RESPONSE_MS - 1)
-    assert world.parker.failure("g", UUID, 0) is None
+    assert world.writer.failure("g", UUID, 0) is None
     world.advance(1)
-    failure = world.parker.failure("g", UUID, 0)
+    failure = world.writer.failure("g", UUID, 0)
     assert failure is not None
     assert failure.cause == "the leader of t-0 has not responded for 3 s"
     assert world.troubled_groups == ["g"]
@@ -264,7 +264,7 @@ def test_slow_response_is_reported_before_the_request_times_out() -> None:
     world.has_topic = False
     world.advance(INITIAL_BACKOFF_MS)
     world.advance(SLOW_RESPONSE_MS)
-    failure = world.parker.failure("g", UUID, 0)
+    failure = world.writer.failure("g", UUID, 0)
     assert failure is not None
     assert "the controller has not responded" in failure.cause
 
@@ -274,18 +274,18 @@ def test_answered_request_is_not_reported_as_slow() -> None:
     world.look()
     world.read()
     world.advance(SLOW_RESPONSE_MS)
-    assert world.parker.failure("g", UUID, 0) is None
+    assert world.writer.failure("g", UUID, 0) is None
 
 
 def test_missing_topic_is_created_first_or_the_failure_is_reported() -> None:
     world = World(7)
     world.has_topic = False
     world.look()
-    assert world.parker.failure("g", UUID, 0) is None, "creating the topic is not a failure"
+    assert world.writer.failure("g", UUID, 0) is None, "creating the topic is not a failure"
     body, _, on_done = world.asked.pop()
     assert body == g.PrepareGroupRequest("g", ["t"], "t.g.dlq", STEP_TIMEOUT_MS)
     on_done(Response(error=RegistryUnavailable("no registry")))
-    assert isinstance(failure := world.parker.failure("g", UUID, 0), RegistryUnavailable)
+    assert isinstance(failure := world.writer.failure("g", UUID, 0), RegistryUnavailable)
     assert failure.cause.startswith("cannot create or grow dead-letter topic 't.g.dlq'")
     assert (world.log, world.asked) == ([], [])
     world.advance(INITIAL_BACKOFF_MS)
@@ -295,7 +295,7 @@ def test_missing_topic_is_created_first_or_the_failure_is_reported() -> None:
     world.numbered()
     world.write()
     assert world.log == ["number 7", "parked 7"]
-    assert world.parker.failure("g", UUID, 0) is None
+    assert world.writer.failure("g", UUID, 0) is None
 
 
 def test_metadata_is_refreshed_when_the_topic_disappears() -> None:
@@ -342,7 +342,7 @@ def test_unused_sequence_number_leaves_no_gap() -> None:
     world.write(DiskFull("no room").info())
     world.advance(INITIAL_BACKOFF_MS)
     world.out_of_range(log_start=8)
-    assert world.parker.failure("g", UUID, 0) is None, "the next record has not failed"
+    assert world.writer.failure("g", UUID, 0) is None, "the next record has not failed"
     world.read()
     world.numbered()
     header = read_header(world.write())
@@ -355,7 +355,7 @@ def test_response_without_the_record_is_a_failure_and_writes_nothing(frame: byte
     world = World(7)
     world.look()
     world.read(frame)
-    assert world.parker.failure("g", UUID, 0) is not None
+    assert world.writer.failure("g", UUID, 0) is not None
     assert (world.log, world.asked) == ([], [])
 
 
@@ -371,7 +371,7 @@ def test_dropped_writer_takes_no_further_steps() -> None:
     world = World(7)
     world.look()
     reading = world.asked[-1]
-    world.parker.drop()
+    world.writer.drop()
     world.read()
     world.look()
     world.advance(10_000)
@@ -408,7 +408,7 @@ def test_record_beyond_the_leader_end_offset_is_not_treated_as_expired() -> None
     world = World(7)
     world.look()
     world.out_of_range(log_start=3)
-    assert isinstance(world.parker.failure("g", UUID, 0), OffsetOutOfRange)
+    assert isinstance(world.writer.failure("g", UUID, 0), OffsetOutOfRange)
     world.advance(INITIAL_BACKOFF_MS)
     world.read()
     assert world.log == ["number 7"]
@@ -429,7 +429,7 @@ def test_copy_is_not_rewritten_when_logging_its_completion_fails(
     world.numbered()
     world.write()
     world.advance(MAX_BACKOFF_MS)
-    assert isinstance(world.parker.failure("g", UUID, 0), NotLeader)
+    assert isinstance(world.writer.failure("g", UUID, 0), NotLeader)
     world.advance(MAX_BACKOFF_MS)
     assert (world.log, world.asked) == (["number 7", "parked 7"], [])
 
@@ -463,9 +463,9 @@ def test_decoding_and_encoding_run_on_workers_and_are_ignored_after_a_drop(
             on_the_reactor.delattr(dead_letter_writer, "encode_batch")
             step()
         if done == jobs_before_the_drop:
-            world.parker.drop()
+            world.writer.drop()
         jobs.pop()()
-        if world.parker.is_dropped:
+        if world.writer.is_dropped:
             assert (world.numbering, world.asked) == ([], [])
             return
     world.write()
@@ -480,4 +480,4 @@ def test_record_with_too_many_headers_is_reported_as_a_failure(
     world.look()
     world.read()
     world.numbered()
-    assert "cannot be copied: more than 9 headers" in str(world.parker.failure("g", UUID, 0))
+    assert "cannot be copied: more than 9 headers" in str(world.writer.failure("g", UUID, 0))

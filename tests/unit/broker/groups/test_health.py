@@ -61,7 +61,9 @@ def test_pending_dead_letter_is_reported_as_waiting() -> None:
     group.ledgers[UUID, 0] = steps.ledger
     writer = SimpleNamespace(failure=lambda *_: None)
     log = SimpleNamespace(now_ms=lambda: 0, disk_space_error=lambda: None)
-    context = SimpleNamespace(dead_letter_writer=writer, topics=dict, ends_for=lambda _: None, log=log)
+    context = SimpleNamespace(
+        dead_letter_writer=writer, topics=dict, ends_for=lambda _: None, log=log
+    )
     found = group_health("g", group, cast("CoordinatorContext", context), [])
     assert found.state == "waiting"
     assert "being copied to the dead-letter topic" in found.why
@@ -83,10 +85,10 @@ def test_shortened_log_is_reported_until_the_group_is_reset() -> None:
     bench.advance(1_000)
     user.heartbeat()  # the first check asks the leader, and the next one reports the result
     bench.advance(1_000)
-    told = user.heartbeat()
-    assert told.health == described(bench).health == "stuck"
-    assert "orders-0 ends at offset 3, below the committed offset 10" in told.why
-    assert f"ringlog group reset {GROUP} orders --offset 0=3 --force" in told.hint
+    response = user.heartbeat()
+    assert response.health == described(bench).health == "stuck"
+    assert "orders-0 ends at offset 3, below the committed offset 10" in response.why
+    assert f"ringlog group reset {GROUP} orders --offset 0=3 --force" in response.hint
     ((topic_uuid, _),) = user.held
     reset = ga.ResetGroupRequest(GROUP, TOPIC, topic_uuid, [ga.ResetPartition(0, 0)], force=True)
     bench.request(ApiKey.RESET_GROUP, reset, Done)

@@ -275,20 +275,20 @@ def test_partitions_added_later_are_read_from_the_start(mode: str) -> None:
     user.begin()
     user.heartbeat(epoch=g.LEAVING)
 
-    def next_member_is_told() -> list[bool]:
+    def next_member_from_start() -> list[bool]:
         user.bench.advance(100)
         user.join()
-        told = [grant.from_start for grant in user.held.values()]
+        reported = [grant.from_start for grant in user.held.values()]
         user.heartbeat(epoch=g.LEAVING)
-        return told
+        return reported
 
     bench.request(m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(TOPIC, 3, 10_000), m.Done)
-    assert next_member_is_told() == [False, False, True]
+    assert next_member_from_start() == [False, False, True]
     bench.delete(TOPIC)
     bench.advance(EXPIRY_INTERVAL_MS)
     user.bench = restart_after_crash(bench, client)
     user.bench.create(TOPIC, 2)
-    assert next_member_is_told() == [True, True]
+    assert next_member_from_start() == [True, True]
 
 
 @pytest.mark.parametrize(
@@ -337,12 +337,12 @@ def test_group_is_waiting_if_some_members_hang_and_stuck_if_all_do() -> None:
     users = [ScriptedMember(bench, "a"), ScriptedMember(bench, "b")]
     for user in users:
         user.join()
-    told = []
+    reported = []
     for user in users:
         user.heartbeat(hanging=g.Hanging("no end", "look at it", []))
         found = described(bench)
-        told.append((found.health, found.why, found.hint))
-    assert told == [
+        reported.append((found.health, found.why, found.hint))
+    assert reported == [
         ("waiting", "member client a: no end", "look at it"),
         ("stuck", "member client a (and 1 more): no end", "look at it"),
     ]

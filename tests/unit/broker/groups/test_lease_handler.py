@@ -151,8 +151,8 @@ def test_retention_gap_is_reported_once(*, waits: bool) -> None:
     bench.advance(6_000)
     replies = [waiting or user.acquire(wait_ms=20_000), user.acquire()]
     bench.settle()
-    told = [reply.result(g.AcquireResponse).gaps for reply in replies]
-    assert told == [(g.Gap(TOPIC, 0, 0, 1), g.Gap(TOPIC, 0, 3, 5)), ()]
+    reported = [reply.result(g.AcquireResponse).gaps for reply in replies]
+    assert reported == [(g.Gap(TOPIC, 0, 0, 1), g.Gap(TOPIC, 0, 3, 5)), ()]
 
 
 def pool(bench: Bench, size: int) -> list[ScriptedMember]:

@@ -21,7 +21,7 @@ class World:
     """A scheduler over partitions that are modelled only as record counts."""
 
     def __init__(self, *fresh: int) -> None:
-        self.rota = LeaseScheduler()
+        self.scheduler = LeaseScheduler()
         self.fresh = list(fresh)
         self.due = [0] * len(fresh)
         self.now_ms = 0
@@ -43,7 +43,7 @@ class World:
         waiting = {(b"", at): both for at, both in counts if any(both) and at not in paused}
         without = tuple((b"", at) for at in paused)
         request = g.AcquireRequest("g", member, 1, most, 0, None, without, handlers)
-        self.rota.schedule(request, waiting, most, self.now_ms, give)
+        self.scheduler.schedule(request, waiting, most, self.now_ms, give)
         return +got
 
 

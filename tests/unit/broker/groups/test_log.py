@@ -259,10 +259,12 @@ def test_leaders_and_followers_keep_disk_space_reserved_for_deletions(
     space.reserve_bytes, end = 4_000, context.log.end
     space.measured(free_bytes, space.begin_measurement(0))
     assert context.partition.group._raft._replica.has_space() == (free_bytes >= 250)
-    has_room = free_bytes >= 1_000
-    with nullcontext() if has_room else pytest.raises(DiskFull, match="consumer groups may not use"):
+    has_space = free_bytes >= 1_000
+    with (
+        nullcontext() if has_space else pytest.raises(DiskFull, match="consumer groups may not use")
+    ):
         context.put("g", "a")
-    assert (context.log.end > end) == has_room
+    assert (context.log.end > end) == has_space
 
 
 # -- snapshots -----------------------------------------------------------------------------

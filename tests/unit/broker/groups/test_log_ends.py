@@ -177,7 +177,7 @@ def test_partition_without_listeners_is_forgotten() -> None:
 
 def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
     world = World()
-    told: list[LatestEnds] = []
+    results: list[LatestEnds] = []
     key = (UUID, 1)
     for answer in (
         Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(9, -1)])),
@@ -186,12 +186,12 @@ def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
         ),
         Response(error=NoBrokerReachable("away"), sent=False),
     ):
-        world.book.fetch_latest({key: "t"}, told.append)
+        world.book.fetch_latest({key: "t"}, results.append)
         route, body, on_done = world.questions.pop()
         assert route == AtLeader("t", 1)
         assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
         on_done(answer)
-    assert told == [
+    assert results == [
         {key: LatestEnd(9, -1)},
         {key: ErrorInfo(11, "no")},
         {key: ErrorInfo(0, "away")},
@@ -203,10 +203,10 @@ def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
 def test_request_level_damage_error_applies_only_to_the_routing_partition() -> None:
     world, damage = World(), PartitionDamaged("t-0 is damaged")
     world.leaders = [1, 1]
-    told: list[LatestEnds] = []
-    world.book.fetch_latest({(UUID, 0): "t", (UUID, 1): "t"}, told.append)
+    results: list[LatestEnds] = []
+    world.book.fetch_latest({(UUID, 0): "t", (UUID, 1): "t"}, results.append)
     world.questions.pop()[2](Response(error=damage))
-    assert told == [{(UUID, 0): damage.info(), (UUID, 1): ErrorInfo(0, damage.cause)}]
+    assert results == [{(UUID, 0): damage.info(), (UUID, 1): ErrorInfo(0, damage.cause)}]
 
 
 def test_shortened_log_is_reported_only_after_confirmation() -> None:
@@ -232,17 +232,17 @@ def test_shortened_log_is_reported_only_after_confirmation() -> None:
 def test_fetch_latest_sends_one_request_per_leader_and_combines_the_results() -> None:
     world = World()
     world.leaders = [1, 2, 1, AWAY, AWAY]
-    told: list[LatestEnds] = []
-    world.book.fetch_latest({(UUID, number): "t" for number in range(5)}, told.append)
+    results: list[LatestEnds] = []
+    world.book.fetch_latest({(UUID, number): "t" for number in range(5)}, results.append)
     asked = []
     for _, body, on_done in world.questions:
-        assert told == []
+        assert results == []
         assert isinstance(body, m.ListOffsetsRequest)
         numbers = [row.partition for row in body.partitions]
         asked.append(numbers)
         on_done(Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(n, -1) for n in numbers])))
     assert asked == [[0, 2], [1], [3], [4]]
-    assert told == [{(UUID, number): LatestEnd(number, -1) for number in range(5)}]
+    assert results == [{(UUID, number): LatestEnd(number, -1) for number in range(5)}]
 
 
 def test_new_leader_is_polled_immediately_even_if_the_old_one_hangs() -> None:
@@ -280,18 +280,18 @@ def test_only_a_later_epoch_can_lower_the_offsets() -> None:
     world, key, starts = World(), (UUID, 0), ((1, 0), (3, 5))
     world.watch(0)
 
-    def tell(found: PartitionEnds) -> tuple[Ends | None, int | None]:
+    def report(found: PartitionEnds) -> tuple[Ends | None, int | None]:
         world.advance(PAUSE_MS)
         world.answer(found)
         return world.book.known(key), world.book.epoch(key)
 
-    assert tell(PartitionEnds(0, 2, 9, None, 1, starts[:1])) == (Ends(2, 9), 1)
-    assert tell(PartitionEnds(0, 0, 7, None, 3, starts)) == (Ends(0, 7), 3)
+    assert report(PartitionEnds(0, 2, 9, None, 1, starts[:1])) == (Ends(2, 9), 1)
+    assert report(PartitionEnds(0, 0, 7, None, 3, starts)) == (Ends(0, 7), 3)
     assert world.book.has_lost(key, ((1, 9),))
-    assert tell(PartitionEnds(0, 0, 4, None, 1, starts[:1])) == (Ends(0, 7), 3)
+    assert report(PartitionEnds(0, 0, 4, None, 1, starts[:1])) == (Ends(0, 7), 3)
     assert world.book.end_of(key, 1) == 5
     assert not world.book.has_lost(key, ((1, 9),)), "the older leader may be the only one"
-    assert tell(PartitionEnds(0, 0, 8)) == (Ends(0, 8), -1), "an older version leads"
+    assert report(PartitionEnds(0, 0, 8)) == (Ends(0, 8), -1), "an older version leads"
     assert world.book.end_of(key, 1) is None
 
 

@@ -78,14 +78,14 @@ def commit(
     """Commit offsets, and return each partition's resulting offset or error type."""
     reply = send_commit(user, offsets, only_first=only_first)
     user.bench.settle()
-    told: list[object] = []
+    results: list[object] = []
     for row in reply.result(g.CommitOffsetsResponse).results:
         if row.error is not None:
-            told.append(type(error_from(row.error)))
+            results.append(type(error_from(row.error)))
         else:
             assert row.ledger is not None
-            told.append(row.ledger.committed)
-    return told
+            results.append(row.ledger.committed)
+    return results
 
 
 def fail_requests(*kinds: type[m.Message]) -> Callable[[m.Message], RinglogError | None]:

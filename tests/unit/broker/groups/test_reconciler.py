@@ -52,7 +52,7 @@ class Group:
         self.apply(self.reconciler.reconcile())
         self.reconciler.note_heartbeat(member_id, epoch, keys)
 
-    def told(self, member_id: str) -> list[PartitionKey]:
+    def granted(self, member_id: str) -> list[PartitionKey]:
         grants = self.reconciler.assignment(member_id)
         assert grants is not None
         return [(grant.topic_uuid, grant.partition) for grant in grants]
@@ -82,9 +82,9 @@ def test_first_target_is_immediate_and_the_next_is_delayed() -> None:
     assert group.reconciler.next_deadline_ms() == made_ms + RETARGET_MS
     group.join("b")
     group.reconciler.on_deadline(group.topics, group.settings, made_ms + RETARGET_MS - 1)
-    assert group.told("a") == orders(0, 1, 2, 3)
+    assert group.granted("a") == orders(0, 1, 2, 3)
     group.reconciler.on_deadline(group.topics, group.settings, made_ms + RETARGET_MS)
-    assert group.told("a") == orders(0, 1)
+    assert group.granted("a") == orders(0, 1)
 
 
 def test_grants_to_a_member_are_one_command_with_its_next_epoch() -> None:
@@ -100,15 +100,15 @@ def test_partition_moves_only_after_it_is_released() -> None:
     group = Group("a")
     group.join("b")
     group.change()
-    assert group.told("a") == orders(0, 1)
-    assert group.told("b") == []
+    assert group.granted("a") == orders(0, 1)
+    assert group.granted("b") == []
     assert group.reconciler.state == "reconciling"
     group.holds("a", *orders(0, 1, 2, 3))
-    assert group.told("b") == []
+    assert group.granted("b") == []
     group.holds("a", *orders(0, 1, 2))
-    assert group.told("b") == orders(3)
+    assert group.granted("b") == orders(3)
     group.holds("a", *orders(0, 1))
-    assert group.told("b") == orders(2, 3)
+    assert group.granted("b") == orders(2, 3)
     assert group.reconciler.state == "stable"
 
 
@@ -127,9 +127,9 @@ def test_departed_member_is_replaced_at_the_next_target() -> None:
     group = Group("a", "b")
     group.apply(group.membership.leave("b", SESSION_ENDED))
     group.apply(group.reconciler.reconcile())
-    assert group.told("a") == orders(0, 2)
+    assert group.granted("a") == orders(0, 2)
     group.change()
-    assert group.told("a") == orders(0, 1, 2, 3)
+    assert group.granted("a") == orders(0, 1, 2, 3)
 
 
 def test_nothing_is_granted_after_unsubscribing() -> None:
@@ -138,9 +138,9 @@ def test_nothing_is_granted_after_unsubscribing() -> None:
     group.change()
     group.apply(group.membership.subscribe("b", ["users"]))
     group.holds("a", *orders(0, 1))
-    assert group.told("b") == []
+    assert group.granted("b") == []
     group.change()
-    assert group.told("a") == orders(0, 1, 2, 3)
+    assert group.granted("a") == orders(0, 1, 2, 3)
 
 
 def test_revocation_stands_when_the_intended_owner_dies() -> None:
@@ -148,13 +148,13 @@ def test_revocation_stands_when_the_intended_owner_dies() -> None:
     group.settings = Settings(assignor="roundrobin")
     group.join("b")
     group.change()
-    assert group.told("a") == orders(0, 2)
+    assert group.granted("a") == orders(0, 2)
     group.settings = Settings()
     group.apply(group.membership.leave("b", SESSION_ENDED))
     group.join("c")
     group.join("d")
     group.change()
-    assert group.told("a") == orders(0, 2)
+    assert group.granted("a") == orders(0, 2)
 
 
 def test_deleted_topic_is_released_immediately_and_a_recreated_one_is_granted() -> None:
@@ -163,14 +163,14 @@ def test_deleted_topic_is_released_immediately_and_a_recreated_one_is_granted() 
     group.now_ms += RETARGET_MS
     group.reconciler.note_change(group.now_ms)
     group.reconciler.on_deadline(group.topics, group.settings, group.now_ms)
-    assert group.told("a") == []
+    assert group.granted("a") == []
     commands = group.reconciler.reconcile()
     assert commands == [
         PartitionsReleased("a", by_topic(orders(0, 1, 2, 3))),
         PartitionsGranted("a", 3, by_topic([(NEW, 0), (NEW, 1)])),
     ]
     group.apply(commands)
-    assert group.told("a") == [(NEW, 0), (NEW, 1)]
+    assert group.granted("a") == [(NEW, 0), (NEW, 1)]
     assert group.reconciler.reconcile() == []
     assert group.reconciler.next_deadline_ms() is None
 
@@ -180,14 +180,14 @@ def test_member_is_overdue_after_the_revocation_timeout() -> None:
     group = Group("a", settings=settings)
     group.join("b")
     group.change()
-    told_ms = group.now_ms
+    revoked_ms = group.now_ms
     group.change(1_000)
-    assert group.reconciler.next_deadline_ms() == told_ms + 6_000
-    assert group.reconciler.overdue(told_ms + 5_999) == []
-    assert group.reconciler.overdue(told_ms + 6_000) == ["a"]
+    assert group.reconciler.next_deadline_ms() == revoked_ms + 6_000
+    assert group.reconciler.overdue(revoked_ms + 5_999) == []
+    assert group.reconciler.overdue(revoked_ms + 6_000) == ["a"]
     group.holds("a", *orders(0, 1))
-    assert group.reconciler.overdue(told_ms + 6_000) == []
-    group.reconciler.on_deadline(group.topics, settings, told_ms + 6_000)
+    assert group.reconciler.overdue(revoked_ms + 6_000) == []
+    group.reconciler.on_deadline(group.topics, settings, revoked_ms + 6_000)
     assert group.reconciler.next_deadline_ms() is None
 
 
@@ -201,7 +201,7 @@ def test_later_revocation_has_its_own_deadline() -> None:
     group.join("c")
     group.join("d")
     group.change(4_000)
-    assert len(group.told("a")) == 1
+    assert len(group.granted("a")) == 1
     assert group.reconciler.overdue(first_ms + 6_000) == []
     assert group.reconciler.overdue(first_ms + 10_000) == ["a", "b"]
 
@@ -272,8 +272,8 @@ def test_shared_mode_assigns_all_subscribed_partitions_without_ownership() -> No
     group.topics["users"] = TopicShape(USERS, 1)
     group.join("c", "orders", "users")
     group.change()
-    assert group.told("a") == group.told("b") == orders(0, 1, 2, 3)
-    assert group.told("c") == [*orders(0, 1, 2, 3), (USERS, 0)]
+    assert group.granted("a") == group.granted("b") == orders(0, 1, 2, 3)
+    assert group.granted("c") == [*orders(0, 1, 2, 3), (USERS, 0)]
     assert group.membership.owners == {}
     assert group.reconciler.state == "stable"
     group.reconciler.take_changed()
@@ -301,44 +301,44 @@ def test_configured_assignor_is_used() -> None:
     group.settings = Settings(assignor="roundrobin")
     group.join("b")
     group.change()
-    assert group.told("a") == orders(0, 2)
+    assert group.granted("a") == orders(0, 2)
 
 
 def test_new_coordinator_starts_from_current_ownership() -> None:
     group = Group("a", "b")
-    before = group.told("a")
+    before = group.granted("a")
     group.reconciler = Reconciler(group.membership)
     group.change()
-    assert group.told("a") == before
+    assert group.granted("a") == before
     assert group.reconciler.has_unsent_assignment("a")
 
 
 def test_hung_member_keeps_only_the_partitions_it_is_processing() -> None:
     group = Group("a", "b")
-    group.holds("a", *group.told("a"))
-    group.holds("b", *group.told("b"))
-    mine = group.told("a")
+    group.holds("a", *group.granted("a"))
+    group.holds("b", *group.granted("b"))
+    mine = group.granted("a")
     busy_with = PartitionSet("orders", ORDERS, [mine[1][1]])
     says = Hanging("it waits", "look", [busy_with])
     assert group.reconciler.note_hanging("a", says)
     assert not group.reconciler.note_hanging("a", says)
     group.change()
-    assert group.told("a") == [mine[1]]
+    assert group.granted("a") == [mine[1]]
     group.holds("a", mine[1])
-    assert sorted([*group.told("a"), *group.told("b")]) == orders(0, 1, 2, 3)
+    assert sorted([*group.granted("a"), *group.granted("b")]) == orders(0, 1, 2, 3)
     assert group.reconciler.note_hanging("a", None)
     group.change()
-    group.holds("b", *group.told("b"))
-    assert len(group.told("a")) == 2
+    group.holds("b", *group.granted("b"))
+    assert len(group.granted("a")) == 2
 
 
 def test_nothing_moves_when_all_members_hang() -> None:
     group = Group("a", "b")
-    before = group.told("a"), group.told("b")
+    before = group.granted("a"), group.granted("b")
     for member_id in "ab":
         assert group.reconciler.note_hanging(member_id, Hanging("it waits", "look", []))
     group.change()
-    assert (group.told("a"), group.told("b")) == before
+    assert (group.granted("a"), group.granted("b")) == before
 
 
 def test_large_group_waits_longer_between_targets() -> None:

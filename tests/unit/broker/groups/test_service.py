@@ -27,11 +27,11 @@ def test_added_partitions_trigger_a_rebalance() -> None:
 def test_added_partitions_trigger_a_rebalance_even_if_the_metadata_was_read_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told = GroupService.on_cluster_change
+    original = GroupService.on_cluster_change
 
-    def asked_before(office: GroupService) -> None:
-        office.topics()
-        told(office)
+    def asked_before(service: GroupService) -> None:
+        service.topics()
+        original(service)
 
     monkeypatch.setattr(GroupService, "on_cluster_change", asked_before)
     test_added_partitions_trigger_a_rebalance()

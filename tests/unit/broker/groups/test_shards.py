@@ -150,12 +150,12 @@ def fake_coordinators(host: CoordinatorShards[FakeGroupState]) -> Mapping[int, F
 def test_stop_fails_waiting_and_later_requests() -> None:
     bench = Bench()
     host = install_fake_coordinators(bench)
-    parked = send_heartbeat(prepared(bench), GROUP, "m", wait_ms=1000)
+    pending = send_heartbeat(prepared(bench), GROUP, "m", wait_ms=1000)
     clerk = fake_coordinators(host)[NUMBER]
     bench.settle()
-    assert not parked.done
+    assert not pending.done
     host.stop(BrokerStopping("the end"))
-    for reply in (parked, send_heartbeat(bench, GROUP, "n")):
+    for reply in (pending, send_heartbeat(bench, GROUP, "n")):
         with pytest.raises(BrokerStopping):
             reply.result(g.GroupHeartbeatResponse)
     host.stop(BrokerStopping("again"))
@@ -185,11 +185,11 @@ def test_new_term_gets_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_closed_partition_loses_its_coordinator() -> None:
     bench = Bench()
     host = install_fake_coordinators(bench)
-    parked = send_heartbeat(prepared(bench), GROUP, "m", wait_ms=1000)
+    pending = send_heartbeat(prepared(bench), GROUP, "m", wait_ms=1000)
     clerk = fake_coordinators(host)[NUMBER]
     partition = bench.partition(GROUPS_TOPIC, NUMBER)
     bench.core.partitions.damage(partition, PartitionDamaged("planted"))
-    assert isinstance(parked.error, PartitionDamaged)
+    assert isinstance(pending.error, PartitionDamaged)
     assert len(clerk.dropped) == 1
     assert NUMBER not in host.coordinators()
     with pytest.raises(PartitionDamaged):
@@ -283,7 +283,9 @@ def test_coordinator_rejects_changes_when_followers_are_nearly_out_of_space(
     leave_free(20 << 20)
     cluster.ask("in the reserve", leader)
     leave_free(10 << 20)
-    with pytest.raises(DiskFull, match="lacks a majority with free space: no disk space on brokers"):
+    with pytest.raises(
+        DiskFull, match="lacks a majority with free space: no disk space on brokers"
+    ):
         cluster.ask("refused", leader)
     leave_free(20 << 20)
     cluster.ask("again", leader)
@@ -315,14 +317,14 @@ def test_isolated_leader_is_dropped_and_its_uncommitted_state_discarded() -> Non
     first = cluster.leader()
     cluster.ask("a", first)
     clerk = fake_coordinators(cluster.hosts[first])[NUMBER]
-    parked = cluster.knock("p", first, wait_ms=1000)
+    pending = cluster.knock("p", first, wait_ms=1000)
     for other in set(cluster.brokers) - {first}:
         cluster.cut_link(first, other)
     lost = cluster.knock("lost", first)  # appended and applied, but never committed
     cluster.advance(6000)
     assert names(clerk.state.groups[GROUP]) == ["a", "lost"]
     assert len(clerk.dropped) == 1
-    assert isinstance(parked.error, NotLeader | LeaderNotAvailable)
+    assert isinstance(pending.error, NotLeader | LeaderNotAvailable)
     assert lost.error is not None
     assert lost.error.retriable
     second = cluster.leader()
@@ -341,13 +343,13 @@ def test_leadership_transfer_moves_the_coordinator_and_fails_waiting_requests() 
     cluster = FakeCoordinatorCluster()
     first = cluster.leader()
     cluster.ask("a", first)
-    parked = cluster.knock("p", first, wait_ms=1000)
+    pending = cluster.knock("p", first, wait_ms=1000)
     other = next(number for number in cluster.brokers if number != first)
     partition = cluster.brokers[first].partition(GROUPS_TOPIC, NUMBER)
     partition.transfer(cluster.directory_id(other))
     cluster.advance(2000)
     assert cluster.leader() == other
-    assert isinstance(parked.error, NotLeader | LeaderNotAvailable)
+    assert isinstance(pending.error, NotLeader | LeaderNotAvailable)
     assert members(cluster.hosts[other]) == ["a"]
 
 

@@ -70,11 +70,11 @@ def test_commands_lost_on_all_replicas_give_a_working_recovery_hint() -> None:
         bench.disk.damage(path, at, b"\xff\xff")
     other = hand_over(cluster)
     cluster.advance(8_000)
-    with pytest.raises(PartitionDamaged, match="are lost") as told:
+    with pytest.raises(PartitionDamaged, match="are lost") as raised:
         cluster.ask("new", other)
     (failure,) = status(cluster, other).troubles
     ((_, damage),) = cluster.brokers[other].core.partitions.damaged()
-    for text in (told.value.hint, failure.trouble, damage.hint):
+    for text in (raised.value.hint, failure.trouble, damage.hint):
         assert "--repair --replicated" in text
         assert not any(refused in text for refused in ("group reset", "delete-records", "seek"))
     repair_all(cluster)

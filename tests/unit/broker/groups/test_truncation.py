@@ -52,7 +52,7 @@ class TruncationScenario:
     """A log with 20 records in epoch 1, only 10 of them flushed, and a member reading it."""
 
     def __init__(self, mode: str = "ordered", *, policy: str = "os") -> None:
-        self.bench, self.courier, self.uuid = group_broker(1)
+        self.bench, self.client, self.uuid = group_broker(1)
         fill(self.bench, 10)
         self.bench.alter(TOPIC, **{"flush.policy": policy})
         fill(self.bench, 10)
@@ -62,8 +62,8 @@ class TruncationScenario:
 
     def power_cut(self, new: int = 25, client: LoopbackClient | None = None) -> None:
         """Simulate a power failure, restart the broker and produce new records."""
-        self.courier = client or LoopbackClient()
-        self.bench = self.user.bench = restart_after_crash(self.bench, self.courier)
+        self.client = client or LoopbackClient()
+        self.bench = self.user.bench = restart_after_crash(self.bench, self.client)
         fill(self.bench, new)
         self.bench.advance(100)
 
@@ -304,7 +304,7 @@ def test_end_offset_from_an_old_leader_does_not_lower_the_ledger_epoch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lives, client = TruncationScenario(policy="majority"), client_failing(WatchEndsRequest)
-    ask_anew = LogEndTracker.fetch_latest
+    fetch_latest = LogEndTracker.fetch_latest
 
     def of_the_first_life(
         catalog: LogEndTracker,
@@ -312,7 +312,7 @@ def test_end_offset_from_an_old_leader_does_not_lower_the_ledger_epoch(
         then: Callable[[LatestEnds], None],
         **_: bool,
     ) -> None:
-        ask_anew(
+        fetch_latest(
             catalog, asked, lambda _: late.append(lambda: then({(lives.uuid, 0): LatestEnd(20, 1)}))
         )
 
@@ -332,7 +332,7 @@ def test_end_offset_from_an_old_leader_does_not_lower_the_ledger_epoch(
 def scenario_with_dead_letters() -> TruncationScenario:
     """Set up an empty group that has yet to dead-letter records 8 to 11."""
     lives = TruncationScenario()
-    client_failing(m.FetchRequest, lives.courier)
+    client_failing(m.FetchRequest, lives.client)
     lives.user.settle(lives.uuid, [0, 8], [nack(at, 1, kind=g.REJECT) for at in range(8, 12)])
     lives.leave()
     return lives
@@ -373,7 +373,7 @@ def test_in_progress_copy_of_a_lost_record_does_not_finish_a_new_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lives = TruncationScenario()
-    late = hold_back(monkeypatch, lives.courier, m.ProduceRequest)
+    late = hold_back(monkeypatch, lives.client, m.ProduceRequest)
     lives.user.settle(lives.uuid, [0, 12], [nack(12, 1, kind=g.REJECT)])
     lives.bench.advance(100)
     # The coordinator survives, as in a cluster, and learns of a leader with only 10 records.

@@ -112,6 +112,6 @@ def test_lost_ranges_are_in_every_response_but_do_not_end_the_wait() -> None:
     reply = watch(bench, ("t", 0, len(VALUES)))
     assert not reply.done
     brokers.advance(5_000)
-    for told in (reply, watch(bench, ("t", -1, -1))):
-        ((lost,),) = [row.lost for row in told.result(WatchEndsResponse).changed]
+    for answered in (reply, watch(bench, ("t", -1, -1))):
+        ((lost,),) = [row.lost for row in answered.result(WatchEndsResponse).changed]
         assert (lost.start, lost.end, "are lost" in lost.error.cause) == (0, 1, True)

@@ -18,10 +18,10 @@ from tests.unit.broker.cluster_bench import ClusterBench
 
 class FakeGossip:
     def __init__(self) -> None:
-        self.told: list[tuple[int, list[str]]] = []
+        self.requests: list[tuple[int, list[str]]] = []
 
-    def wish(self, broker_id: int, names: Sequence[str]) -> bool:
-        self.told.append((broker_id, list(names)))
+    def request_topics(self, broker_id: int, names: Sequence[str]) -> bool:
+        self.requests.append((broker_id, list(names)))
         return True
 
 
@@ -30,13 +30,13 @@ class World:
 
     def __init__(self, broker: int, *, allowed: bool = True) -> None:
         self.cluster = ClusterBench(2)
-        self.wishes = FakeGossip()
+        self.gossip = FakeGossip()
         self.created: list[str] = []
         self.failed: list[tuple[str, Exception]] = []
         self.refusal: Exception | None = None
         bench = self.cluster.brokers[broker]
         self.auto = AutoCreate(
-            bench, bench.core.cluster.routing, self.wishes, self._create, allowed=allowed
+            bench, bench.core.cluster.routing, self.gossip, self._create, allowed=allowed
         )
 
     def _create(self, name: str, ended: OnComplete, now_ms: int) -> None:
@@ -53,14 +53,14 @@ def test_controller_creates_topics_itself() -> None:
     world = World(1)
     world.ask("a", "b")
     assert world.created == ["a", "b"]
-    assert world.wishes.told == []
+    assert world.gossip.requests == []
 
 
 def test_other_broker_forwards_to_the_controller() -> None:
     world = World(2)
     world.ask("a", "b")
     assert world.created == []
-    assert world.wishes.told == [(1, ["a", "b"])]
+    assert world.gossip.requests == [(1, ["a", "b"])]
 
 
 def test_each_topic_fails_while_the_registry_is_down() -> None:

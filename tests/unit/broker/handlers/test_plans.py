@@ -96,10 +96,10 @@ def test_plan_overtaken_by_another_is_stale_and_shows_no_progress() -> None:
     assert plans_bench.cancel(cluster, ids[1]) == "cancelled"
 
 
-def report_free_space(cluster: Replicated, broker: int, room_bytes: int) -> None:
+def report_free_space(cluster: Replicated, broker: int, free_bytes: int) -> None:
     """Tell all brokers that one of them has this much space above its reserve."""
     bench = cluster.bench(broker)
-    bench.core._space.reserve_bytes = bench.disk.directory().free_bytes() - room_bytes
+    bench.core._space.reserve_bytes = bench.disk.directory().free_bytes() - free_bytes
     cluster.advance(2_000)
 
 

@@ -65,12 +65,12 @@ class World:
     """Broker 1's handler with a fake clock."""
 
     def __init__(self) -> None:
-        self.shell = Bench()
+        self.runtime = Bench()
         self.led = Led()
         self.full: dict[int, ErrorInfo] = {}
         self.rows: dict[int, ReplicaState] = {}
         self._handler = TransferLeaderHandler(
-            self.shell,
+            self.runtime,
             1,
             self.led.find,
             topics=lambda: {"t": TOPIC},
@@ -86,7 +86,7 @@ class World:
         return reply
 
     def pass_time(self, ms: int) -> None:
-        self.shell.advance(ms)
+        self.runtime.advance(ms)
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ def gone(world: World, elsewhere: BrokerError) -> None:
 
 
 @pytest.mark.parametrize(
-    ("broker_id", "error", "before", "told"),
+    ("broker_id", "error", "before", "expected"),
     [
         (4, None, None, InvalidRequest("broker 4 holds no replica of partition t-0")),
         (3, None, None, InvalidRequest(f"{CANNOT.format(3)}it is down")),
@@ -186,13 +186,13 @@ def test_rejections_are_immediate_and_start_no_transfer(
     broker_id: int,
     error: BrokerError,
     before: Callable[[World, BrokerError], None] | None,
-    told: BrokerError,
+    expected: BrokerError,
 ) -> None:
     if before is not None:
         before(world, error)
-    with pytest.raises(type(told)) as caught:
+    with pytest.raises(type(expected)) as caught:
         world.ask(broker_id)
-    assert caught.value.cause == told.cause
+    assert caught.value.cause == expected.cause
     assert world.led.asked == []
 
 

@@ -81,7 +81,7 @@ def test_connection_over_the_limit_is_closed_until_a_slot_is_free(
 
 
 @pytest.mark.parametrize(
-    ("end", "counts", "told"),
+    ("end", "counts", "logged"),
     [
         (lambda of, number: of.refuse_for_backlog(number, 0), (1, 0, 0), "max_request_bytes"),
         (lambda of, number: of.close_unidentified(number, 0), (0, 1, 0), "for other brokers"),
@@ -93,7 +93,7 @@ def test_each_close_reason_closes_one_connection_and_is_counted_and_logged(
     caplog: pytest.LogCaptureFixture,
     end: Callable[[Connections, int], None],
     counts: tuple[int, int, int],
-    told: str,
+    logged: str,
 ) -> None:
     one, other = listener.accept(), listener.accept()
     end(listener.connections, one.fileno())
@@ -102,11 +102,11 @@ def test_each_close_reason_closes_one_connection_and_is_counted_and_logged(
         False,
         counts,
     )
-    assert told in caplog.text
+    assert logged in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("size", "told"),
+    ("size", "logged"),
     [
         (0, "it sent nothing"),
         (HANDSHAKE_BYTES, "did not finish the handshake"),
@@ -114,12 +114,12 @@ def test_each_close_reason_closes_one_connection_and_is_counted_and_logged(
     ],
 )
 def test_log_describes_what_an_unidentified_connection_sent(
-    listener: Listener, caplog: pytest.LogCaptureFixture, size: int, told: str
+    listener: Listener, caplog: pytest.LogCaptureFixture, size: int, logged: str
 ) -> None:
     number = listener.accept(bytes(size)).fileno()
     assert listener.connections.received_bytes(number) == size
     listener.connections.close_unidentified(number, 0)
-    assert told in caplog.text
+    assert logged in caplog.text
 
 
 def test_silent_connection_is_closed_at_the_timeout(

@@ -36,7 +36,7 @@ class Network:
         self.sent: list[tuple[bytes, list[bytes]]] = []
         self.blocked: set[bytes] = set()
         self.gone: set[bytes] = set()
-        self.room: int | None = None
+        self.capacity: int | None = None
         """The number of further responses that the network accepts, if it is limited."""
         self.tracked = False
         self.transits: list[FakeTransit] = []
@@ -44,10 +44,10 @@ class Network:
     def transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
         if peer in self.gone:
             raise PeerGone
-        if peer in self.blocked or self.room == 0:
+        if peer in self.blocked or self.capacity == 0:
             raise PeerBlocked
-        if self.room is not None:
-            self.room -= 1
+        if self.capacity is not None:
+            self.capacity -= 1
         self.sent.append((peer, [bytes(frame) for frame in frames]))
         if not self.tracked:
             return None
@@ -166,11 +166,11 @@ def test_stalled_client_is_only_retried_by_sweeps() -> None:
     sessions.send(A, [b"3"])
     assert not sessions.should_retry
     network.blocked.clear()
-    network.room = 1
+    network.capacity = 1
     sessions.retry()
     assert not network.sent
     sessions.sweep()
-    network.room = None
+    network.capacity = None
     sessions.retry()
     assert [frames[0] for _, frames in network.sent] == [b"0", b"1", b"2", b"3"]
 

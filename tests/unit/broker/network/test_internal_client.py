@@ -26,18 +26,18 @@ class Reactor:
         self.calls.append(call)
 
     @property
-    def as_shell(self) -> Runtime:
+    def as_runtime(self) -> Runtime:
         return cast("Runtime", self)
 
 
 def test_null_client_fails_requests_asynchronously() -> None:
     reactor, answers = Reactor(), list[Response]()
-    courier = NullInternalClient(reactor.as_shell)
-    courier.request(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
+    client = NullInternalClient(reactor.as_runtime)
+    client.request(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
     assert answers == []
     reactor.calls.pop()()
     assert isinstance(answers[0].error, NoBrokerReachable)
-    courier.close()
+    client.close()
 
 
 def test_closed_client_fails_requests_and_starts_nothing() -> None:
@@ -48,10 +48,10 @@ def test_closed_client_fails_requests_and_starts_nothing() -> None:
         asked.append("bootstrap")
         return ["127.0.0.1:1"]
 
-    courier = NetworkInternalClient(reactor.as_shell, bootstrap)
+    client = NetworkInternalClient(reactor.as_runtime, bootstrap)
     assert asked == []
-    courier.close()
-    courier.request(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
+    client.close()
+    client.request(ANY_BROKER, MetadataRequest(), timeout_ms=10, on_done=answers.append)
     assert answers == []
     reactor.calls.pop()()
     assert isinstance(answers[0].error, ClientClosed)

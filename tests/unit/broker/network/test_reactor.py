@@ -171,11 +171,11 @@ def test_callback_exception_ends_the_loop_unless_on_broken_handles_it(loop: Loop
     loop.reactor.call_at(0, loop.reactor.end)
     with pytest.raises(KeyError):
         loop.reactor.run()
-    told: list[Exception] = []
-    loop.reactor.on_broken = told.append
+    reported: list[Exception] = []
+    loop.reactor.on_broken = reported.append
     loop.reactor.post(bug)
     loop.reactor.run()
-    assert told == [bug.side_effect]
+    assert reported == [bug.side_effect]
 
 
 def test_port_in_use_error_has_a_hint(loop: Loop) -> None:
@@ -193,5 +193,5 @@ def test_unread_monitor_events_do_not_block_zeromq(loop: Loop) -> None:
             with socket.create_connection(address, TIMEOUT_S) as stranger:
                 assert stranger.recv(1), "ZeroMQ greets"
     finally:
-        told = [kind for kind, _ in monitor_events(loop.reactor._monitor)]
-    assert told.count(zmq.EVENT_ACCEPTED) == 1100
+        reported = [kind for kind, _ in monitor_events(loop.reactor._monitor)]
+    assert reported.count(zmq.EVENT_ACCEPTED) == 1100

@@ -92,10 +92,10 @@ def test_small_frames_count_more_but_only_after_two_samples() -> None:
     world = World(5)
     frame_bytes = 3
     waiting_bytes = (LIMIT // FRAME_BYTES + 1) * frame_bytes
-    for verdict in (False, True):
+    for outcome in (False, True):
         world.took(5, SAMPLE_FRAMES * frame_bytes, SAMPLE_FRAMES)
         world.received = {5: world.read_ahead.taken_bytes + waiting_bytes}
-        assert bool(world.look()) == verdict
+        assert bool(world.look()) == outcome
     world.read_ahead.closed(5)
     assert world.read_ahead.orphaned_bytes > LIMIT
 

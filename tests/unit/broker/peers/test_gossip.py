@@ -232,24 +232,24 @@ def test_no_link_to_self_or_to_brokers_without_an_address() -> None:
 
 def test_single_broker_sees_its_own_states() -> None:
     world = World(0)
-    wished: list[str] = []
-    mesh = Gossip(
+    requested: list[str] = []
+    gossip = Gossip(
         PeerIdentity("cluster", 3, "boot", "directory"),
         links=NoPeers(),
         replicas=RecordingReplicaEvents(),
         shell=world,
         digest_interval_ms=INTERVAL_MS,
         on_change=lambda: None,
-        on_topics_requested=wished.extend,
+        on_topics_requested=requested.extend,
     )
-    mesh.set_peers([BrokerInfo(3, "host:1")])
-    mesh.set_state(row(0))
+    gossip.set_peers([BrokerInfo(3, "host:1")])
+    gossip.set_state(row(0))
     world.advance(3 * INTERVAL_MS)
-    assert mesh.leader_of(topic(1), 0) == Leader(3, 1)
-    assert mesh.request_topics(3, ["orders"])
-    assert wished == []
+    assert gossip.leader_of(topic(1), 0) == Leader(3, 1)
+    assert gossip.request_topics(3, ["orders"])
+    assert requested == []
     world.settle()
-    assert wished == ["orders"]
+    assert requested == ["orders"]
 
 
 # -- Resynchronization -------------------------------------------------------------------

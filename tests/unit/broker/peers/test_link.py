@@ -16,19 +16,19 @@ from tests.unit.no_descriptors import no_descriptors
 class LinkHarness:
     def __init__(self, bench: SocketBench) -> None:
         self.bench = bench
-        self.told: list[str] = []
+        self.reported: list[str] = []
         self.router = bench.external_socket(zmq.ROUTER)
         self.router.rcvhwm = 1
         self.port = self.router.bind_to_random_port("tcp://127.0.0.1")
         self.link = PeerLink(
             bench.reactor, bench.config, "7", send_queue=2,
-            on_up=lambda: self.told.append("up"), on_down=self.told.append,
+            on_up=lambda: self.reported.append("up"), on_down=self.reported.append,
         )  # fmt: skip
         bench.stack.callback(self.link.close)
 
     def next(self) -> str:
-        self.bench.until(lambda: self.told)
-        return self.told.pop(0)
+        self.bench.until(lambda: self.reported)
+        return self.reported.pop(0)
 
     def turn(self, after_ms: int = 0) -> None:
         """Advance the clock and process the DNS lookups that have finished."""
@@ -72,7 +72,7 @@ def test_messages_are_accepted_while_up_and_arrive_intact(dialler: LinkHarness) 
     assert (dealer.heartbeat_ivl, dealer.handshake_ivl, dealer.sndhwm) == (10_000, 30_000, 2)
     dialler.link.close()
     dialler.turn(MAX_BACKOFF_MS)
-    assert (dialler.link.up, dialler.link.send([b"late"]), dialler.told) == (False, False, [])
+    assert (dialler.link.up, dialler.link.send([b"late"]), dialler.reported) == (False, False, [])
 
 
 def test_send_does_not_block_on_a_stalled_peer(dialler: LinkHarness) -> None:
@@ -104,13 +104,13 @@ def test_resolved_addresses_rotate_and_success_resets_the_backoff(dialler: LinkH
     dialler.dials_after(INITIAL_BACKOFF_MS)
 
 
-@pytest.mark.parametrize(("endpoint", "told"), [("unknown:1", "no such name"), ("a:b", "a:b")])
+@pytest.mark.parametrize(("endpoint", "reported"), [("unknown:1", "no such name"), ("a:b", "a:b")])
 def test_unusable_endpoint_is_reported_asynchronously(
-    dialler: LinkHarness, endpoint: str, told: str
+    dialler: LinkHarness, endpoint: str, reported: str
 ) -> None:
     dialler.link.connect(endpoint)
-    assert not dialler.told
-    assert told in dialler.next()
+    assert not dialler.reported
+    assert reported in dialler.next()
 
 
 @pytest.mark.parametrize("endpoint", ["twofold:1", "unknown:1", "a:b"])
@@ -118,7 +118,7 @@ def test_close_during_a_dns_lookup_causes_no_events(dialler: LinkHarness, endpoi
     dialler.link.connect(endpoint)
     dialler.link.close()
     dialler.turn()
-    assert (dialler.told, dialler.bench.sockets) == ([], [])
+    assert (dialler.reported, dialler.bench.sockets) == ([], [])
 
 
 @pytest.mark.parametrize("sockets", [0, 1], ids=["no dealer", "no monitor"])
@@ -147,7 +147,7 @@ def test_attempt_without_a_result_is_retried_but_a_connected_link_is_kept(
     dialler.dials_after(INITIAL_BACKOFF_MS)
     assert dialler.next() == "up"
     dialler.turn(long_ms)
-    assert (dialler.link.up, dialler.told) == (True, [])
+    assert (dialler.link.up, dialler.reported) == (True, [])
 
 
 def test_resolved_link_local_address_keeps_its_interface(dialler: LinkHarness) -> None:

@@ -125,12 +125,12 @@ def test_announced_error_is_truncated_encodable_and_without_redirect() -> None:
     plain = row()
     assert announced(plain) is plain
     error = ErrorInfo(7, "bad name \udcff " + "x" * 1000, "h" * 1000, 3, "host:1", 5)
-    told = announced(row(error=error)).error
-    assert told is not None
-    assert (told.code, len(told.cause), told.hint) == (7, MAX_TEXT, "h" * MAX_TEXT)
-    assert told.cause.startswith("bad name \\udcff ")
-    assert (told.broker_id, told.endpoint, told.leader_epoch) == (-1, "", -1)
-    msgspec.msgpack.encode(told)
+    gossiped = announced(row(error=error)).error
+    assert gossiped is not None
+    assert (gossiped.code, len(gossiped.cause), gossiped.hint) == (7, MAX_TEXT, "h" * MAX_TEXT)
+    assert gossiped.cause.startswith("bad name \\udcff ")
+    assert (gossiped.broker_id, gossiped.endpoint, gossiped.leader_epoch) == (-1, "", -1)
+    msgspec.msgpack.encode(gossiped)
 
 
 def test_size_is_rounded_to_an_eighth_and_excluded_from_the_hash() -> None:

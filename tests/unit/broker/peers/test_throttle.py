@@ -36,7 +36,7 @@ def test_elapsed_time_pays_off_debt_but_earns_no_credit() -> None:
     bench.advance(10_000)
     pace.acquire(1_000, int, partial(passed.append, 1))
     pace.acquire(1_000, int, partial(passed.append, 2))
-    assert passed == [1], "what nobody used before is no credit"
+    assert passed == [1], "unused bandwidth does not accumulate"
     bench.advance(1_100)
     assert passed == [1, 2]
     bench.advance(1_000)

@@ -213,8 +213,10 @@ def test_removing_a_left_directory_is_atomic_under_power_cuts() -> None:
         assert not has_left or DurableMarks.open(root).keys() == [identity().mark_key], call
 
 
-@pytest.mark.parametrize(("told", "goes"), [(4, False), (5, True), (6, True)])
-def test_log_with_a_newer_assignment_is_kept(place: Place, told: int, goes: bool) -> None:
+@pytest.mark.parametrize(("generation", "is_removed"), [(4, False), (5, True), (6, True)])
+def test_log_with_a_newer_assignment_is_kept(
+    place: Place, generation: int, is_removed: bool
+) -> None:
     opened = place.files.create(identity(), CONFIG, ["voter"], in_memory=False, now_ms=0)
     members = encode_voters(["voter", "other"], generation=5)
     opened.log.append_own(EntryKind.CONFIGURATION, LeaderEpoch(1), members)
@@ -226,8 +228,8 @@ def test_log_with_a_newer_assignment_is_kept(place: Place, told: int, goes: bool
     job.mark()
     opened.log.on_job_done(job)
     opened.log.close()
-    assert place.files.leave(identity(), CONFIG, told) is goes
-    assert place.root.exists("t-0") is not goes
+    assert place.files.leave(identity(), CONFIG, generation) is is_removed
+    assert place.root.exists("t-0") is not is_removed
 
 
 def test_deleted_names_fit_the_length_limit_and_are_unique() -> None:

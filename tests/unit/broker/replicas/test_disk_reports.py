@@ -14,10 +14,10 @@ class Table:
 
     def __init__(self) -> None:
         self.rows = ReplicaStateTable()
-        self.said = 0
+        self.announcements = 0
 
     def set_state(self, row: ReplicaState) -> None:
-        self.said += self.rows.put(1, row)
+        self.announcements += self.rows.put(1, row)
 
     def states_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
         return self.rows.states_of(topic_uuid)
@@ -30,53 +30,53 @@ def measured(space: DiskSpace, free_bytes: int, times: int = 1) -> None:
 
 def test_full_and_recovered_disk_are_each_announced_once() -> None:
     table, space = Table(), DiskSpace(80)
-    news = DiskReports(table, space, 1)
+    reports = DiskReports(table, space, 1)
     measured(space, 80)
-    assert (news.publish(), news.is_full(1), table.said) == (False, False, 1)
+    assert (reports.publish(), reports.is_full(1), table.announcements) == (False, False, 1)
     for free_bytes in (79, 60, 40):
         measured(space, free_bytes)
-        assert (news.publish(), news.is_full(1), table.said) == (True, True, 2)
+        assert (reports.publish(), reports.is_full(1), table.announcements) == (True, True, 2)
     measured(space, 1000, RECOVERY_MEASUREMENTS)
-    assert (news.publish(), news.is_full(1), table.said) == (False, False, 3)
-    assert news.full() == {}
+    assert (reports.publish(), reports.is_full(1), table.announcements) == (False, False, 3)
+    assert reports.full() == {}
 
 
 def test_fluctuating_free_space_is_announced_once() -> None:
     table, space = Table(), DiskSpace(0)
-    news = DiskReports(table, space, 1)
+    reports = DiskReports(table, space, 1)
     for free_mib in (1024, 1023, 1025, 1023, 1030, 1023):
         measured(space, free_mib << 20)
-        news.publish()
-    assert table.said == 2
+        reports.publish()
+    assert table.announcements == 2
     measured(space, 4096 << 20)
-    news.publish()
-    assert news.available_bytes(1) == 4096 << 20
+    reports.publish()
+    assert reports.available_bytes(1) == 4096 << 20
 
 
 def test_free_space_is_announced_when_it_changes_by_an_eighth() -> None:
     table, space = Table(), DiskSpace(1 << 30)
-    news = DiskReports(table, space, 1)
-    assert news.available_bytes(1) is None
+    reports = DiskReports(table, space, 1)
+    assert reports.available_bytes(1) is None
     for free_mib in range(17 << 10, 9 << 10, -1):
         measured(space, free_mib << 20)
-        news.publish()
+        reports.publish()
         left_bytes = (free_mib << 20) - (1 << 30)
-        told_bytes = news.available_bytes(1)
-        assert told_bytes is not None
-        assert left_bytes * 7 / 8 <= told_bytes <= left_bytes
-    assert table.said <= 10
+        announced_bytes = reports.available_bytes(1)
+        assert announced_bytes is not None
+        assert left_bytes * 7 / 8 <= announced_bytes <= left_bytes
+    assert table.announcements <= 10
 
 
 def test_full_disk_report_names_the_broker_and_the_remedy() -> None:
     space = DiskSpace(80)
-    news = DiskReports(Table(), space, 1)
+    reports = DiskReports(Table(), space, 1)
     measured(space, 79)
-    news.publish()
-    (reported,) = news.full().values()
+    reports.publish()
+    (reported,) = reports.full().values()
     assert reported.code == ErrorCode.DISK_FULL
     assert "broker 1 has no space for records: about 79 bytes were free" in reported.cause
     assert "when it became full, and disk_reserve_bytes is 80" in reported.cause
-    assert "free some space on that broker" in reported.hint
+    assert "free some space there" in reported.hint
     assert "shows the current figure" in reported.hint
 
 

@@ -15,9 +15,9 @@ from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 class WatchedFile:
     """A file that records its flushes."""
 
-    def __init__(self, file: File, story: list[str]) -> None:
+    def __init__(self, file: File, events: list[str]) -> None:
         self._file = file
-        self._story = story
+        self._events = events
         self.name = file.name
         self.pread = file.pread
         self.pread_cached = file.pread_cached
@@ -30,7 +30,7 @@ class WatchedFile:
         self.close = file.close
 
     def sync(self) -> None:
-        self._story.append(f"flush {self._file.name.rpartition('/')[2]}")
+        self._events.append(f"flush {self._file.name.rpartition('/')[2]}")
         self._file.sync()
 
 
@@ -47,7 +47,7 @@ class WriteJob:
         self.mark_error: StorageError | None = None
 
     def write(self) -> None:
-        self.bench.story.append(f"write {self.name}")
+        self.bench.events.append(f"write {self.name}")
         self.before_write()
         if self.write_error is not None:
             raise self.write_error
@@ -59,7 +59,7 @@ class WriteJob:
     def mark(self) -> None:
         # The data must be on disk before its durable mark is written.
         assert self.bench.disk.durable_bytes(self.name) == self.bench.content(self.name)
-        self.bench.story.append(f"mark {self.name}")
+        self.bench.events.append(f"mark {self.name}")
         if self.mark_error is not None:
             raise self.mark_error
 
@@ -70,7 +70,7 @@ class Bench:
     def __init__(self) -> None:
         self.disk = SimulatedDisk()
         self.disk.directory().create()
-        self.story: list[str] = []
+        self.events: list[str] = []
         self.files: dict[str, File] = {}
         self.marks_error: StorageError | None = None
         self.failures: list[Exception] = []
@@ -81,7 +81,7 @@ class Bench:
     def file(self, name: str) -> File:
         if name not in self.files:
             file = self.disk.directory().open(name, create=True)
-            self.files[name] = WatchedFile(file, self.story)
+            self.files[name] = WatchedFile(file, self.events)
             self.disk.directory().sync()
         return self.files[name]
 
@@ -94,15 +94,15 @@ class Bench:
     def flush_marks(self) -> None:
         if self.marks_error is not None:
             raise self.marks_error
-        self.story.append("marks flushed")
+        self.events.append("marks flushed")
 
     def fail(self, error: Exception) -> None:
-        self.story.append("fatal")
+        self.events.append("fatal")
         self.failures.append(error)
 
     def submit(self, job: WriteJob, *, sync: bool = True) -> None:
         def done(_job: WriteJob, error: Exception | None) -> None:
-            self.story.append(f"{'failed' if error else 'done'} {job.name}")
+            self.events.append(f"{'failed' if error else 'done'} {job.name}")
 
         self.flusher.submit(TopicPartition(job.name, 0), job, done, sync=sync)
 
@@ -111,9 +111,9 @@ class Bench:
         self.flusher.run_round()
         if self.flusher.failure is None and self.marks_error is None:
             self.flusher.finish_marks()
-        story = self.story.copy()
-        self.story.clear()
-        return story
+        events = self.events.copy()
+        self.events.clear()
+        return events
 
 
 @pytest.fixture
@@ -133,12 +133,12 @@ def test_many_jobs_share_one_round_and_files_are_flushed_once(bench: Bench) -> N
     for _ in range(10):
         for name in ("a", "b", "c"):
             bench.submit(WriteJob(bench, name, b"x"))
-    story = bench.round()
+    events = bench.round()
     assert bench.flusher.rounds == 1
-    assert sorted(line for line in story if line.startswith("flush")) == [
+    assert sorted(line for line in events if line.startswith("flush")) == [
         "flush a", "flush b", "flush c",
     ]  # fmt: skip
-    assert sum(line.startswith("done") for line in story) == 30
+    assert sum(line.startswith("done") for line in events) == 30
 
 
 def test_jobs_are_written_in_submission_order(bench: Bench) -> None:
@@ -172,12 +172,12 @@ def test_a_failed_write_or_flush_is_fatal_and_nothing_is_acknowledged(
     for name in ("a", "b", "c"):
         bench.submit(WriteJob(bench, name, b"x"))
     bench.disk.fail(call, name="b")
-    story = bench.round()
-    assert not any(line.startswith(("done", "mark")) for line in story)
+    events = bench.round()
+    assert not any(line.startswith(("done", "mark")) for line in events)
     assert isinstance(bench.failures[0], LogDirFailed)
     # `on_failure` is called before any job's callback.
-    assert story.index("fatal") < story.index("failed a")
-    assert [line for line in story if line.startswith("failed")] == [
+    assert events.index("fatal") < events.index("failed a")
+    assert [line for line in events if line.startswith("failed")] == [
         "failed a", "failed b", "failed c",
     ]  # fmt: skip
 
@@ -205,9 +205,9 @@ def test_full_disk_or_damage_fails_only_that_job(bench: Bench, error: StorageErr
     unlucky.write_error = error
     bench.submit(unlucky)
     bench.submit(WriteJob(bench, "b", b"x"))
-    story = bench.round()
-    assert "mark a" not in story
-    assert [line for line in story if line.split()[0] in {"failed", "done", "fatal"}] == [
+    events = bench.round()
+    assert "mark a" not in events
+    assert [line for line in events if line.split()[0] in {"failed", "done", "fatal"}] == [
         "failed a", "done b",
     ]  # fmt: skip
 
@@ -217,8 +217,8 @@ def test_full_disk_during_mark_fails_only_that_job(bench: Bench) -> None:
     unlucky.mark_error = DiskFull("no room for a new slot")
     bench.submit(unlucky)
     bench.submit(WriteJob(bench, "b", b"x"))
-    story = bench.round()
-    assert [line for line in story if line.split()[0] in {"failed", "done", "fatal"}] == [
+    events = bench.round()
+    assert [line for line in events if line.split()[0] in {"failed", "done", "fatal"}] == [
         "failed a", "done b",
     ]  # fmt: skip
 
@@ -228,7 +228,7 @@ def test_marks_are_flushed_before_the_next_round_writes_its_marks(bench: Bench) 
         bench.submit(WriteJob(bench, "a", b"x"))
         bench.flusher.run_round()
     bench.flusher.finish_marks()
-    steps = [line for line in bench.story if line in {"mark a", "marks flushed"}]
+    steps = [line for line in bench.events if line in {"mark a", "marks flushed"}]
     assert steps == ["mark a", "marks flushed"] * 3
 
 
@@ -243,7 +243,7 @@ def test_marks_are_flushed_after_completions_when_the_queue_is_empty(bench: Benc
     bench.flusher._flush_marks = flush
     bench.submit(WriteJob(bench, "a", b"x"))
     bench.flusher.run_round()
-    assert bench.story[-2:] == ["done a", "marks flushed"]
+    assert bench.events[-2:] == ["done a", "marks flushed"]
     assert threads == [threading.get_ident()], "another thread was woken while the reactor answers"
 
 
@@ -255,10 +255,10 @@ def test_marks_are_flushed_in_the_background_when_jobs_are_queued(bench: Bench) 
     flush_marks = bench.flusher._flush_marks
     bench.flusher._flush_marks = lambda: flush_marks() if may_flush.wait(20) else None
     bench.flusher.run_round()
-    assert bench.story[-1] == "done a", "the round did not wait for its marks"
+    assert bench.events[-1] == "done a", "the round did not wait for its marks"
     may_flush.set()
     bench.flusher.run_round()
-    assert bench.story.index("marks flushed") < bench.story.index("mark b")
+    assert bench.events.index("marks flushed") < bench.events.index("mark b")
 
 
 def test_failed_marks_flush_is_fatal_immediately_when_the_queue_is_empty(bench: Bench) -> None:
@@ -275,9 +275,9 @@ def test_failed_background_marks_flush_is_fatal_in_the_next_round(bench: Bench) 
     first.before_write = lambda: bench.submit(WriteJob(bench, "a", b"y"))
     bench.submit(first)
     assert "done a" in bench.round()
-    story = bench.round()
-    assert "fatal" in story
-    assert "failed a" in story
+    events = bench.round()
+    assert "fatal" in events
+    assert "failed a" in events
 
 
 def test_close_finishes_all_jobs_and_flushes_the_last_marks(bench: Bench) -> None:
@@ -296,10 +296,10 @@ def test_close_finishes_all_jobs_and_flushes_the_last_marks(bench: Bench) -> Non
     bench.submit(waiting)
     bench.flusher.close()
     bench.flusher.close()
-    assert bench.story.index("done a") < bench.story.index("done b")
-    assert bench.story.count("marks flushed") == 2
+    assert bench.events.index("done a") < bench.events.index("done b")
+    assert bench.events.count("marks flushed") == 2
     bench.submit(WriteJob(bench, "c", b"x"))
-    assert bench.story[-1] == "failed c"
+    assert bench.events[-1] == "failed c"
 
 
 def test_close_reports_a_failed_flush_of_the_last_marks(bench: Bench) -> None:

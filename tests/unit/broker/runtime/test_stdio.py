@@ -16,7 +16,7 @@ import pytest
 from ringlog.broker.runtime import stdio
 from ringlog.broker.runtime.stdio import BackgroundWriter
 
-PATIENCE_S = 20
+TIMEOUT_S = 20
 
 
 @contextlib.contextmanager
@@ -52,7 +52,7 @@ def test_oldest_lines_are_dropped_and_replaced_by_a_count(
             elif line:
                 assert int(line) == due
                 due, read = due + 1, read + 1
-        assert (line, read < 100, outlet.wait(PATIENCE_S)) == ("999", True, True)
+        assert (line, read < 100, outlet.wait(TIMEOUT_S)) == ("999", True, True)
 
 
 def test_lines_lost_to_a_full_disk_are_reported_when_writing_resumes(tmp_path: Path) -> None:
@@ -61,10 +61,10 @@ def test_lines_lost_to_a_full_disk_are_reported_when_writing_resumes(tmp_path: P
         with mock.patch("os.write", side_effect=OSError(errno.ENOSPC, "full")):
             for text in ("a\nb\n", "c\n"):
                 outlet.write(text)
-                assert outlet.wait(PATIENCE_S)
+                assert outlet.wait(TIMEOUT_S)
         for text in ("é\n", "f\n"):
             outlet.write(text)
-            assert outlet.wait(PATIENCE_S)
+            assert outlet.wait(TIMEOUT_S)
     assert (tmp_path / "log").read_text() == "ringlog broker: 3 log lines were dropped\n\\xe9\nf\n"
 
 
@@ -91,6 +91,6 @@ def test_unread_stream_blocks_neither_the_other_stream_nor_exit() -> None:
     text = "import logging; logging.error('unread'); print('read'); sys.exit(7)"
     with full_pipe() as (_, unread):
         done = subprocess.run(
-            program(text), stdout=subprocess.PIPE, stderr=unread, timeout=PATIENCE_S, check=False
+            program(text), stdout=subprocess.PIPE, stderr=unread, timeout=TIMEOUT_S, check=False
         )
     assert (done.returncode, done.stdout) == (7, b"read\n")

@@ -132,8 +132,8 @@ def test_later_process_is_refused_without_waiting() -> None:
     made = machine()
     made.on_created(sent_ms=1000)
     made.on_session_lost()
-    twin = msgspec.structs.replace(ME, boot_id="after", endpoint="twin:1")
-    assert see(made, twin, OLD_SESSION, 2000, is_later=True) is Action.REFUSE
+    duplicate = msgspec.structs.replace(ME, boot_id="after", endpoint="twin:1")
+    assert see(made, duplicate, OLD_SESSION, 2000, is_later=True) is Action.REFUSE
     assert made.has_duplicate_process
     assert "at twin:1, by a process that registered later" in made.problem
     assert "stop one of the two" in made.hint

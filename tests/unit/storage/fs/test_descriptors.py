@@ -319,18 +319,18 @@ def test_opening_calls_wait_for_a_descriptor_and_log_a_warning(
     caplog: pytest.LogCaptureFixture,
     call: Callable[[RealDirectory, list[RealFile]], object],
 ) -> None:
-    def relent_at_last() -> bool:
+    def free_on_third_try() -> bool:
         if keep_trying.call_count == 3:
-            relent()
+            free_descriptors()
         return True
 
     monkeypatch.setattr("ringlog.storage.fs.descriptors._WARN_EVERY_PAUSES", 2)
-    keep_trying = mock.Mock(side_effect=relent_at_last)
+    keep_trying = mock.Mock(side_effect=free_on_third_try)
     root = RealDirectory(tmp_path, handle_limit=1, keep_trying=keep_trying)
     root.make_directory("tree")
     files = make_files(root, 2)
     (tmp_path / "file-1").unlink()
-    with no_descriptors() as relent:
+    with no_descriptors() as free_descriptors:
         call(root, files)
     root.close_files()
     assert keep_trying.call_count == 3

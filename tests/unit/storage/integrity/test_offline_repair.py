@@ -139,16 +139,16 @@ def test_lost_raft_state_is_recreated_with_the_latest_term() -> None:
 
 
 @pytest.mark.parametrize("lost", ["raft-state", "batches"])
-@pytest.mark.parametrize("told_by", ["start-state", "raft-log", "a newer version"])
-def test_repair_of_a_replicated_partition_is_refused(lost: str, told_by: str) -> None:
+@pytest.mark.parametrize("evidence", ["start-state", "raft-log", "a newer version"])
+def test_repair_of_a_replicated_partition_is_refused(lost: str, evidence: str) -> None:
     harness = Harness(SimulatedDisk())
-    if told_by == "start-state":
+    if evidence == "start-state":
         harness.start()
         harness.reset(0, 0, 0)
         harness.append_own()
     else:
         harness.start()
-        body = encode_voters(["a", "b"], []) if told_by == "raft-log" else b"\xff"
+        body = encode_voters(["a", "b"], []) if evidence == "raft-log" else b"\xff"
         harness.append_own(EntryKind.CONFIGURATION, body)
     for i in range(4):
         harness.append(2, None, i)

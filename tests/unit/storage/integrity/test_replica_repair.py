@@ -258,8 +258,8 @@ def test_replacement_file_is_not_installed_for_a_removed_segment() -> None:
         harness.log.changes += directory.exists(NEW_SEGMENT_NAME)
         return closed.is_stale()
 
-    mending = SegmentRepair(closed._replace(is_stale=is_stale), Offset(0), 0)
-    repair = go_through(mending, whole)
+    repairing = SegmentRepair(closed._replace(is_stale=is_stale), Offset(0), 0)
+    repair = go_through(repairing, whole)
     assert not repair.is_intact
     assert directory.names() == before
 

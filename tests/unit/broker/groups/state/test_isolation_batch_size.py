@@ -50,16 +50,16 @@ def test_querying_the_size_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("lot_ms", "record_ms", "most"), [(3_000, 1, MAX_BATCH_RECORDS), (0, 3_000, 2)]
+    ("batch_ms", "record_ms", "most"), [(3_000, 1, MAX_BATCH_RECORDS), (0, 3_000, 2)]
 )
 def test_slow_batches_grow_if_their_duration_does_not(
-    lot_ms: int, record_ms: int, most: int
+    batch_ms: int, record_ms: int, most: int
 ) -> None:
     batches, now_ms, sizes = IsolationBatchSizer(), 0, []
     for _ in range(12):
         sizes.append(batches.size(ZERO, now_ms))
         batches.note_delivered(ZERO, now_ms, "m")
-        now_ms += lot_ms + sizes[-1] * record_ms
+        now_ms += batch_ms + sizes[-1] * record_ms
     assert max(sizes) == most
 
 

@@ -24,33 +24,35 @@ def assert_shape(spans: Spans[str]) -> None:
 @pytest.mark.parametrize("seed", range(30))
 def test_spans_behave_like_a_dictionary(seed: int) -> None:
     rng = random.Random(seed)
-    spans, twin = Spans[str](), dict[int, str]()
+    spans, model = Spans[str](), dict[int, str]()
     for _ in range(60):
         start = rng.randrange(SIZE)
         end = rng.randint(start + 1, SIZE)
         if rng.random() < 0.6:
             value = rng.choice("xyz")
             spans.put(start, end, value)
-            twin |= dict.fromkeys(range(start, end), value)
+            model |= dict.fromkeys(range(start, end), value)
         else:
             spans.cut(start, end)
-            twin = {at: value for at, value in twin.items() if not start <= at < end}
-        assert of(spans) == twin
-        assert spans.record_count == len(twin)
+            model = {at: value for at, value in model.items() if not start <= at < end}
+        assert of(spans) == model
+        assert spans.record_count == len(model)
         assert_shape(spans)
         for at in range(SIZE):
-            assert spans.get(at) == twin.get(at)
-            assert (at in spans) == (at in twin)
-            assert spans.first_gap(at) == next(low for low in range(at, 99) if low not in twin)
+            assert spans.get(at) == model.get(at)
+            assert (at in spans) == (at in model)
+            assert spans.first_gap(at) == next(low for low in range(at, 99) if low not in model)
         within = list(spans.within(start, end))
         assert {at: value for low, high, value in within for at in range(low, high)} == {
-            at: value for at, value in twin.items() if start <= at < end
+            at: value for at, value in model.items() if start <= at < end
         }
         gaps = list(spans.gaps(start, end))
         assert [at for low, high in gaps for at in range(low, high)] == [
-            at for at in range(start, end) if at not in twin
+            at for at in range(start, end) if at not in model
         ]
-        assert [at for low, high in pairwise_flat(spans) for at in range(low, high)] == sorted(twin)
+        assert [at for low, high in pairwise_flat(spans) for at in range(low, high)] == sorted(
+            model
+        )
 
 
 def pairwise_flat(spans: Spans[str]) -> list[tuple[int, int]]:
