@@ -102,7 +102,8 @@ def run_script(seed: int, steps: int) -> tuple[int, set[str]]:
 
 
 ALL_STEPS = {
-    "WriteOwn", "WriteBatches", "Roll", "FindProducers", "Truncate", "MoveLogStart", "Reset",
+    "WriteControlEntries", "WriteBatches", "Roll", "FindProducers", "Truncate",
+    "MoveLogStart", "Reset",
 }  # fmt: skip
 
 

@@ -3,6 +3,7 @@
 The default suite runs the mutants that are detected quickly. The long test runs all of them.
 """
 
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,8 @@ from tests.simulation.mutants import FEW_SEEDS, MUTANTS, Mutant
 
 MAX_SEEDS = 400
 TRIAL_S = 900
+UNKNOWN_NAME = re.compile(r"NameError|UnboundLocalError|AttributeError: (?!'NoneType')")
+"""The simulator reports any exception as a violation, but these mean that a mutant is outdated."""
 
 
 def survives(number: int, seeds: int) -> bool:
@@ -24,6 +27,7 @@ def survives(number: int, seeds: int) -> bool:
         command, cwd=ROOT, capture_output=True, text=True, timeout=TRIAL_S, check=True
     )
     assert done.stdout, "the trial printed no result"
+    assert not UNKNOWN_NAME.search(done.stdout), f"{MUTANTS[number].name}: {done.stdout}"
     return done.stdout.strip() == "survived"
 
 
