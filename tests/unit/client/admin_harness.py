@@ -55,7 +55,7 @@ class AdminHarness:
         if not reply.done:
             self.bench.advance(WAIT_MS)
         if self.lose(body):
-            return Response(error=DeadlineExceeded("no answer"), lost=True)
+            return Response(error=DeadlineExceeded("no response"), lost=True)
         return Response(body=reply.body, frames=reply.frames, error=reply.error)
 
 

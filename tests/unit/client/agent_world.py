@@ -17,13 +17,13 @@ from tests.unit.client.fetch_world import FetchWorld
 T = TypeVar("T")
 
 
-class FakeSession:
-    """A fake session that records requests instead of sending them."""
+class FakeNetworkClient:
+    """A fake network client that records requests instead of sending them."""
 
     def __init__(self, metadata: MetadataCache) -> None:
         self.metadata = metadata
-        self.metadata_answers = 1
-        self.has_answers = False
+        self.metadata_responses = 1
+        self.has_completions = False
         self.submitted: list[Request] = []
         self.refreshed: list[str] = []
 
@@ -39,7 +39,7 @@ class FakeClient:
 
     def __init__(self, world: "AgentWorld", metadata: MetadataCache) -> None:
         self.config = ClientConfig(("a:1",), request_timeout_ms=3_000)
-        self.session = FakeSession(metadata)
+        self.network = FakeNetworkClient(metadata)
         self.world = world
 
     def post(self, _fn: object) -> None:
@@ -52,7 +52,7 @@ class AgentWorld(FetchWorld):
     def __init__(self, partitions: int = 1, *, reset: str = "earliest") -> None:
         super().__init__(partitions, reset=reset)
         self.client = FakeClient(self, self.metadata)
-        self.session = self.client.session
+        self.network = self.client.network
         self.agent = FetchAgent(cast("Client", self.client), self.fetcher, max_wait_ms=500)
         self.drop_requests = False
         self.closed = False
@@ -77,7 +77,7 @@ class AgentWorld(FetchWorld):
                     self.answer(request)
 
     def take_requests(self) -> list[Request]:
-        asked, self.session.submitted = self.session.submitted, []
+        asked, self.network.submitted = self.network.submitted, []
         return asked
 
     def answer(self, request: Request, error: RinglogError | None = None) -> None:

@@ -106,7 +106,7 @@ class Leader:
             case _:
                 pass
         return NotLeader(
-            "ask another", broker_id=leader, endpoint=f"broker{leader}:1", leader_epoch=epoch
+            "not the leader", broker_id=leader, endpoint=f"broker{leader}:1", leader_epoch=epoch
         ).info()
 
     def fetch(self, row: FetchPartition, frames: list[bytes], left: int) -> FetchResult:
@@ -117,7 +117,7 @@ class Leader:
         """
         at, start, end = row.partition, self.start[row.partition], self.end[row.partition]
         if at in self.unavailable:
-            return FetchResult(-1, -1, -1, Busy("it is away").info())
+            return FetchResult(-1, -1, -1, Busy("the broker is unreachable").info())
         if row.leader_epoch >= 0:
             assert row.leader_epoch == self.epochs[at][row.offset - 1], "wrong leader epoch"
         if not start <= row.offset <= end:

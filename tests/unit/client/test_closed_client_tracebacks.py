@@ -34,10 +34,10 @@ def test_closed_async_client_keeps_no_frames_of_earlier_calls() -> None:
     assert len({depth_of_refusal(lambda: client.post(print)) for _ in range(3)}) == 1
 
 
-@pytest.mark.parametrize("is_amid_a_send", [False, True])
-def test_closed_producer_keeps_no_frames_of_earlier_sends(*, is_amid_a_send: bool) -> None:
+@pytest.mark.parametrize("is_during_send", [False, True])
+def test_closed_producer_keeps_no_frames_of_earlier_sends(*, is_during_send: bool) -> None:
     """The frames would keep every rejected record alive."""
     with ScriptedBroker({"t": 1}) as broker, BatchProducer(broker.address) as producer:
         producer.send("t", b"x")
-    producer._accumulator._is_busy = is_amid_a_send  # as seen by a signal handler during a send
+    producer._accumulator._is_busy = is_during_send  # as seen by a signal handler during a send
     assert len({depth_of_refusal(lambda: producer.send("t", b"x")) for _ in range(3)}) == 1

@@ -29,10 +29,10 @@ def test_partition_in_backoff_is_waiting() -> None:
 
 def test_halted_partition_outranks_a_waiting_one() -> None:
     bad = slot(1, error=PartitionDamaged("bad bytes"))
-    expected = Health("stuck", 5, "t-1: bad bytes", "seek to try it again", (bad.partition,))
+    expected = Health("stuck", 5, "t-1: bad bytes", "seek to retry the partition", (bad.partition,))
     assert health_of([slot(0, waits=True), bad], None, 5) == expected
-    told = slot(1, error=PartitionDamaged("bad bytes", hint="repair it"))
-    assert health_of([told], None, 5).hint == "repair it"
+    reported = slot(1, error=PartitionDamaged("bad bytes", hint="repair it"))
+    assert health_of([reported], None, 5).hint == "repair it"
 
 
 def test_partition_stays_stuck_after_its_error_was_raised() -> None:
@@ -42,9 +42,9 @@ def test_partition_stays_stuck_after_its_error_was_raised() -> None:
 
 
 def test_stopped_io_thread_outranks_partition_errors() -> None:
-    failure = ClientClosed("the client is closed", hint="make a new one")
+    failure = ClientClosed("the client is closed", hint="create a new client")
     bad = slot(0, error=PartitionDamaged("bad bytes"))
-    assert health_of([bad], failure, 5) == Health("stuck", 5, failure.cause, "make a new one")
+    assert health_of([bad], failure, 5) == Health("stuck", 5, failure.cause, "create a new client")
 
 
 def test_paused_partition_reports_only_persistent_errors() -> None:

@@ -39,7 +39,7 @@ def test_every_error_is_importable_from_the_package() -> None:
 
 @pytest.mark.parametrize("servers", [5555, [5555], ("127.0.0.1", 5555), b"127.0.0.1:5555"])
 def test_non_string_address_is_rejected(servers: object) -> None:
-    with pytest.raises(InvalidArgument, match=r'neither a text nor.*"127\.0\.0\.1:5555"'):
+    with pytest.raises(InvalidArgument, match=r'not a string or a list.*"127\.0\.0\.1:5555"'):
         Admin(servers)  # type: ignore[arg-type]  # deliberately wrong
 
 
@@ -129,7 +129,7 @@ def test_invalid_partition_argument_is_rejected_with_an_example(
 def test_consumer_explains_an_address_passed_as_the_topic(broker: ScriptedBroker) -> None:
     with pytest.raises(UnknownTopic, match=f"bootstrap_servers='{broker.address}'"):
         Consumer(broker.address)
-    with pytest.raises(InvalidArgument, match="give a name, or a list of names"):
+    with pytest.raises(InvalidArgument, match="pass a topic name or a list of names"):
         Consumer(5555)  # type: ignore[arg-type]  # deliberately wrong
 
 
@@ -145,5 +145,5 @@ def test_consumer_repr_shows_what_it_reads(broker: ScriptedBroker, consumer: Con
 def test_settings_passed_as_a_mapping_get_a_hint_to_use_keywords(
     kind: Callable[[object], object],
 ) -> None:
-    with pytest.raises(InvalidArgument, match=r"settings are keyword.*bootstrap_servers="):
+    with pytest.raises(InvalidArgument, match=r"settings as keyword.*bootstrap_servers="):
         kind({"bootstrap.servers": "127.0.0.1:5555"})

@@ -37,7 +37,7 @@ class BenchAdmin:
         pass
 
     def cluster_status(self) -> ClusterStatus:
-        troubles = (TopicTrouble("t", 0, "nobody leads it"),)
+        troubles = (TopicTrouble("t", 0, "no leader"),)
         return msgspec.structs.replace(HEALTHY, troubles=troubles)
 
     def list_topics(self) -> list[str]:

@@ -43,7 +43,7 @@ def test_dead_leader_affects_only_its_own_partitions(
         assert isinstance(row.error, LeaderNotAvailable)
         assert "broker 2" in row.error.cause
         assert "refused" in row.error.cause
-        assert "did not end within" not in row.error.cause, "the request must not be retried"
+        assert "timed out after" not in row.error.cause, "the request must not be retried"
         assert row.leader == 2
     assert topic.partitions[0].error is None
 

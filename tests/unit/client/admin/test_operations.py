@@ -113,14 +113,14 @@ def test_transfer_rejected_after_a_lost_response_has_an_unknown_outcome(
 
 def test_transfer_of_a_leaderless_partition_waits_for_one_election() -> None:
     """The error comes from the metadata, which names the broker that is down."""
-    nobody = LeaderNotAvailable("nobody leads partition t-0; broker 1 is away")
+    nobody = LeaderNotAvailable("no leader for partition t-0; broker 1 is unreachable")
     there = topic_of(1)
     there.topics[0].partitions[0].error = nobody.info()
     steps = CALLS.transfer_leader("t", 0, 2)
     next(steps)
     wanted = steps.send([Response(there)])
     assert wanted.timeout_ms == ELECTION_MS
-    with pytest.raises(LeaderNotAvailable, match="broker 1 is away"):
+    with pytest.raises(LeaderNotAvailable, match="broker 1 is unreachable"):
         steps.send([Response(error=DeadlineExceeded("late"), sent=False)])
 
 

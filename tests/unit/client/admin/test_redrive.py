@@ -198,15 +198,14 @@ def test_unavailable_partitions_are_reported_after_the_others_finish(
             question[1], kind
         ):
             harness.bench.advance(31_000)  # longer than the session timeout
-            return Response(error=DeadlineExceeded("nobody leads it"), sent=False)
+            return Response(error=DeadlineExceeded("no leader"), sent=False)
         return original(question)
 
     monkeypatch.setattr(harness, "_answer", answer)
     with pytest.raises(DeadlineExceeded) as error:
         redrive(harness)
     assert (
-        error.value.cause
-        == "redrove 2 record(s); could not finish orders-0, orders-1: nobody leads it"
+        error.value.cause == "redrove 2 record(s); could not finish orders-0, orders-1: no leader"
     )
     monkeypatch.undo()
     assert redrive(harness) == (4, 0, 2)
@@ -434,7 +433,7 @@ def test_awaitable_result_of_match_is_rejected(make: Callable[[], object]) -> No
     make_dead_letters(harness, 3)
     with pytest.raises(InvalidArgument, match=r"match (gave|returned) a"):
         redrive(harness, match=lambda _: make())
-    with pytest.raises(InvalidArgument, match="on_progress gave a coroutine"):
+    with pytest.raises(InvalidArgument, match="on_progress returned a coroutine"):
         redrive(harness, dry_run=True, on_progress=lambda *_: asyncio.sleep(0))
     assert redrive(harness) == (3, 0, 0)
 

@@ -268,7 +268,7 @@ def test_clients_retry_metadata_while_a_topic_is_being_created(
         if not body.for_use:
             return None
         refused.append(body)
-        return LeaderNotAvailable("it is still being made")
+        return LeaderNotAvailable("the topic is still being created")
 
     broker.script = script
     if call == "send":

@@ -74,6 +74,6 @@ def test_numbers_are_accepted_up_to_their_limits_and_rejected_beyond(
     needed = [one.name for one in parameters(name) if one.default is one.empty]
     given = {one: usual.get(one, "t") for one in needed}
     for limit, step in zip(LIMITS[number], (-1, 1), strict=True):
-        assert next(getattr(CALLS, name)(**given | {number: limit})).questions
+        assert next(getattr(CALLS, name)(**given | {number: limit})).requests
         with pytest.raises(InvalidArgument, match=number):
             next(getattr(CALLS, name)(**given | {number: limit + step}))

@@ -103,7 +103,7 @@ def test_add_partitions_is_confirmed_with_the_controller_after_a_timeout(
 
 
 def test_registry_errors_are_raised_immediately(cluster: ScriptedCluster, admin: Admin) -> None:
-    error: BrokerError = RegistryUnavailable("ZooKeeper at zk:2181 is away", hint="start it")
+    error: BrokerError = RegistryUnavailable("ZooKeeper at zk:2181 is unreachable", hint="start it")
     cluster.answers[2, ApiKey.CREATE_TOPIC] = error
     with pytest.raises(RegistryUnavailable, match="zk:2181"):
         admin.create_topic("new")
@@ -199,13 +199,13 @@ def test_unknown_broker_id_is_rejected_with_the_list_of_live_brokers(admin: Admi
 def test_refetch_of_a_leaderless_partition_fails_immediately(
     cluster: ScriptedCluster, admin: Admin
 ) -> None:
-    error = LeaderNotAvailable("nobody leads t-0").info()
+    error = LeaderNotAvailable("no leader for t-0").info()
     rows = [PartitionMetadata(0, -1, 1, [1, 2, 3], error)]
     endpoints = [BrokerEndpoint(one, b.address) for one, b in cluster.brokers.items()]
     for number in cluster.brokers:
         reported = MetadataResponse("cluster", 2, endpoints, [TopicMetadata("t", UUID, rows)])
         cluster.answers[number, ApiKey.METADATA] = reported
-    with pytest.raises(LeaderNotAvailable, match="nobody leads t-0"):
+    with pytest.raises(LeaderNotAvailable, match="no leader for t-0"):
         admin.refetch_replica("t", 0, 1)
 
 

@@ -65,20 +65,20 @@ def async_annotation(annotation: object) -> str:
     return NAMES.sub(r"Async\1", re.sub(r"\bAsync", "", text))
 
 
-PAIRS = pytest.mark.parametrize(("sync", "twin_cls"), CLASS_PAIRS, ids=lambda cls: cls.__name__)
+PAIRS = pytest.mark.parametrize(("sync", "async_cls"), CLASS_PAIRS, ids=lambda cls: cls.__name__)
 
 
 @PAIRS
-def test_public_names_match(sync: type, twin_cls: type) -> None:
+def test_public_names_match(sync: type, async_cls: type) -> None:
     wanted = {PROTOCOLS.get(name, name) for name in surface(sync)}
-    assert set(surface(twin_cls)) == wanted
-    assert twin_cls.__name__ == f"Async{sync.__name__}"
+    assert set(surface(async_cls)) == wanted
+    assert async_cls.__name__ == f"Async{sync.__name__}"
 
 
 @PAIRS
-def test_parameters_defaults_and_return_types_match(sync: type, twin_cls: type) -> None:
-    there = surface(twin_cls)
-    assert shape(twin_cls) == shape(sync), "the constructors differ"
+def test_parameters_defaults_and_return_types_match(sync: type, async_cls: type) -> None:
+    there = surface(async_cls)
+    assert shape(async_cls) == shape(sync), "the constructors differ"
     for name, method in surface(sync).items():
         other = there.get(PROTOCOLS.get(name, name))
         if not inspect.isfunction(method):
@@ -93,8 +93,8 @@ def test_parameters_defaults_and_return_types_match(sync: type, twin_cls: type) 
 
 
 @PAIRS
-def test_methods_that_may_wait_are_coroutines(sync: type, twin_cls: type) -> None:
-    at_once = NEVER_AWAITED.get(twin_cls, set()) | {"on_forked", "__aiter__"}
-    for name, method in surface(twin_cls).items():
+def test_methods_that_may_wait_are_coroutines(sync: type, async_cls: type) -> None:
+    at_once = NEVER_AWAITED.get(async_cls, set()) | {"on_forked", "__aiter__"}
+    for name, method in surface(async_cls).items():
         if inspect.isfunction(method):
             assert inspect.iscoroutinefunction(method) == (name not in at_once), name

@@ -392,9 +392,9 @@ async def test_ack_and_commit_reject_a_list_of_records(broker: ScriptedBroker) -
     async with reading(broker, "t") as consumer:
         records = await take(consumer, 2)
         for call in (consumer.ack, consumer.nack, consumer.reject):
-            with pytest.raises(InvalidArgument, match="takes one record and got a list of 2"):
+            with pytest.raises(InvalidArgument, match="takes one record, got a list of 2"):
                 call(records)  # type: ignore[arg-type]  # deliberately wrong
-        with pytest.raises(InvalidArgument, match="offsets takes a mapping and got a list of 2"):
+        with pytest.raises(InvalidArgument, match="offsets must be a mapping, got a list of 2"):
             await consumer.commit(records)  # type: ignore[arg-type]  # deliberately wrong
 
 

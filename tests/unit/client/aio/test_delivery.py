@@ -55,7 +55,7 @@ async def test_delivery_can_be_awaited_repeatedly() -> None:
 @looped
 async def test_wait_times_out_while_the_delivery_continues() -> None:
     batch, deliveries = opened()
-    with pytest.raises(DeadlineExceeded, match="still open"):
+    with pytest.raises(DeadlineExceeded, match="still pending"):
         await deliveries[0].result(timeout=0)
     with pytest.raises(TimeoutError):
         await deliveries[0].exception(timeout=0)
@@ -78,7 +78,7 @@ async def test_cancelled_wait_does_not_affect_the_delivery() -> None:
 @looped
 async def test_traceback_does_not_grow_when_the_error_is_raised_repeatedly() -> None:
     batch, deliveries = opened()
-    batch.finish(-1, DeliveryUnknown("no answer"))
+    batch.finish(-1, DeliveryUnknown("no response"))
     depths = set()
     for _ in range(5):
         with pytest.raises(DeliveryUnknown) as caught:

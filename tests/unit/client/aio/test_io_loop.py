@@ -399,7 +399,7 @@ async def test_concurrent_calls_are_limited_and_queued_calls_keep_their_deadline
 
 
 @pytest.mark.parametrize(
-    ("steps", "is_told"),
+    ("steps", "is_reported"),
     [
         ("open post round stall post", True),
         ("post open stall", True),
@@ -409,7 +409,7 @@ async def test_concurrent_calls_are_limited_and_queued_calls_keep_their_deadline
 )
 @looped
 async def test_blocked_loop_is_logged_only_if_work_was_pending(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, steps: str, is_told: bool
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, steps: str, is_reported: bool
 ) -> None:
     stood_ms = 0
     monkeypatch.setattr(
@@ -430,7 +430,7 @@ async def test_blocked_loop_is_logged_only_if_work_was_pending(
                 case _:
                     await asyncio.sleep(0)
         await client.close()
-    assert caplog.text.count("the event loop was blocked") == is_told
+    assert caplog.text.count("the event loop was blocked") == is_reported
 
 
 @looped

@@ -479,7 +479,9 @@ async def test_second_close_waits_for_the_pending_deliveries(broker: ScriptedBro
 
 def test_producer_with_invalid_arguments_has_nothing_to_close(monkeypatch) -> None:
     abandoned = []
-    monkeypatch.setattr(producer_module.at_loop_end, "abandoned", lambda *a: abandoned.append(a))
+    monkeypatch.setattr(
+        producer_module.at_loop_end, "close_abandoned", lambda *a: abandoned.append(a)
+    )
     producer = AsyncBatchProducer.__new__(AsyncBatchProducer)
     with pytest.raises(InvalidArgument, match="linger_ms"):
         producer.__init__("127.0.0.1:1", linger_ms=-1)

@@ -384,7 +384,7 @@ async def test_handlers_are_cancelled_when_close_stops_waiting() -> None:
         await asyncio.Event().wait()
 
     def close() -> None:
-        world.ready.core.held.is_over = True
+        world.ready.core.in_flight.is_over = True
 
     async with asyncio.timeout(20), world.workers(handle):
         await begun.wait()
@@ -405,7 +405,7 @@ async def test_records_are_taken_and_returned_with_the_lock_held() -> None:
         begun.set()
         await asyncio.Event().wait()
 
-    world.ready.core.may_begin = world.ready.core.give_back = note
+    world.ready.core.may_begin = world.ready.core.take_back = note
     running = asyncio.create_task(world.handle(handle))
     await begun.wait()
     running.cancel()

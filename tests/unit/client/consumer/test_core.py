@@ -57,14 +57,14 @@ def test_a_replay_has_the_settings_of_its_consumer_but_no_group() -> None:
 
 
 def test_on_revoke_is_called_before_on_assign() -> None:
-    told: list[str] = []
+    reported: list[str] = []
     with (
         ScriptedBroker({"t": 1, "two": 2}) as broker,
         Consumer(bootstrap_servers=broker.address) as consumer,
     ):
-        consumer.subscribe("t", on_revoke=lambda gone: told.append(f"out {len(gone)}"))
-        consumer.subscribe("two", on_assign=lambda new: told.append(f"in {len(new)}"))
-    assert told == ["out 1", "in 2"]
+        consumer.subscribe("t", on_revoke=lambda gone: reported.append(f"out {len(gone)}"))
+        consumer.subscribe("two", on_assign=lambda new: reported.append(f"in {len(new)}"))
+    assert reported == ["out 1", "in 2"]
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def slow_to_grant(monkeypatch: pytest.MonkeyPatch) -> World:
     """Return a group that grants the partition only after the member describes the group."""
     world = World()
     coordinator, describe = world.coordinator, world.coordinator.describe
-    coordinator.pinned = {("t", 0): "one that has yet to give it back"}
+    coordinator.pinned = {("t", 0): "the previous owner"}
 
     def hand_over(body: DescribeGroupRequest) -> object:
         found, coordinator.pinned = describe(body), None
@@ -100,7 +100,7 @@ def test_lag_is_empty_only_if_the_member_will_get_no_partition() -> None:
         assert consumer.lag() == {}
         with pytest.raises(UnknownPartition, match="no partition for this member"):
             consumer.seek_to_end()
-        world.coordinator.pinned = {("t", 0): "one that has yet to give it back"}
+        world.coordinator.pinned = {("t", 0): "the previous owner"}
         # Each clock reading advances the time by an hour.
         for call in (consumer.lag, consumer.seek_to_beginning):
             with pytest.MonkeyPatch.context() as patch:
@@ -111,16 +111,16 @@ def test_lag_is_empty_only_if_the_member_will_get_no_partition() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "raised"), [(LeaderNotAvailable, DeadlineExceeded), (PartitionDamaged,) * 2]
+    ("output", "raised"), [(LeaderNotAvailable, DeadlineExceeded), (PartitionDamaged,) * 2]
 )
 def test_lag_raises_if_a_partition_has_no_initial_offset(
-    monkeypatch: pytest.MonkeyPatch, said: type[BrokerError], raised: type[Exception]
+    monkeypatch: pytest.MonkeyPatch, output: type[BrokerError], raised: type[Exception]
 ) -> None:
     world = World(partitions=2)
     honest = world.broker._list_offset
 
     def find(row: ListOffsetsPartition) -> ListOffsetsResult:
-        return ListOffsetsResult(-1, -1, said("away").info()) if row.partition else honest(row)
+        return ListOffsetsResult(-1, -1, output("away").info()) if row.partition else honest(row)
 
     monkeypatch.setattr(world.broker, "_list_offset", find)
     with world.broker, world.consumer() as consumer:
@@ -157,9 +157,9 @@ def test_reset_hint_names_the_members_own_group(mode: str) -> None:
         damage if request.api_key == ApiKey.FETCH else world.serve(request, count)
     )
     with world.broker, world.consumer() as consumer:
-        with pytest.raises(PartitionDamaged, match="reset g GROUP --force") as told:
+        with pytest.raises(PartitionDamaged, match="reset g GROUP --force") as reported:
             consumer.poll(FAR_S)
-        assert consumer.health().hint == told.value.hint
+        assert consumer.health().hint == reported.value.hint
 
 
 def test_run_can_be_called_again_after_a_damaged_partition() -> None:

@@ -63,7 +63,7 @@ def test_lag_includes_acks_immediately_after_commit(world: World) -> None:
 
 def test_commit_refused_for_one_partition_succeeds_for_the_others() -> None:
     world = World(partitions=2)
-    world.coordinator.commit_errors[1] = OffsetOutOfRange("offset 50 lies behind its end, 0")
+    world.coordinator.commit_errors[1] = OffsetOutOfRange("offset 50 is past the end offset, 0")
     with world.broker, world.consumer() as consumer:
         assert consumer.poll(FAR_S, 1)
         with pytest.raises(OffsetOutOfRange, match="offset 50"):
@@ -113,7 +113,7 @@ def test_commit_with_invalid_offsets_raises_and_acks_nothing(
                 consumer.commit(what)  # type: ignore[arg-type]  # wrong on purpose
         with pytest.raises(InvalidArgument, match="metadata"):
             consumer.commit({ZERO: 1}, metadata=b"x")  # type: ignore[arg-type]  # wrong on purpose
-        with pytest.raises(InvalidArgument, match="times takes a mapping and got a list of 1"):
+        with pytest.raises(InvalidArgument, match="times must be a mapping, got a list of 1"):
             consumer.offsets_for_times([ZERO])  # type: ignore[arg-type]  # wrong on purpose
         for topic in (5, "\udcff"):
             with pytest.raises(InvalidArgument, match="topic name"):
@@ -123,15 +123,15 @@ def test_commit_with_invalid_offsets_raises_and_acks_nothing(
 
 
 def test_callbacks_report_assigned_and_revoked_partitions(world: World) -> None:
-    told: list[tuple[str, list[TopicPartition]]] = []
+    reported: list[tuple[str, list[TopicPartition]]] = []
     with world.consumer() as consumer:
         consumer.subscribe(
             "t",
-            on_assign=lambda which: told.append(("in", which)),
-            on_revoke=lambda which: told.append(("out", which)),
+            on_assign=lambda which: reported.append(("in", which)),
+            on_revoke=lambda which: reported.append(("out", which)),
         )
         assert consumer.poll(FAR_S)
-    assert told == [("in", [ZERO]), ("out", [ZERO])]
+    assert reported == [("in", [ZERO]), ("out", [ZERO])]
 
 
 @pytest.mark.parametrize("error", [GroupTaken("in use"), GroupSettingsDiffer("4 and 9")])
@@ -322,7 +322,7 @@ def test_reason_with_invalid_unicode_is_escaped(world: World, call: str) -> None
     assert world.coordinator.ledger().reasons == ["cannot open \\udcff.txt"]
 
 
-VERDICTS: dict[str, Callable[[Consumer | AsyncConsumer, Record], bool]] = {
+ACKNOWLEDGEMENTS: dict[str, Callable[[Consumer | AsyncConsumer, Record], bool]] = {
     "ack": lambda consumer, record: consumer.ack(record),
     "nack": lambda consumer, record: consumer.nack(record),
     "reject": lambda consumer, record: consumer.reject(record),
@@ -335,8 +335,8 @@ def test_acknowledgement_after_close_returns_false(world: World) -> None:
     records = consumer.poll(FAR_S, 6)
     assert consumer.ack(records[0])
     consumer.close()
-    said = {call: say(consumer, records[1]) for call, say in VERDICTS.items()}
-    assert said == dict.fromkeys(VERDICTS, False)
+    output = {call: say(consumer, records[1]) for call, say in ACKNOWLEDGEMENTS.items()}
+    assert output == dict.fromkeys(ACKNOWLEDGEMENTS, False)
     with pytest.raises(ClientClosed):
         consumer.commit()
     assert world.coordinator.ledger().committed == 1
@@ -356,8 +356,8 @@ async def test_acknowledgement_after_async_close_returns_false(world: World) -> 
     async with AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g") as consumer:
         records = await consumer.poll(FAR_S, 6)
         assert consumer.ack(records[0])
-    said = {call: say(consumer, records[1]) for call, say in VERDICTS.items()}
-    assert said == dict.fromkeys(VERDICTS, False)
+    output = {call: say(consumer, records[1]) for call, say in ACKNOWLEDGEMENTS.items()}
+    assert output == dict.fromkeys(ACKNOWLEDGEMENTS, False)
     with pytest.raises(ClientClosed):
         await consumer.commit()
     assert world.coordinator.ledger().committed == 1
@@ -367,17 +367,17 @@ def test_acknowledgement_during_a_concurrent_close_is_stored_or_refused(world: W
     consumer = world.consumer()
     records = consumer.poll(FAR_S, 10)
     closing = threading.Thread(target=consumer.close)
-    said = [consumer.ack(records[0])]
+    output = [consumer.ack(records[0])]
     closing.start()
-    said += [consumer.ack(one) for one in records[1:]]
+    output += [consumer.ack(one) for one in records[1:]]
     closing.join()
-    assert world.coordinator.ledger().committed == sum(said)
+    assert world.coordinator.ledger().committed == sum(output)
 
 
 def refusals(consumer: Consumer | AsyncConsumer, record: Record) -> int:
     """Count the acknowledgement calls that raise ClientForked, plus 1 if health reports it."""
     count = int(consumer.health().state == "stuck" and "fork" in consumer.health().why)
-    for say in VERDICTS.values():
+    for say in ACKNOWLEDGEMENTS.values():
         try:
             say(consumer, record)
         except ClientForked:

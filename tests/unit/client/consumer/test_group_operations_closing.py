@@ -40,11 +40,11 @@ async def test_handler_can_close_its_consumer_and_its_ack_counts(world: World) -
 def test_close_waits_for_a_close_in_another_thread(world: World) -> None:
     """This happens when a `with` block exits because another thread closed the consumer."""
     consumer = world.consumer()
-    told: list[object] = []
+    reported: list[object] = []
     begun, goes_on = threading.Event(), threading.Event()
 
     def on_revoke(which: object) -> None:
-        told.append(which)
+        reported.append(which)
         consumer.close()
         begun.set()
         assert goes_on.wait(FAR_S)
@@ -60,18 +60,18 @@ def test_close_waits_for_a_close_in_another_thread(world: World) -> None:
         consumer.close(FAR_S)
         assert not world.coordinator.members
         assert closing.result() is None
-    assert told == [[ZERO]]
+    assert reported == [[ZERO]]
     assert world.coordinator.ledger().committed == 1
 
 
 @looped
 async def test_close_waits_for_a_close_in_another_task(world: World) -> None:
     consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
-    told: list[object] = []
+    reported: list[object] = []
     begun, goes_on = asyncio.Event(), asyncio.Event()
 
     async def on_revoke(which: object) -> None:
-        told.append(which)
+        reported.append(which)
         await consumer.close()
         begun.set()
         await goes_on.wait()
@@ -86,7 +86,7 @@ async def test_close_waits_for_a_close_in_another_task(world: World) -> None:
     await consumer.close(FAR_S)
     assert not world.coordinator.members
     await closing
-    assert told == [[ZERO]]
+    assert reported == [[ZERO]]
     assert world.coordinator.ledger().committed == 1
 
 
@@ -108,16 +108,16 @@ async def test_close_stores_acknowledgements_that_need_several_requests(
     assert world.coordinator.ledger().retries == dict.fromkeys(range(10), 3)
 
 
-@pytest.mark.parametrize("has_verdict", [False, True])
+@pytest.mark.parametrize("has_ack", [False, True])
 @looped
 async def test_handler_that_outlives_close_is_logged(
-    world: World, caplog: pytest.LogCaptureFixture, *, has_verdict: bool
+    world: World, caplog: pytest.LogCaptureFixture, *, has_ack: bool
 ) -> None:
     consumer = AsyncConsumer("t", bootstrap_servers=world.broker.address, group_id="g")
     begun, goes_on = asyncio.Event(), asyncio.Event()
 
     async def handler(record: Record) -> None:
-        if has_verdict:
+        if has_ack:
             consumer.ack(record)
         begun.set()
         await goes_on.wait()
@@ -127,9 +127,9 @@ async def test_handler_that_outlives_close_is_logged(
     await consumer.close(0)
     goes_on.set()
     await asyncio.wait_for(running, FAR_S)
-    said = [text for text in caplog.messages if "close(timeout)" in text]
+    output = [text for text in caplog.messages if "close(timeout)" in text]
     named = "t-0: close() did not wait for the handler at offset 0,"
-    assert [text.startswith(named) for text in said] == ([] if has_verdict else [True])
+    assert [text.startswith(named) for text in output] == ([] if has_ack else [True])
 
 
 def test_close_releases_the_exception_captured_at_creation(world: World) -> None:
@@ -184,7 +184,9 @@ async def test_refused_acknowledgements_are_reported_and_leave_time_to_leave_the
         while count < 20:
             count += len(await call(consumer.poll(FAR_S)))
         monkeypatch.setattr(GroupAgent, "wait_until", until_refused)
-        named = "acknowledgements for t-0 are not stored: its leader has not told of its end"
+        named = (
+            "acknowledgements for t-0 are not stored: its leader has not reported its end offset"
+        )
         with pytest.raises(DeadlineExceeded, match=named):
             await call(consumer.commit())
         await call(consumer.close(FAR_S))

@@ -33,10 +33,10 @@ def test_ack_timeout_does_not_run_while_a_batch_is_built_after_a_wait(
         return value
 
     with world.consumer(value_deserializer=parse) as consumer:
-        take, in_vain = consumer._poller._take, [0]
+        take, unsuccessful = consumer._poller._take, [0]
 
         def second_take(most: int, sink: Callable[..., object]) -> int:
-            return in_vain.pop() if in_vain else take(most, sink)
+            return unsuccessful.pop() if unsuccessful else take(most, sink)
 
         monkeypatch.setattr(consumer._poller, "_take", second_take)
         assert consumer.poll(FAR_S)

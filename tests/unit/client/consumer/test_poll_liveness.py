@@ -29,20 +29,20 @@ class Watched:
     def __init__(self) -> None:
         self.world, self.client = joined(ack_timeout_ms=TIME_MS)
         agent = SimpleNamespace(changed=contextlib.nullcontext(), wake=lambda: None)
-        self.presence = PollLiveness(
+        self.liveness = PollLiveness(
             self.client.core, self.client.prefetched, cast("FetchAgent", agent)
         )
         step = self.client.turn
 
         def turn_both() -> bool:
-            self.presence.tick(self.world.now_ms)
+            self.liveness.tick(self.world.now_ms)
             return step()
 
         self.client.turn = turn_both  # type: ignore[method-assign]  # run both, as the I/O thread does
 
     def poll(self, most: int = 1) -> list[Record]:
         in_flight = self.client.core.in_flight
-        with self.presence:
+        with self.liveness:
             in_flight.poll_batch = poll_batch = PollBatch(self.world.now_ms)
             records = self.client.take(most)
             in_flight.poll_batch = None
@@ -95,9 +95,9 @@ def test_ended_thread_fails_its_record_and_the_member_leaves(
     assert ledger.retries == {record.offset: 2}
     assert "'worker' polled last and has ended" in ledger.reasons[0]
     assert watched.goodbyes() == [LEAVING]
-    said = health(watched.client)
-    assert (said.state, said.why) == ("stuck", ledger.reasons[0])
-    assert "poll() rejoins" in said.hint
+    output = health(watched.client)
+    assert (output.state, output.why) == ("stuck", ledger.reasons[0])
+    assert "poll() rejoins" in output.hint
     assert not watched.is_in(100 * TIME_MS), "it does not rejoin without a poll"
 
 
@@ -131,7 +131,7 @@ def test_acks_and_extensions_from_other_threads_keep_the_member_in(watched: Watc
 
 
 def test_thread_still_waiting_in_poll_keeps_the_member_in(watched: Watched) -> None:
-    with watched.presence:
+    with watched.liveness:
         in_thread(watched.poll)
         assert watched.is_in(100 * TIME_MS)
 

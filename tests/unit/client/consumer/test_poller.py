@@ -199,10 +199,10 @@ def test_fill_returns_on_timeout() -> None:
 
 
 def test_lost_ranges_are_reported_before_records_and_survive_a_callback_error() -> None:
-    told: list[Lost] = []
+    reported: list[Lost] = []
 
     def on_lost(event: Lost) -> None:
-        told.append(event)
+        reported.append(event)
         raise RuntimeError("no")
 
     world = PollerWorld(on_lost=on_lost)
@@ -211,7 +211,7 @@ def test_lost_ranges_are_reported_before_records_and_survive_a_callback_error() 
     for count in (1, 2):
         with pytest.raises(RuntimeError, match="no"):
             world.poll()
-        assert told == events[:count]
+        assert reported == events[:count]
     assert len(world.poll()) == 10
 
 
@@ -219,12 +219,12 @@ def test_added_partitions_are_reported_once_or_dropped_without_a_callback() -> N
     world = PollerWorld()
     world.agent.new_partitions = [world.topic_partition(7)]
     world.poll()
-    told: list[list[TopicPartition]] = []
-    world.poller.on_assign = told.append
+    reported: list[list[TopicPartition]] = []
+    world.poller.on_assign = reported.append
     world.poll()
     world.agent.new_partitions = [world.topic_partition(8), world.topic_partition(9)]
     world.poll()
-    assert told == [[world.topic_partition(8), world.topic_partition(9)]]
+    assert reported == [[world.topic_partition(8), world.topic_partition(9)]]
 
 
 def test_a_callback_may_poll() -> None:
@@ -236,8 +236,8 @@ def test_a_callback_may_poll() -> None:
 
 
 def test_an_event_alone_does_not_end_the_wait() -> None:
-    told: list[Lost] = []
-    world = PollerWorld(on_lost=told.append)
+    reported: list[Lost] = []
+    world = PollerWorld(on_lost=reported.append)
     world.poll()
     world.fetcher.lost.append(Lost(world.topic_partition(), 0, 5))
     world.leader.append(0, 1)
@@ -245,7 +245,7 @@ def test_an_event_alone_does_not_end_the_wait() -> None:
     later.start()
     assert world.poll(wait_ms=FAR_S * 1000) == [10]
     later.join()
-    assert len(told) == 1
+    assert len(reported) == 1
 
 
 def test_without_a_callback_a_lost_range_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -103,7 +103,9 @@ def test_timestamp_that_looks_like_seconds_or_an_offset_warns_once(
     consumer.seek_to_timestamp(1_800_000_000)
     consumer.seek_to_timestamp(5)
     list(consumer.replay("t", start=3, end=3))
-    assert [said.partition(" is interpreted as milliseconds")[0] for said in caplog.messages] == [
+    assert [
+        output.partition(" is interpreted as milliseconds")[0] for output in caplog.messages
+    ] == [
         "1800000000",
         "3",
     ]

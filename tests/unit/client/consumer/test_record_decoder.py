@@ -163,7 +163,7 @@ def test_a_corrupt_batch_halts_its_partition_before_any_of_its_records() -> None
     assert isinstance(error, CorruptRecord)
     assert "t-0 at offset 3: " in error.cause
     assert "CRC-32C" in error.cause
-    assert error.hint.startswith("nothing of it was handed out: seek there to read it again")
+    assert error.hint.startswith("no records of this batch were delivered; seek to it to retry")
     assert error.__cause__ is not None
     assert world.partition_state().position == 3
 

@@ -27,7 +27,7 @@ class ListReader:
 
     starts = (2, 0)
     tops = (10, 5)
-    _passed_over = 0
+    _skipped_count = 0
     beyond = 2
     """The number of records appended after the replay started."""
 
@@ -44,7 +44,7 @@ class ListReader:
     def __exit__(self, *_: object) -> None:
         self.closed = True
 
-    def _learn(self, topics: list[str]) -> Operation[list[TopicPartition]]:
+    def _fetch_partitions(self, topics: list[str]) -> Operation[list[TopicPartition]]:
         yield from ()
         assert topics == ["t"]
         return [TopicPartition("t", 1), TopicPartition("t", 0)]
@@ -79,14 +79,14 @@ class ListReader:
         yield from ()
         return self.positions[partition]
 
-    def _not_short_of(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+    def _possibly_at_end(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         return list(ends)
 
     def pause(self, partition: TopicPartition) -> None:
         self.paused.add(partition.partition)
 
     def health(self) -> Health:
-        return Health("waiting", 0, "t-0: nobody leads it", "")
+        return Health("waiting", 0, "t-0: no leader", "")
 
     def _do_poll(self, _timeout: float, _most: int) -> Operation[list[Record]]:
         yield from ()
@@ -226,7 +226,7 @@ def test_replay_without_progress_fails_with_the_cause() -> None:
     reader = ListReader()
     reader.stuck_at = 5
     seen = []
-    with pytest.raises(DeadlineExceeded, match="no progress: t-0: nobody leads it"):
+    with pytest.raises(DeadlineExceeded, match="no progress: t-0: no leader"):
         seen += [one.offset for one in replay({0: 2, 1: 5}, reader=reader)]
     assert seen == []
     assert reader.polls == 1 + 4

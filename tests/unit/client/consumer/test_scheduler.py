@@ -20,10 +20,10 @@ class FakeSemaphore:
 class CountingMonitor(Monitor):  # type: ignore[misc]  # subclassed only to count calls
     """A monitor that counts how often the polling thread is notified."""
 
-    told = 0
+    notified = 0
 
     def notify_all(self) -> None:
-        self.told += 1
+        self.notified += 1
 
 
 def ready_with(*records: Record) -> PrefetchedRecords:
@@ -82,9 +82,9 @@ def test_polling_thread_is_notified_when_the_queue_is_empty() -> None:
     word = CountingMonitor()
     scheduler, _ = scheduler_of(PrefetchedRecords(record(0), record(1), changed=word))
     scheduler.next(None, 5)
-    assert word.told == 0
+    assert word.notified == 0
     scheduler.next(None, 5)
-    assert word.told == 1
+    assert word.notified == 1
 
 
 def test_ending_wakes_all_idle_workers_and_keeps_the_first_error() -> None:

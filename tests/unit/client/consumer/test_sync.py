@@ -102,17 +102,17 @@ def test_unknown_partition_raises_at_once(idle: Consumer) -> None:
 def test_new_on_assign_gets_added_partitions_and_old_on_revoke_gets_removed_ones(
     idle: Consumer,
 ) -> None:
-    told: list[tuple[str, list[TopicPartition]]] = []
+    reported: list[tuple[str, list[TopicPartition]]] = []
 
     def note(name: str) -> Callable[[list[TopicPartition]], object]:
-        return lambda partitions: told.append((name, partitions))
+        return lambda partitions: reported.append((name, partitions))
 
     idle.subscribe(["two", "two"], note("in 1"), note("out 1"))
     idle.subscribe(["two", "t"], note("in 2"), note("out 2"))
     idle.subscribe("t", note("in 3"), note("out 3"))
     idle.assign([ZERO])
     idle.assign([])
-    assert told == [
+    assert reported == [
         ("in 1", [ZERO, ONE]),
         ("in 2", [TopicPartition("t", 0)]),
         ("out 2", [ZERO, ONE]),
@@ -240,13 +240,13 @@ def test_ctrl_c_ends_poll_and_iteration_within_100_ms(broker: ScriptedBroker) ->
 
 
 def test_lost_range_is_reported_before_the_records_after_it(broker: ScriptedBroker) -> None:
-    told: list[Lost] = []
-    with reading(broker, on_lost=told.append) as consumer:
+    reported: list[Lost] = []
+    with reading(broker, on_lost=reported.append) as consumer:
         consumer.assign([ZERO])
         broker.log_starts["two", 0] = 3
         consumer.seek(*ZERO, 1)
         assert places(take(consumer, 2)) == [(0, 3), (0, 4)]
-        assert told == [Lost(ZERO, 1, 3)]
+        assert reported == [Lost(ZERO, 1, 3)]
     with reading(broker, auto_offset_reset="none") as consumer:
         consumer.assign([ZERO])
         consumer.seek(*ZERO, 1)

@@ -67,21 +67,21 @@ def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
 
 
 @pytest.mark.parametrize(
-    ("topic", "counts", "is_said"),
+    ("topic", "counts", "is_logged"),
     [("auto", True, True), ("", True, False), ("auto", False, False)],
 )
 def test_last_attempt_is_logged_despite_the_rate_limit(
-    caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_said: bool
+    caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_logged: bool
 ) -> None:
     ready, consumer = (
         PrefetchedRecords(*map(record, range(9)), record(9, attempt=2)),
         RecordingConsumer(),
     )
-    ready.core.member.in_force = GroupSettings(max_attempts=2, dead_letter_topic=topic)
+    ready.core.member.group_settings = GroupSettings(max_attempts=2, dead_letter_topic=topic)
     consumer.counts = counts
     handle_all(ready, consumer, lambda one: one.offset / 0)
-    assert caplog.text.count("the last") == is_said
-    assert ("9, attempt 2, the last allowed by max_attempts=2" in caplog.text) == is_said
+    assert caplog.text.count("the last") == is_logged
+    assert ("9, attempt 2, the last allowed by max_attempts=2" in caplog.text) == is_logged
 
 
 def test_handler_returning_a_coroutine_fails_its_record() -> None:

@@ -20,10 +20,10 @@ def test_slow_deserializer_is_reported_as_waiting_then_stuck() -> None:
     assert shown.health(OK, LATE_MS, LATE_MS) == OK
     shown.current = "key_deserializer", record(7), 100, lambda _record: []
     times = (LEADER_CHECK_MS - 1, LEADER_CHECK_MS, LATE_MS - 1, LATE_MS)
-    said = [shown.health(OK, 100 + time_ms, LATE_MS) for time_ms in times]
-    assert [one.state for one in said] == ["ok", "waiting", "waiting", "stuck"]
-    assert said[-1].since_ms == 100
-    assert said[-1].why == (
+    output = [shown.health(OK, 100 + time_ms, LATE_MS) for time_ms in times]
+    assert [one.state for one in output] == ["ok", "waiting", "waiting", "stuck"]
+    assert output[-1].since_ms == 100
+    assert output[-1].why == (
         f"key_deserializer has been running for more than {LATE_MS} ms on t-0 at offset 7"
     )
     stuck = Health("stuck", 1, "something else", "")

@@ -129,7 +129,7 @@ def test_metadata_refreshes_stop_once_a_leader_is_found() -> None:
 
 def test_error_unrelated_to_leadership_does_not_refresh_metadata() -> None:
     world = ready(4)
-    world.refuse(world.only_request(), OffsetNotAvailable("it is being taken over"))
+    world.refuse(world.only_request(), OffsetNotAvailable("the leader is changing"))
     learn(world)
     assert world.fetcher.stale_topics == set()
 

@@ -309,7 +309,7 @@ def recreated(*, handed_out: int = 0) -> FetchWorld:
     world.exchange(1)
     world.take(handed_out or 1)
     world.fetcher.seek(world.partition_state(), max(1, handed_out))
-    world.refuse(world.only_request(), StaleTopic("made again"))
+    world.refuse(world.only_request(), StaleTopic("topic recreated"))
     return world
 
 
@@ -364,7 +364,7 @@ def test_offset_lookup_continues_in_the_recreated_topic() -> None:
     world = FetchWorld()
     world.leader.append(0, 2)
     world.assign(0)
-    world.refuse(world.only_request(), StaleTopic("made again"))
+    world.refuse(world.only_request(), StaleTopic("topic recreated"))
     assert world.due_requests() == []
     world.metadata.apply(with_topic(b"n" * 16))
     world.exchange()
@@ -468,7 +468,7 @@ def test_temporary_leader_error_is_waited_out_and_reported() -> None:
 def test_offset_lookup_uses_the_new_topic_uuid_after_a_backoff() -> None:
     world = FetchWorld()
     world.assign(0)
-    world.refuse(world.only_request(), StaleTopic("made again"))
+    world.refuse(world.only_request(), StaleTopic("topic recreated"))
     for _ in range(2):
         assert world.fetcher.build_requests(world.now_ms, world.metadata) == []
         world.metadata.apply(with_topic(b"n" * 16))

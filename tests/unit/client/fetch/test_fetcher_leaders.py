@@ -8,7 +8,7 @@ from ringlog.client.network.redirects import MAX_HOPS
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import metadata_of
 
-MOVED = NotLeader("ask another", broker_id=2, endpoint="broker2:1", leader_epoch=2)
+MOVED = NotLeader("not the leader", broker_id=2, endpoint="broker2:1", leader_epoch=2)
 
 
 def asked_of(broker_id: int) -> FetchState:

@@ -160,13 +160,13 @@ def test_dead_or_hung_leader_does_not_block_other_partitions() -> None:
 def test_offline_leader_appears_in_health_and_reading_resumes_on_its_return() -> None:
     world = fetching(0)
     world.refuse(world.only_request(), NoBrokerReachable("broker0:1: connection refused"))
-    away = LeaderNotAvailable("broker 0 holds t-0 and is away", hint="start broker 0")
+    away = LeaderNotAvailable("broker 0 holds t-0 and is unreachable", hint="start broker 0")
     learn(world, away)
     world.now_ms += 2_000
     assert now(world) == []
     health = health_of(world.fetcher.states.values(), None, 0)
     assert (health.state, health.hint) == ("waiting", "start broker 0")
-    assert "broker 0 holds t-0 and is away" in health.why
+    assert "broker 0 holds t-0 and is unreachable" in health.why
     assert world.fetcher.stale_topics == {"t"}
     learn(world)
     (request,) = now(world)

@@ -106,7 +106,7 @@ def test_stale_topics_are_refreshed_once() -> None:
     world.answer(world.take_requests()[0], NotLeader("moved"))
     world.turn()
     world.agent.tick(world.now_ms)
-    assert world.session.refreshed == ["t"]
+    assert world.network.refreshed == ["t"]
 
 
 def test_next_deadline_is_the_end_of_the_first_backoff() -> None:
@@ -139,9 +139,9 @@ def test_each_metadata_response_triggers_another_refresh_while_a_leader_is_missi
     world.turn()
     world.answer(world.take_requests()[0], NoBrokerReachable("gone"))
     for number in range(1, 5):
-        world.session.metadata_answers += 1
+        world.network.metadata_responses += 1
         world.agent.tick(world.now_ms)
-        assert world.session.refreshed == ["t"] * number, "the election can end at any time"
+        assert world.network.refreshed == ["t"] * number, "the election can end at any time"
 
 
 def test_offset_finders_run_alongside_the_fetcher() -> None:
@@ -165,12 +165,12 @@ def test_a_finder_backs_off_and_refreshes_like_the_fetcher() -> None:
     world.answer(world.take_requests()[0], NotLeader("moved"))
     due_ms = finder.states[world.topic_partition()].not_before_ms
     assert world.agent.tick(world.now_ms) == due_ms
-    assert world.session.refreshed == ["t"]
+    assert world.network.refreshed == ["t"]
 
 
 def grown(world: AgentWorld, partitions: int, topic: str = "t") -> None:
     world.metadata.apply(MetadataResponse("c", 0, [], [topic_metadata(partitions, topic)]))
-    world.session.metadata_answers += 1
+    world.network.metadata_responses += 1
     world.turn()
 
 
@@ -191,7 +191,7 @@ def test_new_partitions_do_not_restart_halted_ones_or_clear_their_errors() -> No
     world.assign(0)
     world.agent.subscribed = ("t",)
     world.run()
-    world.agent.fetcher.fail(world.partition_state(0), StaleTopic("made again"))
+    world.agent.fetcher.fail(world.partition_state(0), StaleTopic("topic recreated"))
     grown(world, 2)
     assert world.agent.new_partitions == [world.topic_partition(1)]
     assert isinstance(world.agent.fetcher.take_error(), StaleTopic)
@@ -281,8 +281,8 @@ def test_high_latency_alone_does_not_reduce_the_fetch_size(
 def test_queued_responses_are_handled_before_new_requests() -> None:
     world = AgentWorld()
     world.assign(0)
-    for has_answers, count in ((True, 0), (False, 1)):
-        world.session.has_answers = has_answers
+    for has_completions, count in ((True, 0), (False, 1)):
+        world.network.has_completions = has_completions
         world.turn()
         assert len(world.take_requests()) == count
 

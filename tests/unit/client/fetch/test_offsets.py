@@ -82,8 +82,8 @@ def test_timeout_error_names_the_partition_and_the_reason() -> None:
     ):
         settle(world, [world.topic_partition()], 0)
     world.turn()
-    world.answer(world.take_requests()[0], DeadlineExceeded("no answer from b:1"))
-    with pytest.raises(DeadlineExceeded, match="no answer from b:1"):
+    world.answer(world.take_requests()[0], DeadlineExceeded("no response from b:1"))
+    with pytest.raises(DeadlineExceeded, match="no response from b:1"):
         settle(world, [world.topic_partition()], 0)
 
 

@@ -90,7 +90,7 @@ def test_cache_is_cleared_when_the_partition_restarts(how: str) -> None:
     assert world.fetcher.rewind_cache.size_bytes == world.fetcher.buffered_bytes == 0
 
 
-@pytest.mark.parametrize("bound", ["buffer", "MAX_BYTES", "MAX_ANSWERS"])
+@pytest.mark.parametrize("bound", ["buffer", "MAX_BYTES", "MAX_RESPONSES"])
 def test_oldest_response_is_evicted_when_the_cache_is_full(
     bound: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,15 +40,15 @@ class PrefetchedRecords:
         """The records that were taken back for redelivery."""
         self.core = SimpleNamespace(
             member=SimpleNamespace(
-                in_force=GroupSettings(max_processing_ms=max_processing_ms),
+                group_settings=GroupSettings(max_processing_ms=max_processing_ms),
                 hanging=None,
                 set_hanging=lambda _hanging: None,
             ),
             is_in_sequence=False,
             backlog=LeaseBacklog(),
-            give_back=self.back.extend,
+            take_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
-            held=SimpleNamespace(
+            in_flight=SimpleNamespace(
                 begin=self.begin,
                 late_ms=lambda _record: None,
                 is_over=False,

@@ -268,7 +268,7 @@ class Coordinator:
             self.members.setdefault(body.member_id, Joined(body))
         member = self.members.get(body.member_id)
         if member is None:
-            return UnknownMember("its session ended")
+            return UnknownMember("its session expired")
         if body.topics is not None:
             member.topics = body.topics
         if body.owned is not None:
@@ -316,13 +316,13 @@ class Coordinator:
 
     def settle(self, body: SettleRequest) -> Message | BrokerError:
         if body.member_id not in self.members:
-            return UnknownMember("its session ended")
+            return UnknownMember("its session expired")
         results = []
         for row in body.partitions:
             place = ("t", row.partition)
             error = self.settle_errors.pop(0) if self.settle_errors else None
             if row.acked and row.partition in self.busy_partitions:
-                error = Busy("its leader has not told of its end")
+                error = Busy("its leader has not reported its end offset")
             if place not in self.members[body.member_id].maybe_owned:
                 error = FencedMember("it is another's")
             ledger = self.ledger(row.partition)
@@ -368,7 +368,7 @@ class Coordinator:
 
     def acquire(self, body: AcquireRequest) -> Message | BrokerError | None:
         if body.member_id not in self.members:
-            return UnknownMember("its session ended")
+            return UnknownMember("its session expired")
         if not self._is_newest(body):
             return AcquireResponse([])
         ranges: list[Acquired] = []

@@ -83,7 +83,7 @@ def test_response_for_a_lost_partition_is_ignored() -> None:
 def test_stale_topic_error_waits_for_the_coordinator_to_notice() -> None:
     world, client = joined(3)
     (record, *_) = client.take()
-    world.coordinator.settle_errors = [StaleTopic("made anew")]
+    world.coordinator.settle_errors = [StaleTopic("topic recreated")]
     client.core.in_flight.ack(record)
     world.run(60)
     assert client.core.assignment == {ZERO}
@@ -132,7 +132,7 @@ def test_oldest_ack_is_sent_alone_when_the_coordinator_is_at_its_limit() -> None
         taken.update(one.start for one in fits)
         if len(fits) == len(row.failed):
             return serve(body)
-        refusal = Busy("40 unsettled ranges wait, which is the most").info()
+        refusal = Busy("too many unacknowledged ranges").info()
         return SettleResponse([SettleResult(head, [], [], is_full=True, error=refusal)])
 
     world.coordinator.settle = full  # type: ignore[method-assign, assignment]  # patch this instance
@@ -167,7 +167,7 @@ def test_no_late_ack_warning_if_the_application_acked_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     world, _ = joined(0)
-    world.coordinator.settle_errors = [InvalidRequest("granted anew")]
+    world.coordinator.settle_errors = [InvalidRequest("reassigned")]
     world.append(3)
     world.run(500)
     assert not world.coordinator.settle_errors

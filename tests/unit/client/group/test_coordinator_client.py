@@ -49,15 +49,15 @@ def test_timeout_allows_a_long_poll_in_every_attempt() -> None:
     assert ask.timeout_ms // ATTEMPTS_PER_TIMEOUT > 3_000
 
 
-@pytest.mark.parametrize(("interval_ms", "look_ms"), [(333, 333), (3_333, LEADER_CHECK_MS)])
-def test_short_session_checks_for_a_new_coordinator_sooner(interval_ms: int, look_ms: int) -> None:
+@pytest.mark.parametrize(("interval_ms", "check_ms"), [(333, 333), (3_333, LEADER_CHECK_MS)])
+def test_short_session_checks_for_a_new_coordinator_sooner(interval_ms: int, check_ms: int) -> None:
     coordinator = coordinator_client()
     coordinator.member.wait_ms = interval_ms
     assert (
         coordinator.request(
             SettleRequest("g", "id", 1, []), lambda _answer, _now: None
         ).leader_check_ms
-        == look_ms
+        == check_ms
     )
 
 

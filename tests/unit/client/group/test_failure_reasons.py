@@ -16,7 +16,7 @@ class UnprintableError(Exception):
 def test_exception_is_formatted_with_its_message_or_only_its_type() -> None:
     assert reason_of(ValueError("no")) == "ValueError: no"
     assert reason_of(TimeoutError()) == "TimeoutError"
-    assert reason_of(UnprintableError()) == f"{__name__}.Unkind"
+    assert reason_of(UnprintableError()) == f"{__name__}.UnprintableError"
     assert reason_of(re.error("bad")) == f"re.{re.error.__name__}: bad"
 
 
@@ -30,13 +30,13 @@ def test_reason_is_one_short_line_with_the_cause_and_without_the_record() -> Non
     of_tasks = ExceptionGroup(
         "unhandled errors in a TaskGroup", [KeyError("id"), UnprintableError()]
     )
-    assert reason_of(of_tasks) == f"ExceptionGroup: KeyError: 'id'; {__name__}.Unkind"
+    assert reason_of(of_tasks) == f"ExceptionGroup: KeyError: 'id'; {__name__}.UnprintableError"
 
 
-@pytest.mark.parametrize("said", ["", "größer als 5 €", "a" * 2_000, "\udcff" * 2_000, "x\ud800"])
-def test_every_reason_is_encodable_and_bounded(said: str) -> None:
-    text = sendable(said)
+@pytest.mark.parametrize("output", ["", "größer als 5 €", "a" * 2_000, "\udcff" * 2_000, "x\ud800"])
+def test_every_reason_is_encodable_and_bounded(output: str) -> None:
+    text = sendable(output)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(text)) == text
     assert len(text) <= MAX_REASON_CHARACTERS
-    if said.isprintable():
-        assert text == said[:MAX_REASON_CHARACTERS]
+    if output.isprintable():
+        assert text == output[:MAX_REASON_CHARACTERS]

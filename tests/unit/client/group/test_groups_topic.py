@@ -83,6 +83,6 @@ def test_missing_groups_topic_is_rechecked_at_most_once_a_second() -> None:
 def test_invalid_group_name_is_not_blamed_on_the_groups_topic() -> None:
     world = World()
     world.look(missing=True)
-    error = InvalidGroup("'my group' is no group id")
+    error = InvalidGroup("'my group' is not a valid group id")
     world.preparation.take_requests()[0][3](Response(error=error), 0)
     assert world.member.failure is error

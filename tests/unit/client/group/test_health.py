@@ -49,8 +49,8 @@ def test_problems_are_reported_in_order_of_severity() -> None:
     is_lapsed = True
     assert says()[0] == "waiting"
     assert "has not confirmed this member" in says()[1]
-    core.member.last_error = Busy("no answer")
-    assert says() == ("waiting", "no answer")
+    core.member.last_error = Busy("no response")
+    assert says() == ("waiting", "no response")
     core.member.health, is_lapsed = Told("stuck", "no dead letters", "make room"), False
     assert says() == ("stuck", "no dead letters")
     core.member.failure = InvalidGroup("bad name")
@@ -75,17 +75,17 @@ def test_silent_coordinator_is_reported_long_before_the_session_lapses() -> None
     assert found.since_ms == member.confirmed_ms
 
 
-@pytest.mark.parametrize("is_told", [True, False], ids=["by heartbeats", "by refusals"])
+@pytest.mark.parametrize("is_reported", [True, False], ids=["by heartbeats", "by refusals"])
 def test_problem_keeps_its_start_time_while_records_are_delivered(
-    monkeypatch: pytest.MonkeyPatch, *, is_told: bool
+    monkeypatch: pytest.MonkeyPatch, *, is_reported: bool
 ) -> None:
     world, client = joined(10)
-    name, is_full = "nothing_new" if is_told else "serve", True
+    name, is_full = "nothing_new" if is_reported else "serve", True
     answer = getattr(world.coordinator, name)
 
     def answer_of_a_full_disk(request: object) -> object:
         body = answer(request)
-        if is_full and is_told and isinstance(body, GroupHeartbeatResponse):
+        if is_full and is_reported and isinstance(body, GroupHeartbeatResponse):
             body.health = "stuck"
         elif is_full and isinstance(body, SettleResponse):
             body.results[0].error = DiskFull("full").info()

@@ -385,10 +385,10 @@ def test_undeserializable_record_is_rejected_or_skipped(rejects: bool) -> None:
 
 def test_application_that_never_acks_is_warned_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, "ringlog.client")
-    for verdicts, warned in ((0, 1), (1, 0)):
+    for acks, warned in ((0, 1), (1, 0)):
         caplog.clear()
         in_flight = in_flight_with(*range(4))
-        for offset in range(verdicts):
+        for offset in range(acks):
             in_flight.ack(record(offset))
         in_flight.current = record(3)
         in_flight.collect(0, 100, LONG_MS)

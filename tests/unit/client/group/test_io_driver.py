@@ -27,26 +27,26 @@ class World(AgentWorld):
 
     def __init__(self) -> None:
         super().__init__()
-        self.asks: list[CoordinatorRequest] = []
+        self.due: list[CoordinatorRequest] = []
         self.notice: Notice | None = None
         self.was_locked: list[bool] = []
         self.core = SimpleNamespace(
-            turn=self.take_asks,
+            step=self.take_requests_due,
             next_deadline_ms=lambda now_ms: now_ms + 7,
             take_notice=lambda _ahead: self.notice,
             member=SimpleNamespace(is_accepted=lambda _topics: True),
             needs_wakeup=False,
             has_events=True,
             is_idle=False,
-            held=SimpleNamespace(hurried=False),
+            in_flight=SimpleNamespace(is_urgent=False),
         )
         self.group = GroupAgent(
             cast("Client", self.client), self.agent, cast("GroupCore", self.core)
         )
 
-    def take_asks(self, _now_ms: int) -> list[CoordinatorRequest]:
+    def take_requests_due(self, _now_ms: int) -> list[CoordinatorRequest]:
         self.was_locked.append(is_locked(self))
-        requests, self.asks = self.asks, []
+        requests, self.due = self.due, []
         return requests
 
     def attend(self) -> None:
@@ -77,7 +77,7 @@ def test_requests_are_sent_and_responses_handled_under_the_lock() -> None:
     def on_answer(answer: Response, now_ms: int) -> None:
         answers.append((answer, now_ms, is_locked(world)))
 
-    world.asks = [CoordinatorRequest(ANY_BROKER, MetadataRequest(), 900, on_answer)]
+    world.due = [CoordinatorRequest(ANY_BROKER, MetadataRequest(), 900, on_answer)]
     assert world.group.tick(100) == 107
     assert world.was_locked == [True]
     (request,) = world.take_requests()
@@ -129,7 +129,7 @@ def test_callbacks_run_in_order_before_a_partition_is_released() -> None:
         ("out", [ZERO, ONE], False, [False, False]),
     ]
     assert [each.is_revocation_reported for each in partitions] == [True, True]
-    assert world.core.held.hurried
+    assert world.core.in_flight.is_urgent
 
 
 def test_callback_exception_propagates_without_delaying_the_release() -> None:
@@ -172,17 +172,17 @@ def test_wait_ends_when_the_condition_holds_or_the_client_fails() -> None:
 
 def test_next_step_is_soon_if_due_within_a_tick_and_nothing_is_urgent() -> None:
     world = World()
-    world.core.held.needs_step = False
+    world.core.in_flight.needs_step = False
     assert not world.group.steps_soon(1_000), "none is due"
     world.group.tick(1_000)
     assert world.group.steps_soon(1_000)
     assert not world.group.steps_soon(900)
-    world.core.held.needs_step = True
+    world.core.in_flight.needs_step = True
     assert not world.group.steps_soon(1_000)
 
 
 def test_step_is_skipped_while_responses_are_waiting() -> None:
     world = World()
-    world.session.has_answers = True
+    world.network.has_completions = True
     world.group.tick(0)
     assert world.was_locked == []

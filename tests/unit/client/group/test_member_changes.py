@@ -100,20 +100,20 @@ def test_prefetched_records_are_taken_back_once_the_session_may_have_expired() -
     assert not client.prefetched
 
 
-@pytest.mark.parametrize("has_verdict", [True, False])
+@pytest.mark.parametrize("has_ack", [True, False])
 def test_losing_a_partition_warns_about_its_unfinished_records(
-    caplog: pytest.LogCaptureFixture, has_verdict: bool
+    caplog: pytest.LogCaptureFixture, has_ack: bool
 ) -> None:
     world, client = joined(1)
     (record,) = client.take()
     client.lost = True
-    if has_verdict:
+    if has_ack:
         client.ack(record)
     world.run(100)
-    client.member.forget("its session ended")
+    client.member.forget("its session expired")
     world.run()
-    assert ("may be redelivered: its session ended" in caplog.text) == has_verdict
-    assert ("still being processed: its session ended" in caplog.text) != has_verdict
+    assert ("may be redelivered: its session expired" in caplog.text) == has_ack
+    assert ("still being processed: its session expired" in caplog.text) != has_ack
 
 
 def test_records_fetched_during_the_initial_commit_are_not_refetched() -> None:

@@ -28,15 +28,15 @@ class World:
     """Two partitions with fetched records. Only partition 0 has suspects, below offset 3."""
 
     def __init__(self, *retries: Retry) -> None:
-        self.held = InFlightRecords()
+        self.in_flight = InFlightRecords()
         self.holdings = {}
         for partition, has_suspects in ((ZERO, 3), (ONE, 0)):
             ledger = LedgerView(0, -1, [], list(retries) if has_suspects else [], [], has_suspects)
-            deliveries = self.held.add_partition(partition)
+            deliveries = self.in_flight.add_partition(partition)
             one = AssignedPartition(
                 Grant("t", UUID, partition.partition, 1, ledger),
                 deliveries,
-                self.held,
+                self.in_flight,
                 GroupSettings,
             )
             one.apply_ledger(ledger, 0)
@@ -44,34 +44,34 @@ class World:
             one.fetch_state.start_at(0)
             one.fetch_state.fetch_from = 10
             one.fetch_state.chunks.append(Chunk(one.fetch_state, 0, FetchedData(memoryview(b""))))
-            one.range_reader = RangeReader(deliveries, self.held, UUID)
+            one.range_reader = RangeReader(deliveries, self.in_flight, UUID)
             self.holdings[partition] = one
         self.zero, self.one = self.holdings[ZERO], self.holdings[ONE]
-        self.solo = PoisonIsolation(self.held)
+        self.isolation = PoisonIsolation(self.in_flight)
 
     def turn(
         self, now_ms: int = 0, *, is_open: bool = True, paused: Collection[TopicPartition] = ()
     ) -> dict[TopicPartition, int]:
-        self.held.note_request()
-        return self.solo.step(self.holdings, paused, now_ms, is_open=is_open)
+        self.in_flight.note_request()
+        return self.isolation.step(self.holdings, paused, now_ms, is_open=is_open)
 
     def end_batch(
         self, assigned: AssignedPartition, paused: Collection[TopicPartition] = ()
     ) -> None:
         """Report the end of the batch, and check that nothing proceeds until the response."""
         assert self.turn(paused=paused) == {assigned.partition: END_ISOLATION_BATCH}
-        assert self.solo.is_active
-        self.solo.on_confirmed(assigned, range(END_ISOLATION_BATCH, END_ISOLATION_BATCH + 1))
+        assert self.isolation.is_active
+        self.isolation.on_confirmed(assigned, range(END_ISOLATION_BATCH, END_ISOLATION_BATCH + 1))
 
     def hand(self, assigned: AssignedPartition, offset: int) -> Record:
         record = Record(*assigned.partition, offset, -1, None, b"", ())
-        self.held.add_records(assigned.deliveries, [record])
+        self.in_flight.add_records(assigned.deliveries, [record])
         assert assigned.fetch_state is not None
         assigned.fetch_state.position = offset + 1
         return record
 
     def settle(self, assigned: AssignedPartition, record: Record, committed: int = 0) -> None:
-        self.held.ack(record)
+        self.in_flight.ack(record)
         assigned.deliveries.collect()
         assigned.request(send_all=True)
         assigned.on_stored(SettleResult(committed, [], [], False), 0)
@@ -81,14 +81,14 @@ def test_suspect_is_announced_when_nothing_is_in_flight_and_then_delivered() -> 
     world = World()
     other = world.hand(world.one, 0)
     assert world.turn() == {}
-    assert world.solo.is_active
+    assert world.isolation.is_active
     world.settle(world.one, other)
     assert world.turn() == {ZERO: 0}
     world.zero.request(send_all=False, alone=0)
     assert world.turn() == {}
     assert not world.zero.isolation_batch
     world.zero.on_stored(SettleResult(0, [], [], False), 0)
-    world.solo.on_confirmed(world.zero, range(1))
+    world.isolation.on_confirmed(world.zero, range(1))
     assert world.zero.isolation_batch == range(1)
     record = world.hand(world.zero, 0)
     assert world.turn() == {}
@@ -113,7 +113,7 @@ def test_due_retry_goes_first_as_a_single_record_with_its_attempt() -> None:
     assert world.turn(0) == {ZERO: 2}
     world = World(Retry(0, 2, 3, 50))
     assert world.turn(50) == {ZERO: 0}
-    world.solo.on_confirmed(world.zero, range(1))
+    world.isolation.on_confirmed(world.zero, range(1))
     assert world.zero.range_reader is not None
     assert list(world.zero.range_reader.pending) == [ReadRange(0, 1, 3)]
     assert [(one.start, one.end) for one in world.zero.retries] == [(1, 2)]
@@ -125,7 +125,7 @@ def test_due_retry_goes_first_as_a_single_record_with_its_attempt() -> None:
 def test_no_batch_starts_while_delivery_is_suspended() -> None:
     world = World()
     assert world.turn(is_open=False) == {}
-    assert not world.solo.is_active
+    assert not world.isolation.is_active
 
 
 def test_revoked_partition_ends_its_batch_and_keeps_its_pending_records() -> None:
@@ -134,16 +134,16 @@ def test_revoked_partition_ends_its_batch_and_keeps_its_pending_records() -> Non
     world.zero.is_revoked = True
     world.end_batch(world.zero)
     assert world.turn() == {}
-    assert not world.solo.is_active
+    assert not world.isolation.is_active
     assert [(one.start, one.attempt) for one in world.zero.retries] == [(0, 2)]
-    world.solo.on_confirmed(world.zero, range(1))
+    world.isolation.on_confirmed(world.zero, range(1))
     assert not world.zero.isolation_batch
 
 
 def test_batch_stays_active_until_its_last_record_is_acknowledged() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    world.solo.on_confirmed(world.zero, range(2))
+    world.isolation.on_confirmed(world.zero, range(2))
     for offset in (0, 1):
         assert world.turn() == {}
         record = world.hand(world.zero, offset)
@@ -158,7 +158,7 @@ def test_paused_partition_does_not_block_the_others(*, is_named: bool) -> None:
     world.one.suspect_end = 3
     assert world.turn() == {ZERO: 0}
     if is_named:
-        world.solo.on_confirmed(world.zero, range(1))
+        world.isolation.on_confirmed(world.zero, range(1))
     world.end_batch(world.zero, [ZERO])
     assert world.turn(paused=[ZERO]) == {ONE: 0}
     assert world.zero.range_reader is not None
@@ -170,7 +170,7 @@ def test_paused_partition_does_not_block_the_others(*, is_named: bool) -> None:
 def test_other_redeliveries_stay_pending_when_a_batch_ends() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
-    world.solo.on_confirmed(world.zero, range(1))
+    world.isolation.on_confirmed(world.zero, range(1))
     assert world.zero.range_reader is not None
     world.zero.range_reader.pending.clear()  # delivered and acknowledged
     world.zero.range_reader.add(ReadRange(9, 10, 2))
@@ -183,7 +183,7 @@ def test_seek_ends_the_batch() -> None:
     world = World()
     world.settle(world.zero, world.hand(world.zero, 0), 1)
     assert world.turn() == {ZERO: 1}
-    world.solo.on_confirmed(world.zero, range(1, 3))
+    world.isolation.on_confirmed(world.zero, range(1, 3))
     assert world.zero.fetch_state is not None
     world.zero.fetch_state.position = 0
     world.zero.start_seek()
@@ -198,9 +198,9 @@ def test_batch_ends_when_retention_deletes_its_record() -> None:
     assert world.turn() == {ZERO: 0}
     world.zero.request(send_all=False, alone=0)
     world.zero.on_stored(SettleResult(5, [], [], False), 0)
-    world.solo.on_confirmed(world.zero, range(1))
+    world.isolation.on_confirmed(world.zero, range(1))
     assert world.turn() == {}
-    assert not world.solo.is_active
+    assert not world.isolation.is_active
 
 
 def test_retry_deleted_by_retention_is_read_once() -> None:
@@ -208,7 +208,7 @@ def test_retry_deleted_by_retention_is_read_once() -> None:
     assert world.turn() == {ZERO: 0}
     world.zero.request(send_all=False, alone=0)
     world.zero.on_stored(SettleResult(1, [], [], False), 0)
-    world.solo.on_confirmed(world.zero, range(1))
+    world.isolation.on_confirmed(world.zero, range(1))
     assert world.turn() == {}
     assert world.zero.range_reader is not None
     assert world.zero.range_reader.pending.pop() == ReadRange(0, 1, 2), "read and found deleted"
@@ -219,7 +219,7 @@ def test_retry_deleted_by_retention_is_read_once() -> None:
 def test_pausing_keeps_an_in_flight_batch_active() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    world.solo.on_confirmed(world.zero, range(2))
+    world.isolation.on_confirmed(world.zero, range(2))
     record = world.hand(world.zero, 0)
     assert world.turn(paused=[ZERO]) == {}
     assert world.zero.isolation_batch

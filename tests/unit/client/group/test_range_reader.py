@@ -30,9 +30,9 @@ class World:
         self.fetcher = Fetcher(
             LIMITS, reset=RESET_BY_OWNER, backoff=Backoff(), rng=random.Random(1)
         )
-        self.held = InFlightRecords()
-        self.handed = self.held.add_partition(ZERO)
-        self.reading = RangeReader(self.handed, self.held, UUID)
+        self.in_flight = InFlightRecords()
+        self.deliveries = self.in_flight.add_partition(ZERO)
+        self.reading = RangeReader(self.deliveries, self.in_flight, UUID)
         self.hand_out = RecordDecoder(self.fetcher, contextlib.nullcontext(), None, None)
         self.now_ms = 0
         self.fetches = 0
@@ -60,13 +60,13 @@ def test_only_the_requested_ranges_are_delivered_with_their_attempt() -> None:
     world = World()
     world.want((5, 8, 2), (8, 9, 3), (33, 34, 2), (20, 22, 4))
     assert world.take() == [(5, 2), (6, 2), (7, 2), (8, 3), (33, 2), (20, 4), (21, 4)]
-    assert [(one.base, one.size, one.attempt) for one in world.handed.blocks] == [
+    assert [(one.base, one.size, one.attempt) for one in world.deliveries.blocks] == [
         (5, 3, 2),
         (8, 1, 3),
         (33, 1, 2),
         (20, 2, 4),
     ]
-    assert all(one.from_range_reader for one in world.handed.blocks)
+    assert all(one.from_range_reader for one in world.deliveries.blocks)
     assert world.take() == []
 
 
@@ -166,15 +166,15 @@ def test_fetch_is_retried_if_the_leader_lacks_the_offset() -> None:
 def test_key_lookup_reads_the_whole_range_without_delivering_it() -> None:
     world = World()
     world.want((5, 25, KEY_LOOKUP))
-    world.held.needs_step = False
+    world.in_flight.needs_step = False
     assert world.take() == []
     assert [one.offset for one in world.reading.looked_up] == list(range(5, 25))
-    assert world.held.needs_step
+    assert world.in_flight.needs_step
 
 
 def test_undone_delivery_requests_a_step_to_resume() -> None:
     def interrupted(_records: list[Record]) -> None:
-        world.held.needs_step = False
+        world.in_flight.needs_step = False
         raise KeyboardInterrupt
 
     world = World()
@@ -182,7 +182,7 @@ def test_undone_delivery_requests_a_step_to_resume() -> None:
     assert world.take(1) == [(5, 2)]
     with pytest.raises(KeyboardInterrupt):
         world.hand_out.take(10, interrupted)
-    assert world.held.needs_step
+    assert world.in_flight.needs_step
     assert world.take() == [(6, 2), (7, 2)]
 
 

@@ -32,13 +32,13 @@ class Hung:
             RecordDecoder(one, lock, None, self.parse, deserializing=shown)
             for one in (client.ranges, client.fetcher)
         ]
-        overseer, turn = (
+        watchdog, turn = (
             DeserializerWatchdog(client.core, client.prefetched, shown, lock, lambda: None),
             client.turn,
         )
 
         def turn_both() -> bool:
-            overseer.tick(world.now_ms)
+            watchdog.tick(world.now_ms)
             return turn()
 
         monkeypatch.setattr(client, "turn", turn_both)
@@ -82,7 +82,7 @@ def test_late_deserializer_keeps_its_partition_and_costs_no_attempt_if_it_return
     assert hung.rest() == [(offset, 1) for offset in range(6)]
     assert response == [None, *[[PartitionSet("t", UUID, [0])]] * 2]
     assert (hung.keeps, hung.ledger.parked) == (None, [])
-    assert caplog.text.count("more than 1000 ms with t-0 at offset 2") == 1
+    assert caplog.text.count("more than 1000 ms on t-0 at offset 2") == 1
 
 
 @pytest.mark.parametrize("offset", [0, 2, 5])

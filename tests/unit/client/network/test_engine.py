@@ -22,7 +22,7 @@ class FakeTransport:
 
     def __init__(self) -> None:
         self.sent: list[list[Buffer]] = []
-        self.waiting = self.owed = 0
+        self.waiting = self.outstanding = 0
         self.reasons: list[str] = []
         self.closed: list[int] = []
 
@@ -36,7 +36,7 @@ class FakeTransport:
         self.waiting -= 1
         return []
 
-    def ends(self) -> list[str]:
+    def disconnect_reasons(self) -> list[str]:
         return self.reasons
 
     def close(self, linger_ms: int) -> None:
@@ -48,18 +48,18 @@ class FakeEngine(Engine):
 
     def __init__(self) -> None:
         super().__init__(ClientConfig(("a:1",), bootstrap_timeout_ms=1_000))
-        self.dialled: list[tuple[str, ProbeState]] = []
-        self.in_vain: Sequence[str] = ()
+        self.probes: list[tuple[str, ProbeState]] = []
+        self.unverified: Sequence[str] = ()
         self.watched: list[Transport] = []
-        self.wire = FakeTransport()
+        self.transport = FakeTransport()
         self._transport_factory = cast("TransportFactory", self)
 
     def connect(self, _endpoint: str) -> Transport:
-        return cast("Transport", self.wire)
+        return cast("Transport", self.transport)
 
     def _start_probe(self, address: str, token: ProbeState, unverified: Sequence[str]) -> None:
-        self.in_vain = unverified
-        self.dialled.append((address, token))
+        self.unverified = unverified
+        self.probes.append((address, token))
 
     def _watch(self, transport: Transport) -> None:
         self.watched.append(transport)
@@ -80,7 +80,7 @@ class FakeEngine(Engine):
         return responses
 
     def open(self) -> None:
-        address, token = self.dialled.pop()
+        address, token = self.probes.pop()
         self._on_probed(address, token, ProbeResult("tcp://127.0.0.1:1"), 0)
         self._run_due(0)
 
@@ -89,15 +89,15 @@ def test_request_triggers_a_probe_and_a_handshake() -> None:
     engine = FakeEngine()
     engine.ask()
     engine.open()
-    assert engine.watched == [cast("Transport", engine.wire)]
-    (greeting,) = engine.wire.sent
-    assert ApiKey.VERSIONS in greeting[0][:8]
+    assert engine.watched == [cast("Transport", engine.transport)]
+    (handshake,) = engine.transport.sent
+    assert ApiKey.VERSIONS in handshake[0][:8]
 
 
 def test_unreachable_address_is_reported_with_its_reason() -> None:
     engine = FakeEngine()
     responses = engine.ask()
-    address, token = engine.dialled.pop()
+    address, token = engine.probes.pop()
     engine._on_probed(address, token, ProbeResult(None, "no such host"), 0)
     assert engine.watched == []
     engine._run_due(2_000)
@@ -109,26 +109,26 @@ def test_unreachable_address_is_reported_with_its_reason() -> None:
 def test_abandoned_probe_opens_no_connection() -> None:
     engine = FakeEngine()
     engine.ask()
-    address, token = engine.dialled.pop()
+    address, token = engine.probes.pop()
     engine._drop(address)
     engine._on_probed(address, token, ProbeResult("tcp://127.0.0.1:1"), 0)
     assert engine.watched == []
 
 
-@pytest.mark.parametrize("is_amid_the_next", [True, False])
-def test_late_dns_result_is_used_by_the_next_attempt(*, is_amid_the_next: bool) -> None:
+@pytest.mark.parametrize("is_during_next_attempt", [True, False])
+def test_late_dns_result_is_used_by_the_next_attempt(*, is_during_next_attempt: bool) -> None:
     engine, now_ms = FakeEngine(), 0
     engine.ask()
-    address, token = engine.dialled.pop()
+    address, token = engine.probes.pop()
     with token.resolving("a"):
         engine._drop(address)
-        if is_amid_the_next:
+        if is_during_next_attempt:
             engine._open(address, now_ms)
     engine._on_probed(address, token, ProbeResult("tcp://127.0.0.1:1"), now_ms)
-    if not is_amid_the_next:
+    if not is_during_next_attempt:
         assert engine.watched == []
         engine._open(address, now_ms)
-    assert engine.watched == [cast("Transport", engine.wire)]
+    assert engine.watched == [cast("Transport", engine.transport)]
     engine._drop(address)
     engine._open(address, now_ms)
     assert engine.watched == [], "a late result is used only once"
@@ -138,27 +138,31 @@ def test_iteration_reads_a_bounded_number_of_messages() -> None:
     engine = FakeEngine()
     engine.ask()
     engine.open()
-    engine.wire.waiting = MESSAGES_PER_ITERATION + 5
+    engine.transport.waiting = MESSAGES_PER_ITERATION + 5
     engine._receive("a:1", engine.watched[0], 0)
-    assert engine.wire.waiting == 5
+    assert engine.transport.waiting == 5
 
 
 def test_outstanding_responses_are_read_before_a_disconnect_but_a_flood_is_not() -> None:
     engine = FakeEngine()
     engine.ask()
     engine.open()
-    engine.wire.owed, engine.wire.waiting, engine.wire.reasons = 200, 10_000, ["it was closed"]
+    engine.transport.outstanding, engine.transport.waiting, engine.transport.reasons = (
+        200,
+        10_000,
+        ["it was closed"],
+    )
     engine._check_disconnect("a:1", engine.watched[0], 0)
-    assert (engine.wire.waiting, engine.watched) == (9_800, [])
+    assert (engine.transport.waiting, engine.watched) == (9_800, [])
 
 
 def test_response_received_before_a_disconnect_is_processed() -> None:
     engine = FakeEngine()
     engine.ask()
     engine.open()
-    engine.wire.waiting, engine.wire.reasons = 3, ["it was closed", "it was closed"]
+    engine.transport.waiting, engine.transport.reasons = 3, ["it was closed", "it was closed"]
     engine._check_disconnect("a:1", engine.watched[0], 0)
-    assert (engine.wire.waiting, engine.wire.closed, engine.watched) == (0, [0], [])
+    assert (engine.transport.waiting, engine.transport.closed, engine.watched) == (0, [0], [])
     engine._run_due(1)
     assert engine.network.next_deadline_ms() is not None, "a reconnect is scheduled"
 
@@ -172,7 +176,7 @@ def test_disconnect_before_the_handshake_suggests_max_connections(
     engine.ask()
     engine.open()
     monkeypatch.setattr(engine.network, "is_ready", lambda _: greets)
-    engine.wire.waiting, engine.wire.reasons = int(greets), [HUNG_UP]
+    engine.transport.waiting, engine.transport.reasons = int(greets), [HUNG_UP]
     engine._check_disconnect("a:1", engine.watched[0], 0)
     assert ("max_connections" in str(engine.network.unreachable_error)) != greets
 
@@ -183,7 +187,7 @@ def test_stop_fails_pending_requests_and_lingers() -> None:
     engine.open()
     engine._end(closed_error())
     assert isinstance(responses[0].error, ClientClosed)
-    assert engine.wire.closed == [1_000]
+    assert engine.transport.closed == [1_000]
     late: list[Response] = []
     request = Request(
         ANY_BROKER,
@@ -199,14 +203,14 @@ def test_stop_fails_pending_requests_and_lingers() -> None:
 def test_agent_failing_at_stop_does_not_affect_the_next(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    told: list[RinglogError] = []
+    reported: list[RinglogError] = []
 
     class Sound:
         def tick(self, _now_ms: int) -> None:
             return None
 
         def on_client_ended(self, error: RinglogError) -> None:
-            told.append(error)
+            reported.append(error)
 
     class Broken(Sound):
         def on_client_ended(self, error: RinglogError) -> None:
@@ -215,7 +219,7 @@ def test_agent_failing_at_stop_does_not_affect_the_next(
     engine = FakeEngine()
     engine._agents += [Broken(), Sound()]
     engine._end(closed_error())
-    assert told
+    assert reported
     assert "boom" in caplog.text
 
 
@@ -224,15 +228,15 @@ def test_endpoint_is_unverified_until_a_handshake_succeeds(
 ) -> None:
     engine = FakeEngine()
     engine.ask()
-    told = []
+    reported = []
     for step, (endpoint, greets) in enumerate([("x", 0), ("y", 0), ("x", 0), ("y", 1)], 1):
         monkeypatch.setattr(engine.network, "is_ready", lambda _, greets=greets: greets)
-        engine._on_probed(*engine.dialled.pop(), ProbeResult(endpoint), 0)
-        engine.wire.waiting, engine.wire.reasons = 2, ["it was closed"]
+        engine._on_probed(*engine.probes.pop(), ProbeResult(endpoint), 0)
+        engine.transport.waiting, engine.transport.reasons = 2, ["it was closed"]
         engine._check_disconnect("a:1", engine.watched[0], 0)
         engine._run_due(200 * step)
-        told.append("".join(engine.in_vain))
-    assert told == ["x", "xy", "yx", "x"]
+        reported.append("".join(engine.unverified))
+    assert reported == ["x", "xy", "yx", "x"]
 
 
 DRAWS = """
@@ -241,7 +245,7 @@ from ringlog.client import AsyncBatchProducer, BatchProducer, Consumer
 
 producer, other = BatchProducer("127.0.0.1:1"), AsyncBatchProducer("127.0.0.1:1")
 consumer = Consumer(bootstrap_servers="127.0.0.1:1")
-owners = (producer._accumulator, other._accumulator, producer._client.session._attempts, consumer)
+owners = (producer._accumulator, other._accumulator, producer._client.network._requests, consumer)
 for _ in range(2):
     if os.fork() == 0:
         print(*(owner._rng.getrandbits(64) for owner in owners), flush=True)
@@ -251,5 +255,5 @@ for _ in range(2):
 
 
 def test_forked_children_reseed_their_random_generators() -> None:
-    said = subprocess.check_output([sys.executable, "-c", DRAWS], text=True, timeout=60)
-    assert len(set(said.split())) == 8
+    output = subprocess.check_output([sys.executable, "-c", DRAWS], text=True, timeout=60)
+    assert len(set(output.split())) == 8

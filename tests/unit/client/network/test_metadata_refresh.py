@@ -60,14 +60,14 @@ def test_topics_wanted_during_a_request_go_into_the_next() -> None:
 
 
 @pytest.mark.parametrize(("count", "length"), [(5_000, MAX_TOPIC_NAME_LENGTH), (MAX_NAMES + 1, 5)])
-@pytest.mark.parametrize("wished_again", [False, True])
+@pytest.mark.parametrize("requested_again", [False, True])
 def test_too_many_topics_are_split_over_several_requests(
-    count: int, length: int, *, wished_again: bool
+    count: int, length: int, *, requested_again: bool
 ) -> None:
     world, names = World(), [str(number).zfill(length) for number in range(count)]
     world.want(*names)
     for _ in range(6):
-        if wished_again:
+        if requested_again:
             world.want(*names)
         world.answer(is_new=True)
         world.wait(50)

@@ -149,7 +149,7 @@ def test_unknown_outcome_error_marks_the_request_lost(error: BrokerError) -> Non
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), error)
     world.wait(200)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
-    response = world.answer_of(request) or pytest.fail("no answer")
+    response = world.answer_of(request) or pytest.fail("no response")
     assert (response.error, response.lost) == (None, True)
 
 

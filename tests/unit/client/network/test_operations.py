@@ -33,16 +33,16 @@ def go(call: Operation[T], changed: Monitor | None = None) -> T:
 
 
 def test_responses_are_returned_and_callbacks_are_called() -> None:
-    told: list[int] = []
+    reported: list[int] = []
 
     def call() -> Operation[str]:
-        yield from run_callback(partial(told.append, 1))
+        yield from run_callback(partial(reported.append, 1))
         response = yield from send_request(ANY_BROKER, MetadataRequest([]), timeout_ms=5)
-        yield RunCallback(partial(told.append, 2))
+        yield RunCallback(partial(reported.append, 2))
         return response.address
 
     assert go(call()) == "a:1"
-    assert told == [1, 2]
+    assert reported == [1, 2]
 
 
 def test_wait_ends_on_timeout_or_notification() -> None:

@@ -33,9 +33,9 @@ def three_steps() -> Steps[list[str]]:
 
 
 def test_responses_match_the_request_order() -> None:
-    told = FakeClient()
-    assert run(told, None, three_steps()) == ["0", "0", "1"]
-    assert told.asked == [
+    reported = FakeClient()
+    assert run(reported, None, three_steps()) == ["0", "0", "1"]
+    assert reported.asked == [
         ([(ANY_BROKER, BODY)], 5, True),
         ([(ANY_BROKER, BODY), (AT_CONTROLLER, BODY)], 7, False),
     ]
@@ -46,9 +46,9 @@ def test_operation_without_requests_sends_nothing() -> None:
         yield from ()
         return 3
 
-    told = FakeClient()
-    assert run(told, None, nothing()) == 3
-    assert told.asked == []
+    reported = FakeClient()
+    assert run(reported, None, nothing()) == 3
+    assert reported.asked == []
 
 
 def test_error_propagates_from_the_operation() -> None:

@@ -138,15 +138,15 @@ def test_failure_reasons_of_untried_connections() -> None:
 
 def test_silent_address_hints_at_the_peer_port() -> None:
     connection = Connection("a:1")
-    for reason, is_told in (
+    for reason, is_reported in (
         ("", True),
-        ("accepts connections, but is no ringlog broker", True),
-        ("accepts connections, but no ringlog broker answered within 5000 ms", True),
+        ("accepts connections, but is not a ringlog broker", True),
+        ("accepts connections, but no ringlog broker responded within 5000 ms", True),
         ("connection refused", False),
         ("the name 'a' does not resolve (no)", False),
     ):
         connection.reason = reason
-        assert ("peer_listen" in unreachable([connection]).hint) == is_told
+        assert ("peer_listen" in unreachable([connection]).hint) == is_reported
 
 
 def test_unreachable_address_names_the_broker_that_advertises_it() -> None:
@@ -154,13 +154,13 @@ def test_unreachable_address_names_the_broker_that_advertises_it() -> None:
     made, _, _ = pool("a:1")
     brokers = [BrokerEndpoint(1, "a:1"), BrokerEndpoint(2, "inside:5555")]
     made._metadata.apply(MetadataResponse("c", 1, brokers, []))
-    for address, is_told in (("inside:5555", True), ("a:1", False)):
+    for address, is_reported in (("inside:5555", True), ("a:1", False)):
         connection = made.connection(address)
         made.open(connection, 0)
         made.drop(connection, "connection refused", 0, close=False)
         error = unreachable([connection])
-        assert ("broker 2 advertises this address" in error.cause) == is_told
-        assert ("--advertise" in error.hint) == is_told
+        assert ("broker 2 advertises this address" in error.cause) == is_reported
+        assert ("--advertise" in error.hint) == is_reported
 
 
 def test_rerouted_request_is_removed_from_the_queue() -> None:

@@ -61,7 +61,7 @@ def take(world: SessionWorld, address: str) -> Sent:
 
 
 def moved(broker_id: int, endpoint: str, epoch: int = 2) -> NotLeader:
-    return NotLeader("ask another", broker_id=broker_id, endpoint=endpoint, leader_epoch=epoch)
+    return NotLeader("not the leader", broker_id=broker_id, endpoint=endpoint, leader_epoch=epoch)
 
 
 def error_of(world: SessionWorld, request: Request) -> RinglogError:
@@ -111,7 +111,7 @@ def test_redirect_loop_backs_off_until_the_deadline() -> None:
     assert asked > 2 * MAX_HOPS
     error = error_of(world, request)
     assert isinstance(error, DeadlineExceeded)
-    assert "ask another" in error.cause
+    assert "not the leader" in error.cause
 
 
 def test_redirect_with_an_older_epoch_is_not_followed() -> None:
@@ -140,7 +140,9 @@ def test_request_waits_for_a_lost_leader_and_times_out_with_the_reason() -> None
     world = ready()
     request = world.ask(AtLeader("t", 0), ID, timeout_ms=2_000)
     world.leaders["t"] = [-1, 2]
-    world.partition_error = LeaderNotAvailable("broker 1 holds t-0 and is away", hint="start it")
+    world.partition_error = LeaderNotAvailable(
+        "broker 1 holds t-0 and is unreachable", hint="start it"
+    )
     world.lose("a:1")
     while world.answer_of(request) is None:
         if "a:1" in world.opening:
@@ -151,7 +153,7 @@ def test_request_waits_for_a_lost_leader_and_times_out_with_the_reason() -> None
     assert 2_000 <= world.now_ms <= 2_010
     error = error_of(world, request)
     assert isinstance(error, DeadlineExceeded)
-    assert "broker 1 holds t-0 and is away" in error.cause
+    assert "broker 1 holds t-0 and is unreachable" in error.cause
     assert error.hint == "start it"
 
 
@@ -340,7 +342,7 @@ def test_reason_for_a_missing_controller_is_reported_immediately() -> None:
     world.refresh()
     asked_ms = world.now_ms
     request = world.ask(AT_CONTROLLER, ID)
-    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), RegistryUnavailable("zk is away"))
+    world.reply(world.take(ApiKey.INIT_PRODUCER_ID), RegistryUnavailable("zk is unreachable"))
     assert type(error_of(world, request)) is RegistryUnavailable
     assert world.now_ms == asked_ms
 
@@ -348,7 +350,7 @@ def test_reason_for_a_missing_controller_is_reported_immediately() -> None:
 def test_controller_without_a_registry_is_not_retried() -> None:
     world = ready()
     first = world.ask(AT_CONTROLLER, ID)
-    world.reply(take(world, "a:1"), RegistryUnavailable("zk is away from here"))
+    world.reply(take(world, "a:1"), RegistryUnavailable("zk is unreachable from here"))
     assert type(error_of(world, first)) is RegistryUnavailable
     world.controller = 2
     world.wait(100)
@@ -371,12 +373,12 @@ def test_request_goes_to_the_successor_of_a_dead_controller() -> None:
 
 
 def test_registry_errors_fail_immediately() -> None:
-    for trouble in (RegistryUnavailable("zk is away"), RegistryLost("zk was wiped")):
+    for problem in (RegistryUnavailable("zk is unreachable"), RegistryLost("zk was wiped")):
         world = ready()
         request = world.ask(AT_CONTROLLER, ID)
-        error: BrokerError = trouble
+        error: BrokerError = problem
         world.reply(take(world, "a:1"), error)
-        assert type(error_of(world, request)) is type(trouble)
+        assert type(error_of(world, request)) is type(problem)
         assert world.now_ms == 0
     assert RegistryUnavailable.retriable
     assert not RegistryLost.retriable
@@ -482,7 +484,7 @@ def test_retriable_partition_error_is_redirected_and_retried() -> None:
     world.reply(world.take(ApiKey.LIST_OFFSETS), refused(moved(2, "b:2")))
     sent = world.take(ApiKey.LIST_OFFSETS)
     assert sent.address == "b:2"
-    world.reply(sent, refused(OffsetNotAvailable("is being taken over")))
+    world.reply(sent, refused(OffsetNotAvailable("the leader is changing")))
     world.wait(100)
     found = ListOffsetsResponse([ListOffsetsResult(7, -1)])
     world.reply(world.take(ApiKey.LIST_OFFSETS), found)

@@ -51,7 +51,7 @@ def test_one_overdue_request_reroutes_all_requests_of_a_hung_leader() -> None:
     world.reply(world.take(ApiKey.GROUP_HEARTBEAT), GroupHeartbeatResponse(1, 1, GroupSettings()))
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
     for one in (beat, request):
-        response = world.answer_of(one) or pytest.fail("no answer")
+        response = world.answer_of(one) or pytest.fail("no response")
         assert (response.error, response.lost, response.address) == (None, True, "b:2")
 
 
@@ -64,7 +64,7 @@ def test_slow_leader_causes_metadata_refreshes_but_no_resend() -> None:
         world.reply_metadata()
         assert world.inbox == []
     world.reply(sent, GIVEN)
-    response = world.answer_of(request) or pytest.fail("no answer")
+    response = world.answer_of(request) or pytest.fail("no response")
     assert (response.error, response.lost) == (None, False)
     world.wait(30_000)
     assert world.inbox == []
@@ -149,9 +149,9 @@ def test_timeout_is_not_extended_once_a_later_request_gets_a_response() -> None:
 
 
 def test_caller_is_notified_whether_a_transfer_delays_the_response() -> None:
-    world, told = ready(), list[bool]()
+    world, reported = ready(), list[bool]()
     request = Request(LEADER, ID, timeout_ms=30_000, on_done=lambda *_: None, retry=False)
-    request.on_transfer_check = told.append
+    request.on_transfer_check = reported.append
     world.session.submit(request, world.now_ms)
     world.apply_effects()
     for is_arriving in (False, True, False, False):
@@ -159,7 +159,7 @@ def test_caller_is_notified_whether_a_transfer_delays_the_response() -> None:
         world.wait(TRANSFER_CHECK_MS)
     world.reply(world.take(ApiKey.INIT_PRODUCER_ID), GIVEN)
     world.wait(TRANSFER_CHECK_MS)
-    assert told == [False, True, True, False]
+    assert reported == [False, True, True, False]
 
 
 def test_heartbeats_are_resent_during_a_download() -> None:

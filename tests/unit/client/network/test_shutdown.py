@@ -139,16 +139,16 @@ def test_client_without_a_close_thread_is_closed_at_exit(
 
 
 @pytest.mark.parametrize(
-    ("error", "told"),
+    ("error", "reported"),
     [(KeyboardInterrupt(), "abandoning undelivered"), (DeadlineExceeded("late"), "late")],
 )
 def test_interrupted_close_is_logged_without_a_traceback(
-    caplog: pytest.LogCaptureFixture, error: BaseException, told: str
+    caplog: pytest.LogCaptureFixture, error: BaseException, reported: str
 ) -> None:
     producer = mock.Mock(close=mock.Mock(side_effect=error))
     shutdown.producers.add(producer)
     shutdown.close_all()
-    assert told in caplog.text
+    assert reported in caplog.text
     assert "Traceback" not in caplog.text
 
 
@@ -187,8 +187,8 @@ for work in (begin, begin_with_a_thread):
 
 
 def test_child_closes_clients_after_its_threads_wherever_they_were_imported() -> None:
-    said = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=TIMEOUT_S)
-    assert said.split() == ["closed", "sent", "closed"]
+    output = subprocess.check_output([sys.executable, "-c", CHILDREN], text=True, timeout=TIMEOUT_S)
+    assert output.split() == ["closed", "sent", "closed"]
 
 
 MISLEADING = """
@@ -232,8 +232,10 @@ def test_child_exit_handling_ignores_the_configured_start_method(
 ) -> None:
     program = tmp_path / "program.py"
     program.write_text(MISLEADING)
-    said = subprocess.check_output([sys.executable, program, method], text=True, timeout=TIMEOUT_S)
-    assert said.split() == expected.split()
+    output = subprocess.check_output(
+        [sys.executable, program, method], text=True, timeout=TIMEOUT_S
+    )
+    assert output.split() == expected.split()
 
 
 @pytest.mark.parametrize(

@@ -174,10 +174,10 @@ def test_sealed_batch_keeps_a_single_copy_of_its_records() -> None:
 
 def test_finish_sets_the_result_before_callbacks_and_frees_the_records() -> None:
     batch = batch_of(b"a")
-    told: list[int] = []
-    batch.add_callback(lambda: told.append(batch.offset_of(0)))
+    reported: list[int] = []
+    batch.add_callback(lambda: reported.append(batch.offset_of(0)))
     batch.finish(7, None)
-    assert told == [7]
+    assert reported == [7]
     assert (batch.values, batch.payload, batch.body) == ([], b"", None)
     with pytest.raises(AssertionError):
         batch.finish(8, None)

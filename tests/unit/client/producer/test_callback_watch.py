@@ -10,7 +10,7 @@ from ringlog.client.runtime.future import Completion
 
 
 @pytest.mark.parametrize(
-    ("looks_ms", "is_blocked"),
+    ("checks_ms", "is_blocked"),
     [
         pytest.param([range(0, 2001, POLL_INTERVAL_MS)], True, id="one blocked callback"),
         pytest.param(
@@ -22,12 +22,12 @@ from ringlog.client.runtime.future import Completion
     ],
 )
 def test_only_a_single_continuously_observed_callback_counts_as_blocked(
-    looks_ms: list[Iterable[int]], *, is_blocked: bool
+    checks_ms: list[Iterable[int]], *, is_blocked: bool
 ) -> None:
     watch, completion = CallbackWatch(2000), Completion()
     watch.completing = completion
     found: list[bool] = []
-    for looks in looks_ms:
+    for looks in checks_ms:
         completion.add_callback(partial(found.extend, map(watch.is_blocked, looks)))
     completion.complete()
     assert found[-1] is is_blocked
@@ -49,8 +49,8 @@ def test_callbacks_are_blamed_only_for_batches_that_they_delayed() -> None:
 def test_infrequent_health_checks_still_report_a_blocked_callback() -> None:
     watch, completion = CallbackWatch(120_000), Completion()
     watch.completing = completion
-    told = (watch.health(0, now_ms) for now_ms in (60_000, 120_000, 180_000))
+    reported = (watch.health(0, now_ms) for now_ms in (60_000, 120_000, 180_000))
     states: list[str] = []
-    completion.add_callback(lambda: states.extend(one.state for one in told if one))
+    completion.add_callback(lambda: states.extend(one.state for one in reported if one))
     completion.complete()
     assert states == ["waiting", "waiting", "stuck"]

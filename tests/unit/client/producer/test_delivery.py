@@ -42,7 +42,7 @@ def test_delivery_stays_pending_after_a_wait_times_out() -> None:
 
 def test_repeated_raising_does_not_grow_the_traceback() -> None:
     batch, deliveries = opened()
-    batch.finish(-1, DeliveryUnknown("no answer"))
+    batch.finish(-1, DeliveryUnknown("no response"))
     depths = set()
     for _ in range(5):
         with pytest.raises(DeliveryUnknown) as caught:
@@ -81,7 +81,7 @@ class Application:
     def __init__(self) -> None:
         batch, (self.delivery,) = opened(1)
         batch.owner = self
-        batch.finish(-1, DeliveryUnknown("no answer", hint="look"))
+        batch.finish(-1, DeliveryUnknown("no response", hint="look"))
 
     def expedite(self, batch: Batch) -> None:
         raise AssertionError(batch)
@@ -94,7 +94,7 @@ class Application:
 def test_completed_delivery_does_not_keep_the_producer_alive(how: str) -> None:
     def use(application: Application) -> "weakref.ref[Application]":
         if how != "keeps":
-            with pytest.raises(DeliveryUnknown, match=r"^no answer \(look\)$"):
+            with pytest.raises(DeliveryUnknown, match=r"^no response \(look\)$"):
                 application.delivery.result() if how == "result" else application.reraise()
         return weakref.ref(application)
 

@@ -123,7 +123,7 @@ def test_flush_and_close_wait_for_callbacks_or_time_out(
 def test_blocked_callback_aborts_waits_and_appears_in_health(
     producer: BatchProducer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in (("LOOK_MS", 5), ("BLOCKED_LEAST_MS", 0), ("PATIENCE_MS", 0)):
+    for name, value in (("POLL_INTERVAL_MS", 5), ("MIN_BLOCKED_MS", 0), ("LEADER_CHECK_MS", 0)):
         monkeypatch.setattr(callback_watch, name, value)
     with blocked(producer), monkeypatch.context() as meanwhile:
         meanwhile.setattr(producer._agent.watch, "timeout_ms", 20)

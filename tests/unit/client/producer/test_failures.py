@@ -10,7 +10,7 @@ from tests.unit.client.producer_world import World
 
 
 @pytest.mark.parametrize(
-    ("leader", "trouble", "last", "said"),
+    ("leader", "problem", "last", "output"),
     [
         (1, None, None, "t-0: not delivered within 70 ms"),
         (1, None, Busy("full", hint="go"), "t-0: not delivered within 70 ms: full (go)"),
@@ -19,14 +19,14 @@ from tests.unit.client.producer_world import World
     ],
 )
 def test_timeout_error_gives_the_most_informative_reason(
-    leader: int, trouble: LeaderNotAvailable | None, last: RinglogError | None, said: str
+    leader: int, problem: LeaderNotAvailable | None, last: RinglogError | None, output: str
 ) -> None:
     world = World()
-    world.lead(leader, 1, because=trouble)
+    world.lead(leader, 1, because=problem)
     queue = PartitionQueue("t", 0)
     queue.last_error = last
     error = timeout_error(queue, Batch("t", 0, 4, 30), world.metadata, 100)
-    assert error.cause == said
+    assert error.cause == output
     assert error.hint == "the records are definitely not stored"
 
 

@@ -121,7 +121,7 @@ def test_full_disk_that_leaves_a_partition_leaderless_is_stuck() -> None:
     assert current_health(world).state == "stuck"
 
 
-@pytest.mark.parametrize("before", [None, "the look-up has no answer"])
+@pytest.mark.parametrize("before", [None, "the lookup has not completed"])
 def test_untransmitted_request_is_reported_as_a_connection_problem(before: str | None) -> None:
     world = World()
     world.ack_first_batch()

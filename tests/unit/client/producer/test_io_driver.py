@@ -225,7 +225,7 @@ def test_congestion_is_detected_through_a_buffering_proxy() -> None:
     world.apply_effects()
     assert isinstance(sent[0].exception(timeout=0), DeliveryUnknown)
     for old in sent[1:]:
-        assert "than the link carries" in str(old.exception(timeout=0))
+        assert "faster than the connection" in str(old.exception(timeout=0))
         assert isinstance(old.exception(timeout=0), DeliveryExpired), "it was never sent"
     assert young.batch.outstanding
 

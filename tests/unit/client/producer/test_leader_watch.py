@@ -36,7 +36,7 @@ def test_only_routing_errors_trigger_a_leader_lookup() -> None:
     queue = PartitionQueue("t", 0)
     for error, seeks in (
         (NoBrokerReachable("gone"), True),
-        (NotLeader("ask another"), True),
+        (NotLeader("not the leader"), True),
         (Busy("full"), False),
     ):
         leader_watch.record_failure(queue, error, 1)
@@ -46,7 +46,7 @@ def test_only_routing_errors_trigger_a_leader_lookup() -> None:
 def test_recreated_topic_is_assumed_not_to_know_the_producer() -> None:
     queue = PartitionQueue("t", 0)
     queue.last_ack_ms = 5
-    leader_watch.record_failure(queue, StaleTopic("made again"), 1)
+    leader_watch.record_failure(queue, StaleTopic("topic recreated"), 1)
     assert queue.last_ack_ms is None
 
 

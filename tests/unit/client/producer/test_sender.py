@@ -268,7 +268,7 @@ def test_recreated_topic_is_assumed_not_to_know_the_producer() -> None:
     batches = [world.open(), world.open()]
     requests, world.sent = world.sent, []
     for request in requests:
-        world.answer(request, StaleTopic("made anew"))
+        world.answer(request, StaleTopic("topic recreated"))
     world.wait(200)
     assert world.take().batches == batches[:1]
 

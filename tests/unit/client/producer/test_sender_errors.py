@@ -65,7 +65,7 @@ def test_partition_missing_from_a_recreated_topic_fails_its_batches() -> None:
     batch = world.open(b"a", b"b", b"c", b"d", partition=1)
     sent = world.take()
     world.lead(1, uuid=b"n" * 16)
-    world.answer(sent, StaleTopic("made again"))
+    world.answer(sent, StaleTopic("topic recreated"))
     assert not batch.done, "the cached metadata may be stale"
     world.lead(1, uuid=b"n" * 16)
     world.core.on_metadata(world.now_ms)

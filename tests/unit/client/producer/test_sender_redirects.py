@@ -21,7 +21,7 @@ DEAD = NoBrokerReachable("a:1: connection refused")
 
 def moved(broker_id: int = 2, epoch: int = 2) -> NotLeader:
     endpoint = {1: "a:1", 2: "b:2", 3: "c:3"}[broker_id]
-    return NotLeader("ask another", broker_id=broker_id, endpoint=endpoint, leader_epoch=epoch)
+    return NotLeader("not the leader", broker_id=broker_id, endpoint=endpoint, leader_epoch=epoch)
 
 
 def sequences(produce: Produce) -> list[int]:
@@ -111,7 +111,7 @@ def test_redirect_loop_backs_off_after_max_hops() -> None:
     error = world.error_of(batch)
     assert isinstance(error, DeadlineExceeded)
     assert not isinstance(error, DeliveryUnknown)
-    assert "ask another" in error.cause
+    assert "not the leader" in error.cause
 
 
 def test_stale_redirect_is_ignored() -> None:
@@ -165,13 +165,13 @@ def test_expiry_error_names_the_dead_leader() -> None:
     world.ack_first_batch()
     batch = world.open(partition=0)
     world.fail(world.take(), DEAD, sent=False)
-    away = LeaderNotAvailable("broker 1 holds t-0 and is away", hint="start broker 1")
+    away = LeaderNotAvailable("broker 1 holds t-0 and is unreachable", hint="start broker 1")
     world.lead(-1, 2, because=away)
     world.core.on_metadata(world.now_ms)
     world.wait(10_000)
     error = world.error_of(batch)
     assert isinstance(error, DeadlineExceeded)
-    assert "broker 1 holds t-0 and is away" in error.cause
+    assert "broker 1 holds t-0 and is unreachable" in error.cause
     assert world.sent == []
 
 
@@ -293,7 +293,7 @@ def test_leader_stepping_down_leaves_the_outcome_unknown_and_keeps_the_sequence(
     batches, sent = several(world, 3)
     first = [header(batch).base_sequence for batch in batches]
     for produce in sent:
-        world.answer(produce, RequestTimedOut("it has ceased to lead; the outcome is unknown"))
+        world.answer(produce, RequestTimedOut("leadership was lost; the outcome is unknown"))
     assert world.wants_metadata > 0, "the metadata must be refreshed"
     world.lead(2, 1, epoch=2)
     world.core.on_metadata(world.now_ms)

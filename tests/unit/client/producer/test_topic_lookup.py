@@ -76,7 +76,7 @@ async def test_topic_being_created_is_not_reported_as_a_broker_problem(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def being_made(request: RequestHeader, _count: int) -> object:
-        return LeaderNotAvailable("being made") if request.api_key == ApiKey.METADATA else None
+        return LeaderNotAvailable("being created") if request.api_key == ApiKey.METADATA else None
 
     monkeypatch.setattr("ringlog.client.producer.topic_lookup.LEADER_CHECK_MS", 0)
     broker.script = being_made
@@ -84,4 +84,4 @@ async def test_topic_being_created_is_not_reported_as_a_broker_problem(
         lookup, _ = producer._send_path.lookups.join("t")
         while lookup.request is None or lookup.request.last_error is None:
             await wait_for_completion(lookup, 0.005)
-        assert producer.health().why == "being made"
+        assert producer.health().why == "being created"

@@ -50,7 +50,7 @@ def queues_of_gevent(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("patch", "told"),
+    ("patch", "reported"),
     [
         (without_gil, "without the GIL.*PYTHON_GIL=1"),
         (
@@ -63,7 +63,7 @@ def queues_of_gevent(patch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_clients_and_brokers_reject_an_unsupported_runtime(
-    patch: Patch, told: str, tmp_path: Path
+    patch: Patch, reported: str, tmp_path: Path
 ) -> None:
     makers: list[Callable[[], object]] = [
         lambda: Admin(NOWHERE),
@@ -78,7 +78,7 @@ def test_clients_and_brokers_reject_an_unsupported_runtime(
     with pytest.MonkeyPatch.context() as patching:
         patch(patching)
         for make in makers:
-            with pytest.raises(UnsupportedRuntime, match=told):
+            with pytest.raises(UnsupportedRuntime, match=reported):
                 make()
 
 

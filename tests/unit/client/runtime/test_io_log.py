@@ -76,10 +76,10 @@ def test_logging_is_reentrant(monkeypatch: pytest.MonkeyPatch, handler: Slow) ->
         io_log.enter_io_thread()
         io_log.log.warning("call")
 
-    places = interrupt_everywhere(call, lambda: io_log.log.warning("amid"))
+    places = interrupt_everywhere(call, lambda: io_log.log.warning("during"))
     io_log.flush(TIMEOUT_S)
     texts = [text for text, _, _ in handler.lines]
-    assert (texts.count("call"), texts.count("amid")) == (places + 1, places)
+    assert (texts.count("call"), texts.count("during")) == (places + 1, places)
 
 
 def test_record_is_written_later_if_no_thread_can_start(

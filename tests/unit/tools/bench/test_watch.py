@@ -15,7 +15,7 @@ TIMEOUT_S = 60
 
 
 @pytest.mark.parametrize(
-    ("script", "told"),
+    ("script", "reported"),
     [
         ("echo hello; echo no room; exit 3", "exited with code 3; last log line: no room"),
         ("kill -9 $$", "was killed by signal 9 (Killed); its log is empty"),
@@ -23,7 +23,7 @@ TIMEOUT_S = 60
     ],
 )
 def test_process_exit_replaces_the_secondary_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, told: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, reported: str
 ) -> None:
     monkeypatch.setattr(watch, "GRACE_S", TIMEOUT_S)
     log = tmp_path / "log"
@@ -34,18 +34,18 @@ def test_process_exit_replaces_the_secondary_error(
         watch.watched("server", process.pid, log),
     ):
         raise ConnectionError
-    assert one_line(raised.value) == f"server (process {process.pid}) {told}"
+    assert one_line(raised.value) == f"server (process {process.pid}) {reported}"
 
 
 def test_abort_handler_runs_when_a_block_hangs_on_a_dead_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watch, "GRACE_S", 0)
-    told: queue.Queue[ProcessFailed] = queue.Queue()
+    reported: queue.Queue[ProcessFailed] = queue.Queue()
     with (
-        watch.abort_handler(told.put),
+        watch.abort_handler(reported.put),
         pytest.raises(ProcessFailed, match="server 1 of the raw loop"),
         baseline_process.serving(os.chdir, ("/nowhere",)),
     ):
-        failure = told.get(timeout=TIMEOUT_S)
+        failure = reported.get(timeout=TIMEOUT_S)
     assert failure.hint.startswith("last log line: FileNotFoundError")

@@ -158,7 +158,7 @@ def test_warns_about_a_data_directory_on_tmpfs(
     assert main(["bench", "replay", "--data-dir", str(tmp_path), "--json"]) == Exit.DONE
     found = capsys.readouterr()
     assert json.loads(found.out)["file_system"] == kind
-    assert ("a flush does nothing" in found.err) == (kind == "tmpfs")
+    assert ("flushes do nothing" in found.err) == (kind == "tmpfs")
 
 
 def test_missing_python_package_is_not_reported_as_a_missing_server(
@@ -168,8 +168,8 @@ def test_missing_python_package_is_not_reported_as_a_missing_server(
     monkeypatch.setattr("ringlog.tools.bench.redis_peer.MODULES", ("json", "not_there"))
     assert main(["bench", "peers"]) == Exit.DONE
     install = "pip install '.[bench]' in ringlog's checkout"
-    said = f"skipping Redis Streams: no Python package not_there ({install})"
-    assert said in capsys.readouterr().err.splitlines()
+    output = f"skipping Redis Streams: no Python package not_there ({install})"
+    assert output in capsys.readouterr().err.splitlines()
 
 
 def test_missing_peers_are_reported_with_install_commands(

@@ -54,11 +54,11 @@ def test_public_listener_needs_insecure_and_wildcard_needs_advertise(
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "output"),
     [
         ("lisen = 'x'", "did you mean listen?"),
-        ("max_topics = true", "max_topics = True is true or false; it must be a whole number"),
-        ("broken", "is no TOML"),
+        ("max_topics = true", "max_topics = True is true or false; it must be an integer"),
+        ("broken", "is not valid TOML"),
         ("rack = '\xff'", "is not UTF-8"),
     ],
 )
@@ -67,13 +67,13 @@ def test_invalid_config_file_gives_a_one_line_error(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     text: str,
-    said: str,
+    output: str,
 ) -> None:
     path = tmp_path / "broker.toml"
     path.write_bytes(text.encode("latin-1"))
     assert main(["broker", "--config", str(path)]) == Exit.REFUSED
     err = capsys.readouterr().err
-    assert said in err
+    assert output in err
     assert str(path) in err or "max_topics" in err
     assert err.count("\n") == 1
     assert started == []
@@ -140,11 +140,11 @@ def test_omitted_flags_do_not_override_the_environment(
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "output"),
     [
-        (["--adopt"], "adopt is set, and zookeeper is not"),
+        (["--adopt"], "adopt is set but zookeeper is not"),
         (["--zookeeper", "zk1"], "zookeeper: 'zk1': server 'zk1' is not HOST:PORT"),
-        (["--id", "-1"], "broker_id = -1 is outside 0 to"),
+        (["--id", "-1"], "broker_id = -1 is outside the range 0 to"),
         (["--zookeeper", "127.0.0.1:1"], "broker_id is not"),
         (["--id", "1", "--zookeeper", "z:1", "--peer-listen", "10.0.0.1:1"], "can be reached"),
     ],
@@ -153,10 +153,10 @@ def test_invalid_cluster_flags_give_a_one_line_error(
     started: list[BrokerConfig],
     capsys: pytest.CaptureFixture[str],
     flags: list[str],
-    said: str,
+    output: str,
 ) -> None:
     assert main(["broker", *flags]) == Exit.REFUSED
     err = capsys.readouterr().err
-    assert said in err
+    assert output in err
     assert err.count("\n") == 1
     assert started == []

@@ -48,7 +48,7 @@ def test_setting_named_like_a_parameter_is_reported_as_unknown(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["group", "alter", "billing", "--config", f"{name}=3"]) == Exit.USAGE
-    assert f"groups have no setting {name!r}" in capsys.readouterr().err
+    assert f"unknown group setting {name!r}" in capsys.readouterr().err
 
 
 def ending(monkeypatch: pytest.MonkeyPatch, error: BaseException | None, result: object) -> None:

@@ -123,7 +123,7 @@ class FakeAdmin:
 
 def _row(number: int, end: int) -> PartitionInfo:
     if number in FakeConsumer.leaderless:
-        error = LeaderNotAvailable(f"nobody leads partition t-{number}")
+        error = LeaderNotAvailable(f"no leader for partition t-{number}")
         return PartitionInfo(number, -1, 1, (3,), -1, -1, -1, 0, error)
     return PartitionInfo(number, 1, 1, (1,), 0, end, end, 0)
 
@@ -231,7 +231,7 @@ def test_until_end_without_from_beginning_prints_a_hint(
     log.partitions = {0: []}
     assert (main(ALL), said) == (Exit.DONE, [])
     assert main(("consume", "t", "--until-end")) == Exit.DONE
-    assert "add --from-beginning" in said[0]
+    assert "use --from-beginning" in said[0]
 
 
 def test_exits_immediately_with_nothing_to_read(log: type[FakeConsumer], output: Captured) -> None:
@@ -345,7 +345,7 @@ class HealthOnlyConsumer:
         self.state = state
 
     def health(self) -> Health:
-        return Health(self.state, 0, "t-0: nobody leads", "start a broker")
+        return Health(self.state, 0, "t-0: no leader", "start a broker")
 
 
 def test_stall_reason_comes_from_consumer_health_and_idling_is_not_a_stall() -> None:
@@ -356,7 +356,7 @@ def test_stall_reason_comes_from_consumer_health_and_idling_is_not_a_stall() -> 
     assert consume._progress_token(cast("Consumer", HealthOnlyConsumer("ok")), steps) is None
     assert (
         consume._stall_reason(cast("Consumer", HealthOnlyConsumer("waiting")))
-        == "t-0: nobody leads; start a broker"
+        == "t-0: no leader; start a broker"
     )
 
 

@@ -174,13 +174,13 @@ def test_from_beginning_is_rejected_for_a_group_with_offsets(
 
 
 def test_unknown_end_offset_fails_before_reading(world: type[World]) -> None:
-    world.error = LeaderNotAvailable("nobody leads partition t-1")
+    world.error = LeaderNotAvailable("no leader for partition t-1")
     assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.FAILED
     assert world.acked == []
 
 
 def test_waits_for_a_leader_election(world: type[World], monkeypatch: pytest.MonkeyPatch) -> None:
-    world.error, world.elsewhere = LeaderNotAvailable("its leader does not answer"), [9]
+    world.error, world.elsewhere = LeaderNotAvailable("its leader does not respond"), [9]
     monkeypatch.setattr(leaders, "ELECTION_WAIT_S", 60.0)
     monkeypatch.setattr(time, "sleep", lambda _seconds: setattr(world, "error", None))
     assert main(["consume", "t", "--group", "g", "--until-end"]) == Exit.DONE

@@ -221,8 +221,8 @@ def test_truncated_listing_explains_how_to_see_the_rest(
     admin.letters = [*[msgspec.structs.replace(LETTER, redriven=True, reason="old")] * 2, LETTER]
     typed = ["dlq", "show", "orders", "billing", "--max-records", "1", *form]
     assert main(typed) == Exit.DONE
-    said = "showing the oldest 1 of 3; --max-records 3 shows all, --pending only those"
-    assert capsys.readouterr().err.startswith(said)
+    output = "showing the oldest 1 of 3; --max-records 3 shows all, --pending only those"
+    assert capsys.readouterr().err.startswith(output)
     assert main([*typed, "--pending"]) == Exit.DONE
     out, err = capsys.readouterr()
     assert ("boom" in out, err) == (True, "")

@@ -126,11 +126,11 @@ def test_report_includes_the_cluster_status(
 ) -> None:
     cluster.brokers = {"h:1": (0, {})}
     cluster.advertised = [BrokerInfo(0, "h:1", "")]
-    row = TopicTrouble("t", 3, "nobody leads partition t-3")
+    row = TopicTrouble("t", 3, "no leader for partition t-3")
     cluster.view = msgspec.structs.replace(VIEW, troubles=(row,))
     code, rows = examine(capsys, "h:1")
     assert code == Exit.FAILED
-    assert rows[-1] == ["t-3", "topics", "WRONG", "nobody leads partition t-3"]
+    assert rows[-1] == ["t-3", "topics", "WRONG", "no leader for partition t-3"]
 
 
 def test_default_output_is_a_table(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:

@@ -179,9 +179,9 @@ def test_missing_connection_names_both_brokers() -> None:
 
 
 def test_leaderless_partitions_are_deduplicated_and_truncated() -> None:
-    rows = tuple(TopicTrouble("t", number, "nobody leads") for number in range(23))
+    rows = tuple(TopicTrouble("t", number, "no leader") for number in range(23))
     reported = seen({"troubles": rows}, {"broker_id": 2, "troubles": rows})
-    assert reported[0] == Check("t-0", "topics", Level.WRONG, "nobody leads")
+    assert reported[0] == Check("t-0", "topics", Level.WRONG, "no leader")
     assert [row.where for row in reported] == [*(f"t-{number}" for number in range(20)), ""]
     assert reported[-1].text == "and 3 more; ringlog cluster status shows them"
     (row,) = seen({"troubles": (TopicTrouble("t", -1, "is deleting"),)})

@@ -10,7 +10,7 @@ from ringlog.client.errors import LeaderNotAvailable, PartitionDamaged, RinglogE
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.tools.cli.leaders import ELECTION_WAIT_S, end_offset_error, topic_with_leaders
 
-SILENT = LeaderNotAvailable("its leader does not answer", hint="look at it")
+SILENT = LeaderNotAvailable("its leader does not respond", hint="look at it")
 
 
 def row(error: RinglogError | None) -> PartitionInfo:
@@ -46,4 +46,6 @@ def test_error_names_its_partition() -> None:
     assert end_offset_error("t", row(None)) is None
     error = end_offset_error("t", row(SILENT))
     assert isinstance(error, LeaderNotAvailable)
-    assert str(error) == "cannot get the end offset of t-3: its leader does not answer (look at it)"
+    assert (
+        str(error) == "cannot get the end offset of t-3: its leader does not respond (look at it)"
+    )

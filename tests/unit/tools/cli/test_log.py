@@ -83,7 +83,7 @@ def test_dump_and_verify_agree_on_bytes_after_a_sealed_end(data_dir: Path, case:
     is_harmless = case in {"whole", "no seal"}
     assert code == (Exit.DONE if is_harmless else Exit.DAMAGED)
     assert ("harmless: 400 extra bytes after" in result.stderr) == is_harmless
-    assert ("400 bytes behind" in run("verify", data_dir)[1].stdout) == is_harmless
+    assert ("400 extra bytes after" in run("verify", data_dir)[1].stdout) == is_harmless
     assert case == "flipped" or result.stdout == whole
 
 
@@ -118,10 +118,10 @@ def test_verify_as_json(data_dir: Path) -> None:
     assert code == Exit.DAMAGED
     found = json.loads(result.stdout)
     assert found["damaged"] is True
-    _root, verdict, other = found["verdicts"]
-    assert (verdict["path"], verdict["damaged"]) == (str(data_dir / "orders-0"), True)
+    _root, report, other = found["verdicts"]
+    assert (report["path"], report["damaged"]) == (str(data_dir / "orders-0"), True)
     assert (other["damaged"], other["records"], other["end_offset"]) == (False, 12, 12)
-    damage = [one for one in verdict["findings"] if one["severity"] == "damage"]
+    damage = [one for one in report["findings"] if one["severity"] == "damage"]
     assert [(one["file"], one["position"]) for one in damage] == [(path.name, 0)]
     assert (damage[0]["first_offset"], damage[0]["end_offset"]) == (3, 6)
 
@@ -144,11 +144,11 @@ def test_repair_truncates_keeps_a_copy_and_leaves_no_damage(data_dir: Path) -> N
     assert code == Exit.DONE
     assert "\nrepaired:\n" in result.stdout
     copy = path.with_name(f"{path.name}.damaged-0")
-    assert f"to {copy.name}, then cuts them" in result.stdout
+    assert f"to {copy.name}, then drops them" in result.stdout
     assert copy.read_bytes() == damaged
     code, result = run("verify", data_dir)
     assert code == Exit.DONE
-    assert "is what a repair has cut" in result.stdout
+    assert "is a backup of data dropped by a repair" in result.stdout
     code, result = run("dump", "--records", data_dir / "orders-0")
     assert [line.split("\t")[0] for line in result.stdout.splitlines()[1:]] == ["0", "1", "2"]
 
@@ -208,7 +208,7 @@ def test_replicated_partition_is_not_repaired_by_default(data_dir: Path) -> None
     assert f"{data_dir}/orders-0 has replicas on other brokers: start the broker" in result.stdout
     code, result = run("verify", "--repair", data_dir)
     assert code == Exit.DAMAGED
-    assert "cannot be repaired: other brokers hold replicas of it" in result.stdout
+    assert "cannot be repaired: other brokers have replicas of this partition" in result.stdout
     assert contents(data_dir) == before
     code, result = run("verify", "--repair", "--json", data_dir)
     (repair,) = json.loads(result.stdout)["repairs"]
@@ -220,5 +220,5 @@ def test_replicated_flag_repairs_a_replicated_partition(data_dir: Path) -> None:
     flip(segments(data_dir)[1], 100)
     code, result = run("verify", "--repair", "--replicated", data_dir)
     assert code == Exit.DONE
-    assert "takes its vote until it holds everything again" in result.stdout
+    assert "bars this replica from elections until it has caught up" in result.stdout
     assert run("verify", data_dir)[0] == Exit.DONE

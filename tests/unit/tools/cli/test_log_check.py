@@ -27,9 +27,9 @@ from tests.unit.tools.data_dir_on_disk import contents, join_cluster, registry, 
 
 
 def root_findings(data_dir: Path) -> list[tuple[Severity, str]]:
-    verdict = log_check.verify_root(RealDirectory(data_dir))
-    assert verdict.is_damaged == any(f.severity is Severity.DAMAGE for f in verdict.findings)
-    return [(finding.severity, finding.path) for finding in verdict.findings]
+    report = log_check.verify_root(RealDirectory(data_dir))
+    assert report.is_damaged == any(f.severity is Severity.DAMAGE for f in report.findings)
+    return [(finding.severity, finding.path) for finding in report.findings]
 
 
 @pytest.fixture
@@ -154,7 +154,9 @@ def test_permission_error_is_reported_with_its_cause(
     deny(monkeypatch, "lstat", data_dir / "orders-0")
     (finding,) = log_check.verify_root(RealDirectory(data_dir)).findings
     assert (finding.severity, finding.path) == (Severity.DAMAGE, "orders-0")
-    assert "Permission denied (EACCES); give the data directory to the user" in finding.text
+    assert (
+        "Permission denied (EACCES); make the user that runs the broker the owner" in finding.text
+    )
     assert log_check.partition_names(RealDirectory(data_dir)) == []
 
 
@@ -177,9 +179,9 @@ def test_directory_in_place_of_a_file_affects_only_its_partition(data_dir: Path,
     path.mkdir()
     root = RealDirectory(data_dir)
     with contextlib.closing(DurableMarks.open(root)) as marks:
-        verdict = log_check.check_partition(root, "orders-0", marks)
-    assert verdict.is_damaged
-    assert "move that directory away" in verdict.findings[0].text
+        report = log_check.check_partition(root, "orders-0", marks)
+    assert report.is_damaged
+    assert "move that directory away" in report.findings[0].text
 
 
 def test_only_directories_with_an_identity_file_are_partitions(data_dir: Path) -> None:
@@ -188,10 +190,10 @@ def test_only_directories_with_an_identity_file_are_partitions(data_dir: Path) -
 
 
 def test_durable_mark_finding_has_the_right_path(data_dir: Path) -> None:
-    verdict = PartitionReport(str(data_dir / "orders-0"), [])
-    verdict.add(Severity.DAMAGE, "../durable-marks", "holds no mark of this partition")
-    place = log_command._place_of(verdict, verdict.findings[0])
-    assert place == f"{data_dir}/durable-marks: holds no mark of this partition"
+    report = PartitionReport(str(data_dir / "orders-0"), [])
+    report.add(Severity.DAMAGE, "../durable-marks", "has no mark for this partition")
+    place = log_command._place_of(report, report.findings[0])
+    assert place == f"{data_dir}/durable-marks: has no mark for this partition"
 
 
 def test_planning_does_not_create_the_marks_file(data_dir: Path) -> None:
@@ -252,8 +254,8 @@ def test_repair_is_refused_if_the_registry_lists_other_replicas(
     root = RealDirectory(data_dir)
     (data_dir / "orders-0" / "raft-state").unlink()
     marks = log_check.open_marks(root)
-    verdict = log_check.check_partition(root, "orders-0", marks, 2)
-    plan = log_check.plan_of(root, verdict, marks)
+    report = log_check.check_partition(root, "orders-0", marks, 2)
+    plan = log_check.plan_of(root, report, marks)
     assert plan is not None
     assert plan.refusal
     alone = log_check.plan_of(root, log_check.check_partition(root, "orders-0", marks), marks)
@@ -267,15 +269,15 @@ def test_advice_matches_how_the_broker_handles_the_damage(data_dir: Path, name: 
     root, path = RealDirectory(data_dir), data_dir / "orders-0" / name
     path.write_bytes(bytes(path.stat().st_size))
     marks = log_check.open_marks(root)
-    verdict = log_check.check_partition(root, "orders-0", marks, 3)
+    report = log_check.check_partition(root, "orders-0", marks, 3)
     stays_out = name in IDENTITY
-    assert ("start the broker" in log_check.next_step(verdict)) is not stays_out
-    assert ("move its data directory away" in log_check.next_step(verdict)) is stays_out
-    plan = log_check.plan_of(root, verdict, marks)
+    assert ("start the broker" in log_check.next_step(report)) is not stays_out
+    assert ("move its data directory away" in log_check.next_step(report)) is stays_out
+    plan = log_check.plan_of(root, report, marks)
     assert plan is not None
     assert ("start the broker" in plan.refusal) is not stays_out
     assert ("move its data directory away" in plan.refusal) is stays_out
-    plan = log_check.plan_of(root, verdict, marks, replicated=True)
+    plan = log_check.plan_of(root, report, marks, replicated=True)
     assert plan is not None
     is_made_up = name == "raft-log"  # repaired by truncation
     assert ("repair the replica of another broker" in plan.refusal) is not is_made_up
@@ -285,9 +287,9 @@ def test_permission_error_has_its_own_advice(data_dir: Path) -> None:
     path = data_dir / "orders-0" / "raft-log"
     path.unlink()
     path.mkdir()
-    verdict = log_check.check_partition(RealDirectory(data_dir), "orders-0", None, 3)
-    assert "move that directory away, then start the broker again" in verdict.findings[0].text
-    assert log_check.next_step(verdict) == ""
+    report = log_check.check_partition(RealDirectory(data_dir), "orders-0", None, 3)
+    assert "move that directory away, then restart the broker" in report.findings[0].text
+    assert log_check.next_step(report) == ""
 
 
 @pytest.mark.parametrize("lost", ["", "partition.json"])

@@ -26,7 +26,7 @@ Send = Callable[..., tuple[int, str]]
 """(content, *options) -> (exit code, standard error)."""
 
 FULL = DiskFull("the disk is full")
-UNKNOWN = DeliveryUnknown("no answer")
+UNKNOWN = DeliveryUnknown("no response")
 
 
 class Outcome:

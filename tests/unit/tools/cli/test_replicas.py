@@ -67,7 +67,9 @@ def test_corruption_on_the_leader_is_detected(
     misdirect(brokers, 1)
     assert main(["cluster", "compare", "t"]) == Exit.FAILED
     out, err = capsys.readouterr()
-    assert "t-0: broker 1 was not compared: what was asked for of partition t-0 is damaged" in out
+    assert (
+        "t-0: broker 1 was not compared: the requested records of partition t-0 are damaged" in out
+    )
     assert "refetch" not in err
     brokers.until(lambda: brokers.repaired_segments(1) == 1)
     assert main(["cluster", "compare", "t"]) == Exit.DONE

@@ -45,7 +45,7 @@ def test_invalid_history_file_is_a_usage_error(
 ) -> None:
     (tmp_path / "h").write_text("no\n")
     assert main(["soak", "--judge", str(tmp_path / "h")]) == Exit.USAGE
-    assert "no history" in capsys.readouterr().err
+    assert "not a history file" in capsys.readouterr().err
 
 
 def test_run_without_checked_records_fails(

@@ -85,7 +85,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
 
 
 @pytest.mark.parametrize(
-    ("typed", "call", "said"),
+    ("typed", "call", "output"),
     [
         (
             "create orders",
@@ -121,11 +121,11 @@ def test_change_calls_admin_and_is_confirmed_on_standard_error(
     capsys: pytest.CaptureFixture[str],
     typed: str,
     call: tuple[object, ...],
-    said: str,
+    output: str,
 ) -> None:
     assert main(["topic", *typed.split(), "-b", "h:1"]) == Exit.DONE
     assert admin.calls == [("Admin", "h:1"), call]
-    assert capsys.readouterr() == ("", f"{said}\n")
+    assert capsys.readouterr() == ("", f"{output}\n")
 
 
 def test_create_prints_warnings(
@@ -134,8 +134,8 @@ def test_create_prints_warnings(
     made = CreatedTopic("o", bytes(16), 1, 2, ("it is fragile",))
     monkeypatch.setattr(admin, "created", made)
     assert main(["topic", "create", "o", "--replication-factor", "2"]) == Exit.DONE
-    said = "created o with 1 partition and replication factor 2\nwarning: it is fragile\n"
-    assert capsys.readouterr() == ("", said)
+    output = "created o with 1 partition and replication factor 2\nwarning: it is fragile\n"
+    assert capsys.readouterr() == ("", output)
 
 
 def test_create_warns_about_a_dead_letter_topic_name(capsys: pytest.CaptureFixture[str]) -> None:

@@ -33,9 +33,9 @@ def test_reason_is_repeated_only_after_a_change_or_progress() -> None:
     def look(token: object, reason: str) -> str:
         return detector.check(token, lambda: reason, next(now_s))
 
-    assert look(1, "nobody leads") == ""
-    assert look(1, "nobody\n leads") == "waiting: nobody leads"
-    assert look(1, "nobody leads") == ""
+    assert look(1, "no leader") == ""
+    assert look(1, "no\n leader") == "waiting: no leader"
+    assert look(1, "no leader") == ""
     assert look(1, "") == ""
     assert look(1, "12 bytes are free") == "waiting: 12 bytes are free"
     assert look(1, "9 bytes are free") == ""
@@ -50,7 +50,7 @@ def test_stall_is_reported_on_standard_error_and_a_slow_reason_does_not_block(
     monkeypatch.setattr(waiting, "STALL_S", 0.0)
     monkeypatch.setattr(waiting, "POLL_INTERVAL_S", 0.0)
     asked, hold = threading.Event(), threading.Event()
-    reasons = iter(["nobody leads", "nobody leads", "later"])
+    reasons = iter(["no leader", "no leader", "later"])
 
     def reason() -> str:
         text = next(reasons)
@@ -65,4 +65,4 @@ def test_stall_is_reported_on_standard_error_and_a_slow_reason_does_not_block(
     for thread in threading.enumerate():
         if thread.name == "ringlog-waiting":
             thread.join(60)
-    assert capsys.readouterr() == ("", "waiting: nobody leads\n")
+    assert capsys.readouterr() == ("", "waiting: no leader\n")

@@ -167,7 +167,7 @@ def test_first_line_of_status_summarizes_health(
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "output"),
     [
         ({"controller": -1}, "NOT healthy: there is no controller"),
         ({"registry_connected": False}, "NOT connected since"),
@@ -175,16 +175,19 @@ def test_first_line_of_status_summarizes_health(
             {"registry_trouble": "ZooKeeper was wiped", "registry_hint": "republish"},
             "ZooKeeper was wiped; republish",
         ),
-        ({"troubles": (TopicTrouble("orders", 3, "no leader: broker 2 is away"),)}, "no leader"),
+        (
+            {"troubles": (TopicTrouble("orders", 3, "no leader: broker 2 is unreachable"),)},
+            "no leader",
+        ),
     ],
 )
 def test_status_of_unhealthy_cluster_exits_with_1(
-    admin: type[Admin], capsys: pytest.CaptureFixture[str], change: dict[str, object], said: str
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], change: dict[str, object], output: str
 ) -> None:
     admin.status = msgspec.structs.replace(HEALTHY, **change)
     assert main(["cluster", "status"]) == Exit.FAILED
     out = capsys.readouterr().out
-    assert said in out
+    assert output in out
     assert out.startswith("NOT healthy: ")
 
 
@@ -374,8 +377,8 @@ def test_cancel_cancels_the_plan(admin: type[Admin], capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (NeedsCluster("this broker stands alone"), Exit.REFUSED),
-        (RegistryUnavailable("ZooKeeper is away"), Exit.FAILED),
+        (NeedsCluster("this broker is standalone"), Exit.REFUSED),
+        (RegistryUnavailable("ZooKeeper is unreachable"), Exit.FAILED),
     ],
 )
 def test_errors_are_one_line(

@@ -9,14 +9,14 @@ from ringlog.tools.launch.errors import ProcessFailed
 
 
 @pytest.mark.parametrize(
-    ("log", "said"),
+    ("log", "output"),
     [
         ("", "ringlog: no java; install it\n"),
         ("one\ntwo\x1b", "one\ntwo\\x1b\nringlog: no java; see the end of its log above\n"),
     ],
 )
 def test_log_tail_is_printed_above_the_error(
-    log: str, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    log: str, output: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     @click.command(name="doctor")
     def command() -> None:
@@ -25,4 +25,4 @@ def test_log_tail_is_printed_above_the_error(
     monkeypatch.delenv("RINGLOG_DEBUG", raising=False)
     monkeypatch.setattr("ringlog.tools.cli.doctor.command", command)
     assert main(["doctor"]) == Exit.FAILED
-    assert capsys.readouterr().err == said
+    assert capsys.readouterr().err == output

@@ -29,7 +29,7 @@ def test_consecutive_matching_outcomes_form_one_run() -> None:
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
-        (DeliveryUnknown("no answer"), "unknown"),
+        (DeliveryUnknown("no response"), "unknown"),
         (DeadlineExceeded("never sent"), "failed"),
         (DiskFull("no space"), "failed"),
     ],

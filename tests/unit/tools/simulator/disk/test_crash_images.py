@@ -54,9 +54,9 @@ def test_every_kind_of_loss_occurs() -> None:
     torn = old + b"a" * (SECTOR_BYTES * 2 - 1000)
     assert torn in found, "torn at a sector, short"
     zeros = [i for i in found if i.startswith(torn + b"\0") and len(i) <= 2000]
-    assert zeros, "torn at a sector, zeros behind"
+    assert zeros, "torn at a sector, followed by zeros"
     known = set(b"dab\0")
-    assert any(set(i) - known for i in found), "garbage behind the old end"
+    assert any(set(i) - known for i in found), "garbage after the old end"
 
 
 def test_overwritten_sector_is_entirely_old_or_new() -> None:

@@ -169,7 +169,7 @@ def test_durable_file_needs_a_file_flush_and_a_directory_flush() -> None:
     file.pwrite([b"abc"], 0)
     assert disk.durable_bytes("a") is None
     file.sync()
-    assert disk.durable_bytes("a") is None, "flushed, but nobody would find it"
+    assert disk.durable_bytes("a") is None, "flushed, but its name is not durable"
     assert disk.image(RNG, CrashMode.LOSE_ALL).directory().names() == []
     root.sync()
     assert disk.durable_bytes("a") == b"abc"
@@ -345,9 +345,9 @@ def test_failed_flush_loses_pages_that_reads_still_return() -> None:
     assert file.pread(9, 0) == b"new", "the page cache still shows them"
     for again in (file, opened(root, "a")):
         for act in (again.sync, lambda f=again: f.pwrite([b"x"], 0), lambda f=again: f.truncate(0)):
-            with pytest.raises(LogDirFailed, match="not written any more"):
+            with pytest.raises(LogDirFailed, match="no longer writable"):
                 act()
-    assert content(disk.crash(RNG, CrashMode.SURVIVE_ALL), "a") == b"old", "lost, nobody is told"
+    assert content(disk.crash(RNG, CrashMode.SURVIVE_ALL), "a") == b"old", "lost without an error"
     killed = disk.crash(RNG, CrashMode.KILL)
     file = opened(killed.directory(), "a")
     assert file.pread(9, 0) == b"new", "the lie outlives the process"
