@@ -243,6 +243,7 @@ def test_connection_cancelled_during_lookup_is_not_opened(
         recorder.call(lambda: recorder.peers.connect(6, str(other.endpoint)))
         until(lambda: recorder.events == [(6, "up")])
         until(lambda: recorder.bulk_events == [(6, "up")])
+        until(lambda: len(other.peers.connections) >= 2)  # the listener counts them a moment later
         assert len(other.peers.connections) == 2
 
 

@@ -134,6 +134,7 @@ def test_another_broker_becomes_controller_when_controller_leaves(world: Registr
     controller.close()
     until(lambda: other.membership().controller_id == broker_of(other))
     assert other.membership().controller_epoch == epoch + 1
+    until(lambda: len(other.membership().brokers) == 1)  # the broker list has its own watch
     assert [broker.broker_id for broker in other.membership().brokers] == [broker_of(other)]
     other.create_topic(topic())
 
