@@ -58,7 +58,7 @@ def test_no_broker_reachable_gives_a_reason_for_each_address(
     reasons = dict(error.reasons)
     assert "does not resolve" in reasons["no..such:5555"]
     assert reasons[nobody] == "connection refused"
-    assert "accepts connections, but is no ringlog broker" in reasons[web_server]
+    assert "accepts connections, but is not a ringlog broker" in reasons[web_server]
     # The rest depends on which handshake times out first, ZeroMQ's or ringlog's.
     assert reasons[mute].startswith("accepts connections, but")
     assert all(address in error.cause for address in addresses)

@@ -56,9 +56,9 @@ def test_record_too_large_error_names_the_size_limit_and_setting(
     topic = make_topic(address, f"large-{clients.kind}")
     with clients.producer(address) as producer, Admin(address) as admin:
         producer.send(topic, b"met the broker").result(WAIT_TIMEOUT_S)
-        with pytest.raises(RecordTooLarge, match=r"takes 20971\d\d\d bytes uncompressed") as caught:
+        with pytest.raises(RecordTooLarge, match=r"is 20971\d\d\d bytes uncompressed") as caught:
             producer.send(topic, b"x" * 20 * KIB * KIB)
-        assert "take at most 105" in caught.value.cause
+        assert "accept at most 105" in caught.value.cause
         assert "max.message.bytes" in caught.value.hint
         # With a lower topic limit, batches are split until they fit.
         admin.alter_topic(topic, {"max.message.bytes": "4096"})

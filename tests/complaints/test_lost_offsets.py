@@ -14,14 +14,14 @@ def test_on_lost_reports_the_deleted_range_and_reading_continues(
     address: str, clients: Clients
 ) -> None:
     topic = make_topic(address, f"lost-{clients.kind}", records=10)
-    told: list[Lost] = []
-    settings = {"auto_offset_reset": "earliest", "on_lost": told.append}
+    reported: list[Lost] = []
+    settings = {"auto_offset_reset": "earliest", "on_lost": reported.append}
     with clients.consumer(address, topic, **settings) as consumer, Admin(address) as admin:
         assert [one.offset for one in read(consumer, 3)] == [0, 1, 2]
         admin.delete_records(topic, 0, 7)
         consumer.seek(topic, 0, 3)
         assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
-        assert [(one.from_offset, one.to_offset) for one in told] == [(3, 7)]
+        assert [(one.from_offset, one.to_offset) for one in reported] == [(3, 7)]
 
 
 def test_deleted_offset_raises_with_auto_offset_reset_none(address: str, clients: Clients) -> None:
@@ -45,15 +45,15 @@ def test_group_counts_records_deleted_before_it_consumed_them(
     topic = make_topic(address, f"lost-group-{clients.kind}-{reset}", records=10)
     with clients.consumer(address, topic, group_id=topic) as consumer:
         consumer.ack(read(consumer, 1)[0])
-    told: list[Lost] = []
+    reported: list[Lost] = []
     with Admin(address) as admin:
         admin.delete_records(topic, 0, 7)
         until(lambda: admin.describe_group(topic).lag == 3, "the deletion is known")
         assert admin.describe_group(topic).partitions[0].lost == 6, "before a member comes"
-        settings = {"auto_offset_reset": reset, "on_lost": told.append}
+        settings = {"auto_offset_reset": reset, "on_lost": reported.append}
         with clients.consumer(address, topic, group_id=topic, **settings) as consumer:
             assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
-            assert [(one.from_offset, one.to_offset) for one in told] == [(1, 7)]
+            assert [(one.from_offset, one.to_offset) for one in reported] == [(1, 7)]
         (row,) = admin.describe_group(topic).partitions
         assert row.lost == 6
 
@@ -84,7 +84,7 @@ def test_group_counts_deleted_records_of_a_partition_it_never_consumed(
     topic = make_topic(address, f"lost-added-{clients.kind}-{mode}", records=1)
     with clients.consumer(address, topic, group_id=topic, group_mode=mode) as consumer:
         consumer.ack(read(consumer, 1)[0])
-    told: list[Lost] = []
+    reported: list[Lost] = []
     with Admin(address) as admin:
         admin.add_partitions(topic, 2)
         with BatchProducer(address) as producer:
@@ -92,7 +92,7 @@ def test_group_counts_deleted_records_of_a_partition_it_never_consumed(
                 producer.send(topic, b"x", partition=1)
         admin.delete_records(topic, 1, 7)
         assert admin.describe_group(topic).partitions[1].lost == 7
-        with clients.consumer(address, topic, group_id=topic, on_lost=told.append) as consumer:
+        with clients.consumer(address, topic, group_id=topic, on_lost=reported.append) as consumer:
             assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
-        assert told == [Lost(TopicPartition(topic, 1), 0, 7)]
+        assert reported == [Lost(TopicPartition(topic, 1), 0, 7)]
         assert admin.describe_group(topic).partitions[1].lost == 7

@@ -78,9 +78,9 @@ def test_expired_member_is_fenced_and_cannot_change_group_state(
             with pytest.raises((FencedMember, UnknownMember)) as caught:
                 away.commit({TopicPartition(topic, 0): 1})
             assert re.search(
-                "is this member's no more: member .* left or its session ended"
-                "|is not member .* in epoch .*, but member .*'s"
-                "|is not in the group: it left or its session ended",
+                "is no longer assigned to this member: member .* left or its session expired"
+                "|member .* \\(epoch .*\\) does not own .*; its owner is member "
+                "|is not in the group: it left or its session expired",
                 caught.value.cause,
             ), caught.value
             for record in held:

@@ -97,7 +97,7 @@ def test_clients_reconnect_when_the_hostname_resolves_to_a_new_address(
 
 
 def reports_other_cluster(producer: BatchProducer) -> bool:
-    return "a broker of another cluster answers" in producer.health().why
+    return "the broker belongs to another cluster" in producer.health().why
 
 
 def test_no_record_is_sent_to_another_cluster_at_the_old_address(

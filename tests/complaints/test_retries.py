@@ -52,11 +52,11 @@ def test_broker_enforces_a_long_retry_delay(address: str) -> None:
     settings = {"group_id": topic, "ack_timeout_ms": 1_000, "session_timeout_ms": 1_000}
     with consumer_of(address, topic, **settings) as consumer:
         (record,) = read(consumer, 1)
-        told = time.monotonic()
+        reported = time.monotonic()
         assert consumer.nack(record, delay_ms=1_500)
     with consumer_of(address, topic, **settings) as consumer:
         (record,) = read(consumer, 1)
-        assert time.monotonic() - told > 1.4
+        assert time.monotonic() - reported > 1.4
         assert record.attempt == 2
         consumer.ack(record)
         consumer.commit()

@@ -90,14 +90,14 @@ def test_logging_through_the_producer_does_not_deadlock(address: str, proxy: Cut
     log.setLevel(logging.DEBUG)
     proxy.refuse()
     try:
-        mending = threading.Timer(0.3, proxy.restore)
-        mending.start()
+        repairing = threading.Timer(0.3, proxy.restore)
+        repairing.start()
         log.info("of the application")
         handler.producer.flush(WAIT_TIMEOUT_S)
     finally:
         log.removeHandler(handler)
         log.setLevel(level)
-        mending.join()
+        repairing.join()
     with consumer_of(address, topic, auto_offset_reset="earliest") as consumer:
         assert read(consumer, 1)[0].value == b"of the application"
     handler.producer.close(WAIT_TIMEOUT_S)

@@ -67,7 +67,7 @@ def test_lasting_clock_change_is_accepted_after_a_day(
     bench.wall_ms += 8 * DAY_MS
     bench.advance(20 * HOUR_MS)
     assert bench.offset_at(m.EARLIEST) == 0
-    assert caplog.text.count("the clock of this machine stepped from 2023-11-1") == 1
+    assert caplog.text.count("the system clock jumped from 2023-11-1") == 1
     bench.advance(6 * HOUR_MS)
     assert bench.offset_at(m.EARLIEST) == 4
 

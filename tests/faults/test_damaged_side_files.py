@@ -92,7 +92,7 @@ def test_segment_without_indexes_and_seal_is_verified_against_other_replicas(
     assert (brokers.repaired_segments(3), brokers.discarded_replicas(3)) == (1, 0)
     brokers.kill(3)
     brokers.restart_as_leader(3)
-    assert brokers.repaired_segments(3) == 0, "it was sealed anew"
+    assert brokers.repaired_segments(3) == 0, "the seal was rewritten"
 
 
 @pytest.mark.parametrize("way", CORRUPTIONS)

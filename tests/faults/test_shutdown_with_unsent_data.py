@@ -45,12 +45,12 @@ def test_neither_client_nor_broker_hangs_at_shutdown(tmp_path: Path) -> None:
             assert client.stdout.readline() == "stop\n"
             os.kill(broker.pid, signal.SIGSTOP)
             try:
-                said, _ = client.communicate("go\n", timeout=WAIT_TIMEOUT_S)
+                output, _ = client.communicate("go\n", timeout=WAIT_TIMEOUT_S)
             finally:
                 client.kill()
                 os.kill(broker.pid, signal.SIGCONT)
         assert client.returncode == 0
-        assert said.splitlines()[-1] == "True", f"each delivery has an outcome: {said}"
+        assert output.splitlines()[-1] == "True", f"each delivery has an outcome: {output}"
         with dealer(parse_endpoint(broker.address, listener=False), RCVHWM=1, RCVBUF=4096) as slow:
             send_fetches(slow, "unsent")
             assert slow.poll(60_000)

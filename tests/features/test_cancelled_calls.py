@@ -116,5 +116,5 @@ def test_commit_interrupted_by_close_reports_unconfirmed_acks(
         commit = pool.submit(consumer.commit)
         assert waits.wait(TIMEOUT_S)
         consumer.close(0)
-        with pytest.raises(ClientClosed, match="not all verdicts are confirmed"):
+        with pytest.raises(ClientClosed, match="some acknowledgements are not confirmed"):
             commit.result()

@@ -184,7 +184,7 @@ def test_error_reports_a_hanging_dns_lookup(
     with pytest.raises(NoBrokerReachable) as raised:
         call("slow:1", connect_timeout_ms)
     free.set()
-    assert raised.value.cause.startswith("slow:1: the look-up of its name has no answer")
+    assert raised.value.cause.startswith("slow:1: DNS lookup has not completed")
     assert "DNS" in raised.value.hint
 
 
@@ -192,7 +192,7 @@ def test_error_reports_a_hanging_dns_lookup(
 def test_error_does_not_blame_a_completed_dns_lookup(call: Callable[[str, int], None]) -> None:
     with silent_listener("127.0.0.1", 0) as port, pytest.raises(NoBrokerReachable) as raised:
         call(f"localhost:{port}", 60_000)
-    assert "look-up" not in raised.value.cause
+    assert "lookup" not in raised.value.cause
 
 
 def test_member_leaves_the_group_after_a_fatal_heartbeat_error(

@@ -151,4 +151,4 @@ def test_background_close_retries_until_a_thread_can_start(
         began.get(timeout=20).join(20)
         assert not producer._client.is_running
     io_log.flush()  # the logging thread could not be started either
-    assert caplog.text.count("is closed later") == 1
+    assert caplog.text.count("is postponed because no thread") == 1

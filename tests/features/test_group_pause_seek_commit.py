@@ -107,11 +107,11 @@ def test_health_reports_offsets_left_unacked_by_a_seek_or_commit(tmp_path: Path)
         consumer.seek(*ZERO, 3)
         assert take(consumer, 1)[0].offset == 3
         consumer.commit()
-        assert "left offset 1 behind" in consumer.health().why
+        assert "skipped offset 1," in consumer.health().why
         consumer.commit({ZERO: 3})
         assert (consumer.committed(*ZERO), consumer.health().state) == (4, "ok")
         consumer.commit({ZERO: 2})
-        assert "left offset 2 behind" in consumer.health().why
+        assert "skipped offset 2," in consumer.health().why
 
 
 def test_poll_after_iteration_does_not_commit_undelivered_records(tmp_path: Path) -> None:

@@ -244,7 +244,7 @@ def test_rejoin_after_alter_group_succeeds_only_if_the_member_saw_the_change(
             admin.alter_group(inner.group_id, max_attempts=10)
             until(lambda: not is_heard or inner.group_settings.max_attempts == 10, "change is seen")
             with contextlib.nullcontext() if not is_heard else consumer._changed:
-                inner.forget("its session ended")
+                inner.forget("its session expired")
         consumer._group.wake()
         until(lambda: inner.state is not MemberState.JOINING, "the join is answered")
         if is_heard:

@@ -41,11 +41,11 @@ def test_non_blocking_producer_accepts_records_once_the_lookup_completes(
             admin.create_topic(TOPIC)
         proxy.pause()
         with clients.producer(proxy.address, max_block_ms=0) as producer:
-            with pytest.raises(DeadlineExceeded, match=r"max_block_ms = 0 \(the look-up goes on"):
+            with pytest.raises(DeadlineExceeded, match=r"max_block_ms = 0 \(the lookup continues"):
                 producer.send(TOPIC, b"early")
             assert producer.health().state == "ok"
             monkeypatch.setattr("ringlog.client.producer.topic_lookup.LEADER_CHECK_MS", 0)
-            assert "no answer about topic" in producer.health().why
+            assert "no metadata response for topic" in producer.health().why
             proxy.restore()
             eventually(lambda: producer.health().state == "ok")
             assert producer.send(TOPIC, b"x").result(TIMEOUT_S).offset == 0
@@ -69,7 +69,7 @@ def test_record_size_is_checked_against_the_current_broker_limit(
     with clients.producer(listen) as old, clients.producer(listen) as new:
         with InProcessBroker(tmp_path, listen=listen), Admin(listen) as admin:
             admin.create_topic(TOPIC)
-            with pytest.raises(RecordTooLarge, match="take at most"):
+            with pytest.raises(RecordTooLarge, match="accept at most"):
                 old.send(TOPIC, value)
         with InProcessBroker(tmp_path, listen=listen, max_message_bytes=16 << 20):
             with Admin(listen) as admin:

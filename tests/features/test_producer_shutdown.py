@@ -207,7 +207,7 @@ def test_ctrl_c_in_an_event_loop_does_not_wait_for_the_full_flush(
         signal.signal(signal.SIGINT, before)
         gate.set()
     assert "failed" in repr(program.sent)
-    assert "1 deliveries are still open (they were given up)" in caplog.text
+    assert "1 deliveries are still pending (the records were abandoned)" in caplog.text
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])

@@ -20,7 +20,7 @@ def test_commit_of_old_offsets_does_not_skip_records_of_the_new_topic(tmp_path: 
             admin.create_topic(TOPIC)
         fill(address, TOPIC, 8)
         (first,) = consumer.poll(TIMEOUT_S, 1)
-        with pytest.raises(FencedMember, match="made again"):
+        with pytest.raises(FencedMember, match="deleted and recreated"):
             consumer.commit({ZERO: old[-1].offset + 1})
         consumer.commit({ZERO: first.offset + 1})
         assert consumer.committed(TOPIC, 0) == 1

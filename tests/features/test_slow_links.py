@@ -84,7 +84,7 @@ def test_producer_faster_than_the_network_progresses_and_reports_true_outcomes(
     assert stored == sorted(set(stored))
     assert well <= set(stored) <= well | unknown
     assert max(well) > len(sent) // 2
-    assert any("than the link carries" in str(one.exception()) for one in sent)
+    assert any("faster than the connection" in str(one.exception()) for one in sent)
 
 
 def test_part_of_an_oversized_burst_to_many_partitions_is_stored(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_close_with_acks_0_reports_records_that_have_not_arrived(tmp_path: Path)
         producer.send(TOPIC, b"through").result(TIMEOUT_S)
         proxy.pause()
         held = producer.send(TOPIC, b"held")
-        with pytest.raises(DeadlineExceeded, match="1 deliveries are still open"):
+        with pytest.raises(DeadlineExceeded, match="1 deliveries are still pending"):
             producer.close(0.1)
         assert held.exception(TIMEOUT_S) is not None
 
@@ -140,7 +140,7 @@ def test_silent_connection_is_closed_and_reported_in_health(
         admin.create_topic(TOPIC)
         with Consumer(TOPIC, bootstrap_servers=proxy.address) as consumer:
             proxy.pause()
-            read(consumer, lambda _: "nothing came on it" in consumer.health().why)
+            read(consumer, lambda _: "after receiving nothing" in consumer.health().why)
 
 
 def test_burst_is_delivered_to_a_broker_with_the_lowest_limits(tmp_path: Path) -> None:

@@ -29,12 +29,12 @@ def test_consumer_raises_and_skips_no_record(tmp_path: Path) -> None:
                 member(
                     address, deserialization_errors="skip", **{name: returns_coroutine}
                 ) as consumer,
-                pytest.raises(InvalidArgument, match=f"{name} gave a coroutine"),
+                pytest.raises(InvalidArgument, match=f"{name} returned a coroutine"),
             ):
                 consumer.poll(TIMEOUT_S)
         with member(address) as consumer:
             consumer.subscribe(TOPIC, on_assign=returns_coroutine)
-            with pytest.raises(InvalidArgument, match="callback gave a coroutine"):
+            with pytest.raises(InvalidArgument, match="callback returned a coroutine"):
                 consumer.poll(TIMEOUT_S)
             assert [one.offset for one in consumer.poll(TIMEOUT_S)] == [0]
         with pytest.raises(InvalidArgument, match="callback gave a generator"):
@@ -52,11 +52,11 @@ def test_producer_raises_or_logs_the_error(
         with BatchProducer(address) as producer:
             producer.send(TOPIC, b"x").add_done_callback(returns_coroutine)
         asyncio.run(call_back(address))
-        assert caplog.text.count("InvalidArgument: callback gave a coroutine") == 2
+        assert caplog.text.count("InvalidArgument: callback returned a coroutine") == 2
         for name in ("key_serializer", "value_serializer", "partitioner"):
             settings: dict[str, Any] = {name: returns_coroutine}
             with (
                 BatchProducer(address, **settings) as producer,
-                pytest.raises(InvalidArgument, match=f"{name}.* gave a coroutine"),
+                pytest.raises(InvalidArgument, match=f"{name}.* returned a coroutine"),
             ):
                 producer.send(TOPIC, b"x", key=b"k").result(TIMEOUT_S)

@@ -23,7 +23,7 @@ def send_request(
 ) -> tuple[list[object], list[bytes]]:
     """Send a request with payload frames, and return the response body and its frames."""
     socket.send_multipart([msgspec.msgpack.encode([command, 0, 42, body]), *frames])
-    assert socket.poll(TIMEOUT_MS), "no answer"
+    assert socket.poll(TIMEOUT_MS), "no response"
     header, *payload = socket.recv_multipart()
     correlation_id, error, answer = msgspec.msgpack.decode(header)
     assert correlation_id == 42

@@ -91,7 +91,7 @@ class Application:
 
     def _on_lost(self, partition: TopicPartition, start: int, end: int) -> None:
         there = {(partition.partition, at) for at in range(start, end)} - self.checker.deleted
-        assert not there, f"told as lost: {there}"
+        assert not there, f"reported as lost: {there}"
 
     async def _succeeds(self, record: Record, *, at_once: bool = False) -> bool:
         """Process a record, and nack or reject it if it fails. Return False if it was nacked."""

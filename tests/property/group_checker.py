@@ -110,7 +110,7 @@ class DeliveryChecker:
         for ledger in self.ledgers():
             for start, end in pairs([0, ledger.committed, *ledger.settled.flat()]):
                 passed = {(ledger.partition, at) for at in range(start, end)} - self.finished
-                assert not passed, f"passed over: {passed}"
+                assert not passed, f"skipped: {passed}"
 
     def first_unfinished(self, partition: int) -> int:
         """Return the partition's lowest unfinished offset."""
@@ -154,6 +154,6 @@ class DeliveryChecker:
                 letters = records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", number)
                 parked |= {int(dict(one.headers)["ringlog.dlq.offset"] or b"") for one in letters}
             for place in {(number, at) for at in parked} - self.dead_lettered:
-                assert self.failures[place] >= least, f"parked too soon: {place}"
+                assert self.failures[place] >= least, f"dead-lettered too early: {place}"
                 self.dead_lettered.add(place)
                 self.finished.add(place)

@@ -62,7 +62,7 @@ DELIVERY_TIMEOUT_MS = 20_000
 REQUEST_TIMEOUT_MS = 6_000
 BROKERS = {1: "a:1", 2: "b:2", 3: "c:3"}
 LOST = NoBrokerReachable("the connection was closed")
-UNKNOWN = RequestTimedOut("it has ceased to lead; the outcome is unknown").info()
+UNKNOWN = RequestTimedOut("leadership was lost; the outcome is unknown").info()
 
 
 class Log:
@@ -258,7 +258,7 @@ class World:
         log = self.log if broker == self.leader else self.stale.get(broker)
         if log is None:
             error = NotLeader(
-                "ask another",
+                "not the leader",
                 broker_id=self.leader,
                 endpoint=BROKERS[self.leader],
                 leader_epoch=self.epoch,
@@ -404,6 +404,6 @@ def check(world: World) -> None:
             error = batch.error_of(index)
             if error is None:
                 if world.acks == "all":
-                    assert log[batch.offset_of(index)] == value, "not where it was said to be"
+                    assert log[batch.offset_of(index)] == value, "not at the acknowledged offset"
             elif not isinstance(error, DeliveryUnknown):
                 assert value not in log, f"stored, but reported as {error!r}"

@@ -78,7 +78,7 @@ class Scenario:
         self.applications: list[Application] = []
         self._all: list[Application] = []
         self._errors: list[BaseException] = []
-        self.loop.set_exception_handler(lambda _, said: self._errors.append(said["exception"]))
+        self.loop.set_exception_handler(lambda _, output: self._errors.append(output["exception"]))
 
     async def run(self) -> None:
         rng = self.rng
@@ -243,10 +243,10 @@ class Scenario:
 
     def _may_disconnect(self) -> bool:
         """Allow one disconnect every 1.5 s, since more would expire the session."""
-        is_calm = self.loop.time() >= self._next_disconnect_s
-        if is_calm:
+        is_quiescent = self.loop.time() >= self._next_disconnect_s
+        if is_quiescent:
             self._next_disconnect_s = self.loop.time() + 1.5
-        return is_calm
+        return is_quiescent
 
     def reset(self, _: Application, partition: TopicPartition) -> None:
         number = partition.partition
@@ -275,11 +275,11 @@ def run_scenario(scenario: Scenario) -> None:
         try:
             scenario.loop.run_until_complete(scenario.run())
         except Exception as error:
-            told = [
+            reported = [
                 f"{scenario.checker.settings} {scenario.styles}",
                 *scenario.checker.trace_lines[-100:],
             ]
-            error.add_note("\n".join(told))
+            error.add_note("\n".join(reported))
             raise
         finally:
             scenario.loop.run_until_complete(scenario.end())

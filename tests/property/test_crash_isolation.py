@@ -64,7 +64,7 @@ class World:
 
     def copied(self, ledger: Ledger, offset: int) -> None:
         where = (ledger.partition, offset)
-        assert where in self.plan.poison, f"{where} is parked in the place of another"
+        assert where in self.plan.poison, f"{where} was dead-lettered instead of a poison record"
         ledger.apply(ledger.finish_copy(offset)[0])
 
     def coordinator_moves(self) -> None:

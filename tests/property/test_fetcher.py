@@ -50,7 +50,7 @@ class Reader:
         records: list[Record] = []
         assert self.hand_out.take(count, records.extend) == len(records) <= count
         for event in self.fetcher.lost:
-            assert isinstance(event, Lost), "nobody seeks behind the end here"
+            assert isinstance(event, Lost), "this test never seeks past the end"
             self.gaps.add((event.partition.partition, event.from_offset, event.to_offset))
         self.fetcher.lost.clear()
         for record in records:
@@ -122,7 +122,7 @@ def read_to_the_end(
         under_way.clear()
         reader.take(50)
     else:
-        raise AssertionError("it does not come to the end")
+        raise AssertionError("the fetcher never reached the end")
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.sampled_from([60, 400, 4000]))

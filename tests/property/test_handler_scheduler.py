@@ -41,7 +41,7 @@ class NoOpSync(contextlib.AbstractContextManager[bool]):
         """Do nothing."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        raise AssertionError(f"a wait of {timeout} s")
+        raise AssertionError(f"unexpected wait of {timeout} s")
 
     def notify_all(self) -> None:
         """Do nothing, because the test runs the reader explicitly."""

@@ -17,14 +17,14 @@ def check_history(history: RandomHistory, path: Path) -> CheckResult:
 
 
 def test_correct_histories_have_no_anomalies(tmp_path: Path) -> None:
-    judged_records = 0
+    checked_records = 0
     for seed in range(HISTORIES):
         history = RandomHistory(random.Random(seed))
         verdict = check_history(history, tmp_path / "history")
         assert verdict.anomalies == {}, (seed, verdict.examples)
         assert verdict.not_judged == 0
-        judged_records += verdict.judged
-    assert judged_records > 50 * HISTORIES
+        checked_records += verdict.judged
+    assert checked_records > 50 * HISTORIES
 
 
 @pytest.mark.parametrize("kind", ANOMALIES)

@@ -137,7 +137,7 @@ class LedgerMachine(RuleBasedStateMachine):
             )
             assert not outcome.is_refused
             if again:
-                assert outcome.commands == [], "a verdict that comes twice changes something"
+                assert outcome.commands == [], "a duplicate acknowledgement changed the state"
             self.write(outcome.commands)
         self.model.settle(
             acknowledged,
@@ -171,7 +171,7 @@ class LedgerMachine(RuleBasedStateMachine):
         self.finished |= set(range(log_start))
         assert self.ledger.skip_expired(log_start) == []
 
-    @precondition(lambda self: self.model.out)
+    @precondition(lambda self: self.model.dead_letters)
     @rule(data=st.data())
     def copies(self, data: st.DataObject) -> None:
         first = self.ledger.pending_dead_letters(1)[0]
@@ -237,11 +237,11 @@ class LedgerMachine(RuleBasedStateMachine):
     def isolates(self, member_id: str, offset: int, most: int) -> None:
         end = self.high_watermark
         lent = self.model.leases.get(offset)
-        is_said = lent is not None and (lent.member_id, lent.is_alone) == (member_id, True)
+        is_logged = lent is not None and (lent.member_id, lent.is_alone) == (member_id, True)
         self.write(
             start_isolation_batch(self.ledger, member_id, offset, high_watermark=end, most=most)
         )
-        if self.model.is_open(offset) and offset < end and not is_said:
+        if self.model.is_open(offset) and offset < end and not is_logged:
             lease = ModelLease(member_id, self.model.attempt(offset), True)
             self.model.leases = dict.fromkeys(
                 self.model.requested_isolation_batch(offset, most, end), lease

@@ -341,7 +341,7 @@ class World:
             else:
                 self.flights.remove(flight)
                 self.abandoned.append(flight)
-            error = DeadlineExceeded("no answer")
+            error = DeadlineExceeded("no response")
             self.core.on_produced(flight.produce, Response(error=error, lost=True), self.now_ms)
 
     def step(self, op: str, number: int) -> None:
@@ -396,7 +396,7 @@ def check(world: World) -> None:
             log = stored[batch.partition]
             error: RinglogError | None = batch.error_of(index)
             if error is None:
-                assert log[batch.offset_of(index)] == value, "not where it was said to be"
+                assert log[batch.offset_of(index)] == value, "not at the acknowledged offset"
             elif not isinstance(error, DeliveryUnknown):
                 assert value not in log, f"stored, but reported as {error!r}"
     if world.idempotent:

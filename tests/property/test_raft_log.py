@@ -194,5 +194,5 @@ def test_trailing_garbage_is_ignored(
     try:
         found, size = scan_entries(data + garbage, first_n=0)
     except WrongDirectory:
-        raise AssertionError("garbage passed for a record of a newer version") from None
+        raise AssertionError("garbage was mistaken for a record of a newer version") from None
     assert (found, size) == (entries, len(data))

@@ -133,15 +133,15 @@ class World:
                 last[sender, bulk] = count
                 assert count <= self.sent[message.term, number, partition, bulk]
                 if bulk:
-                    said = f"{message.term} {number} {partition} {count} ".encode()
-                    assert b"".join(payload).startswith(said)
+                    output = f"{message.term} {number} {partition} {count} ".encode()
+                    assert b"".join(payload).startswith(output)
 
     def peers_reported_up(self, number: int) -> list[set[str]]:
         """Return, for each replica of a broker, the peers that it was told are up."""
         found = []
         for partition in range(PARTITIONS):
-            told = dict(self.replicas[number, partition].peers)
-            found.append({peer for peer, is_up in told.items() if is_up})
+            reported = dict(self.replicas[number, partition].peers)
+            found.append({peer for peer, is_up in reported.items() if is_up})
         return found
 
 

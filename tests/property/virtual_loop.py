@@ -66,7 +66,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Replace the selector's wait: run the broker's pending work, or advance the clock."""
         bench = self.bench
         self._rounds = 0 if timeout else self._rounds + 1
-        assert self._rounds < MAX_BUSY_ITERATIONS, "somebody spins"
+        assert self._rounds < MAX_BUSY_ITERATIONS, "the event loop is spinning"
         if bench.has_ready_work:
             bench.settle()
         elif timeout:
@@ -76,8 +76,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def crash_broker(self) -> None:
         """Crash the broker, losing unflushed data, and restart it immediately."""
-        for line in list(self.connections):
-            line.cut()
+        for connection in list(self.connections):
+            connection.cut()
         old, courier = self.bench, LoopbackClient()
         disk = old.disk.crash(self.rng, CrashMode.LOSE_ALL)
         self.bench = courier.bench = Bench(
@@ -109,7 +109,7 @@ class MemoryConnection:
         self._later(self._reach_broker)
 
     @property
-    def owed(self) -> int:
+    def outstanding(self) -> int:
         return len(self._up) + len(self._down)
 
     def has_message(self) -> bool:
@@ -119,7 +119,7 @@ class MemoryConnection:
         self._arrived -= 1
         return self._down.popleft()
 
-    def ends(self) -> Iterator[str]:
+    def disconnect_reasons(self) -> Iterator[str]:
         return iter(["it was cut"] if self._is_cut else [])
 
     def transit(self, _now_ms: int) -> TransferState:
@@ -175,11 +175,11 @@ class MemoryClient(AsyncClient):
     def cut_off(self, time_ms: int) -> None:
         """Break all connections, and fail new ones for `time_ms`."""
         self._back_ms = self._world.bench.clock_ms + time_ms
-        for line in self._transports.values():
-            cast("MemoryConnection", line).cut()
+        for connection in self._transports.values():
+            cast("MemoryConnection", connection).cut()
 
-    def _start_probe(self, address: str, token: object, _in_vain: Sequence[str]) -> None:
-        def dialled(now_ms: int) -> None:
+    def _start_probe(self, address: str, token: object, _unverified: Sequence[str]) -> None:
+        def on_probed(now_ms: int) -> None:
             if self._probes.pop(address, None) is not token:
                 return
             if now_ms < self._back_ms:
@@ -190,7 +190,7 @@ class MemoryClient(AsyncClient):
                 )
                 self.network.on_opened(address)
 
-        self.post(dialled)
+        self.post(on_probed)
 
     def _unwatch(self, wire: Transport) -> None:
         """Do nothing, because in-memory connections wake the client directly."""
