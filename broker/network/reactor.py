@@ -258,6 +258,10 @@ class Reactor:
             self._backlog_since_ms = None
         elif self._backlog_since_ms is None:
             self._backlog_since_ms = began_ms
+        # A closed connection's backlog is an estimate and may already have been read. Without this,
+        # an idle broker would keep refusing new connections because of it.
+        if self._read_ahead.orphaned_bytes and not is_readable(self._socket):
+            self._read_ahead.record_drained()
         if self._watched:
             self._call_watchers(ready)
         self._timers.run_due(self.monotonic_ms())

@@ -75,6 +75,15 @@ def test_client_is_connected_even_if_its_message_precedes_the_accept_event(loop:
     assert loop.connections.is_connected(loop.peer)
 
 
+def test_idle_broker_forgets_the_estimated_backlog_of_closed_connections(loop):
+    read_ahead = loop.reactor._read_ahead
+    loop.bench.dealer(loop.endpoint).send(b"hello")
+    loop.hear(1)
+    read_ahead.orphaned_bytes = 1 << 40
+    loop.bench.run_iteration()
+    assert read_ahead.orphaned_bytes == 0
+
+
 def test_both_clocks_count_milliseconds() -> None:
     for ours, theirs in ((Reactor.now_ms, time.time), (Reactor.monotonic_ms, time.monotonic)):
         assert theirs() * 1000 - 2 < ours() < theirs() * 1000 + 1
