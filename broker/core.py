@@ -106,10 +106,8 @@ class BrokerCore:
         self._plan_handlers = PlanHandlers(context, cluster)
         self._scrubber = self._make_scrubber()
         self._broker_handlers = BrokerHandlers(context, self.partitions, self._scrubber)
-        self._retention_clock = RetentionClock(runtime, context.directory)
-        self._groups = GroupService(
-            context, self.partitions, cluster.routing, self._retention_clock
-        )
+        self._retention_clock = clock = RetentionClock(runtime, context.directory)
+        self._groups = GroupService(context, self.partitions, cluster.routing, clock)
         self._timers: dict[str, Timer] = {}
         self._stopped = False
 

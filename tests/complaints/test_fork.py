@@ -29,7 +29,7 @@ def refused(*calls):
         try:
             call()
         except ClientForked as error:
-            assert "make a new one in the child" in error.hint
+            assert "create a new client in the child" in error.hint
         else:
             return False
     return True

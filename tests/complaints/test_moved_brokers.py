@@ -51,7 +51,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     known, resolve = {NAME: "127.0.0.2"}, socket.getaddrinfo
 
     def look_up(host: str, *rest: object, **named: object) -> object:
-        return resolve(known.get(host, host), *rest, **named)  # type: ignore[arg-type]
+        return resolve(known.get(host, host), *rest, **named)
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     return known

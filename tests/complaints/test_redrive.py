@@ -18,9 +18,9 @@ def test_rejected_record_is_redriven_with_its_key_value_and_headers(address: str
         until(lambda: consumer.committed(topic, 0) == 3, "both are dead-lettered")
         options = ["dlq", "redrive", topic, "g", "-b", address]
         tried = ringlog(*options, "--match", "bad", "--dry-run")
-        assert b"1 record would go back" in tried.stderr, tried
+        assert b"would redrive 1 record" in tried.stderr, tried
         done = ringlog(*options, "--match", "bad", "--rate", "100")
-        assert b"1 record went back" in done.stderr, done
+        assert b"redrove 1 record" in done.stderr, done
         (again,) = read(consumer, 1)
         assert (again.key, again.value) == (b"k", b"bad")
         assert again.headers[0] == ("trace", b"1")

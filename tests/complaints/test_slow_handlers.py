@@ -62,7 +62,7 @@ def test_hanging_handler_loses_its_record_and_blocks_no_other(
     with Admin(address) as admin:
         (letter,) = admin.list_dead_letters(topic, topic)
     assert (letter.offset, letter.attempts) == (0, 1)
-    assert letter.reason == "no verdict within 800 ms"
+    assert letter.reason == "not acknowledged within 800 ms"
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])

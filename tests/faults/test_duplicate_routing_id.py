@@ -19,14 +19,14 @@ def test_response_goes_to_the_client_that_sent_the_request(broker_process: CliBr
     endpoint = parse_endpoint(broker_process.address, listener=False)
     with (
         WireClient(broker_process.address) as writer,
-        dealer(endpoint, ROUTING_ID=b"same") as first,  # type: ignore[arg-type]
+        dealer(endpoint, ROUTING_ID=b"same") as first,
     ):
         writer.create_topic("routing")
         first.send(HELLO)
         assert first.poll(60_000)
         first.recv_multipart()
         # The first client now owns the routing id.
-        with dealer(endpoint, ROUTING_ID=b"same") as second:  # type: ignore[arg-type]
+        with dealer(endpoint, ROUTING_ID=b"same") as second:
             row = m.FetchPartition("routing", b"", 0, 0, 1000)
             request = m.FetchRequest(30_000, 1, 1000, [row])
             first.send(framing.encode_request(m.ApiKey.FETCH, 0, 2, request))

@@ -81,5 +81,5 @@ def test_wrong_block_on_a_running_leader_is_not_replicated() -> None:
     brokers.until(lambda: all(brokers.is_caught_up(n) for n in (1, 2, 3)))
     assert [brokers.discarded_replicas(n) for n in (1, 2, 3)] == [0, 1, 0]
     for number in (1, 2, 3):
-        brokers.until(lambda number=number: brokers.try_to_lead(number))  # type: ignore[misc]
+        brokers.until(lambda number=number: brokers.try_to_lead(number))
         assert served(brokers.bench(number)) == VALUES

@@ -33,7 +33,7 @@ def member(address: str, **settings: object) -> Consumer:
         "retry_backoff_max_ms": 1,
         **settings,
     }
-    return Consumer(TOPIC, bootstrap_servers=address, **values)  # type: ignore[arg-type]
+    return Consumer(TOPIC, bootstrap_servers=address, **values)
 
 
 def read(consumer: Consumer, done: Callable[[list[Record]], bool]) -> list[Record]:

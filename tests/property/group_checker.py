@@ -97,7 +97,7 @@ class DeliveryChecker:
         host = self.loop.bench.core._groups._shards
         coordinator = host.coordinators().get(coordinator_partition(GROUP))
         is_there = isinstance(coordinator, GroupCoordinator)
-        return coordinator.context.groups.get(GROUP) if is_there else None  # type: ignore[union-attr]
+        return coordinator.context.groups.get(GROUP) if is_there else None
 
     def ledgers(self) -> list[Ledger]:
         """Return the group's ledgers, one per partition."""

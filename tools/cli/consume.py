@@ -84,8 +84,7 @@ def command(  # noqa: PLR0913  one parameter per option
     """Write the records of TOPIC to standard output.
 
     Bytes are written unchanged, except that control characters are escaped on a terminal. If
-    reading stalls for three seconds, the command prints the reason on standard error and keeps
-    trying.
+    reading stalls for three seconds, it prints the reason on standard error and keeps trying.
 
     With --group, it reads its assigned partitions from the group's committed offsets (a new group
     starts at the beginning) and acknowledges each record after writing it. A slow reader never
@@ -93,8 +92,7 @@ def command(  # noqa: PLR0913  one parameter per option
     so use --max-records 3 instead of `| head -3`.
 
     With --group and --until-end, it keeps consuming until the whole group has processed the records
-    that existed at the start. A new group that reads a dead-letter topic gets no dead-letter topic
-    of its own.
+    that existed at the start. A new group on a dead-letter topic gets no dead-letter topic itself.
 
     Example: ringlog consume orders --from-beginning --until-end > orders.log
     """

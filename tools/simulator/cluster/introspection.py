@@ -22,29 +22,29 @@ Key = tuple[bytes, int]
 
 def groups_of(core: BrokerCore) -> Mapping[Key, RaftGroup]:
     """Return the broker's active replicas, including those of topics still being created."""
-    links = core.cluster._replica_links  # noqa: SLF001
-    return cast("Mapping[Key, RaftGroup]", links._replicas)  # noqa: SLF001
+    links = core.cluster._replica_links
+    return cast("Mapping[Key, RaftGroup]", links._replicas)
 
 
 def partition_of(group: RaftGroup) -> Partition:
     """Return the partition that a replica belongs to."""
-    return cast("Partition", group._listener)  # noqa: SLF001
+    return cast("Partition", group._listener)
 
 
 def raft_of(group: RaftGroup) -> Raft:
     """Return the Raft state machine of a replica."""
-    return group._raft  # noqa: SLF001
+    return group._raft
 
 
 def seed_of(partition: Partition) -> int:
     """Return the initial value of the checksums in the partition's files."""
-    return partition.log._disk.files.seed  # noqa: SLF001
+    return partition.log._disk.files.seed
 
 
 def coordinators_of(core: BrokerCore) -> Mapping[int, tuple[Position, Groups]]:
     """Return the log end and groups of each coordinator, by partition of `__groups`."""
     found = {}
-    for number, coordinator in core._groups._shards.coordinators().items():  # noqa: SLF001
+    for number, coordinator in core._groups._shards.coordinators().items():
         assert type(coordinator) is GroupCoordinator
         found[number] = (coordinator.context.log.end, coordinator.context.groups)
     return found
@@ -52,8 +52,8 @@ def coordinators_of(core: BrokerCore) -> Mapping[int, tuple[Position, Groups]]:
 
 def is_reconciling(core: BrokerCore, group_id: str) -> bool:
     """Return True if a coordinator on this broker is still rebalancing the group."""
-    for coordinator in core._groups._shards.coordinators().values():  # noqa: SLF001
-        attendance = cast("GroupCoordinator", coordinator)._heartbeats_of(group_id)  # noqa: SLF001
+    for coordinator in core._groups._shards.coordinators().values():
+        attendance = cast("GroupCoordinator", coordinator)._heartbeats_of(group_id)
         if attendance is not None and attendance.reconciler.state == "reconciling":
             return True
     return False
@@ -61,5 +61,5 @@ def is_reconciling(core: BrokerCore, group_id: str) -> bool:
 
 def is_connecting(session: NetworkClient) -> bool:
     """Return True if the session is connecting to a broker or is in the handshake."""
-    links = session._pool.connections  # noqa: SLF001
+    links = session._pool.connections
     return any(link.state in {ConnectionState.OPENING, ConnectionState.GREETING} for link in links)
