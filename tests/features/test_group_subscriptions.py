@@ -187,7 +187,7 @@ def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
         try:
             threads.submit(first.poll, TIMEOUT_S)
             assert hangs.wait(TIMEOUT_S)
-            why = "value_deserializer has been busy for more than 300 ms with orders-0 at offset 0"
+            why = "value_deserializer has been running for more than 300 ms on orders-0 at offset 0"
             wait_for_group(address, lambda group: why in group.why)
             assert (first.health().state, first.health().why) == ("stuck", why)
             with member(address, group_mode=mode) as second:
@@ -198,7 +198,7 @@ def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
                 second.commit()
                 wait_for_group(address, lambda group: not group.lag)
             (letter,) = admin.list_dead_letters(TOPIC, GROUP)
-            assert "value_deserializer has been busy for more than 1200 ms" in letter.reason
+            assert "value_deserializer has been running for more than 1200 ms" in letter.reason
         finally:
             ends.set()
 
@@ -223,7 +223,7 @@ def test_hanging_deserializer_is_reported_without_a_group(
     ):
         output = take(consumer, 1)[0].key
         assert consumer.health().state != "stuck"
-    why = "key_deserializer has been busy for more than 30000 ms with orders-0 at offset 0"
+    why = "key_deserializer has been running for more than 30000 ms on orders-0 at offset 0"
     assert (output.state, output.why) == ("stuck", why)
 
 
