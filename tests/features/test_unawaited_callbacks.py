@@ -37,7 +37,7 @@ def test_consumer_raises_and_skips_no_record(tmp_path: Path) -> None:
             with pytest.raises(InvalidArgument, match="callback returned a coroutine"):
                 consumer.poll(TIMEOUT_S)
             assert [one.offset for one in consumer.poll(TIMEOUT_S)] == [0]
-        with pytest.raises(InvalidArgument, match="callback gave a generator"):
+        with pytest.raises(InvalidArgument, match="callback returned a generator"):
             asyncio.run(with_a_generator(address))
 
 
