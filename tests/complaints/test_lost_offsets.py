@@ -64,7 +64,9 @@ def test_commit_beyond_the_log_end_is_rejected_and_new_records_are_consumed(
     topic = make_topic(address, f"lost-behind-{clients.kind}", records=5)
     with clients.consumer(address, topic, group_id=topic) as consumer:
         assert len(read(consumer, 5)) == 5
-        with pytest.raises(OffsetOutOfRange, match=r"offset 50 .* which is 5"):
+        with pytest.raises(
+            OffsetOutOfRange, match=r"offset 50 is beyond the end offset .*, which is 5"
+        ):
             consumer.commit({TopicPartition(topic, 0): 50})
         consumer.commit({TopicPartition(topic, 0): 5})
     fill(address, topic, 3)

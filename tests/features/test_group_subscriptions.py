@@ -221,10 +221,10 @@ def test_hanging_deserializer_is_reported_without_a_group(
             TOPIC, bootstrap_servers=address, auto_offset_reset="earliest", key_deserializer=ask
         ) as consumer,
     ):
-        output = take(consumer, 1)[0].key
+        health = take(consumer, 1)[0].key
         assert consumer.health().state != "stuck"
     why = "key_deserializer has been running for more than 30000 ms on orders-0 at offset 0"
-    assert (output.state, output.why) == ("stuck", why)
+    assert (health.state, health.why) == ("stuck", why)
 
 
 @pytest.mark.parametrize("is_heard", [True, False])
