@@ -6,18 +6,21 @@ import msgspec
 
 
 class Record(msgspec.Struct, gc=False, frozen=True):
-    """A record received by a consumer."""
+    """A record received by a consumer.
 
-    topic: str
-    partition: int
-    offset: int
-    timestamp: int
+    Every field has a default, so that a test can call a handler with `Record(value=b"...")`.
+    """
+
+    topic: str = ""
+    partition: int = 0
+    offset: int = 0
+    timestamp: int = -1
     """Unix time in milliseconds, or -1 if the record has no timestamp."""
-    key: Any
+    key: Any = None
     """Bytes or None, or the result of `key_deserializer`."""
-    value: Any
+    value: Any = None
     """Bytes or None, or the result of `value_deserializer`."""
-    headers: tuple[tuple[str, bytes | None], ...]
+    headers: tuple[tuple[str, bytes | None], ...] = ()
     """(name, value) pairs in the order they were sent. Names may repeat."""
     attempt: int = 1
     """The delivery attempt, starting at 1. Always 1 for a consumer without a group."""

@@ -420,12 +420,14 @@ class AsyncConsumer(ConsumerCore):
         reader._begin(self._replay_config(), client)  # noqa: SLF001 same class
         return reader
 
-    async def run(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
+    async def run(
+        self, handler: Callable[[Record], object], concurrency: int = 1, *, until_end: bool = False
+    ) -> None:
         """Await `handler(record)` for each record, in `concurrency` tasks, until closed.
 
-        Acks, ordering and time limits are the same as for `Consumer.run`. The handlers are
-        cancelled if this call is cancelled, or if `close` stops waiting for them. Their records are
-        then redelivered without counting as a failed attempt.
+        Acks, ordering, time limits and `until_end` are the same as for `Consumer.run`. The handlers
+        are cancelled if this call is cancelled, or if `close` stops waiting for them. Their records
+        are then redelivered without counting as a failed attempt.
 
         If the handlers together block the event loop for longer than `session_timeout_ms`, the
         session expires and their records are reassigned.
@@ -443,7 +445,7 @@ class AsyncConsumer(ConsumerCore):
         self._cancels.append(workers.cancel)
         try:
             async with workers as scheduler:
-                await self._run(self._do_feed(scheduler))
+                await self._run(self._do_feed(scheduler, until_end=until_end))
         finally:
             self._cancels.remove(workers.cancel)
 

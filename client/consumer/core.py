@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Self
 
 from ringlog.client.consumer.config import ConsumerConfig
+from ringlog.client.consumer.end_watch import EndWatch
 from ringlog.client.consumer.group_operations import MAX_DELAY_MS, Group
 from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, replace_abandoned
 from ringlog.client.consumer.poller import Poller
@@ -371,17 +372,19 @@ class ConsumerCore(NotCopyable):
                 )
             return HandlerScheduler(core, self._prefetched, self._changed, idle_semaphore, size)
 
-    def _do_feed(self, scheduler: HandlerScheduler) -> Operation[None]:
+    def _do_feed(self, scheduler: HandlerScheduler, *, until_end: bool) -> Operation[None]:
         """Prefetch records for the handlers of `run` until it ends or the consumer is closed."""
         group = self._in_group("run")
         core = group.core
         self._client.check_not_io_thread("run()")
         self._ack_last_batch(group)
         try:
+            end = (yield from self._watch_end(group)) if until_end else None
             while not scheduler.is_over:
                 with self._changed:
                     self._check_open()
                     until_ms = scheduler.check_handlers(monotonic_ms())
+                    until_ms = until_ms if end is None else min(until_ms, end.next_check_ms)
                     group.driver.note_request()
                     scheduler.wake_one()
                     is_enough = bool(self._prefetched) and not (
@@ -391,6 +394,8 @@ class ConsumerCore(NotCopyable):
                         yield WaitUntil(until_ms)
                 if not is_enough:
                     yield from self._poller.fill(until_ms, lambda: scheduler.is_over)
+                if end is not None and (yield from end.is_reached()):
+                    break
         except ClientClosed:
             if not self._closed:
                 raise  # the client stopped although close() was not called
@@ -398,6 +403,15 @@ class ConsumerCore(NotCopyable):
             # Wait for the close to finish. A handler may have started it in the background, and the
             # program may exit as soon as `run` returns.
             yield from self._await_end(monotonic_ms() + int(CLOSE_TIMEOUT_S * 1000))
+
+    def _watch_end(self, group: Group) -> Operation[EndWatch]:
+        """Look up where the subscribed topics end now, and start watching the group's progress."""
+        find_ends = partial(self._do_find_each, target=LATEST)
+        ends: dict[TopicPartition, int] = {}
+        if topics := group.core.member.topics:  # without topics, the first poll raises the error
+            ends = yield from find_ends((yield from self._fetch_partitions(topics)))
+            yield from group.await_assignment()  # `on_assign` may seek back from the end
+        return EndWatch(group, ends, find_ends, self._known_positions)
 
     @contextmanager
     def _track_replay(self, reader: Self) -> Iterator[None]:

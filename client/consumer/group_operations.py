@@ -374,6 +374,10 @@ class Group:
                 yield Until(min(until_ms, monotonic_ms() + pause_ms))
             pause_ms = min(2 * pause_ms, LEADER_CHECK_MS)
 
+    def await_assignment(self) -> Operation[None]:
+        """Wait up to `request_timeout_ms` until the member has partitions or is assigned none."""
+        yield from self._await_grant("run", lambda: bool(self.core.partitions))
+
     def await_assignment_for_lag(self) -> Operation[None]:
         """Wait until the member's partitions have committed offsets, or it is assigned none.
 

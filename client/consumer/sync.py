@@ -312,13 +312,20 @@ class Consumer(ConsumerCore):
         reader._begin(self._replay_config(), client)  # noqa: SLF001 same class
         return reader
 
-    def run(self, handler: Callable[[Record], object], concurrency: int = 1) -> None:
+    def run(
+        self, handler: Callable[[Record], object], concurrency: int = 1, *, until_end: bool = False
+    ) -> None:
         """Call `handler(record)` for each record on `concurrency` threads, until closed.
 
         A record is acked when the handler returns and nacked when it raises, unless the handler has
         acknowledged the record itself. Records with the same key are handled one at a time and in
         order, without delaying other keys. With `retry_order="block"`, that applies to each whole
         partition.
+
+        With `until_end=True`, the call returns once the group has acked or dead-lettered every
+        record that existed when the call began. That includes records that are waiting for a retry,
+        belong to other members or are in paused partitions. Some newer records may be handled too.
+        The consumer stays open.
 
         If a handler runs for `max_attempts` times `max_processing_ms`, its record is dead-lettered.
         While every handler has run for longer than `max_processing_ms`, `health()` reports it and
@@ -329,6 +336,9 @@ class Consumer(ConsumerCore):
 
         Raises:
             RinglogError: The process cannot start that many threads. The consumer stays open.
+            DeadlineExceeded, NoBrokerReachable, UnknownTopic: With `until_end`, the end offsets or
+                the group's progress were unavailable for `request_timeout_ms`, or a topic was
+                deleted.
         """
         group = self._in_group("run")
         check_function("handler", handler)
@@ -338,7 +348,7 @@ class Consumer(ConsumerCore):
             self, handler, concurrency, self._make_scheduler, lambda: self._closes_soon
         )
         with workers as scheduler:
-            self._run(self._do_feed(scheduler))
+            self._run(self._do_feed(scheduler, until_end=until_end))
 
     # -- Positions ---------------------------------------------------------------------------
 
