@@ -1,0 +1,168 @@
+"""`Envelope`, a message with an id, a time, a source, a type and a version.
+
+An envelope travels as a CloudEvents 1.0 event in the binary content mode of the Kafka binding: the
+attributes are `ce_*` headers, and the record's value is the payload alone.
+"""
+
+import time
+import uuid
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any, Self, TypedDict
+
+import msgspec
+
+from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
+from ringlog.client.producer.serializers import Headers, to_headers
+from ringlog.client.record import Record
+
+_SPEC_VERSION = "1.0"
+_REQUIRED = ("ce_specversion", "ce_id", "ce_source", "ce_type")
+_RESERVED = frozenset({*_REQUIRED, "ce_time", "ce_dataversion"})
+_CONTENT_TYPE, _JSON, _BINARY = "content-type", "application/json", "application/octet-stream"
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+_END_OF_9999_MS = 253_402_300_800_000
+
+
+class Message(TypedDict):
+    """An encoded envelope, as keyword arguments for a producer's `send` or for `Record`."""
+
+    value: bytes
+    headers: Headers
+
+
+class Envelope(msgspec.Struct, frozen=True, kw_only=True):
+    """A payload with the metadata that identifies it.
+
+    Example::
+
+        sent = Envelope(source="shop", type="order.created", payload={"total": 12})
+        producer.send("orders", key="anna", **sent.to_message())
+        received = Envelope.from_record(record)
+    """
+
+    id: str = msgspec.field(default_factory=lambda: str(uuid.uuid4()))
+    """Identifies the message among those of its `source`. Keep it when you send a message again."""
+    timestamp: float = msgspec.field(default_factory=lambda: time.time_ns() // 1000 / 1000)
+    """Unix time in milliseconds. It is sent with a precision of one microsecond."""
+    source: str
+    """The service that the message comes from."""
+    type: str
+    """What happened, such as `order.created`."""
+    version: str = "v1"
+    """The version of the payload's schema."""
+    payload: Any = None
+    """Bytes, which are sent unchanged, or any value that msgspec can encode as JSON."""
+    headers: dict[str, str | int | bytes | None] = msgspec.field(default_factory=dict)
+    """Further record headers, such as `trace_id`. An integer is sent and received as text."""
+
+    def __post_init__(self) -> None:
+        for name in ("id", "source", "type", "version"):
+            if not (isinstance(value := getattr(self, name), str) and value):
+                raise InvalidArgument(f"the envelope's {name} is {value!r}, not a non-empty string")
+        timestamp: object = self.timestamp
+        if not (isinstance(timestamp, int | float) and abs(timestamp) < _END_OF_9999_MS):
+            raise InvalidArgument(
+                f"the envelope's timestamp is {timestamp!r}, not a Unix time in milliseconds",
+                hint="pass time.time() * 1000, or omit it",
+            )
+
+    def to_message(self) -> Message:
+        """Encode the envelope as a record's `value` and `headers`.
+
+        Raises:
+            InvalidArgument: A header has an unsupported type, or the name of an attribute.
+            SerializationFailed: The payload cannot be encoded as JSON.
+        """
+        if reserved := _RESERVED.intersection(self.headers):
+            raise InvalidArgument(
+                f"the header {min(reserved)!r} is reserved",
+                hint="set the corresponding field of the envelope instead",
+            )
+        is_binary = isinstance(self.payload, bytes | bytearray | memoryview)
+        try:
+            value = bytes(self.payload) if is_binary else msgspec.json.encode(self.payload)
+        except (TypeError, ValueError) as error:
+            raise SerializationFailed(
+                f"the payload cannot be encoded as JSON: {error}",
+                hint="use dicts, lists, strings, numbers and dataclasses, or pass bytes",
+            ) from error
+        headers = {
+            "ce_specversion": _SPEC_VERSION,
+            "ce_id": self.id,
+            "ce_source": self.source,
+            "ce_type": self.type,
+            "ce_time": (_EPOCH + self.timestamp * _MILLISECOND).isoformat()[:-6] + "Z",
+            "ce_dataversion": self.version,
+            _CONTENT_TYPE: _BINARY if is_binary else _JSON,
+            **self.headers,
+        }
+        texts = {name: str(one) if isinstance(one, int) else one for name, one in headers.items()}
+        return Message(value=value, headers=to_headers(texts))
+
+    @classmethod
+    def from_record(cls, record: Record, payload_type: object = Any) -> Self:
+        """Decode a record that holds an envelope, or any CloudEvent in binary content mode.
+
+        Args:
+            record: The record. Without a `ce_time` header, its timestamp becomes the envelope's.
+            payload_type: The type to validate and convert the payload to, such as a dataclass.
+
+        Raises:
+            DeserializationFailed: The record is not a CloudEvent, or its payload is invalid.
+        """
+        try:
+            return cls._decode(record, payload_type)
+        except (ValueError, RecursionError) as error:
+            raise DeserializationFailed(
+                f"{record.topic}-{record.partition}: the record at offset {record.offset} is not "
+                f"a valid envelope: {error}",
+                record=record,
+                hint="send envelopes with producer.send(topic, **envelope.to_message())",
+            ) from error
+
+    @classmethod
+    def _decode(cls, record: Record, payload_type: object) -> Self:
+        raw = dict(record.headers)
+        own = {name: (raw.pop(name, None) or b"").decode() for name in _RESERVED}
+        if missing := [name for name in _REQUIRED if not own[name]]:
+            raise ValueError(f"it has no {' or '.join(missing)} header")
+        if own["ce_specversion"] != _SPEC_VERSION:
+            raise ValueError(f"ce_specversion is {own['ce_specversion']!r}, not {_SPEC_VERSION!r}")
+        content_type = (raw.get(_CONTENT_TYPE) or b"").decode()
+        if content_type in {_JSON, _BINARY}:
+            del raw[_CONTENT_TYPE]  # `to_message` adds these, so only other types must be kept
+        return cls(
+            id=own["ce_id"],
+            timestamp=_parse_time(own["ce_time"]) if own["ce_time"] else float(record.timestamp),
+            source=own["ce_source"],
+            type=own["ce_type"],
+            version=own["ce_dataversion"] or "v1",
+            payload=_parse_payload(record.value, content_type, payload_type),
+            headers={name: _text_if_utf8(value) for name, value in raw.items()},
+        )
+
+
+def _parse_time(text: str) -> float:
+    with suppress(ValueError, TypeError):  # TypeError means that the time has no UTC offset
+        return (datetime.fromisoformat(text.upper()) - _EPOCH) / _MILLISECOND
+    raise ValueError(f"ce_time is {text!r}, not an RFC 3339 time")
+
+
+def _parse_payload(value: object, content_type: str, payload_type: Any) -> object:  # noqa: ANN401 any type annotation
+    """Decode a JSON value. Other bytes, and the result of a deserializer, are only validated."""
+    if isinstance(value, bytes):
+        if content_type.partition(";")[0].strip().lower().endswith(("/json", "+json")):
+            return msgspec.json.decode(value, type=payload_type)
+        if not content_type and payload_type is not bytes:
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):  # some SDKs omit it for JSON
+                value = msgspec.json.decode(value)
+    return msgspec.convert(value, payload_type)
+
+
+def _text_if_utf8(value: bytes | None) -> str | bytes | None:
+    try:
+        return None if value is None else value.decode()
+    except UnicodeDecodeError:
+        return value

@@ -1,0 +1,340 @@
+"""`idempotent`, a decorator that makes a handler skip messages that it has already processed.
+
+A store remembers the id of each processed message for a limited time. Each handler call is one
+transaction of the store: it begins before the handler runs, and commits only if the handler
+succeeds. Calls that could conflict wait for each other in arrival order, so a duplicate that
+arrives while the original is being processed sees the original's outcome.
+"""
+
+import asyncio
+import functools
+import inspect
+import os
+import sqlite3
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import OrderedDict, deque
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Protocol, Self, TypeVar, overload
+
+import msgspec
+
+from ringlog.client.errors import InvalidArgument, RinglogError
+from ringlog.client.record import Record
+from ringlog.client.runtime.config import check_callback_result, check_function, check_number
+from ringlog.envelope import Envelope
+
+M = TypeVar("M")
+T = TypeVar("T")
+
+DEFAULT_TTL_MS = 7 * 86_400_000
+"""The default time for which an id is remembered. It equals a topic's default retention."""
+
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS ringlog_processed_v1 (
+    id TEXT PRIMARY KEY, expires_ms INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS ringlog_processed_v1_expiry ON ringlog_processed_v1 (expires_ms);
+"""
+
+_turns: ContextVar[tuple[Future[None], ...]] = ContextVar("turns", default=())
+"""The turns of the idempotent handlers that are running in this context."""
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+class Store(ABC):
+    """The base class of the stores. Only `idempotent` calls these methods."""
+
+    def __init__(self, ttl_ms: int, clock_ms: Callable[[], int]) -> None:
+        self._ttl_ms = check_number("ttl_ms", ttl_ms, 1, 2**53)
+        self._clock_ms = clock_ms
+        self._lock = threading.Lock()
+        self._waiting: dict[str, deque[Future[None]]] = {}
+
+    @contextmanager
+    def turn(self, message_id: str) -> Iterator[Future[None]]:
+        """Join the queue for `message_id`, and yield a future that completes at its front.
+
+        Unlike a lock, a future can be waited for by a thread or by a task of any event loop.
+        """
+        mine: Future[None] = Future()
+        mine.set_running_or_notify_cancel()  # a cancelled task must not cancel the future
+        outer = _turns.get()
+        with self._lock:
+            queue = self._waiting.setdefault(message_id, deque())
+            if not queue:
+                mine.set_result(None)
+            elif queue[0] in outer:
+                raise InvalidArgument(
+                    "an idempotent handler called another with the same store, which would "
+                    "deadlock",
+                    hint="decorate only the outer handler",
+                )
+            queue.append(mine)
+        try:
+            _turns.set((*outer, mine))
+            yield mine
+        finally:
+            _turns.set(outer)
+            with self._lock:
+                queue.remove(mine)
+                if not queue:
+                    del self._waiting[message_id]
+                elif not queue[0].done():
+                    queue[0].set_result(None)
+
+    @abstractmethod
+    def begin(self, message_id: str) -> bool:
+        """Drop the expired ids and begin a transaction. Return False if the id is a duplicate."""
+
+    @abstractmethod
+    def commit(self, message_id: str) -> None:
+        """Record the id as processed."""
+
+    async def call(self, method: Callable[[str], T], message_id: str) -> T:
+        """Call `begin` or `commit` from an event loop."""
+        return method(message_id)
+
+
+class MemoryStore(Store):
+    """Keeps processed ids in this process, and loses them when it exits.
+
+    Handlers run concurrently for different ids.
+    """
+
+    def __init__(
+        self, *, ttl_ms: int = DEFAULT_TTL_MS, clock_ms: Callable[[], int] = _wall_ms
+    ) -> None:
+        """Remember each id for `ttl_ms`. `clock_ms` returns the Unix time in milliseconds."""
+        super().__init__(ttl_ms, clock_ms)
+        self._expires_ms: OrderedDict[str, int] = OrderedDict()
+
+    def begin(self, message_id: str) -> bool:
+        """See `Store.begin`."""
+        now_ms = self._clock_ms()
+        with self._lock:
+            while self._expires_ms and next(iter(self._expires_ms.values())) <= now_ms:
+                self._expires_ms.popitem(last=False)
+            return message_id not in self._expires_ms
+
+    def commit(self, message_id: str) -> None:
+        """See `Store.commit`."""
+        with self._lock:
+            self._expires_ms[message_id] = self._clock_ms() + self._ttl_ms
+
+
+class SQLiteStore(Store):
+    """Keeps processed ids in a SQLite database, which several processes may share.
+
+    A handler's writes through `connection` commit in the same transaction as its message's id.
+    SQLite has one writer at a time, so handlers that use the same database run one at a time.
+    """
+
+    def __init__(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        ttl_ms: int = DEFAULT_TTL_MS,
+        busy_timeout_ms: int = 60_000,
+        clock_ms: Callable[[], int] = _wall_ms,
+    ) -> None:
+        """Open or create the database, and add the table `ringlog_processed_v1` to it.
+
+        Args:
+            path: The database file.
+            ttl_ms: The time for which each id is remembered.
+            busy_timeout_ms: The time to wait for another connection's transaction.
+            clock_ms: Returns the Unix time in milliseconds.
+
+        Raises:
+            RinglogError: The file cannot be opened as a writable SQLite database.
+        """
+        super().__init__(ttl_ms, clock_ms)
+        timeout_s = check_number("busy_timeout_ms", busy_timeout_ms, 0, 2**31 - 1) / 1000
+        try:
+            self.connection = sqlite3.connect(
+                path, timeout_s, isolation_level=None, check_same_thread=False
+            )
+            """The connection for your own statements. Outside a handler, each commits at once."""
+            self.connection.executescript(_SCHEMA)
+        except sqlite3.Error as error:
+            raise RinglogError(
+                f"cannot open the SQLite database {os.fspath(path)!r}: {error}",
+                hint="pass the path of a database or a new file, in a writable directory",
+            ) from error
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the database."""
+        self.connection.close()
+
+    @contextmanager
+    def turn(self, message_id: str) -> Iterator[Future[None]]:  # noqa: ARG002 all ids conflict
+        """Queue for the connection, and roll back whatever is uncommitted when the turn ends."""
+        with super().turn("") as mine:
+            try:
+                yield mine
+            except sqlite3.DatabaseError as error:
+                if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_AUTH:
+                    error.add_note(
+                        "an idempotent handler must not end its transaction: remove commit(), "
+                        "rollback(), executescript() and `with connection`"
+                    )
+                raise
+            finally:
+                if mine.done():
+                    self.connection.set_authorizer(None)
+                    self.connection.rollback()
+
+    def begin(self, message_id: str) -> bool:
+        """See `Store.begin`."""
+        execute = self.connection.execute
+        execute("BEGIN IMMEDIATE")
+        execute("DELETE FROM ringlog_processed_v1 WHERE expires_ms <= ?", (self._clock_ms(),))
+        self.connection.set_authorizer(_deny_transaction_control)
+        found = execute("SELECT 1 FROM ringlog_processed_v1 WHERE id = ?", (message_id,))
+        return not found.fetchall()
+
+    def commit(self, message_id: str) -> None:
+        """See `Store.commit`."""
+        if not self.connection.in_transaction:
+            raise RinglogError(
+                "SQLite rolled back the handler's transaction, so the message is not processed",
+                hint="do not catch the sqlite3 error that caused the rollback",
+            )
+        row = message_id, self._clock_ms() + self._ttl_ms
+        self.connection.execute("INSERT INTO ringlog_processed_v1 VALUES (?, ?)", row)
+        self.connection.set_authorizer(None)
+        self.connection.commit()
+
+    async def call(self, method: Callable[[str], T], message_id: str) -> T:
+        """Call `method` on a thread, since it may wait for the disk or for another process."""
+        done = asyncio.get_running_loop().run_in_executor(None, method, message_id)
+        try:
+            return await asyncio.shield(done)
+        finally:
+            while not done.done():  # even if cancelled, keep the turn until the thread is finished
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([done])
+
+
+def _deny_transaction_control(action: int, *_: object) -> int:
+    """Refuse COMMIT and ROLLBACK, which would separate a handler's writes from the id."""
+    return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else sqlite3.SQLITE_OK
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(  # type: ignore[overload-overlap]  # a coroutine is also an object
+        self, handler: Callable[[M], Coroutine[Any, Any, object]]
+    ) -> Callable[[M], Coroutine[Any, Any, bool]]: ...
+
+    @overload
+    def __call__(self, handler: Callable[[M], object]) -> Callable[[M], bool]: ...
+
+
+def idempotent(
+    store: Store, *, name: str | None = None, key: Callable[[Any], object] | None = None
+) -> _Decorator:
+    """Return a decorator for a `def` or `async def` handler that takes one message.
+
+    The decorated handler returns True if the message has been processed, by this call or an earlier
+    one. If the handler raises an exception or returns False, its transaction is rolled back, the id
+    is not recorded, and the caller gets that exception or False.
+
+    Args:
+        store: A `MemoryStore` or a `SQLiteStore`.
+        name: Separates this handler's ids from those of other handlers in the same store. The
+            default is the handler's module and qualified name, so renaming it forgets its ids.
+        key: Returns a message's id, as a string, a number or a tuple of them. The default is the
+            source and id of an envelope or of a record that holds one, and the position and
+            timestamp of any other record.
+    """
+    given: object = store
+    if not isinstance(given, Store):
+        raise InvalidArgument(
+            f"store is {given!r}, not a MemoryStore or a SQLiteStore",
+            hint="write @idempotent(MemoryStore()) or @idempotent(SQLiteStore(path))",
+        )
+    get_key = key or _default_key
+    check_function("key", get_key)
+
+    def decorate(handler: Callable[[Any], Any]) -> Any:  # noqa: ANN401 typed by `_Decorator`
+        check_function("handler", handler, awaited=True)
+        function = handler.func if isinstance(handler, functools.partial) else handler
+        function = function if hasattr(function, "__qualname__") else type(function).__call__
+        scope = name or f"{function.__module__}.{function.__qualname__}"
+
+        def id_of(message: object) -> str:
+            if (found := get_key(message)) in (None, "", b""):
+                raise InvalidArgument(
+                    f"this {type(message).__name__} has no id",
+                    hint="pass an Envelope or a Record with a topic, or make the key argument of "
+                    "idempotent() return the id",
+                )
+            return msgspec.json.encode([scope, found]).decode()
+
+        wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap
+        return functools.wraps(handler)(wrap(store, handler, id_of))
+
+    return decorate
+
+
+def _wrap(
+    store: Store, handler: Callable[[M], object], id_of: Callable[[M], str]
+) -> Callable[[M], object]:
+    def once(message: M) -> bool:
+        message_id = id_of(message)
+        with store.turn(message_id) as turn:
+            turn.result()
+            if store.begin(message_id):
+                if (result := handler(message)) is False:
+                    return False
+                check_callback_result("the handler", result)
+                store.commit(message_id)
+        return True
+
+    return once
+
+
+def _wrap_async(
+    store: Store, handler: Callable[[M], Any], id_of: Callable[[M], str]
+) -> Callable[[M], object]:
+    async def once(message: M) -> bool:
+        message_id = id_of(message)
+        with store.turn(message_id) as turn:
+            if not turn.done():
+                await asyncio.wrap_future(turn)
+            if await store.call(store.begin, message_id):
+                if (result := await handler(message)) is False:
+                    return False
+                check_callback_result("the handler", result)
+                await store.call(store.commit, message_id)
+        return True
+
+    return once
+
+
+def _default_key(message: object) -> object:
+    if isinstance(message, Envelope):
+        return message.source, message.id
+    if not isinstance(message, Record):
+        return None
+    headers = dict(message.headers)
+    if event_id := headers.get("ce_id"):
+        parts = headers.get("ce_source") or b"", event_id
+        return [part.decode(errors="backslashreplace") for part in parts]
+    # The timestamp tells apart records that have the same offset in a recreated topic.
+    return message.topic and (message.topic, message.partition, message.offset, message.timestamp)
