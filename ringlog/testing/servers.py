@@ -1,0 +1,250 @@
+"""`LocalBroker` and `LocalCluster`, which run real brokers as child processes on loopback."""
+
+import os
+import tempfile
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Self, TypeVar
+
+from ringlog.broker.config.sources import PREFIX
+from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogError, TopicExists
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.runtime.config import check_number
+from ringlog.envelope import Envelope
+from ringlog.tools.launch import local_cluster
+from ringlog.tools.launch.broker_process import BrokerProcess
+from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.ports import HOST, free_port
+from ringlog.tools.launch.signals import children_tied
+from ringlog.tools.launch.zookeeper_server import Settings, ZooKeeperServer
+
+T = TypeVar("T")
+
+WAIT_TIMEOUT_MS = 60_000
+_POLL_S = 0.02
+_DEFAULT_SETTINGS = {"disk_reserve_bytes": 0}
+"""Temporary directories are often on file systems smaller than the usual reserve."""
+
+
+class StartFailed(RinglogError):
+    """A broker or ZooKeeper did not start. The message includes the end of its log."""
+
+
+class _LocalServers(ABC):
+    """The life cycle and the conveniences that a broker and a cluster have in common."""
+
+    def __init__(
+        self, directory: str | os.PathLike[str] | None, settings: Mapping[str, object]
+    ) -> None:
+        self._directory = directory
+        self._environment = {
+            PREFIX + name.upper(): str(value)
+            for name, value in {**_DEFAULT_SETTINGS, **settings}.items()
+        }
+        self._brokers: dict[int, BrokerProcess] = {}
+        self._cleanup = ExitStack()
+
+    @abstractmethod
+    def _prepare(self, folder: Path) -> dict[int, BrokerProcess]:
+        """Start what the brokers depend on, and return them by id without starting them."""
+
+    def __enter__(self) -> Self:
+        if self._brokers:
+            raise InvalidArgument(f"this {type(self).__name__} is already running")
+        try:
+            folder = self._directory or self._cleanup.enter_context(
+                tempfile.TemporaryDirectory(prefix="ringlog-")
+            )
+            with _starting():
+                self._brokers = self._prepare(Path(folder).absolute())
+            self._cleanup.callback(self._brokers.clear)
+            self._cleanup.callback(self.kill)
+            self.restart()
+        except BaseException:
+            self._cleanup.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cleanup.close()
+
+    @property
+    def address(self) -> str:
+        """The value for `bootstrap_servers`. It stays the same across restarts."""
+        return ",".join(broker.address for broker in self._select(None))
+
+    def kill(self, broker_id: int | None = None) -> None:
+        """Crash one broker, or all of them, with SIGKILL. The data is kept."""
+        for broker in self._select(broker_id):
+            broker.kill()
+
+    def restart(self, broker_id: int | None = None) -> None:
+        """Start one broker, or all of them, again and wait until they are ready.
+
+        A broker that is still running is first shut down cleanly.
+
+        Raises:
+            StartFailed: A broker did not start.
+        """
+        brokers = self._select(broker_id)
+        with _starting():
+            for broker in brokers:
+                if broker.is_running:
+                    broker.stop()
+            for broker in brokers:
+                broker.spawn()
+            for broker in brokers:
+                broker.wait_until_ready()
+
+    def log(self, broker_id: int | None = None) -> str:
+        """Return the output of one broker, or of all of them, since their last start."""
+        return "\n".join(broker.log() for broker in self._select(broker_id))
+
+    def create_topic(self, topic: str, partitions: int = 1) -> None:
+        """Create a topic, unless it exists."""
+        with Admin(self.address) as admin, suppress(TopicExists):
+            if topic not in admin.list_topics():  # while a broker is down, creating would fail
+                admin.create_topic(topic, partitions)
+
+    def produce(
+        self, topic: str, *values: bytes | str | Envelope | None, key: bytes | str | None = None
+    ) -> None:
+        """Store one record for each value, creating the topic with one partition if needed."""
+        self.create_topic(topic)
+        with BatchProducer(self.address) as producer:
+            deliveries = [
+                producer.send(topic, key=key, **value.to_message())
+                if isinstance(value, Envelope)
+                else producer.send(topic, value, key)
+                for value in values
+            ]
+            for delivery in deliveries:
+                delivery.result()
+
+    def records(self, topic: str) -> list[Record]:
+        """Return all records of a topic, ordered by partition and offset."""
+        with Consumer(bootstrap_servers=self.address) as consumer:
+            return sorted(consumer.replay(topic), key=lambda one: (one.partition, one.offset))
+
+    def _select(self, broker_id: int | None) -> list[BrokerProcess]:
+        if not self._brokers:
+            name = type(self).__name__
+            raise InvalidArgument(f"this {name} is not running", hint=f"use `with {name}() as ...`")
+        if broker_id is None:
+            return list(self._brokers.values())
+        if broker_id not in self._brokers:
+            raise InvalidArgument(
+                f"there is no broker {broker_id!r}", hint=f"use one of {list(self._brokers)}"
+            )
+        return [self._brokers[broker_id]]
+
+
+class LocalBroker(_LocalServers):
+    """A standalone broker that runs for the duration of a `with` block."""
+
+    def __init__(
+        self, *, directory: str | os.PathLike[str] | None = None, **settings: object
+    ) -> None:
+        """Configure the broker without starting it.
+
+        Args:
+            directory: Where to keep the data and the log. By default they are in a temporary
+                directory that is removed after the block.
+            settings: Broker settings, such as `auto_create_topics=True`.
+        """
+        super().__init__(directory, settings)
+
+    def _prepare(self, folder: Path) -> dict[int, BrokerProcess]:
+        address = f"{HOST}:{free_port()}"
+        return {0: BrokerProcess(folder, address=address, settings=self._environment)}
+
+
+class LocalCluster(_LocalServers):
+    """Brokers with the ids 1 to N and a ZooKeeper, which run for the duration of a `with` block.
+
+    Entering the block raises `StartFailed` if Java or ZooKeeper is not installed.
+    """
+
+    def __init__(
+        self,
+        brokers: int = 3,
+        *,
+        directory: str | os.PathLike[str] | None = None,
+        **settings: object,
+    ) -> None:
+        """Configure the cluster without starting it. The arguments are as for `LocalBroker`."""
+        # A killed broker stays registered, and may stay the controller, until its session expires.
+        super().__init__(directory, {"zookeeper_session_timeout_ms": 3_000, **settings})
+        self._count = check_number("brokers", brokers, 1, 100)
+
+    def _prepare(self, folder: Path) -> dict[int, BrokerProcess]:
+        settings = Settings(tick_ms=500, max_session_ms=600_000)
+        zookeeper = ZooKeeperServer(folder / "zookeeper", port=free_port(), settings=settings)
+        self._cleanup.callback(zookeeper.kill)
+        try:
+            zookeeper.start()
+        except ProcessFailed as error:
+            raise StartFailed(
+                f"LocalCluster needs Java and ZooKeeper, unlike LocalBroker: {error}",
+                hint=error.hint,
+            ) from None
+        cluster = local_cluster.LocalCluster(
+            folder, zookeeper.address, brokers=self._count, settings=self._environment
+        )
+        return {broker.place.broker_id: broker for broker in cluster.brokers}
+
+    def restart(self, broker_id: int | None = None) -> None:
+        """See `LocalBroker.restart`. This also waits until the running brokers are connected."""
+        super().restart(broker_id)
+        running = self._running()
+        for number in running:
+            with Admin(self._brokers[number].address) as admin:
+                _wait_for(
+                    f"broker {number} to connect to the others",
+                    lambda: running <= _connected_brokers(admin) or None,
+                )
+
+    def leader(self, topic: str, partition: int = 0) -> int:
+        """Return the id of the broker that leads a partition, waiting for an election if needed."""
+
+        def running_leader() -> int | None:
+            partitions = admin.describe_topic(topic).partitions
+            leader = partitions[check_number("partition", partition, 0, len(partitions) - 1)].leader
+            return leader if leader in self._running() else None
+
+        with Admin(self.address) as admin:
+            return _wait_for(f"a leader of {topic}-{partition}", running_leader)
+
+    def _running(self) -> set[int]:
+        return {number for number, broker in self._brokers.items() if broker.is_running}
+
+
+@contextmanager
+def _starting() -> Iterator[None]:
+    """Make servers started in the block die with this process, and report their failures."""
+    # The kernel kills a tied child when its thread ends, so only the main thread can tie it.
+    is_main = threading.current_thread() is threading.main_thread()
+    try:
+        with children_tied() if is_main else nullcontext():
+            yield
+    except ProcessFailed as error:
+        raise StartFailed(str(error)) from None
+
+
+def _connected_brokers(admin: Admin) -> set[int]:
+    brokers = admin.cluster_status().brokers
+    return {broker.broker_id for broker in brokers if broker.registered and broker.connected}
+
+
+def _wait_for(what: str, find: Callable[[], T | None]) -> T:
+    until_ms = monotonic_ms() + WAIT_TIMEOUT_MS
+    while monotonic_ms() < until_ms:
+        if (found := find()) is not None:
+            return found
+        time.sleep(_POLL_S)  # noqa: TID251 another process has no event to wait for
+    raise DeadlineExceeded(f"timed out waiting for {what}", hint="check the output of log()")

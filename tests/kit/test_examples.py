@@ -1,0 +1,41 @@
+"""Every program in examples/ runs without arguments against a real broker."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.fixtures.paths import ROOT
+
+pytestmark = pytest.mark.cluster
+
+EXPECTED = {
+    "envelope.py": "bookings: [('anna', 1250)]\n",
+    "group_worker.py": "shipped the piano on attempt 2\ndead letters: 1\n",
+    "ingest.py": "partition 3: stored",
+    "replay.py": "minutes:\n  offset 3: 20 minutes ago\n  offset 4: 10 minutes ago\n",
+    "test_worker.py": "1 passed",
+}
+PYTEST = (
+    *("-m", "pytest", "-p", "ringlog.testing.plugin", "--basetemp", "pytest"),
+    *("-c", os.devnull, "--rootdir", ".", "--confcutdir", ROOT / "examples"),
+)
+"""Runs pytest without this repository's configuration."""
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in (ROOT / "examples").glob("*.py")))
+def test_example_succeeds_and_prints_its_result(name, broker, tmp_path):
+    (folder := tmp_path / "cwd").mkdir()
+    variables = {"RINGLOG_BOOTSTRAP_SERVERS": broker.address, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(
+        [sys.executable, *(PYTEST if name.startswith("test_") else ()), ROOT / "examples" / name],
+        cwd=folder,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.strip()
+    assert EXPECTED.get(name, "") in done.stdout

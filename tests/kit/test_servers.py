@@ -1,0 +1,108 @@
+"""`LocalBroker`, `LocalCluster` and the pytest plugin."""
+
+import os
+import subprocess
+import sys
+import tempfile
+
+import pytest
+
+from ringlog.client import Admin, Consumer
+from ringlog.client.errors import InvalidArgument
+from ringlog.envelope import Envelope
+from ringlog.testing import LocalBroker, LocalCluster, StartFailed
+from ringlog.testing.plugin import ringlog_cluster  # noqa: F401 a fixture
+from ringlog.tools.launch.ports import is_free
+from tests.fixtures.waiting import until
+
+pytestmark = pytest.mark.cluster
+
+
+def is_down(address):
+    return is_free(int(address.rpartition(":")[2]))
+
+
+@pytest.fixture
+def temporary(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    return tmp_path
+
+
+def test_broker_keeps_its_address_and_records_and_leaves_nothing_behind(temporary):
+    sent = Envelope(source="shop", type="sold", payload={"total": 3})
+    with LocalBroker() as broker:
+        address = broker.address
+        broker.produce("orders", sent, key="anna")
+        broker.kill()
+        assert is_down(address)
+        broker.restart()
+        broker.produce("orders", "second", None)
+        broker.restart()
+        first, *others = broker.records("orders")
+        assert broker.address == address
+        assert address in broker.log()
+        with pytest.raises(InvalidArgument, match="no broker 2"):
+            broker.kill(2)
+    assert (first.key, Envelope.from_record(first)) == (b"anna", sent)
+    assert [record.value for record in others] == [b"second", None]
+    assert is_down(address)
+    assert not list(temporary.iterdir())
+    with pytest.raises(InvalidArgument, match="not running"):
+        broker.restart()
+
+
+def test_misspelled_setting_is_reported(temporary):
+    with pytest.raises(StartFailed, match=r"did you mean \w*MAX_TOPICS"), LocalBroker(max_topic=1):
+        pass
+    assert not list(temporary.iterdir())
+
+
+def test_broker_dies_with_a_test_process_that_crashes(tmp_path):
+    program = """
+import os
+from ringlog.testing import LocalBroker
+with LocalBroker(directory=".") as broker:
+    print(broker.address, flush=True)
+    os._exit(0)
+"""
+    address = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    until(lambda: is_down(address))
+
+
+def test_cluster_fails_over_and_restarts_a_broker(ringlog_cluster):  # noqa: F811 the fixture
+    cluster, seen = ringlog_cluster, []
+    assert os.environ["RINGLOG_BOOTSTRAP_SERVERS"] == cluster.address
+    cluster.produce("orders", "before")
+    with Admin() as admin:
+        assert sorted(admin.describe_topic("orders").partitions[0].replicas) == [1, 2, 3]
+    with Consumer("orders", group_id="billing") as consumer:
+        cluster.kill(old := cluster.leader("orders"))
+        assert cluster.leader("orders") != old
+        cluster.produce("orders", "after")
+        consumer.run(lambda record: seen.append(record.value), until_end=True)
+    assert seen == [b"before", b"after"]
+    cluster.restart(old)
+    assert not any(map(is_down, cluster.address.split(",")))
+    assert [record.value for record in cluster.records("orders")] == seen
+
+
+@pytest.mark.parametrize(
+    ("variable", "advice"),
+    [("JAVA_HOME", "no java in .*apt-get install"), ("ZOOKEEPER_HOME", "set ZOOKEEPER_HOME")],
+)
+def test_missing_software_is_reported(temporary, monkeypatch, variable, advice):
+    monkeypatch.setenv(variable, str(temporary))
+    with pytest.raises(StartFailed, match=f"needs Java and ZooKeeper.*{advice}"), LocalCluster(3):
+        pass
+    assert not list(temporary.iterdir())
+
+
+def test_loading_the_plugin_imports_no_client_or_library():
+    program = """
+import sys, pytest
+before = set(sys.modules)
+import ringlog.testing.plugin
+print(*set(sys.modules) - before)
+"""
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert set(loaded) == {"ringlog", "ringlog._moved", "ringlog.testing", "ringlog.testing.plugin"}
