@@ -1,14 +1,21 @@
 """ringlog: a log-structured message broker, durable by default.
 
-Applications import `ringlog.client`. This package is the import root: symbolic links make the six
-top-level source directories appear as `ringlog.storage`, `ringlog.client` and so on. None of them
-is imported here, so that `import ringlog.client` stays fast.
+Applications import `ringlog.client`, or use the queue API: `init`, `queue` and `shutdown`. This
+package is the import root: symbolic links make the six top-level source directories appear as
+`ringlog.storage`, `ringlog.client` and so on. Everything is imported on first use, so that `import
+ringlog` stays fast.
 """
 
 import os.path
 import sys
 
 from ringlog._moved import MovedModuleImporter
+
+TYPE_CHECKING = False  # type checkers treat this name as true, and `typing` is slow to import
+if TYPE_CHECKING:
+    from ringlog import queue as queue
+    from ringlog.queue.session import init as init
+    from ringlog.queue.session import shutdown as shutdown
 
 __version__ = "0.1.0"
 
@@ -21,3 +28,12 @@ if not os.path.isdir(os.path.join(os.path.dirname(__file__), "storage")):  # noq
 
 
 sys.meta_path.append(MovedModuleImporter())
+
+
+def __getattr__(name: str) -> object:
+    """Import the queue API on first use (PEP 562)."""
+    if name not in {"init", "queue", "shutdown"}:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from ringlog.queue import session
+
+    return globals()[name] if name == "queue" else getattr(session, name)

@@ -1,0 +1,180 @@
+"""Choose a queue's backend, and create its topic or check it against the caller's arguments."""
+
+import asyncio
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ringlog.client import InvalidArgument
+from ringlog.client.topic_info import TopicInfo
+from ringlog.queue.connection import Connection
+from ringlog.queue.custom_store import CustomStore
+from ringlog.queue.log_store import LogStore
+from ringlog.queue.session import Session
+from ringlog.queue.store import Store, check_int
+
+Location = str | os.PathLike[str]
+
+DEFAULT_BUCKETS = 4
+DEFAULT_BATCH_SIZE = 100
+DEFAULT_STORAGE_PATH = "./queue_storage"
+KEEP_RECORDS = {"retention.ms": -1}
+"""The topic setting that keeps a queue's records until the user deletes them."""
+
+_BUILT_IN = ("persisting", "memory", "lance")
+_registered: dict[str, type] = {}
+
+
+def register_backend(name: str, backend_class: type) -> None:
+    """Make a `StorageBackend` class available as `backend=name` in this process."""
+    if name in _BUILT_IN:
+        raise InvalidArgument(f"{name!r} is a built-in backend", hint="choose another name")
+    _registered[name] = _check_class(backend_class)
+
+
+def _check_class(backend: object) -> type:
+    if not isinstance(backend, type):
+        raise TypeError(f"a backend must be a class, not {backend!r}")
+    if missing := [name for name in ("put", "get", "flush") if not hasattr(backend, name)]:
+        raise TypeError(f"backend {backend.__name__} lacks the async methods {', '.join(missing)}")
+    return backend
+
+
+async def open_store(
+    session: Session,
+    name: str,
+    num_buckets: int | None,
+    batch_size: int,
+    storage_path: Location | None,
+    backend: str | type | None,
+    backend_options: Mapping[str, Any] | None,
+) -> Store:
+    """Return the store of a queue. The arguments are those of `ringlog.queue.write`."""
+    batch_size = check_int("batch_size", batch_size, 1)
+    connection, options = session.connection, dict(backend_options or {})
+    if backend is not None and backend not in _BUILT_IN:
+        backend_class = _find_class(backend)
+        topic = await _open_topic(connection, name, num_buckets, None, {})
+        if name not in session.custom_stores:
+            folder = storage_path or f"{DEFAULT_STORAGE_PATH}/{name}"
+            label = backend if isinstance(backend, str) else backend.__name__
+            store = _custom_store(
+                connection,
+                topic,
+                label,
+                backend_class,
+                folder,
+                options | {"batch_size": batch_size},
+            )
+            session.custom_stores[name] = session.keep(store)
+        if type(session.custom_stores[name].buckets[0]) is not backend_class:
+            raise _other_backend(name, session.custom_stores[name].backend)
+        return session.custom_stores[name]
+    if (custom := session.custom_stores.get(name)) is not None:
+        if backend is not None:
+            raise _other_backend(name, custom.backend)
+        await _open_topic(connection, name, num_buckets, None, {})
+        return custom
+    if backend == "lance":
+        folder = storage_path or DEFAULT_STORAGE_PATH
+        return await _open_lance(session, name, num_buckets, batch_size, folder, options)
+    topic = await _open_topic(connection, name, num_buckets, backend, options)
+    return LogStore(connection, topic, _backend_of(topic))
+
+
+def _find_class(backend: object) -> type:
+    if not isinstance(backend, str):
+        return _check_class(backend)
+    if backend not in _registered:
+        raise InvalidArgument(
+            f"Unknown backend {backend!r}. Valid values: {', '.join([*_BUILT_IN, *_registered])}",
+            hint="add your own with ringlog.queue.register_backend",
+        )
+    return _registered[backend]
+
+
+def _custom_store(
+    connection: Connection,
+    topic: TopicInfo,
+    label: str,
+    backend_class: type,
+    folder: Location,
+    options: dict[str, Any],
+) -> CustomStore:
+    if any(row.high_watermark > 0 for row in topic.partitions):
+        raise _other_backend(topic.name, _backend_of(topic))
+    buckets = [
+        backend_class(
+            bucket_id=bucket, storage_path=f"{os.fspath(folder)}/bucket_{bucket}", **options
+        )
+        for bucket in range(len(topic.partitions))
+    ]
+    return CustomStore(connection, topic, label, buckets)
+
+
+async def _open_lance(
+    session: Session,
+    name: str,
+    num_buckets: int | None,
+    batch_size: int,
+    folder: Location,
+    options: dict[str, Any],
+) -> Store:
+    if "://" in os.fspath(folder):
+        raise InvalidArgument(f"storage_path is {folder!r}, but must be a local directory")
+    try:
+        from ringlog.queue.lance_store import LanceStore
+    except ModuleNotFoundError as error:
+        raise ImportError(
+            f"the lance backend needs the package {error.name}: pip install 'ringlog[lance]'"
+        ) from error
+    topic = await _open_topic(session.connection, name, num_buckets, "persisting", options)
+    path = Path(folder).absolute() / f"{name}.lance"
+    store = LanceStore(session.connection, topic, path, batch_size)
+    await asyncio.to_thread(store.dataset.offsets)  # report an unusable path before the first put
+    return session.keep(store)
+
+
+async def _open_topic(
+    connection: Connection,
+    name: str,
+    num_buckets: int | None,
+    backend: object,
+    options: dict[str, Any],
+) -> TopicInfo:
+    """Create the topic or check the existing one. None accepts any bucket count or backend."""
+    count = DEFAULT_BUCKETS if num_buckets is None else check_int("num_buckets", num_buckets, 1)
+    replication_factor = options.pop("replication_factor", None)
+    options.pop("enable_metrics", None)  # `stats` always has the figures
+    if options.pop("enable_wal", backend != "memory") != (backend != "memory"):
+        raise InvalidArgument(
+            "enable_wal contradicts the backend",
+            hint='backend="memory" has no write-ahead log, and the others always have one',
+        )
+    if unknown := [key for key in options if "." not in key]:
+        raise InvalidArgument(
+            f"Unknown backend option {unknown[0]!r}. Valid options: replication_factor, "
+            "enable_wal, enable_metrics, and topic settings such as retention.ms"
+        )
+    config = {**KEEP_RECORDS, **options, "storage": "memory" if backend == "memory" else "wal"}
+    topic = await connection.ensure_topic(name, count, config, replication_factor)
+    if num_buckets not in {None, len(topic.partitions)}:
+        raise InvalidArgument(
+            f"queue {name!r} has {len(topic.partitions)} buckets, not {num_buckets}",
+            hint="omit num_buckets; the first reader or writer of a queue fixes the number",
+        )
+    if backend not in {None, _backend_of(topic)}:
+        raise _other_backend(name, _backend_of(topic))
+    return topic
+
+
+def _backend_of(topic: TopicInfo) -> str:
+    return "memory" if topic.config["storage"] == "memory" else "persisting"
+
+
+def _other_backend(name: str, backend: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"queue {name!r} already uses the backend {backend!r}",
+        hint="omit backend, or use another queue name; the first reader or writer chooses it",
+    )
