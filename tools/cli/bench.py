@@ -19,6 +19,7 @@ from ringlog.tools.bench import load as load_bench
 from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench import peers as peers_bench
 from ringlog.tools.bench import produce as produce_bench
+from ringlog.tools.bench import queue as queue_bench
 from ringlog.tools.bench import record_shapes as kinds_bench
 from ringlog.tools.bench import replay as replay_bench
 from ringlog.tools.bench import start as start_bench
@@ -241,6 +242,24 @@ def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
         return
     _print_comparison(figures.produce)
     _print_comparison(figures.consume)
+
+
+@command.command()
+@_records(20_000)
+@_comparison_options
+def queue(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+    """Compare the queue API's put and get with Pulsing's.
+
+    ringlog flushes the records to disk, and Pulsing keeps them in memory.
+    """
+    if not queue_bench.has_pulsing():
+        say("skipping Pulsing: it is not installed (pip install pulsing)")
+    found = queue_bench.measure(data_dir, **sizes)
+    if as_json:
+        print_json({**_machine(), **msgspec.to_builtins(found)})
+        return
+    for one in found.values():
+        _print_comparison(one)
 
 
 @command.command()
