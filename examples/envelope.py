@@ -3,7 +3,6 @@
 Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS. The program creates
 `accounts.db` in the current directory.
 """
-# ruff: noqa: INP001, T201
 
 from contextlib import suppress
 from dataclasses import dataclass

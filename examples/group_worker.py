@@ -2,7 +2,6 @@
 
 Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 """
-# ruff: noqa: INP001, T201
 
 import json
 from contextlib import suppress

@@ -3,7 +3,6 @@
 Uses the broker in RINGLOG_BOOTSTRAP_SERVERS, or starts a private one if that is not set.
 """
 
-# ruff: noqa: INP001, T201 a script that prints
 import asyncio
 import tempfile
 

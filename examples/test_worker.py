@@ -1,5 +1,4 @@
 """A complete test of a worker against a real broker. Run it with pytest."""
-# ruff: noqa: ANN001, ANN201, D103, INP001
 
 from ringlog.client import Consumer
 

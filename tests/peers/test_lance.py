@@ -11,7 +11,7 @@ import ringlog
 from ringlog import queue
 from ringlog.client import AsyncAdmin, InvalidArgument
 from tests.fixtures.processes import run_program
-from tests.queue.helpers import ids, install, rows, with_session
+from tests.queue.queues import ids, install, rows, with_session
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 

@@ -10,7 +10,7 @@ import pytest
 import ringlog
 from ringlog.queue import PulsingBackend
 from tests.fixtures import processes
-from tests.queue.helpers import ids, install, rows, with_session
+from tests.queue.queues import ids, install, rows, with_session
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 

@@ -8,7 +8,7 @@ import pytest
 import ringlog
 from ringlog import queue
 from ringlog.client import AsyncAdmin, InvalidArgument
-from tests.queue.helpers import ids, rows, with_session
+from tests.queue.queues import ids, rows, with_session
 
 
 class ListBackend:

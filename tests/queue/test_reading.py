@@ -15,7 +15,7 @@ from ringlog.client import (
     InvalidArgument,
     RinglogError,
 )
-from tests.queue.helpers import ids, restart_session, rows, with_session
+from tests.queue.queues import ids, restart_session, rows, with_session
 
 
 async def filled(count, **options):

@@ -18,6 +18,8 @@ MAY_IMPORT = {
     "replication": {"replication", "storage"},
     "broker": {*LAYERS},
     "tools": {*LAYERS, "tools"},
+    "ringlog": {*LAYERS, "tools"},
+    "examples": {"client"},
     "tests": {*LAYERS, "tools", "tests"},
 }
 
@@ -207,9 +209,7 @@ def _uses(source: Source) -> Iterator[tuple[int, str]]:
 
 def layer_violations(source: Source) -> list[str]:
     """Find imports of a higher or sibling layer, and imports without the `ringlog.` prefix."""
-    # `__main__.py` may import tools, because only `python -m ringlog` runs it.
-    folder = "tools" if source.path == "ringlog/__main__.py" else source.folder
-    allowed = MAY_IMPORT.get(folder, set())
+    allowed = MAY_IMPORT.get(source.folder, set())
     found = []
     for line, name in _imports(source):
         parts = name.split(".")

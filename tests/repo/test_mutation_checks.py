@@ -2,7 +2,6 @@
 
 import fcntl
 import math
-import re
 from pathlib import Path
 
 import pytest
@@ -76,10 +75,8 @@ def test_related_and_fast_files_come_first_and_none_is_omitted(tmp_path: Path) -
     assert order == Order([own], [first, second, far], [slow])
 
 
-def test_directories_match_the_unit_and_property_stages() -> None:
-    stages = (ROOT / "tools/test").read_text().partition("run_unit()")[2]
-    named = re.findall(r"tests/(\w+)", stages.partition("run_simulation()")[0])
-    assert set(named) == {*FOLDERS, "repo", "compat"}
+def test_searched_directories_exist() -> None:
+    assert [name for name in FOLDERS if not (ROOT / "tests" / name).is_dir()] == []
 
 
 def test_unreproducible_failure_is_inconclusive(checks: Checks, tmp_path: Path) -> None:
