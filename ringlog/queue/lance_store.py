@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import lance  # type: ignore[import-not-found, unused-ignore]  # an optional extra
-import pyarrow as pa  # type: ignore[import-not-found, import-untyped, unused-ignore]
+import pyarrow as pa
 
 from ringlog.client import InvalidArgument
 from ringlog.client.topic_info import TopicInfo

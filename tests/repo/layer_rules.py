@@ -210,13 +210,14 @@ def _uses(source: Source) -> Iterator[tuple[int, str]]:
 def layer_violations(source: Source) -> list[str]:
     """Find imports of a higher or sibling layer, and imports without the `ringlog.` prefix."""
     allowed = MAY_IMPORT.get(source.folder, set())
+    folders = MAY_IMPORT["tests"]
     found = []
     for line, name in _imports(source):
         parts = name.split(".")
         target = parts[1] if parts[0] == "ringlog" and len(parts) > 1 else parts[0]
-        if target in MAY_IMPORT and target not in allowed:
+        if target in folders and target not in allowed:
             found.append(f"{source.path}:{line}: {source.folder} must not import {target} ({name})")
-        if parts[0] in MAY_IMPORT and parts[0] != "tests":
+        if parts[0] in folders and parts[0] != "tests":
             found.append(f"{source.path}:{line}: import ringlog.{name}; {name} loads a second copy")
     return found
 

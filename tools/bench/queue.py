@@ -84,7 +84,7 @@ def measure(
         stack.callback(lambda: runner.run(ringlog.shutdown()))
         programs = {"ringlog": _Program(runner, ringlog.queue, rows)}
         if has_pulsing():
-            import pulsing  # type: ignore[import-not-found, import-untyped, unused-ignore]
+            import pulsing
 
             runner.run(pulsing.init(addr="127.0.0.1:0"))
             stack.callback(lambda: runner.run(pulsing.shutdown()))
