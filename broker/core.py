@@ -108,6 +108,7 @@ class BrokerCore:
         self._broker_handlers = BrokerHandlers(context, self.partitions, self._scrubber)
         self._retention_clock = clock = RetentionClock(runtime, context.directory)
         self._groups = GroupService(context, self.partitions, cluster.routing, clock)
+        self.group_contexts = self._groups.contexts
         self._timers: dict[str, Timer] = {}
         self._stopped = False
 

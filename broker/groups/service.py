@@ -61,6 +61,14 @@ class GroupService:
         """Return the handlers for all group requests except PrepareGroup."""
         return {**self._shards.handlers(), ApiKey.WATCH_ENDS: self._ends_handler.handle}
 
+    def contexts(self) -> dict[int, CoordinatorContext]:
+        """Return the state of the active coordinators, by `__groups` partition number."""
+        return {
+            number: coordinator.context
+            for number, coordinator in self._shards.coordinators().items()
+            if isinstance(coordinator, GroupCoordinator)
+        }
+
     def on_cluster_change(self) -> None:
         """Handle a change of topics or partition leaders."""
         self._ends.on_leaders_changed()

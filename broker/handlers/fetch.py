@@ -142,7 +142,6 @@ class FetchHandler:
                 f"a fetch request may name at most {MAX_PARTITIONS} partitions",
                 hint="split it into several requests",
             )
-        self.partitions.metrics.fetch_requests += 1
         wait_ms = min(max(request.max_wait_ms, 0), self._max_wait_ms)
         max_bytes = max(1, min(request.max_bytes, self._max_bytes, reply.available_bytes))
         deadline_ms = self.runtime.monotonic_ms() + wait_ms
@@ -358,6 +357,7 @@ class _Fetch:
             self._timer.cancel()
         frames: list[bytes] = []
         results = []
+        topics = self._handler.partitions.topics
         left = min(self._max_bytes, self._reply.available_bytes)
         for read in self._reads:
             frame = -1
@@ -366,8 +366,10 @@ class _Fetch:
                 frame = len(frames)
                 frames.append(read.data)
                 left -= len(read.data)
+                # The topic may have been deleted while a worker was reading.
+                if read.partition and (topic := topics.get(read.partition.key.topic)):
+                    topic.bytes_out += len(read.data)
             results.append(_result(read, frame))
-        self._handler.partitions.metrics.fetched_bytes += sum(map(len, frames))
         self._reply.send(FetchResponse(results), frames)
 
     def _wait(self, missing_bytes: int) -> None:

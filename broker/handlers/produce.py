@@ -22,7 +22,7 @@ from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
-from ringlog.broker.runtime.metrics import CoreMetrics
+from ringlog.broker.runtime.metrics import CoreMetrics, Durations
 from ringlog.client.errors import (
     BatchTooLarge,
     BrokerError,
@@ -114,11 +114,18 @@ class _Request:
 class _BatchWait:
     """A batch that waits to be stored or committed, depending on `acks`."""
 
-    __slots__ = ("_base_offset", "_index", "_partition", "_request")
+    __slots__ = ("_base_offset", "_began_s", "_durations", "_index", "_partition", "_request")
 
     def __init__(
-        self, request: _Request, index: int, partition: Partition, base_offset: int
+        self,
+        request: _Request,
+        index: int,
+        partition: Partition,
+        base_offset: int,
+        durations: Durations | None = None,
     ) -> None:
+        self._durations = durations
+        self._began_s = durations.clock_s() if durations else 0.0
         self._request = request
         self._index = index
         self._partition = partition
@@ -129,6 +136,8 @@ class _BatchWait:
         log_start = self._partition.log.log_start
         if error is None:
             result = ProduceResult(self._base_offset, log_start)
+            if self._durations:
+                self._durations.add_since(self._began_s)
         else:
             if not isinstance(error, _VALID_AFTER_APPEND):
                 error = _unknown_outcome(error.cause, error.hint)
@@ -158,7 +167,6 @@ class ProduceHandler:
     ) -> None:
         """Append the request's batches, and respond when `acks` is satisfied."""
         _check(request, frames)
-        self._metrics.produce_requests += 1
         response = _Request(reply, len(frames), self._metrics)
         touched: dict[Partition, None] = {}
         refused: dict[tuple[str, int], BrokerError] = {}
@@ -183,12 +191,13 @@ class ProduceHandler:
             if request.acks == 0:
                 # Return no offset, since an uncommitted offset may yet go to another record.
                 response.put(index, ProduceResult(-1, partition.log.log_start))
+            elif request.acks == ACKS_ALL:
+                durations = self._metrics.commit_durations
+                wait = _BatchWait(response, index, partition, produced.base_offset, durations)
+                partition.await_commit(produced.end, wait)
             else:
                 wait = _BatchWait(response, index, partition, produced.base_offset)
-                if request.acks == ACKS_ALL:
-                    partition.await_commit(produced.end, wait)
-                else:
-                    partition.await_stored(produced.end, wait)
+                partition.await_stored(produced.end, wait)
         for partition in touched:
             partition.pump()
         if response.pending > 1:
@@ -202,12 +211,12 @@ class ProduceHandler:
         size_bytes = len(batch)
         self._check_limits(partition, size_bytes)
         produced = partition.produce(batch, now_ms)
-        metrics = self._metrics
         if produced.is_duplicate:
-            metrics.duplicate_batches += 1
+            self._metrics.duplicate_batches += 1
             return produced
-        metrics.produced_batches += 1
-        metrics.produced_bytes += size_bytes
+        topic = self._partitions.topics[partition.key.topic]
+        topic.records_in += produced.end.offset - produced.base_offset
+        topic.bytes_in += size_bytes
         self._partitions.note_appended(partition, size_bytes)
         return produced
 

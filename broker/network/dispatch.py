@@ -22,6 +22,7 @@ from ringlog.broker.network.flow_control import Sessions
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.interface import Handler
 from ringlog.broker.runtime.log_throttle import LimitedLog, escaped
+from ringlog.broker.runtime.metrics import RequestMetrics
 from ringlog.client.errors import (
     BrokerError,
     BrokerStopping,
@@ -77,7 +78,7 @@ class _ApiEntry(msgspec.Struct, frozen=True):
 class PeerReply:
     """The `broker.runtime.interface.Reply` for a request from a network client."""
 
-    __slots__ = ("_dispatcher", "_done", "_peer", "_request", "_size_bytes")
+    __slots__ = ("_began_s", "_dispatcher", "_done", "_peer", "_request", "_size_bytes")
 
     def __init__(
         self, dispatcher: "Dispatcher", peer: bytes, request: framing.RequestHeader, size_bytes: int
@@ -86,6 +87,7 @@ class PeerReply:
         self._peer = peer
         self._request = request
         self._size_bytes = size_bytes
+        self._began_s = dispatcher.metrics.clock_s() if dispatcher.metrics else 0.0
         self._done = False
 
     @property
@@ -111,12 +113,12 @@ class PeerReply:
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
         """Send a response with payload frames."""
         self._end()
-        self._dispatcher.respond(self._peer, self._request, None, body, frames)
+        self._dispatcher.respond(self._peer, self._request, None, body, frames, self._began_s)
 
     def fail(self, error: BrokerError) -> None:
         """Fail the whole request with `error`."""
         self._end()
-        self._dispatcher.respond(self._peer, self._request, error.info(), None)
+        self._dispatcher.respond(self._peer, self._request, error.info(), None, (), self._began_s)
 
     def discard(self) -> None:
         """Finish the request without a response, as if the response had been lost in transit."""
@@ -144,6 +146,7 @@ class Dispatcher:
         self.is_connected = is_connected
         self.stopping = False
         self.internal_errors = 0
+        self.metrics: RequestMetrics | None = None
         self._now_ms = now_ms
         self._monotonic_ms = monotonic_ms
         self._log = LimitedLog(_log)
@@ -188,12 +191,18 @@ class Dispatcher:
         error: ErrorInfo | None,
         body: Message | None,
         frames: Sequence[Buffer] = (),
+        began_s: float = 0.0,
     ) -> None:
-        """Encode and send the response to `request`, with either a body or an error."""
+        """Encode and send the response to `request`, with either a body or an error.
+
+        `began_s` is the time on the metrics clock at which the request was admitted, if it was.
+        """
         header = framing.encode_response(request.correlation_id, error, body)
         if request.checksum is not None:
             header = framing.add_checksum(header, frames)
         self.transmit(peer, [header, *frames])
+        if self.metrics:
+            self.metrics.add(request.api_key, error, body, began_s or self.metrics.clock_s())
 
     def transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
         """Send frames to a client, and warn if they are dropped because it reads too slowly."""

@@ -313,6 +313,8 @@ class PartitionManager:
         """Announce a leader change, and wake waiting fetches once the new leader is known."""
         if partition.group.leader is not None:
             self._wake_readers(partition)
+        if partition.is_leader:
+            self.metrics.elections_won += 1
         self._leadership.on_leader(partition)
         self.on_state_change(partition)
         self.on_term(partition)

@@ -113,13 +113,15 @@ class ReplicaSlot:
 class HostedTopic:
     """A topic with replicas on this broker. `slots` maps partition numbers to those replicas."""
 
-    __slots__ = ("name", "settings", "slots", "topic_uuid")
+    __slots__ = ("bytes_in", "bytes_out", "name", "records_in", "settings", "slots", "topic_uuid")
 
     def __init__(self, name: str, topic_uuid: bytes, settings: TopicSettings) -> None:
         self.name = name
         self.topic_uuid = topic_uuid
         self.settings = settings
         self.slots: dict[int, ReplicaSlot] = {}
+        # What clients have produced and fetched here. Replication is not counted.
+        self.records_in = self.bytes_in = self.bytes_out = 0
 
 
 def identity_of(name: str, topic_uuid: bytes, partition: int, created_ms: int) -> PartitionIdentity:

@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable
 from typing import Generic, NamedTuple
 
 from ringlog.broker.runtime.interface import FlushJob, J
+from ringlog.broker.runtime.metrics import Durations
 from ringlog.broker.runtime.workers import Post
 from ringlog.storage.errors import (
     DamagedLog,
@@ -80,6 +81,8 @@ class Flusher:
         self._thread = threading.Thread(target=self._loop, name="ringlog-flusher", daemon=True)
         self.rounds = 0
         self.jobs = 0
+        self.durations: Durations | None = None
+        """If set, records how long each round takes to write and flush its jobs."""
 
     def start(self) -> None:
         """Start the flush thread."""
@@ -121,11 +124,15 @@ class Flusher:
         self.jobs += len(entries)
         job_errors: dict[int, StorageError] = {}
         if self.failure is None:
+            durations = self.durations
+            began_s = durations.clock_s() if durations else 0.0
             try:
                 job_errors = self._write_and_sync(entries)
             # Any error here, whatever its type, means that data may have been lost.
             except Exception as error:  # noqa: BLE001
                 self._fail(error)
+            if durations:
+                durations.add_since(began_s)
         for index, entry in enumerate(entries):
             self._post(entry.completion(self.failure or job_errors.get(index)))
         self._flush_dirty_marks()
