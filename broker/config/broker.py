@@ -3,7 +3,8 @@
 Each field declares its default, its limits and its description, from which `docs/settings.md` is
 generated. Numbers have inclusive limits, and strings that are stored in the registry have a maximum
 length. A `BrokerConfig` is validated when it is created, so other code does not check the values
-again. `broker.config.sources` reads them from the file, the environment and the flags.
+again. `broker.config.sources` reads them from the file, the environment and the flags. A
+setting whose name ends in `_ms` or contains `bytes` can be typed with a unit there.
 
 Validation also enforces these rules:
 
@@ -14,6 +15,7 @@ Validation also enforces these rules:
 """
 
 import dataclasses
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -42,6 +44,7 @@ def setting(
     choices: tuple[str, ...] = (),
     longest: int | None = None,
     too_low: str = "",
+    is_path: bool = False,
 ) -> Any:  # noqa: ANN401  as dataclasses.field, whose result takes the field's type
     """Declare a field of `BrokerConfig`.
 
@@ -52,9 +55,10 @@ def setting(
         choices: The valid values of a string.
         longest: The maximum length of a string, in characters.
         too_low: The explanation to add to the error when a value is below the minimum.
+        is_path: Whether the string names a file or directory. `ringlog broker` expands its `~`.
     """
     rules = {"limits": limits, "choices": choices, "longest": longest, "too_low": too_low}
-    return dataclasses.field(default=default, metadata={"text": text, **rules})
+    return dataclasses.field(default=default, metadata={"text": text, "is_path": is_path, **rules})
 
 
 def type_of(field: "dataclasses.Field[Any]") -> type:
@@ -88,6 +92,11 @@ def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
             )
         if not value.isprintable():
             raise ConfigError(f"{field.name} = {value!r} contains unprintable characters")
+    if field.metadata["is_path"] and re.search(r"[\x00-\x1f\x7f-\x9f]", str(value)):
+        raise ConfigError(
+            f"{field.name} = {value!r} contains a control character",
+            hint="remove it; in a TOML file, put a path with backslashes in single quotes",
+        )
     choices = field.metadata["choices"]
     if choices and value not in choices:
         raise ConfigError(f"unknown {field.name} {value!r}; valid values: {', '.join(choices)}")
@@ -126,7 +135,9 @@ class BrokerConfig:
         "", "Address that clients are told to connect to. Defaults to `listen`."
     )
     data_dir: str = setting(
-        "ringlog-data", "Directory in which the broker stores all its data. Created if missing."
+        "ringlog-data",
+        "Directory in which the broker stores all its data. Created if missing.",
+        is_path=True,
     )
     broker_id: int = setting(
         0,
@@ -147,7 +158,9 @@ class BrokerConfig:
         "without TLS.",
     )
     ready_file: str = setting(
-        "", "File to which the broker writes its `HOST:PORT` when it is ready for requests."
+        "",
+        "File to which the broker writes its `HOST:PORT` when it is ready for requests.",
+        is_path=True,
     )
     log_level: str = setting(
         "info",
@@ -198,15 +211,20 @@ class BrokerConfig:
         "",
         "File containing `USER:PASSWORD` for ZooKeeper digest authentication. Must "
         "have mode 0600. If empty, the broker does not authenticate.",
+        is_path=True,
     )
     zookeeper_tls_ca: str = setting(
-        "", "File containing the CA certificates used to verify ZooKeeper. Setting it enables TLS."
+        "",
+        "File containing the CA certificates used to verify ZooKeeper. Setting it enables TLS.",
+        is_path=True,
     )
     zookeeper_tls_certificate: str = setting(
-        "", "File containing this broker's TLS client certificate for ZooKeeper."
+        "", "File containing this broker's TLS client certificate for ZooKeeper.", is_path=True
     )
     zookeeper_tls_key: str = setting(
-        "", "File containing the private key for `zookeeper_tls_certificate`. Must have mode 0600."
+        "",
+        "File containing the private key for `zookeeper_tls_certificate`. Must have mode 0600.",
+        is_path=True,
     )
     peer_heartbeat_interval_ms: int = setting(
         500,

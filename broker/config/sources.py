@@ -1,15 +1,25 @@
 """Merge the broker's settings from a TOML file, the environment and command-line flags.
 
-Flags override the environment, which overrides the file, one setting at a time. An unknown name is
-rejected, with the closest valid name as a hint. TOML values must have the right type (`"1"` is not
-a number), while environment values are converted to the setting's type.
+Flags override the environment, which overrides the file, one setting at a time. An unknown name in
+the file is rejected, with a hint that fits the mistake. An unknown variable gets only a warning,
+because other programs also put variables into the environment.
+
+TOML values must have the right type (`max_topics = "1"` is not a number), except that a duration or
+size may be a string with a unit. Environment values are converted to the setting's type.
 """
 
+import dataclasses
 import difflib
+import logging
+import re
 import tomllib
 from collections.abc import Callable, Mapping
 
 from ringlog.broker.config.broker import BrokerConfig, ConfigError, setting_names, setting_types
+from ringlog.broker.config.topic import SETTINGS as TOPIC_SETTINGS
+from ringlog.client.runtime.units import parse_integer, quantity_of
+
+_log = logging.getLogger(__name__)
 
 PREFIX = "RINGLOG_"
 
@@ -17,6 +27,28 @@ CLIENT_VARIABLES = frozenset(
     PREFIX + name for name in ("BOOTSTRAP_SERVERS", "DEBUG", "TEST_LOGS", "VENV", "PYTHON")
 )
 """`RINGLOG_*` variables that clients, tools and tests use, and that the broker ignores."""
+
+_KUBERNETES_VARIABLE = re.compile(
+    r"\w+_(SERVICE_(HOST|PORT\w*)=|PORT=(tcp|udp|sctp)://|PORT_\d+_(TCP|UDP|SCTP)\w*=)"
+)
+"""Matches the `NAME=VALUE` that Kubernetes sets for a service called `ringlog` or `ringlog-*`."""
+
+_OTHER_NAMES = {
+    "advertised_listeners": "advertise",
+    "auto_create_topics_enable": "auto_create_topics",
+    "broker_rack": "rack",
+    "host": "listen",
+    "id": "broker_id",
+    "listeners": "listen",
+    "log_dir": "data_dir",
+    "log_dirs": "data_dir",
+    "message_max_bytes": "max_message_bytes",
+    "node_id": "broker_id",
+    "num_partitions": "default_partitions",
+    "port": "listen",
+    "zookeeper_connect": "zookeeper",
+}
+"""Names that users know from Kafka or from the flags, and the settings that they mean."""
 
 _TRUE = frozenset({"true", "yes", "on", "1"})
 _FALSE = frozenset({"false", "no", "off", "0"})
@@ -28,6 +60,7 @@ def build_config(
     toml_name: str = "the configuration file",
     environment: Mapping[str, str],
     flags: Mapping[str, object],
+    warn: Callable[[str], object] = _log.warning,
 ) -> BrokerConfig:
     """Merge all sources into one validated configuration.
 
@@ -36,67 +69,102 @@ def build_config(
         toml_name: The file's path, for error messages.
         environment: The process environment. Only `RINGLOG_*` variables are used.
         flags: Command-line values by setting name. None means that the flag was not given.
+        warn: Called with a message for each unknown `RINGLOG_*` variable.
 
     Raises:
         ConfigError: A name is unknown, a value is invalid, or two settings conflict.
     """
     values: dict[str, object] = {}
     values.update(_from_toml(toml, toml_name))
-    values.update(_from_environment(environment))
+    values.update(_from_environment(environment, warn))
     given = {name: value for name, value in flags.items() if value is not None}
     for name in given:
         _check_name(name, f"flag --{name.replace('_', '-')}")
     values.update(given)
+    for field in dataclasses.fields(BrokerConfig):
+        if isinstance(value := values.get(field.name), str):
+            choices = {choice.lower(): choice for choice in field.metadata["choices"]}
+            values[field.name] = choices.get(value.strip().lower(), value)
     return BrokerConfig(**values)  # type: ignore[arg-type]  # BrokerConfig checks each type itself
 
 
 def _from_toml(text: str, source: str) -> dict[str, object]:
     try:
         table = tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{source} is not valid TOML: {error}") from error
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(
+            f"{source} is not valid TOML: {error}",
+            hint="write each setting once, as NAME = VALUE, with straight quotes around text, "
+            "durations and sizes: data_dir = '/var/lib/ringlog'",
+        ) from error
     for name, value in table.items():
-        if isinstance(value, dict):
+        if re.search(rf"(?m)^\s*\[+\s*{re.escape(name)}\s*[].]", text):
             raise ConfigError(
                 f"{source} has a section [{name}]",
                 hint="remove the section header; all settings go at the top level",
             )
-        _check_name(name, f"{name} in {source}")
+        full_name = _dotted_name(name, value)
+        _check_name(full_name, f"{full_name} in {source}")
+        if isinstance(value, str) and quantity_of(name):
+            table[name] = _converted(name, value, f"{source}: {name}")
     return table
 
 
-def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
-    types = setting_types()
+def _dotted_name(name: str, value: object) -> str:
+    """Restore a name such as `retention.ms`, which TOML reads as nested tables."""
+    while isinstance(value, dict) and value:
+        inner, value = next(iter(value.items()))
+        name += f".{inner}"
+    return name
+
+
+def _from_environment(
+    environment: Mapping[str, str], warn: Callable[[str], object]
+) -> dict[str, object]:
+    names = setting_names()
     values: dict[str, object] = {}
-    for variable in sorted(environment):
+    for variable, text in sorted(environment.items()):
         if not variable.startswith(PREFIX) or variable in CLIENT_VARIABLES:
             continue
+        if _KUBERNETES_VARIABLE.match(f"{variable}={text}"):
+            continue
         name = variable.removeprefix(PREFIX).lower()
-        _check_name(name, f"environment variable {variable}", spelled=lambda n: PREFIX + n.upper())
-        values[name] = _converted(variable, environment[variable], types[name])
+        if name in names:
+            values[name] = _converted(name, text, variable)
+        else:
+            hint = _hint(name, spelled=lambda known: PREFIX + known.upper())
+            warn(f"environment variable {variable} is not a known setting and is ignored; {hint}")
     return values
 
 
-def _converted(variable: str, text: str, kind: type) -> object:
+def _converted(name: str, text: str, where: str) -> object:
+    kind = setting_types()[name]
     if kind is bool:
         lowered = text.strip().lower()
         if lowered in _TRUE or lowered in _FALSE:
             return lowered in _TRUE
-        raise ConfigError(f"{variable} = {text!r} must be true or false")
+        raise ConfigError(f"{where} = {text!r} must be true or false")
     if kind is int:
         try:
-            return int(text, 10)
+            return parse_integer(name, text)
         except ValueError as error:
-            raise ConfigError(f"{variable} = {text[:80]!r} is not an integer") from error
+            raise ConfigError(f"{where} = {error}") from error
     return text
 
 
-def _check_name(name: str, where: str, *, spelled: Callable[[str], str] = str) -> None:
+def _check_name(name: str, where: str) -> None:
+    if name not in setting_names():
+        raise ConfigError(f"{where} is not a known setting", hint=_hint(name))
+
+
+def _hint(name: str, *, spelled: Callable[[str], str] = str) -> str:
+    """Return advice for an unknown name. Suggest another name only if it is very likely meant."""
     names = setting_names()
-    if name in names:
-        return
-    near = difflib.get_close_matches(name, names, n=1, cutoff=0.6)
-    raise ConfigError(
-        f"{where} is not a known setting",
-        hint=f"did you mean {spelled(near[0])}?" if near else "docs/settings.md lists all settings",
-    )
+    plain = re.sub(r"[.\s-]", "_", name.lower()).removeprefix(PREFIX.lower())
+    plain = _OTHER_NAMES.get(plain, plain)
+    # Kafka's brokers have defaults for topics, such as `log.retention.ms` and `.hours`.
+    dotted = re.sub(r"^log_", "", re.sub(r"_(hours|minutes)$", "_ms", plain)).replace("_", ".")
+    if dotted in TOPIC_SETTINGS and plain not in names:
+        return f"{dotted} is set for each topic: ringlog topic alter TOPIC --config {dotted}=VALUE"
+    near = difflib.get_close_matches(plain, names, n=1, cutoff=0.8)
+    return f"did you mean {spelled(near[0])}?" if near else "docs/settings.md lists all settings"

@@ -4,7 +4,8 @@
 and meanings follow Kafka, except for `flush.policy` and `storage`, which are ringlog's own.
 
 - Only settings that `parse_settings` accepts are written to the registry, so an existing topic can
-  always be opened.
+  always be opened. `normalize` first converts what users type (`7d`, `1GiB`) to plain numbers,
+  which brokers of every release can read.
 - `storage=memory` and the flush policies that acknowledge before flushing require replication
   factor 1. Under Raft, a power loss could otherwise overwrite committed records.
 - The broker stores the internal key `DEAD_LETTER_OF` among the settings of the dead-letter topics
@@ -12,13 +13,18 @@ and meanings follow Kafka, except for `flush.policy` and `storage`, which are ri
 """
 
 import dataclasses
+import re
 from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
+from typing import TypeVar
 
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
+from ringlog.client.runtime.units import parse_integer
 from ringlog.storage.log.config import FlushPolicy, LogConfig
+
+Value = TypeVar("Value", str, str | None)
 
 _DAY_MS = 86_400_000
 _LARGEST = 2**63 - 1
@@ -102,6 +108,30 @@ SETTINGS: dict[str, Setting] = {
 FIXED_AT_CREATION = frozenset({"storage"})
 """Settings that cannot be changed after a topic is created."""
 
+_NOT_SETTINGS = {
+    "compression.type": (
+        "batches are stored as the producer compressed them",
+        "use BatchProducer(compression=...) or ringlog produce --compression",
+    ),
+    "flush.messages": ("records are flushed before they are acknowledged", "see flush.policy"),
+    "flush.ms": ("records are flushed before they are acknowledged", "see flush.policy"),
+    "message.timestamp.type": ("records keep the producer's timestamp", "remove the setting"),
+    "min.insync.replicas": (
+        "acks=all is always a majority of the replicas",
+        "remove the setting; with 3 replicas, a record is acknowledged after 2 have flushed it",
+    ),
+    "partitions": ("the partition count is given separately", "use --partitions or partitions="),
+    "replication.factor": (
+        "the replication factor is given separately",
+        "use --replication-factor or replication_factor=",
+    ),
+    "unclean.leader.election.enable": (
+        "only a replica with all committed records can be elected",
+        "remove the setting",
+    ),
+}
+"""Names that Kafka users try, each with the reason why it is not a setting and a hint."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TopicSettings:
@@ -141,6 +171,27 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
             hint="use flush.policy=majority and storage=wal, or replication factor 1",
         )
     return settings
+
+
+def normalize(typed: Mapping[str, Value]) -> dict[str, Value]:
+    """Convert a request's settings to their stored form: plain numbers and lower-case choices.
+
+    Raises:
+        InvalidConfig: A name is unknown, or a number cannot be parsed.
+    """
+    reject_unknown(typed)
+    stored = dict(typed)
+    for name, text in typed.items():
+        if text is None:
+            continue
+        setting = SETTINGS[name]
+        try:
+            stored[name] = str(parse_integer(name, text)) if setting.limits else text.lower()
+        except ValueError as error:
+            raise InvalidConfig(
+                f"{name}={error}", hint=f"the default is {setting.default}"
+            ) from None
+    return stored
 
 
 def reject_unknown(names: Iterable[str]) -> None:
@@ -216,17 +267,15 @@ def settings_table() -> str:
 
 
 def _unknown(name: str) -> InvalidConfig:
-    if name == "min.insync.replicas":
-        return InvalidConfig(
-            f"there is no topic setting {name!r}: acks=all is always a majority of the replicas",
-            hint="remove the setting; with 3 replicas, a record is acknowledged after 2 "
-            "have flushed it",
-        )
-    nearest = get_close_matches(name, SETTINGS, n=1, cutoff=0.0)
-    return InvalidConfig(
-        f"there is no topic setting {name!r}",
-        hint=f"did you mean {nearest[0]}? Valid settings: {', '.join(SETTINGS)}",
-    )
+    cause = f"there is no topic setting {name!r}"
+    dotted = re.sub(r"[_-]", ".", name.lower()).removeprefix("log.")
+    if dotted in _NOT_SETTINGS:
+        reason, hint = _NOT_SETTINGS[dotted]
+        return InvalidConfig(f"{cause}: {reason}", hint=hint)
+    # A lower cutoff would suggest `retention.ms` for Kafka's `delete.retention.ms`.
+    near = get_close_matches(dotted, SETTINGS, n=1, cutoff=0.85)
+    start = f"did you mean {near[0]}? Valid" if near else "valid"
+    return InvalidConfig(cause, hint=f"{start} settings: {', '.join(SETTINGS)}")
 
 
 def _canonical(name: str, setting: Setting, value: str) -> str:

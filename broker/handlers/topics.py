@@ -28,7 +28,7 @@ from ringlog.broker.cluster.replication_factor import (
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.config.topic import check_alteration, parse_settings, reject_unknown
+from ringlog.broker.config.topic import check_alteration, normalize, parse_settings
 from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name, required_topics
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
@@ -91,7 +91,7 @@ class TopicHandlers:
         """Handle CreateTopic: respond once the topic is online."""
         del frames
         self._require_controller()
-        reject_unknown(request.config)
+        config = normalize(request.config)
         if len(request.request_id) not in {0, REQUEST_ID_BYTES}:
             raise InvalidRequest(
                 f"request_id has {len(request.request_id)} bytes", hint="use 16 random bytes"
@@ -103,7 +103,7 @@ class TopicHandlers:
                 request.name,
                 request.partitions,
                 request.replication_factor,
-                request.config,
+                config,
                 request.request_id,
                 now_ms,
             )
@@ -251,12 +251,11 @@ class TopicHandlers:
         reject_internal_name(request.name)
         topic = self._online(request.name)
         most = max(len(row.holders) for row in topic.partitions)  # includes replicas being added
-        check_alteration(topic.config, request.config, replication_factor=most)
-        self._check_batch_size(request.config)
+        changes = normalize(request.config)
+        check_alteration(topic.config, changes, replication_factor=most)
+        self._check_batch_size(changes)
         response = self._pending_response(reply, request.timeout_ms, "altering")
-        self._controller.alter(
-            request.name, request.config, response.on_complete(lambda _topic: Done())
-        )
+        self._controller.alter(request.name, changes, response.on_complete(lambda _topic: Done()))
 
     def add_partitions(
         self, request: AddPartitionsRequest, frames: list[memoryview], reply: Reply, now_ms: int

@@ -168,7 +168,6 @@ def test_oversized_record_is_reported_and_earlier_records_are_stored(
 @pytest.mark.parametrize(
     ("options", "settings", "text"),
     [
-        ((), {"RINGLOG_LISEN": "127.0.0.1:0"}, "did you mean RINGLOG_LISTEN?"),
         ((), {"RINGLOG_MAX_TOPICS": "many"}, "'many' is not an integer"),
         (("--listen", "192.0.2.1:5555"), {}, "--insecure"),
         (("--listen", "0.0.0.0:0", "--insecure"), {}, "--advertise"),

@@ -1,13 +1,20 @@
 """`ringlog broker`: run a broker in this process. The settings are in `broker.config.broker`."""
 
+import dataclasses
+import json
 import os
+import shlex
 from pathlib import Path
+from typing import Any
 
 import click
 
-from ringlog.broker.config.broker import ConfigError
+from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
+from ringlog.tools.cli.output import say
+
+MAX_CONFIG_BYTES = 1 << 20
 
 HELP = """Run a broker, standalone or as part of a cluster.
 
@@ -46,7 +53,8 @@ Add a standalone broker to a cluster, keeping its topics:
     "--config",
     "config_file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="TOML settings file (see docs/settings.md). Environment variables and flags override it.",
+    help="TOML settings file of at most 1 MiB (see docs/settings.md). Environment variables and "
+    "flags override it.",
 )
 @click.option("--id", "broker_id", type=int, metavar="N", help="Broker ID, unique in the cluster.")
 @click.option(
@@ -84,12 +92,55 @@ def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: o
         environment=os.environ,
         # Pass None for a flag that was not given, so that it does not override the environment.
         flags={**flags, "insecure": insecure or None, "adopt": adopt or None},
+        warn=_warn,
     )
-    return run(config)
+    return run(_with_home_expanded(config))
+
+
+def _warn(text: str) -> None:
+    say(f"ringlog broker: warning: {text}")
 
 
 def _read_config_file(path: Path) -> str:
+    with path.open("rb") as stream:
+        data = stream.read(MAX_CONFIG_BYTES + 1)
+    if len(data) > MAX_CONFIG_BYTES:
+        raise ConfigError(
+            f"{path} is larger than 1 MiB, the limit for a settings file",
+            hint="check the path given to --config",
+        )
     try:
-        return path.read_text(encoding="utf-8")
+        text = data.decode(json.detect_encoding(data))  # UTF-8, -16 or -32, without the BOM
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not UTF-8: {error.reason} at byte {error.start}") from error
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ConfigError(
+            f"{path} is not UTF-8: {error.reason} in line {line}", hint="save it as UTF-8"
+        ) from error
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _with_home_expanded(config: BrokerConfig) -> BrokerConfig:
+    paths: dict[str, Any] = {
+        field.name: _expanded(field.name, text)
+        for field in dataclasses.fields(config)
+        if field.metadata["is_path"] and (text := getattr(config, field.name)).startswith("~")
+    }
+    return dataclasses.replace(config, **paths)
+
+
+def _expanded(name: str, text: str) -> str:
+    """Expand a leading `~`, unless the literal path is in use. Release 0.1.0 did not expand it."""
+    literal = Path(text).absolute()
+    if literal.is_file() or (literal.is_dir() and any(literal.iterdir())):
+        _warn(
+            f"{name} = {text}: ~ is not expanded, because {shlex.quote(str(literal))} already "
+            f"holds data; stop the broker and move it, or set {name} to that full path"
+        )
+        return str(literal)
+    try:
+        return str(Path(text).expanduser())
+    except RuntimeError:
+        raise ConfigError(
+            f"{name} = {text}: the home directory for {Path(text).parts[0]} is unknown",
+            hint="give the full path",
+        ) from None

@@ -3,12 +3,14 @@
 import math
 import os
 import re
+import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import click
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.units import Quantity, parse_time
 
 if TYPE_CHECKING:
     from ringlog.client import Admin
@@ -34,6 +36,47 @@ class FiniteRange(click.FloatRange):
         if not math.isfinite(number):
             self.fail(f"{value} is not a finite number.", param, ctx)
         return number
+
+
+class Amount(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
+    """A duration or size within `limits`. Plain numbers and the result are in `unit`.
+
+    For example, `Amount(DURATION, "s", FiniteRange(min=1))` converts both `90` and `1m30s` to 90.
+    """
+
+    def __init__(self, quantity: Quantity, unit: str, limits: click.IntRange | FiniteRange) -> None:
+        self.name = quantity.name
+        self._quantity, self._unit, self._limits = quantity, unit, limits
+
+    def convert(
+        self, value: str | float, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Convert the value to the option's unit, and check its range."""
+        number: Any = value
+        if isinstance(value, str) and not _is_number(value):
+            try:
+                number = self._quantity.parse(value) / self._quantity.units[self._unit.lower()]
+            except ValueError as error:
+                self.fail(f"{error}.", param, ctx)
+            if isinstance(self._limits, click.IntRange) and not number.is_integer():
+                self.fail(f"{value} is not a multiple of 1{self._unit}.", param, ctx)
+        return self._limits.convert(number, param, ctx)
+
+
+def _is_number(text: str) -> bool:
+    try:
+        float(text)
+    except ValueError:
+        return False
+    return True
+
+
+def time_ms(text: str) -> int:
+    """Convert a time such as `-1h` to Unix milliseconds. Use it as the `type` of an option."""
+    try:
+        return parse_time(text, time.time_ns() // 1_000_000)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:

@@ -8,6 +8,7 @@
 
 import json
 import logging
+import re
 import select
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,6 +28,12 @@ STDOUT = 1
 
 _FILE_COLUMNS = 10_000
 """Table width for files and pipes. Names are never wrapped there, so they can be searched for."""
+
+_UNSAFE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\ufeff]")
+"""Control characters, line separators, bidirectional overrides, surrogates and the BOM.
+
+Other invisible characters, such as no-break spaces and joiners, are part of ordinary text.
+"""
 
 
 def check_stdout_reader() -> None:
@@ -152,22 +159,14 @@ def without_warnings() -> Iterator[None]:
         _CLIENT.setLevel(before)
 
 
-def escape_text(text: str) -> str:
-    """Return `text` with control characters, including ANSI sequences, escaped."""
-    if text.isprintable():
-        return text
-    return "".join(
-        character if character.isprintable() else repr(character)[1:-1] for character in text
-    )
+def escape_text(text: str, keep: str = "") -> str:
+    """Escape the characters that can control a terminal or reorder its text, except `keep`."""
+    return _UNSAFE.sub(lambda found: found[0] if found[0] in keep else repr(found[0])[1:-1], text)
 
 
 def escape_bytes(data: bytes) -> bytes:
     """Escape invalid UTF-8 and all control characters except tab, for display on a terminal."""
-    text = data.decode("utf-8", "backslashreplace")
-    return "".join(
-        character if character.isprintable() or character == "\t" else repr(character)[1:-1]
-        for character in text
-    ).encode()
+    return escape_text(data.decode("utf-8", "backslashreplace"), keep="\t").encode()
 
 
 def is_confirmed(question: str) -> bool:

@@ -32,7 +32,6 @@ def test_flags_override_the_environment_which_overrides_the_file() -> None:
     ("toml", "environment", "flags", "place"),
     [
         ("max_topic = 1", {}, {}, "max_topic in b.toml"),
-        ("", {"RINGLOG_MAX_TOPIC": "1"}, {}, "environment variable RINGLOG_MAX_TOPIC"),
         ("", {}, {"max_topic": 1}, "flag --max-topic"),
     ],
 )
@@ -94,3 +93,65 @@ def test_toml_values_keep_their_type() -> None:
 def test_invalid_or_nested_toml_error_names_the_file(toml: str) -> None:
     with pytest.raises(ConfigError, match=r"b\.toml"):
         build(toml)
+
+
+def warnings_for(**environment):
+    warnings = []
+    assert build_config(environment=environment, flags={}, warn=warnings.append) == BrokerConfig()
+    return warnings
+
+
+def test_kubernetes_service_variables_are_ignored_silently():
+    assert not warnings_for(
+        RINGLOG_SERVICE_HOST="127.0.0.1",
+        RINGLOG_SERVICE_PORT="5555",
+        RINGLOG_SERVICE_PORT_CLIENTS="5555",
+        RINGLOG_PORT="tcp://127.0.0.1:5555",
+        RINGLOG_PORT_5555_TCP="tcp://127.0.0.1:5555",
+        RINGLOG_PORT_5555_TCP_ADDR="127.0.0.1",
+        RINGLOG_ZOOKEEPER_PORT="tcp://127.0.0.1:2181",
+        RINGLOG_ZOOKEEPER_SERVICE_HOST="127.0.0.1",
+    )
+
+
+@pytest.mark.parametrize("name", ["RINGLOG_LISEN", "RINGLOG_PORT"])
+def test_other_unknown_variables_get_a_warning(name):
+    (warning,) = warnings_for(**{name: "5555"})
+    assert f"{name} is not a known setting and is ignored; did you mean RINGLOG_LISTEN?" in warning
+
+
+def test_durations_and_sizes_may_have_units():
+    config = build(
+        'stop_timeout_ms = "1m30s"\ndisk_reserve_bytes = "1GiB"\nfetch_max_wait_ms = 700',
+        {"RINGLOG_SCRUB_BYTES_PER_SECOND": "2MB/s", "RINGLOG_SCRUB_INTERVAL_MS": "900"},
+    )
+    assert (config.stop_timeout_ms, config.disk_reserve_bytes) == (90_000, 1 << 30)
+    assert (config.scrub_bytes_per_second, config.scrub_interval_ms) == (2_000_000, 900)
+    assert config.fetch_max_wait_ms == 700
+    with pytest.raises(ConfigError, match="stop_timeout_ms = '1GiB' is not an integer or a dur"):
+        build('stop_timeout_ms = "1GiB"')
+
+
+def test_choices_may_be_in_any_letter_case():
+    assert build('log_level = "DEBUG"').log_level == "debug"
+    assert build(environment={"RINGLOG_LOG_LEVEL": "Error"}).log_level == "error"
+
+
+@pytest.mark.parametrize(
+    ("toml", "hint"),
+    [
+        ("retention.ms = 1", "ringlog topic alter TOPIC --config retention.ms=VALUE"),
+        ("log.retention.hours = 1", "--config retention.ms=VALUE"),
+        ("log.dirs = 'a'", "did you mean data_dir?"),
+        ("broker.id = 1", "did you mean broker_id?"),
+        ("max.message.bytes = 1", "did you mean max_message_bytes?"),
+        ("Data-Dir = 'a'", "did you mean data_dir?"),
+        ("compression.type = 'lz4'", "docs/settings.md"),
+        ("stop_timeout_ms = 30s", "quotes"),
+        (r'data_dir = "c:\temp"', "single quotes"),
+    ],
+)
+def test_hint_fits_the_mistake(toml, hint):
+    with pytest.raises(ConfigError) as caught:
+        build(toml)
+    assert hint in caught.value.hint

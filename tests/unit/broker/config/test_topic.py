@@ -65,7 +65,7 @@ def test_each_number_sets_its_log_config_field() -> None:
 
 @pytest.mark.parametrize(
     ("wrong", "right"),
-    [("retention_ms", "retention.ms"), ("max.mesage.bytes", "max.message.bytes"), ("x", "")],
+    [("retention_ms", "retention.ms"), ("max.mesage.bytes", "max.message.bytes")],
 )
 def test_unknown_name_gets_a_suggestion(wrong: str, right: str) -> None:
     with pytest.raises(InvalidConfig, match=f"did you mean {right}"):
@@ -133,4 +133,15 @@ def test_min_insync_replicas_gets_a_specific_error() -> None:
     with pytest.raises(InvalidConfig) as caught:
         parse_settings({"min.insync.replicas": "2"}, replication_factor=3)
     assert "acks=all is always a majority of the replicas" in caught.value.cause
+    assert "did you mean" not in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    ("name", "hint"),
+    [("compression.type", "--compression"), ("local.retention.ms", "valid settings: ")],
+)
+def test_unrelated_name_is_not_suggested(name, hint):
+    with pytest.raises(InvalidConfig) as caught:
+        reject_unknown([name])
+    assert hint in caught.value.hint
     assert "did you mean" not in caught.value.hint

@@ -249,6 +249,15 @@ def test_altered_settings_apply_immediately_and_survive_a_restart(bench: Bench) 
         bench = bench.restarted()
 
 
+def test_settings_with_units_are_stored_as_plain_numbers(bench: Bench) -> None:
+    bench.create(retention_ms="2d", storage="WAL")
+    bench.alter(max_message_bytes="2KiB")
+    stored = bench.registry.view().topics.values()
+    assert [topic.config for topic in stored] == [
+        {"retention.ms": "172800000", "storage": "wal", "max.message.bytes": "2048"}
+    ]
+
+
 @pytest.mark.parametrize(
     ("changes", "text"),
     [

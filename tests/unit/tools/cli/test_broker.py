@@ -160,3 +160,36 @@ def test_invalid_cluster_flags_give_a_one_line_error(
     assert output in err
     assert err.count("\n") == 1
     assert started == []
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_config_file_saved_on_windows_is_read(started, tmp_path, encoding):
+    path = tmp_path / "broker.toml"
+    path.write_bytes('rack = "süd"\r\n'.encode(encoding))
+    assert main(["broker", "--config", str(path)]) == 7
+    assert started[0].rack == "süd"
+
+
+def test_huge_config_file_is_refused(started, tmp_path, capsys):
+    path = tmp_path / "broker.toml"
+    path.write_text("#" * (1 << 20) + "\n")
+    assert main(["broker", "--config", str(path)]) == Exit.REFUSED
+    assert "larger than 1 MiB" in capsys.readouterr().err
+    assert started == []
+
+
+def test_tilde_is_expanded_unless_the_literal_directory_holds_data(
+    started, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    literal = tmp_path / "~" / "data"
+    literal.mkdir(parents=True)
+    assert main(["broker", "--data-dir=~/data", "--ready-file=~/ready"]) == 7
+    assert capsys.readouterr().err == ""
+    (literal / "broker.json").touch()
+    assert main(["broker", "--data-dir=~/data"]) == 7
+    assert "already holds data" in capsys.readouterr().err
+    assert [config.data_dir for config in started] == [f"{tmp_path}/home/data", str(literal)]
+    assert started[0].ready_file == f"{tmp_path}/home/ready"
+    assert main(["broker", "--data-dir=~no-such-user/data"]) == Exit.REFUSED

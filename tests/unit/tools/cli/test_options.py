@@ -1,9 +1,11 @@
-"""Tests for parsing separator and `NAME=VALUE` arguments."""
+"""Tests for parsing separators, amounts and `NAME=VALUE` arguments."""
 
+import click
 import pytest
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.tools.cli.options import parse_separator, parse_settings
+from ringlog.client.runtime.units import DURATION
+from ringlog.tools.cli.options import Amount, FiniteRange, parse_separator, parse_settings
 
 
 @pytest.mark.parametrize(
@@ -55,3 +57,13 @@ def test_setting_without_name_or_value_is_rejected(pair: str) -> None:
 def test_duplicate_setting_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match=r"sets a twice: '1' and '2'.*each setting once"):
         parse_settings(("a=1", "b=1", "a=2"))
+
+
+def test_amount_is_converted_to_the_unit_of_the_option_and_checked():
+    seconds = Amount(DURATION, "s", FiniteRange(0.2, 100))
+    assert [seconds(text) for text in ("1.5", "1500ms", "1m")] == [1.5, 1.5, 60]
+    for text, why in (("2m", "range"), ("nan", "finite"), ("1GiB", "not a duration")):
+        with pytest.raises(click.BadParameter, match=why):
+            seconds(text)
+    with pytest.raises(click.BadParameter, match="not a multiple of 1s"):
+        Amount(DURATION, "s", click.IntRange(min=1))("1500ms")

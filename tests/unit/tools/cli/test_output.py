@@ -34,9 +34,12 @@ def test_closed_pipe_is_detected_without_writing(
         os.close(writer)
 
 
-@pytest.mark.parametrize("text", ["plain", "grüße €", "tab inside", ""])
+@pytest.mark.parametrize(
+    "text", ["plain", "grüße €", "1\u00a0kg", "a\u200cb \U0001f469\u200d\U0001f4bb", ""]
+)
 def test_printable_text_is_unchanged(text: str) -> None:
     assert output.escape_text(text) == text
+    assert output.escape_bytes(text.encode()) == text.encode()
 
 
 def test_control_and_bidi_characters_are_escaped() -> None:

@@ -1,0 +1,125 @@
+"""Parse the durations, sizes and times that users type: `30s`, `1GiB`, `-1h` or `now`.
+
+Options, broker settings, topic settings and group settings all use these parsers. A number without
+a unit is in the option's own unit. Each parser raises ValueError with a message that starts with
+the text, so that the caller can put the name of its option or setting in front.
+"""
+
+import dataclasses
+import math
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from fractions import Fraction
+
+from ringlog.client.runtime.arguments import is_too_early
+
+_TERM = re.compile(r"([0-9]{1,30}(?:\.[0-9]{1,30})?)\s*([A-Za-z/]+)\s*")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_YEAR_10000_MS = 253_402_300_800_000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Quantity:
+    """A kind of amount that is written with units."""
+
+    name: str
+    examples: str
+    units: Mapping[str, int]
+    """The size of each unit in the smallest unit, by its lower-case name."""
+
+    def parse(self, text: str) -> int:
+        """Convert text with units, such as `1.5h` or `1h30m`, to the smallest unit."""
+        rest, total = text.strip(), Fraction()
+        # `1M` could be a minute or a month, and a megabyte or a mebibyte.
+        while (term := _TERM.match(rest)) and term[2].lower() in self.units and term[2] != "M":
+            total += Fraction(term[1]) * self.units[term[2].lower()]
+            if rest := rest[term.end() :]:
+                continue
+            return math.ceil(total)  # never round to 0, which can mean "off" or "keep nothing"
+        raise ValueError(f"{text[:80]!r} is not a {self.name} such as {self.examples}")
+
+
+DURATION = Quantity(
+    "duration",
+    "500ms, 30s, 5m, 2h or 7d",
+    {
+        name: ms
+        for names, ms in {
+            "ms": 1,
+            "s sec second seconds": 1000,
+            "m min minute minutes": 60_000,
+            "h hour hours": 3_600_000,
+            "d day days": 86_400_000,
+            "w week weeks": 604_800_000,
+        }.items()
+        for name in names.split()
+    },
+)
+SIZE = Quantity(
+    "size",
+    "512B, 64KiB, 10MB or 1GiB",
+    {"b": 1}
+    | {
+        prefix + suffix: base**power
+        for power, prefix in enumerate("kmgt", 1)
+        for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
+    },
+)
+RATE = Quantity(
+    "rate",
+    "10MB/s or 32MiB/s",
+    {name + suffix: size for name, size in SIZE.units.items() for suffix in ("", "/s")},
+)
+
+
+def quantity_of(name: str) -> Quantity | None:
+    """Return what a setting measures, which its name says: `retention.ms` is a duration."""
+    words = re.split(r"[._]", name)
+    if "bytes" in words:
+        return RATE if words[-1] == "second" else SIZE
+    return DURATION if words[-1] == "ms" else None
+
+
+def parse_integer(name: str, text: str) -> int:
+    """Convert the value of the integer setting `name`. A duration or size may have units."""
+    with suppress(ValueError):
+        return int(text)
+    quantity = quantity_of(name)
+    if quantity is None:
+        raise ValueError(f"{text[:80]!r} is not an integer")
+    with suppress(ValueError):
+        return quantity.parse(text)
+    raise ValueError(
+        f"{text[:80]!r} is not an integer or a {quantity.name} such as {quantity.examples}"
+    )
+
+
+def parse_time(text: str, now_ms: int) -> int:
+    """Convert a time to Unix milliseconds. Times before 1970 become 0.
+
+    The forms are `now`, a signed duration from now (`-1h`), Unix milliseconds, and an ISO 8601 date
+    or time. That time is local unless it ends in `Z`, `UTC` or an offset.
+    """
+    typed = text.strip()
+    if typed.isdecimal() and len(typed) < 30:
+        if is_too_early(int(typed)) or int(typed) >= _YEAR_10000_MS:
+            when = "before 1974" if is_too_early(int(typed)) else "after the year 9999"
+            raise ValueError(
+                f"{typed} ms is a time {when}: give Unix milliseconds, or a date such as 2026-01-31"
+            )
+        return int(typed)
+    shift = typed.lower().removeprefix("now")
+    if typed and not shift:
+        return now_ms
+    with suppress(ValueError, OverflowError, OSError):
+        if shift.startswith(("-", "+")):
+            span_ms = DURATION.parse(typed[-len(shift) :][1:])
+            return min(max(0, now_ms + span_ms * int(f"{shift[0]}1")), _YEAR_10000_MS - 1)
+        moment = datetime.fromisoformat(re.sub(r"(?i) ?(UTC|Z)$", "Z", typed)).astimezone()
+        return max(0, (moment - _EPOCH) // timedelta(milliseconds=1))
+    raise ValueError(
+        f"{text[:80]!r} is not a time such as now, -1h (an hour ago), 2026-01-31T08:00 or "
+        "'2026-01-31 08:00:00 UTC'"
+    )
