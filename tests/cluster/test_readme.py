@@ -23,7 +23,7 @@ BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTA
 NOT_RUN = {
     "tools/quickstart",
     "tools/test",
-    "tools/cluster --brokers 3",  # tests/cluster/test_tools_cluster.py
+    "ringlog cluster local --brokers 3",  # tests/cluster/test_tools_cluster.py
     "python3 -m venv .venv && . .venv/bin/activate",
     "pip install .",
 }

@@ -1,4 +1,4 @@
-"""`tools/cluster` runs a cluster in the foreground, prints its addresses and cleans up on exit."""
+"""`ringlog cluster local`, started through `tools/cluster`, runs a cluster and cleans up."""
 
 import os
 import re
@@ -188,7 +188,7 @@ def test_failed_broker_start_shows_its_log_and_stops_the_others(
     with script(tmp_path, *options) as run:
         code, stderr = run.end()
     assert code == 1
-    assert "error: broker 2 exited with code" in stderr
+    assert "ringlog: broker 2 exited with code" in stderr
     assert str(tmp_path / "broker-2") in stderr
     assert "Traceback" not in stderr
     assert is_free(base)
@@ -203,8 +203,8 @@ def test_ports_in_use_are_reported_before_anything_starts(tmp_path: Path) -> Non
         code, stderr = run.end()
     assert code == 1
     assert stderr == (
-        f"error: address already in use: 127.0.0.1:{base + 10}\n"
-        "hint: choose other ports with --base-port\n"
+        f"ringlog: address already in use: 127.0.0.1:{base + 10}; "
+        "choose other ports with --base-port\n"
     )
     assert not list((tmp_path / "cluster").iterdir())
 
@@ -212,10 +212,10 @@ def test_ports_in_use_are_reported_before_anything_starts(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
-        (["--brokers", "0"], "argument --brokers"),
-        (["--brokers", "x"], "argument --brokers"),
-        (["--base-port", "70000"], "argument --base-port"),
-        (["--broker", "3"], "unrecognized arguments"),
+        (["--brokers", "0"], "Invalid value for '--brokers'"),
+        (["--brokers", "x"], "Invalid value for '--brokers'"),
+        (["--base-port", "70000"], "Invalid value for '--base-port'"),
+        (["--broker", "3"], "No such option"),
     ],
 )
 def test_invalid_arguments_are_rejected(tmp_path: Path, options: list[str], cause: str) -> None:
@@ -229,4 +229,19 @@ def test_port_range_past_65535_is_rejected(tmp_path: Path) -> None:
     with script(tmp_path, "--base-port", "65530") as run:
         code, stderr = run.end()
     assert code == 1
-    assert "error: 3 brokers do not fit between port 65530 and 65535" in stderr
+    assert "ringlog: 3 brokers do not fit between port 65530 and 65535" in stderr
+
+
+@pytest.mark.parametrize("module", ["ringlog cluster local", "ringlog.tools.cluster_command"])
+def test_missing_zookeeper_is_reported_with_the_next_step(tmp_path, module):
+    arguments = ["--base-port", str(free_base_port(3)), "--data-dir", str(tmp_path / "cluster")]
+    done = subprocess.run(
+        [sys.executable, "-m", *module.split(), *arguments],
+        env={**os.environ, "ZOOKEEPER_HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert done.stderr.startswith("ringlog: no zookeeper*.jar in ")
+    assert "set ZOOKEEPER_HOME" in done.stderr

@@ -1,6 +1,6 @@
 """`ringlog cluster`: the command group and its `status`, `brokers` and `republish` commands.
 
-The other subcommands are in the modules `plan`, `replicas` and `recover`.
+The other subcommands are in the modules `plan`, `replicas`, `recover` and `launch.cluster_command`.
 """
 
 import click
@@ -15,6 +15,7 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
+from ringlog.tools.launch.cluster_command import local
 
 MAX_SHOWN_PROBLEMS = 50
 """Maximum rows in the table of problems. `--json` lists all that the broker reported."""
@@ -22,10 +23,11 @@ MAX_SHOWN_PROBLEMS = 50
 
 @click.group(name="cluster")
 def command() -> None:
-    """Inspect the cluster, move replicas and recover from failures."""
+    """Inspect a cluster, move replicas, recover, or run a trial cluster."""
 
 
 for _command in (
+    local,
     plan_commands.group,
     plan_commands.apply,
     plan_commands.cancel,

@@ -1,48 +1,68 @@
-"""The `tools/cluster` command, which runs ZooKeeper and several brokers in the foreground."""
+"""`ringlog cluster local`: run ZooKeeper and several brokers on loopback, in the foreground."""
 
-import argparse
+import os
+import shlex
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 
-from ringlog.tools.launch.broker_process import BrokerFailed
+import click
+
+from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalBroker, LocalCluster
 from ringlog.tools.launch.signals import interruptible
-from ringlog.tools.launch.zookeeper_server import ZooKeeperFailed, ZooKeeperServer
+from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 
-DEFAULT_PORT = 5_555
-DEFAULT_FOLDER = "ringlog-data.cluster"
 _POLL_INTERVAL_S = 0.25
 
 
-class ClusterFailed(Exception):
-    """The cluster cannot start with the given options. `hint` suggests a fix."""
+@click.command()
+@click.option(
+    "--brokers",
+    type=click.IntRange(1, 100),
+    default=3,
+    show_default=True,
+    help="Number of brokers.",
+)
+@click.option(
+    "--base-port",
+    type=click.IntRange(1, 65_535),
+    default=5_555,
+    show_default=True,
+    help="Client port of the first broker. Each further broker adds 10.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="./ringlog-data.cluster",
+    show_default=True,
+    help="Directory for data and logs. A later run continues with the same data.",
+)
+@click.option(
+    "--zookeeper", metavar="HOSTS", help="Use this running ZooKeeper instead of starting one."
+)
+def local(brokers: int, base_port: int, data_dir: Path, zookeeper: str | None) -> int:
+    """Run a trial cluster on this machine until Ctrl-C.
 
-    def __init__(self, message: str, *, hint: str) -> None:
-        super().__init__(message)
-        self.hint = hint
+    The brokers listen on 127.0.0.1. Unless you pass --zookeeper, the command also starts ZooKeeper.
+    That needs Java and either Debian's `libzookeeper-java` package or an unpacked ZooKeeper release
+    in $ZOOKEEPER_HOME.
 
+    If a broker exits, the others keep running and the command that restarts it is printed.
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the cluster until a signal arrives, and return the exit code.
+    Exit codes: 0 after a clean shutdown; 1 if a server failed to start, crashed or did not stop
+    cleanly.
 
-    The code is 1 if a server failed to start, crashed or did not stop cleanly. A broker that the
-    user shuts down with SIGTERM does not count as a failure.
+    Example: ringlog cluster local --brokers 3
     """
-    options = _parser().parse_args(arguments)
-    run = ClusterRun(options.data_dir.absolute(), options.brokers, options.base_port)
-    try:
-        with interruptible():
-            run.run(options.zookeeper)
-    except (BrokerFailed, ZooKeeperFailed, ClusterFailed) as error:
-        print(f"error: {error}\nhint: {error.hint}", file=sys.stderr)
-        return 1
+    run = ClusterRun(data_dir.absolute(), brokers, base_port)
+    with interruptible():
+        run.run(zookeeper)
     return 1 if run.has_crashes else 0
 
 
 class ClusterRun:
-    """Starts, monitors and stops the servers of one `tools/cluster` invocation."""
+    """Starts, monitors and stops the servers of one `ringlog cluster local` command."""
 
     def __init__(self, folder: Path, brokers: int, base_port: int) -> None:
         self._folder = folder
@@ -60,12 +80,10 @@ class ClusterRun:
         All servers started here are stopped before this method returns.
 
         Raises:
-            ClusterFailed: A port is in use or above 65535.
-            ZooKeeperFailed: ZooKeeper did not start.
-            BrokerFailed: A broker did not start or did not stop cleanly.
+            ProcessFailed: A port is in use or above 65535, or a server did not start or stop.
         """
         if self._zookeeper_port() > 65_535:
-            raise ClusterFailed(
+            raise ProcessFailed(
                 f"{self._brokers} brokers do not fit between port {self._base_port} and 65535",
                 hint="choose a lower --base-port",
             )
@@ -81,7 +99,7 @@ class ClusterRun:
         )
         taken = cluster.taken_ports()
         if taken:
-            raise ClusterFailed(
+            raise ProcessFailed(
                 f"address already in use: {', '.join(taken)}",
                 hint="choose other ports with --base-port",
             )
@@ -165,9 +183,11 @@ class ClusterRun:
             return
         self._reported.add(server.pid)
         self.has_crashes = True
+        restart = [sys.executable, "-m", "ringlog.tools.launch.zookeeper_command"]
+        restart += ["--port", str(server.port), "--data-dir", str(server.folder)]
         _print_error(
-            f"error: ZooKeeper died; last log lines:\n{server.log()}\nhint: restart it "
-            f"with: tools/zookeeper --port {server.port} --data-dir {server.folder}"
+            f"error: ZooKeeper died; last log lines:\n{server.log()}\n"
+            f"hint: restart it with: {shlex.join(restart)}"
         )
 
     def _stop(self, cluster: LocalCluster) -> None:
@@ -189,36 +209,6 @@ def _cause(code: int | None) -> str:
     return f"signal {-code}" if code < 0 else f"exit code {code}"
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="tools/cluster", description="Run a cluster on 127.0.0.1.", allow_abbrev=False
-    )
-    parser.add_argument("--brokers", type=_count, default=3, metavar="N", help="default 3")
-    parser.add_argument(
-        "--base-port", type=_port, default=DEFAULT_PORT, metavar="N", help="default %(default)s"
-    )
-    parser.add_argument(
-        "--data-dir", type=Path, default=Path(DEFAULT_FOLDER), help="default ./%(default)s"
-    )
-    parser.add_argument("--zookeeper", metavar="HOST:PORT", help="default: start a new ZooKeeper")
-    return parser
-
-
-def _count(text: str) -> int:
-    count = int(text)
-    if not 1 <= count <= 100:
-        raise argparse.ArgumentTypeError(
-            f"the number of brokers must be between 1 and 100, got {text}"
-        )
-    return count
-
-
-def _port(text: str) -> int:
-    port = int(text)
-    if not 1 <= port <= 65_535:
-        raise argparse.ArgumentTypeError(f"the port must be between 1 and 65535, got {text}")
-    return port
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+if __name__ == "__main__":  # release 0.1.0 ran this module as a program
+    _command = [sys.executable, "-m", "ringlog", "cluster", "local", *sys.argv[1:]]
+    os.execv(sys.executable, _command)  # noqa: S606 no shell is needed

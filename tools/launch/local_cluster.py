@@ -1,4 +1,4 @@
-"""Run a cluster's brokers as child processes on loopback, for `tools/cluster` and the tests.
+"""Run a cluster's brokers as child processes on loopback, for `cluster local` and the tests.
 
 Each broker can be stopped, killed, paused and restarted. The caller provides ZooKeeper:
 

@@ -1,6 +1,6 @@
 """Find Java and the ZooKeeper jars, and run one ZooKeeper server as a child process.
 
-`tools/zookeeper`, `tools/cluster`, the benchmarks and the tests use this module. It needs only the
+`tools/zookeeper`, `cluster local`, the benchmarks and the tests use this module. It needs only the
 standard library, so it works before ringlog's dependencies are installed.
 
 Source: ZooKeeper administrator's guide 3.8 (configuration, four letter words, TLS).
@@ -84,7 +84,7 @@ def find_java(environment: Mapping[str, str] = os.environ) -> str:
     java = shutil.which("java", path=search)
     if java is None:
         raise ZooKeeperFailed(
-            f"no java in {search}",
+            f"no java in {search}, and ZooKeeper needs Java",
             hint=INSTALL,
         )
     return java

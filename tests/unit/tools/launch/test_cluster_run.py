@@ -1,4 +1,4 @@
-"""Tests of how `tools/cluster` reports servers that exit, and when it exits itself."""
+"""Tests of how `cluster local` reports servers that exit, and when it exits itself."""
 
 import subprocess
 import time
@@ -26,7 +26,7 @@ class Process:
 
 
 class Server:
-    """A fake of the ZooKeeper server that `tools/cluster` starts."""
+    """A fake of the ZooKeeper server that `cluster local` starts."""
 
     is_running = True
     pid = 4712
