@@ -501,9 +501,9 @@ class AsyncConsumer(ConsumerCore):
 
     async def commit(
         self, offsets: Mapping[TopicPartition, int] | None = None, metadata: str = ""
-    ) -> None:
+    ) -> list[TopicPartition]:
         """See `Consumer.commit`."""
-        await self._run(self._do_commit(offsets, metadata))
+        return await self._run(self._do_commit(offsets, metadata))
 
     async def committed(
         self, topic: str | TopicPartition, partition: int | None = None

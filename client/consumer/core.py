@@ -559,11 +559,11 @@ class ConsumerCore(NotCopyable):
 
     def _do_commit(
         self, offsets: Mapping[TopicPartition, int] | None, metadata: str
-    ) -> Operation[None]:
+    ) -> Operation[list[TopicPartition]]:
         if offsets is not None:
             offsets = partition_numbers("offsets", offsets, 2**63 - 1)
         check_text("metadata", metadata)
-        yield from self._in_group("commit").commit(offsets, metadata)
+        return (yield from self._in_group("commit").commit(offsets, metadata))
 
     def _do_committed(self, topic: object, partition: int | None) -> Operation[int | None]:
         where = named_partition(topic, partition)

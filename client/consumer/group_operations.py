@@ -208,7 +208,7 @@ class Group:
 
     def commit(
         self, offsets: Mapping[TopicPartition, int] | None, metadata: str
-    ) -> Operation[None]:
+    ) -> Operation[list[TopicPartition]]:
         """Implement `Consumer.commit`."""
         self._check_open()
         self._client.check_not_io_thread("commit()")
@@ -243,6 +243,9 @@ class Group:
                 yield from self._commit_at(offsets, metadata)
             finally:
                 self.wake()  # the committed records may have been blocking others
+        with self._agent.changed:
+            lost, self.core.uncommitted = self.core.uncommitted, set()
+        return sorted(lost)
 
     def _ack_for_commit(self) -> None:
         """Ack the delivered records for `commit()`, except those that may have failed."""

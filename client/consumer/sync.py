@@ -415,20 +415,23 @@ class Consumer(ConsumerCore):
 
     def commit(
         self, offsets: Mapping[TopicPartition, int] | None = None, metadata: str = ""
-    ) -> None:
+    ) -> list[TopicPartition]:
         """Ack all delivered records, or commit explicit `offsets`, and wait until stored.
 
         Without `offsets`, every delivered record that is not yet acknowledged is acked. That step
         is skipped in the `on_revoke` of a consumer that is closing because of an error, and with
         `ack_policy="after"` while an exception is being raised or handled. The call returns when
-        all acknowledgements so far are stored. Those for a partition that was lost in the meantime
-        are dropped with a warning.
+        all acknowledgements so far are stored.
 
         With `offsets`, all records below each offset are finished, and acknowledgements of later
         records stay valid. An offset before the committed one undoes all acknowledgements from
         there on for the next owner, but does not change this consumer's position. If one partition
         is refused, the offsets of the others are still stored. `metadata` (up to 4,096 bytes) is
         stored with the offsets.
+
+        Returns:
+            The partitions that could not be committed, normally none. They were taken from this
+            consumer since the last commit, and their unfinished records are delivered again.
 
         Raises:
             InvalidArgument: The consumer has no group, an offset is invalid, or offsets were given
@@ -441,7 +444,7 @@ class Consumer(ConsumerCore):
                 partitions with unstored acknowledgements, those of all other partitions are stored,
                 but `offsets` are not.
         """
-        self._run(self._do_commit(offsets, metadata))
+        return self._run(self._do_commit(offsets, metadata))
 
     def committed(self, topic: str | TopicPartition, partition: int | None = None) -> int | None:
         """Return the group's committed offset, which is the first unfinished record.

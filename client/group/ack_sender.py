@@ -143,8 +143,8 @@ class AckSender:
                 assigned.partition,
                 error,
             )
-        assigned.on_refused()
         self._on_late(assigned)
+        assigned.on_refused()
 
 
 def start_flush(partitions: Iterable[AssignedPartition]) -> dict[TopicPartition, int]:

@@ -55,7 +55,7 @@ from ringlog.client.fetch.fetcher import Fetcher, Lost
 from ringlog.client.fetch.partition_state import FetchState, FetchStatus
 from ringlog.client.group.ack_batches import PendingAcks
 from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.in_flight_blocks import Block, PartitionDeliveries
+from ringlog.client.group.in_flight_blocks import ACKED, Block, PartitionDeliveries
 from ringlog.client.group.key_order import KeyQueues, Redelivery, is_worth_rewinding, within
 from ringlog.client.group.membership import Key
 from ringlog.client.group.offset_ranges import holds, merged, pairs, without, without_retries
@@ -109,7 +109,8 @@ class AssignedPartition:
     """Whether the keys of earlier owners' failed records are being read (`retry_order="key"`)."""
     _opening_retry_end = 0
     """The end of the inherited retry that must be delivered before any other record."""
-    revoked_ms = 0
+    revoked_ms = busy_ms = 0
+    """When the partition was revoked, and when it last had unfinished records after that."""
     ack_rounds = 0
     """The number of acknowledgement rounds that have been stored or refused permanently."""
     awaited_rounds = 0
@@ -718,7 +719,17 @@ class AssignedPartition:
     def has_unstored_acks(self) -> bool:
         """Whether any ack, nack or reject made by the application is not stored yet."""
         is_acked = self.deliveries.acked or (self.sending is not None and self.sending.acked)
-        return bool(is_acked) or any(one.kind in {NACK, REJECT} for one in self.unstored_failures)
+        return (
+            bool(is_acked)
+            or any(ACKED in block.marks for block in self.deliveries.blocks)
+            or any(one.kind in {NACK, REJECT} for one in self.unstored_failures)
+        )
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the application has received a record and not acknowledged it yet."""
+        reached = self._in_flight.reached()
+        return any(block.is_in_use(reached) for block in self.deliveries.blocks)
 
     @property
     def is_refused(self) -> bool:

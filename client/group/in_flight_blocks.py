@@ -140,6 +140,11 @@ class Block:
             return self.size
         return count if self.serial == serial else 0
 
+    def is_in_use(self, reached: tuple[int, int]) -> bool:
+        """Return True if the application or a handler holds an unacknowledged record."""
+        is_started = any(self.marks[place] == OPEN for place in self.extended)
+        return is_started or self.marks.find(OPEN, 0, self.count_seen(reached)) >= 0
+
     def overrun(self, now_ms: int) -> Iterator[tuple[int, RecordDeadline]]:
         """Yield (index, deadline) once for each record whose individual deadline has passed.
 

@@ -6,8 +6,9 @@ fetchers, it is guarded by the consumer's lock.
 
 - A partition is read from the group's committed offset. If there is none, an initial offset is
   stored before any record is delivered.
-- A revoked partition is released once its in-flight records are acknowledged and stored, or after
-  `REVOKE_TIMEOUT_MS` at most. Its prefetched records are taken back at once.
+- A revoked partition is released once its in-flight records are acknowledged and stored and the
+  application has been notified, or after `max_processing_ms` at most. Its prefetched records are
+  taken back at once.
 - While an isolation batch is active, nothing else is delivered from any partition.
 - Nothing is delivered while the session may have expired, or after `stop`.
 - A topic that is no longer subscribed to is treated as paused until it is revoked.
@@ -54,6 +55,9 @@ ACK_TIMEOUT_MS = 30_000
 """The default that applies until the coordinator sends the group's settings."""
 
 REVOKE_TIMEOUT_MS = 10_000
+"""How long a revoked partition with no unfinished records waits for `on_revoke` to be called."""
+
+_LONG_AGO_MS = -(2**62)
 
 
 class GroupCore:
@@ -85,6 +89,8 @@ class GroupCore:
         self.partitions: dict[TopicPartition, AssignedPartition] = {}
         self._lost_reasons: dict[TopicPartition, str] = {}
         """The reason why each previously assigned partition was lost."""
+        self.uncommitted: set[TopicPartition] = set()
+        """The partitions that were lost with unfinished records since the last `commit`."""
         self._topic_of: dict[bytes, str] = {}
         self.has_events = False
         """Whether there is an event for the polling thread to handle."""
@@ -323,7 +329,7 @@ class GroupCore:
             if not assigned.deliveries.is_settled:
                 waits.append(self._tick_ms)
             if assigned.is_revoked:
-                waits.append(assigned.revoked_ms + self._revoke_timeout_ms)
+                waits.append(self._release_ms(assigned))
         return min((when for when in waits if when is not None and when > now_ms), default=None)
 
     def _heartbeat(self, requests: list[CoordinatorRequest], now_ms: int) -> None:
@@ -452,8 +458,10 @@ class GroupCore:
 
     def _on_late(self, assigned: AssignedPartition) -> None:
         """Handle refused acknowledgements. Outside `shared` mode, the partition has been lost."""
+        if assigned.has_unstored_acks:
+            self.uncommitted.add(assigned.partition)
         if not self.is_shared and self.partitions.get(assigned.partition) is assigned:
-            self._on_revoked(assigned.key, -REVOKE_TIMEOUT_MS)
+            self._on_revoked(assigned.key, _LONG_AGO_MS)
 
     def _on_initialized(self, assigned: AssignedPartition) -> None:
         if self.is_shared:
@@ -467,7 +475,8 @@ class GroupCore:
             TopicPartition(self._topic_of[key.topic_uuid], key.partition)
         )
         if assigned is not None and assigned.key == key:
-            assigned.is_revoked, assigned.revoked_ms = True, now_ms
+            assigned.is_revoked = True
+            assigned.revoked_ms = assigned.busy_ms = now_ms
             assigned.stamp += 1
             self._notify(Notice([], [assigned]))
 
@@ -483,24 +492,27 @@ class GroupCore:
     def _drop(self, assigned: AssignedPartition, why: str) -> None:
         del self.partitions[assigned.partition]
         self._lost_reasons[assigned.partition] = why
+        if assigned.is_in_use or assigned.has_unstored_acks:
+            self.uncommitted.add(assigned.partition)
         assigned.end(self._ranges, why)
         self.in_flight.drop(assigned.partition)
         self._fetcher.remove(assigned.partition)
 
-    @property
-    def _revoke_timeout_ms(self) -> int:
-        """The time allowed for finishing a revoked partition.
+    def _release_ms(self, assigned: AssignedPartition) -> int:
+        """Return when a revoked partition is released even though it is not finished.
 
-        It is shorter than the coordinator's limit, after which the member is treated as crashed and
-        its records are charged an attempt.
+        The coordinator allows one session more, and then treats the member as crashed.
         """
-        session_ms = self.member.group_settings.session_timeout_ms or 0
-        return min(REVOKE_TIMEOUT_MS, self.max_processing_ms + session_ms // 2)
+        return min(
+            assigned.revoked_ms + self.max_processing_ms, assigned.busy_ms + REVOKE_TIMEOUT_MS
+        )
 
     def _release(self, now_ms: int) -> None:
         for assigned in [one for one in self.partitions.values() if one.is_revoked]:
+            if assigned.is_in_use or assigned.has_unstored_acks:
+                assigned.busy_ms = now_ms
             is_finished = assigned.is_revocation_reported and assigned.is_settled
-            if is_finished or now_ms - assigned.revoked_ms >= self._revoke_timeout_ms:
+            if is_finished or now_ms >= self._release_ms(assigned):
                 self._drop(assigned, "the group reassigned the partition to another member")
                 self.member.release([assigned.key])
                 self.in_flight.is_urgent = True

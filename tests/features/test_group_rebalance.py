@@ -2,7 +2,9 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, member, wait_for_group
+from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
+from tests.fixtures.clients import fill, make_topic, read
+from tests.fixtures.waiting import until
 
 
 def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
@@ -21,3 +23,28 @@ def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
             address, lambda found: [len(row.partitions) for row in found.members] == [4]
         )
         assert found.state == "stable"
+
+
+def test_partition_moves_only_when_its_delivered_records_are_committed(
+    broker, clients, monkeypatch
+):
+    monkeypatch.setattr("ringlog.client.group.member.REVOKE_TIMEOUT_MS", 1)
+    make_topic(broker.address, TOPIC, 10, partitions=2)
+    with clients.consumer(broker.address, TOPIC, group_id=GROUP) as first:
+        read(first, 10)
+        with clients.consumer(broker.address, TOPIC, group_id=GROUP) as second:
+            until(lambda: len(first.assignment) == 1)
+            assert (second.poll(0.3), second.assignment) == ([], set())
+            assert first.commit() == []
+            fill(broker.address, TOPIC, 2, partitions=2)
+            assert read(second, 1)[0].offset == 5
+
+
+def test_commit_returns_the_partition_that_moved_after_max_processing_ms(broker, clients):
+    make_topic(broker.address, TOPIC, 10, partitions=2)
+    with clients.consumer(broker.address, TOPIC, group_id=GROUP, max_processing_ms=200) as first:
+        read(first, 10)
+        with clients.consumer(broker.address, TOPIC, group_id=GROUP) as second:
+            assert [record.offset for record in read(second, 5)] == [0, 1, 2, 3, 4]
+            assert first.commit() == list(second.assignment)
+            assert first.commit() == []

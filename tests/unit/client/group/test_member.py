@@ -242,24 +242,15 @@ def test_prefetched_records_of_a_revoked_partition_go_to_the_new_owner() -> None
     assert world.coordinator.ledger(1).retries == {}
 
 
-def test_revocation_times_out_before_the_coordinator_would() -> None:
-    world, first = joined(10, 2, max_processing_ms=2_000, session_timeout_ms=6_000)
-    first.take()
-    second = world.client()
-    second.join()
-    world.run(4_900)
-    assert second.core.assignment == set()
-    world.run(200)
-    assert second.core.assignment == {ONE}
-
-
 def test_revoked_partition_is_released_after_a_timeout_without_acks() -> None:
-    world, first = joined(10, 2)
+    world, first = joined(10, 2, max_processing_ms=2 * REVOKE_TIMEOUT_MS)
     records = first.take()
     second = world.client()
     second.join()
-    world.run(REVOKE_TIMEOUT_MS + 100)
-    assert second.core.assignment == {ONE}
+    world.run(2 * REVOKE_TIMEOUT_MS - 100)
+    assert second.core.assignment == set()
+    world.run(200)
+    assert (second.core.assignment, first.core.uncommitted) == ({ONE}, {ONE})
     late = next(one for one in records if one.partition == 1)
     assert not first.core.in_flight.ack(late)
     with pytest.raises(FencedMember, match=r"t-1 is no longer assigned.*: the group reassigned"):
@@ -267,6 +258,16 @@ def test_revoked_partition_is_released_after_a_timeout_without_acks() -> None:
     with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
         first.core.assigned_partition(TopicPartition("t", 7))
     assert first.core.assigned_partition(ZERO).key == (UUID, 0)
+
+
+def test_revoked_partition_with_only_prefetched_records_does_not_wait_for_a_poll() -> None:
+    world, first = joined(10, 2)
+    first.handle_events()
+    first.fill()
+    second = world.client()
+    second.join()
+    world.run(REVOKE_TIMEOUT_MS + 100)
+    assert (second.core.assignment, first.core.uncommitted) == ({ONE}, set())
 
 
 def test_members_that_lose_nothing_are_not_disturbed() -> None:
