@@ -4,7 +4,6 @@
     ├── CorruptBatch          a batch is invalid and must not be appended or served
     │   ├── TooLarge          a size or count exceeds its limit
     │   └── BadTimestamp      a produced batch has an invalid timestamp
-    ├── CodecMissing          the compression codec is not supported
     ├── OffsetOutOfRange      a read is outside [log start, log end]
     ├── DamagedLog            flushed log data is corrupt or missing on this replica
     │   ├── RemovedFile       an open segment file was deleted or replaced externally
@@ -51,10 +50,6 @@ class TooLarge(CorruptBatch):
 
 class BadTimestamp(CorruptBatch):
     """A produced batch has a negative timestamp, or one too far ahead of the broker's clock."""
-
-
-class CodecMissing(StorageError):
-    """A batch is compressed with a codec that this process cannot decompress."""
 
 
 class OffsetOutOfRange(StorageError):

@@ -13,7 +13,6 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     storage.TooLarge: wire.BatchTooLarge,
     storage.BadTimestamp: wire.InvalidTimestamp,
     storage.CorruptBatch: wire.CorruptBatch,
-    storage.CodecMissing: wire.InvalidRequest,
     storage.OffsetOutOfRange: wire.OffsetOutOfRange,
     storage.DamagedLog: wire.PartitionDamaged,
     storage.RemovedFile: wire.PartitionDamaged,

@@ -27,7 +27,7 @@ from ringlog.client.protocol.messages import (
     TopicMetadata,
 )
 from ringlog.client.record import Record
-from ringlog.storage.errors import CodecMissing, CorruptBatch
+from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import check_batch
 from ringlog.storage.records.codec import decode_as
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
@@ -252,7 +252,7 @@ def _parse_fetch_response(
         return None
     try:
         return _decode_batches(dlq, number, offset, response.frames[result.frame])
-    except (CorruptBatch, CodecMissing) as error:
+    except CorruptBatch as error:
         raise CorruptRecord(
             f"{dlq.name}-{number} at offset {offset}: {error}", hint=error.hint
         ) from error

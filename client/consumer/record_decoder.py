@@ -45,7 +45,7 @@ from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
 from ringlog.client.runtime.config import check_callback_result
-from ringlog.storage.errors import CodecMissing, CorruptBatch
+from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import check_batch
 from ringlog.storage.records.codec import decode_as
 
@@ -265,7 +265,7 @@ class RecordDecoder:
                 header,
                 from_offset=chunk.offset,
             )
-        except (CorruptBatch, CodecMissing) as error:
+        except CorruptBatch as error:
             problem = CorruptRecord(
                 f"{fetch_state.partition} at offset {fetch_state.position}: {error}",
                 hint=error.hint or CORRUPT_HINT,

@@ -28,7 +28,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import Literal, Protocol
+from typing import Protocol
 
 from msgspec import structs
 
@@ -401,7 +401,7 @@ class Batch(Completion):
             times,
         )
 
-    def encode(self, columns: Columns, compression: Literal["lz4"] | None) -> int:
+    def encode(self, columns: Columns, compression: str | None) -> int:
         """Encode the records and return the size of the whole batch in bytes."""
         self.body = encode_body(
             columns.values,

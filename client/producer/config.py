@@ -3,7 +3,7 @@
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.messages import ACKS_ALL
@@ -14,7 +14,7 @@ MAX_IN_FLIGHT = 16
 
 MIB = 1024 * 1024
 Acks = Literal["all", -1, 0, 1]
-Compression = Literal["lz4"]
+Compression = Literal["gzip", "snappy", "lz4", "zstd"]
 _MAX_MS = 2**31 - 1
 
 
@@ -43,7 +43,10 @@ class ProducerConfig:
     in flight.
     """
     compression: Compression | None = None
-    """Compression codec for batches: None or "lz4"."""
+    """Compression codec for batches: None, "gzip", "snappy", "lz4" or "zstd".
+
+    Release 0.1.0 cannot read snappy or zstd, so upgrade consumers and brokers before using them.
+    """
     buffer_memory: int = 64 * MIB
     """Maximum memory for unacknowledged records.
 
@@ -78,9 +81,10 @@ class ProducerConfig:
         """Validate the settings, raising `InvalidArgument` for a bad value."""
         if self.acks not in {"all", -1, 1, 0} or isinstance(self.acks, bool):
             raise InvalidArgument(f"invalid acks {self.acks!r}", hint='use "all", 1 or 0')
-        if self.compression not in {None, "lz4"}:
+        if self.compression not in (None, *get_args(Compression)):
             raise InvalidArgument(
-                f"invalid compression {self.compression!r}", hint='use None or "lz4"'
+                f"invalid compression {self.compression!r}",
+                hint='use None, "gzip", "snappy", "lz4" or "zstd"',
             )
         check_number("batch_size", self.batch_size, 1, 65_536)
         # A batch can grow to almost twice this size and must fit the brokers' 10 MiB limit.

@@ -11,7 +11,7 @@ earlier records but never misses a matching one.
 
 import msgspec
 
-from ringlog.storage.errors import CodecMissing, TooLarge
+from ringlog.storage.errors import TooLarge
 from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.codec import decode_records
@@ -102,8 +102,8 @@ class TimeSearch(msgspec.Struct, frozen=True):
     ) -> tuple[Offset, int] | None:
         try:
             records = decode_records(data, 0, header)
-        except (CodecMissing, TooLarge):
-            # The batch is valid but cannot be decompressed. Return its first readable offset, so
+        except TooLarge:
+            # The batch is valid but too large to decompress. Return its first readable offset, so
             # that no matching record is skipped.
             return max(header.base_offset, self.begin), header.max_timestamp
         for record in records:

@@ -12,9 +12,9 @@ Records follow the batch header and use Kafka's format for magic 2:
 
 All varints are zigzag-encoded. A compressed batch has a single frame that contains all records.
 
-For any input, decoding either returns records or raises CorruptBatch, TooLarge or CodecMissing. Its
-memory use is proportional to the decompression limit. Everything that the encoder accepts decodes
-unchanged with the default limits.
+For any input, decoding either returns records or raises CorruptBatch or TooLarge. Its memory use is
+proportional to the decompression limit. Everything that the encoder accepts decodes unchanged with
+the default limits.
 
 The fast paths, which avoid per-record function calls, are in `encoder` and `decoder`.
 """
@@ -37,7 +37,7 @@ from ringlog.storage.records.batch import (
     pack_header,
 )
 from ringlog.storage.records.compression import (
-    CODEC_LZ4,
+    CODEC_NAMES,
     CODEC_NONE,
     DEFAULT_MAX_DECOMPRESSED_BYTES,
     DEFAULT_MAX_RATIO,
@@ -205,7 +205,8 @@ def encode_body(
         headers: One sequence of (name, value) per record, or None if no record has headers.
         timestamps: Milliseconds since the epoch or `NO_TIMESTAMP`, either one for all records or
             one per record.
-        compression: None or "lz4". The records stay uncompressed if LZ4 does not help.
+        compression: None, "gzip", "snappy", "lz4" or "zstd". The records stay uncompressed if the
+            codec does not help.
         offset_deltas: Increasing deltas that start at 0, or None for consecutive offsets.
 
     Raises:
@@ -227,9 +228,10 @@ def encode_body(
     data = b"".join(parts)
     codec = CODEC_NONE
     if compression is not None:
-        frame = try_compress(data)
+        wanted = CODEC_NAMES.index(compression)
+        frame = try_compress(wanted, data)
         if frame is not None:
-            data, codec = frame, CODEC_LZ4
+            data, codec = frame, wanted
     last = count - 1 if offset_deltas is None else offset_deltas[-1]
     return EncodedRecords(data, codec, count, last, base, newest)
 
@@ -271,8 +273,8 @@ def seal_batch(
 def _check_columns(
     count: int, headers: Sequence[Sequence[Header]] | None, compression: str | None
 ) -> None:
-    if compression not in {None, "lz4"}:
-        raise ValueError(f"unknown compression {compression!r}; valid values: None, 'lz4'")
+    if compression is not None and compression not in CODEC_NAMES[1:]:
+        raise ValueError(f"unknown compression {compression!r}; use None or {CODEC_NAMES[1:]}")
     if not count:
         raise ValueError("a batch must have at least one record")
     if count > MAX_RECORD_COUNT:
@@ -333,7 +335,6 @@ def decode_as(
     Raises:
         CorruptBatch: The batch or a record is invalid. The error's `position` is the batch's.
         TooLarge: A size, ratio or count exceeds its limit.
-        CodecMissing: The batch is compressed with snappy or zstd.
     """
     if header is None:
         header = check_batch(buffer, position, max_bytes=len(buffer))

@@ -1,20 +1,32 @@
-"""LZ4 compression, and LZ4 and gzip decompression with limits against compression bombs.
+"""Kafka's four compression codecs, with limits against compression bombs.
 
-Decompression counts the bytes that it actually produces and never trusts a size declared by the
-input. It stops at `decompressed_limit_bytes`, and works in slices so that it needs only a few MiB
-beyond the output. The ratio limit applies only above `RATIO_FREE_BYTES`, since a small batch of
-identical records can legitimately compress very well.
+Decompression stops at `decompressed_limit_bytes`, whatever size the input declares. The ratio limit
+applies only above `RATIO_FREE_BYTES`, since a small batch of identical records can legitimately
+compress very well.
 
-The codec numbers are Kafka's, and LZ4 uses frame format 1.6. Blocks are independent because Java
-readers reject linked blocks. There is no content checksum because the batch has its own CRC.
+The codec numbers and formats are Kafka's:
+
+- LZ4 uses frame format 1.6. Blocks are independent because Java readers reject linked blocks. There
+  is no content checksum because the batch has its own CRC.
+- Snappy is written in the framing of the Java library (xerial): a 16-byte header, then raw blocks
+  that each follow their 32-bit length. librdkafka writes a single raw block, which is read too.
 """
 
+import struct
+import sys
 import zlib
+from collections.abc import Callable, Iterator
 
+import cramjam
 import lz4.frame
 
-from ringlog.storage.errors import CodecMissing, CorruptBatch, TooLarge
+from ringlog.storage.errors import CorruptBatch, TooLarge
 from ringlog.storage.types import Buffer
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 CODEC_NONE = 0
 CODEC_GZIP = 1
@@ -33,6 +45,11 @@ _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _LZ4_FLAG_CONTENT_SIZE = 0x08
 _LZ4_FLAG_DICTIONARY = 0x01
 _GZIP_WBITS = 31
+_XERIAL_MAGIC = b"\x82SNAPPY\0"
+_XERIAL_HEADER = _XERIAL_MAGIC + struct.pack(">ii", 1, 1)  # Version, oldest compatible version.
+_XERIAL_BLOCK_BYTES = 32 * 1024
+_ZSTD_MAX_WINDOW_LOG = 27
+"""The window of zstd's highest level, 128 MiB. Only the part that output fills uses memory."""
 
 
 def decompressed_limit_bytes(compressed_bytes: int, max_bytes: int, max_ratio: int) -> int:
@@ -40,15 +57,13 @@ def decompressed_limit_bytes(compressed_bytes: int, max_bytes: int, max_ratio: i
     return min(max_bytes, max(RATIO_FREE_BYTES, max_ratio * compressed_bytes))
 
 
-def try_compress(data: bytes) -> bytes | None:
-    """Compress `data` into one LZ4 frame, or return None if it should stay uncompressed.
+def try_compress(codec: int, data: bytes) -> bytes | None:
+    """Compress `data` into one frame, or return None if it should stay uncompressed.
 
     The result is None if the frame is not smaller than `data`, or if `decompress` would reject it
     with the default limits.
     """
-    frame: bytes = lz4.frame.compress(
-        data, block_linked=False, content_checksum=False, store_size=False
-    )
+    frame = _COMPRESSORS[codec](data)
     if len(frame) >= len(data):
         return None
     limit = decompressed_limit_bytes(len(frame), DEFAULT_MAX_DECOMPRESSED_BYTES, DEFAULT_MAX_RATIO)
@@ -59,27 +74,21 @@ def decompress(codec: int, data: Buffer, *, max_bytes: int, max_ratio: int) -> b
     """Decompress `data`, which must be exactly one frame.
 
     Args:
-        codec: A codec number other than `CODEC_NONE`.
+        codec: A codec number that `check_batch` accepts, other than `CODEC_NONE`.
         data: The compressed records.
         max_bytes: The maximum output size.
         max_ratio: The maximum ratio of output to input size, for output above `RATIO_FREE_BYTES`.
 
     Raises:
-        CodecMissing: The codec is snappy, zstd or unknown.
         TooLarge: The output exceeds a limit. Decompression stops at that point.
         CorruptBatch: The frame is corrupt, truncated or followed by more data.
     """
     limit = decompressed_limit_bytes(len(data), max_bytes, max_ratio)
-    if codec == CODEC_LZ4:
-        return _decompress_lz4(bytes(data), limit)
-    if codec == CODEC_GZIP:
-        return _decompress_gzip(data, limit)
-    name = CODEC_NAMES[codec] if 0 <= codec < len(CODEC_NAMES) else f"codec number {codec}"
-    raise CodecMissing(
-        f"the batch is compressed with {name}, which ringlog cannot decompress",
-        hint="produce with compression='lz4' or without compression; clients that support "
-        f"{name} can still read the stored batch",
-    )
+    return _DECOMPRESSORS[codec](bytes(data), limit)
+
+
+def _compress_lz4(data: bytes) -> bytes:
+    return lz4.frame.compress(data, block_linked=False, content_checksum=False, store_size=False)
 
 
 def _decompress_lz4(data: bytes, limit: int) -> bytes:
@@ -124,21 +133,71 @@ def _check_lz4_header(data: bytes, limit: int) -> None:
         raise _bomb("lz4", len(data), limit)
 
 
-def _decompress_gzip(data: Buffer, limit: int) -> bytes:
-    stream = zlib.decompressobj(_GZIP_WBITS)
+def _compress_gzip(data: bytes) -> bytes:
+    return zlib.compress(data, wbits=_GZIP_WBITS)
+
+
+def _decompress_gzip(data: bytes, limit: int) -> bytes:
+    return _decompress_stream("gzip", zlib.decompressobj(_GZIP_WBITS), data, limit)
+
+
+def _decompress_zstd(data: bytes, limit: int) -> bytes:
+    stream = zstd.ZstdDecompressor(
+        options={zstd.DecompressionParameter.window_log_max: _ZSTD_MAX_WINDOW_LOG}
+    )
+    return _decompress_stream("zstd", stream, data, limit)
+
+
+def _decompress_stream(
+    name: str, stream: "zlib._Decompress | zstd.ZstdDecompressor", data: bytes, limit: int
+) -> bytes:
     try:
         opened = stream.decompress(data, limit + 1)
-    except zlib.error as error:
-        raise CorruptBatch(f"the gzip member is damaged: {error}") from error
+    except (zlib.error, zstd.ZstdError) as error:
+        raise CorruptBatch(f"the {name} frame is damaged: {error}") from error
     if len(opened) > limit:
-        raise _bomb("gzip", len(data), limit)
+        raise _bomb(name, len(data), limit)
     if not stream.eof:
-        raise CorruptBatch("the gzip member is truncated")
+        raise CorruptBatch(f"the {name} frame is truncated")
     if stream.unused_data:
         raise CorruptBatch(
-            "extra bytes follow the gzip member; a batch must contain exactly one member"
+            f"extra bytes follow the {name} frame; a batch must contain exactly one frame"
         )
     return opened
+
+
+def _compress_snappy(data: bytes) -> bytes:
+    parts = [_XERIAL_HEADER]
+    for start in range(0, len(data), _XERIAL_BLOCK_BYTES):
+        block = bytes(cramjam.snappy.compress_raw(data[start : start + _XERIAL_BLOCK_BYTES]))
+        parts += (len(block).to_bytes(4), block)
+    return b"".join(parts)
+
+
+def _decompress_snappy(data: bytes, limit: int) -> bytes:
+    opened = bytearray()
+    try:
+        for block in _snappy_blocks(data):
+            # The library allocates the declared size, and fails if the block has any other size.
+            if len(opened) + cramjam.snappy.decompress_raw_len(block) > limit:
+                raise _bomb("snappy", len(data), limit)
+            opened += memoryview(cramjam.snappy.decompress_raw(block))
+    except cramjam.DecompressionError as error:
+        raise CorruptBatch(f"the snappy frame is damaged: {error}") from error
+    return bytes(opened)
+
+
+def _snappy_blocks(data: bytes) -> Iterator[bytes]:
+    if not data.startswith(_XERIAL_MAGIC):
+        yield data
+        return
+    end = len(_XERIAL_HEADER)
+    while end != len(data):
+        start = end + 4
+        end = start + int.from_bytes(data[end:start])
+        if end > len(data):
+            raise CorruptBatch("the snappy frame is truncated")
+        yield data[start:end]
 
 
 def _bomb(name: str, compressed_bytes: int, limit: int) -> TooLarge:
@@ -147,3 +206,17 @@ def _bomb(name: str, compressed_bytes: int, limit: int) -> TooLarge:
         hint="the producer must send smaller or uncompressed batches; seek past this batch "
         "to skip it",
     )
+
+
+_COMPRESSORS: dict[int, Callable[[bytes], bytes]] = {
+    CODEC_GZIP: _compress_gzip,
+    CODEC_SNAPPY: _compress_snappy,
+    CODEC_LZ4: _compress_lz4,
+    CODEC_ZSTD: zstd.compress,
+}
+_DECOMPRESSORS: dict[int, Callable[[bytes, int], bytes]] = {
+    CODEC_GZIP: _decompress_gzip,
+    CODEC_SNAPPY: _decompress_snappy,
+    CODEC_LZ4: _decompress_lz4,
+    CODEC_ZSTD: _decompress_zstd,
+}

@@ -1,23 +1,18 @@
 """Consumer edge cases against a real broker: recreated topics, codecs, signals and threads."""
 
-import gzip
 import subprocess
 import sys
 import threading
 
-import msgspec
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
-from ringlog.client.errors import CorruptRecord, RinglogError, StaleTopic, UnknownTopic
-from ringlog.storage.records.batch import HEADER_SIZE, pack_header, read_header
-from ringlog.storage.records.codec import encode_batch
+from ringlog.client.errors import RinglogError, StaleTopic, UnknownTopic
 from tests.cluster.test_consumer_broker import fill, take
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.fixtures.wire_client import WireClient
 
 
 def poll_until_error(consumer: Consumer, *codes: str) -> tuple[list[Record], RinglogError]:
@@ -100,36 +95,6 @@ def test_deleted_topic_raises_once(broker: InProcessBroker) -> None:
         fill(broker.address, "t", 3)
         consumer.seek("t", 0, 1)
         assert [one.value for one in take(consumer, 2)] == [b"0:1", b"0:2"]
-
-
-def packed(value: bytes, codec: int, *, squeeze: bool) -> bytes:
-    """Encode one record in a batch marked with `codec`, as another Kafka client would."""
-    plain = encode_batch([value])
-    records = gzip.compress(plain[HEADER_SIZE:]) if squeeze else plain[HEADER_SIZE:]
-    header = msgspec.structs.replace(
-        read_header(plain), attributes=codec, size_bytes=HEADER_SIZE + len(records)
-    )
-    return pack_header(header, records) + records
-
-
-def test_gzip_is_decoded_and_unsupported_codecs_are_named(broker: InProcessBroker) -> None:
-    with WireClient(broker.address) as raw:
-        raw.create_topic("t")
-        raw.produce("t", packed(b"gzip", 1, squeeze=True))
-        raw.produce("t", packed(b"snappy", 2, squeeze=False))
-        raw.produce("t", packed(b"zstd", 4, squeeze=False))
-        raw.produce("t", encode_batch([b"lz4" * 100], compression="lz4"))
-    with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
-        records, error = poll_until_error(consumer, "CorruptRecord")
-        assert [one.value for one in records] == [b"gzip"]
-        assert isinstance(error, CorruptRecord)
-        assert "snappy" in error.cause
-        consumer.seek("t", 0, 2)
-        records, error = poll_until_error(consumer, "CorruptRecord")
-        assert records == []
-        assert "zstd" in error.cause
-        consumer.seek("t", 0, 3)
-        assert [one.value for one in take(consumer, 1)] == [b"lz4" * 100]
 
 
 def test_closing_during_long_poll_logs_no_broker_warning(

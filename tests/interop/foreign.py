@@ -23,7 +23,7 @@ with warnings.catch_warnings():
     from kafka.record.memory_records import MemoryRecordsBuilder
 
 BATCH_LIMIT_BYTES = 64 * 1024 * 1024
-CODEC_NONE, CODEC_GZIP, CODEC_LZ4 = 0, 1, 3
+CODEC_NONE, CODEC_GZIP, CODEC_SNAPPY, CODEC_LZ4, CODEC_ZSTD = range(5)
 
 
 class ForeignBatch(msgspec.Struct, frozen=True):

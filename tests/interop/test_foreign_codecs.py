@@ -11,9 +11,17 @@ from hypothesis import given
 
 from ringlog.storage.records.batch import check_for_append, read_header
 from ringlog.storage.records.codec import Record, encode_batch, encode_records
+from ringlog.storage.records.compression import CODEC_NAMES
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 from tests.interop import foreign
-from tests.interop.foreign import CODEC_GZIP, CODEC_LZ4, CODEC_NONE, Producer
+from tests.interop.foreign import (
+    CODEC_GZIP,
+    CODEC_LZ4,
+    CODEC_NONE,
+    CODEC_SNAPPY,
+    CODEC_ZSTD,
+    Producer,
+)
 from tests.property.record_strategies import record_lists
 
 NOW_MS = 1_700_000_000_000
@@ -68,6 +76,16 @@ def test_kafka_clients_read_batches_with_only_values(size: int) -> None:
     (read,) = foreign.assert_all_read(encode_batch(values, timestamps=NOW_MS, base_offset=10**12))
     assert [record.value for record in read.records] == values
     assert read.records[-1].offset == 10**12 + 8999
+
+
+@pytest.mark.parametrize("codec", [CODEC_GZIP, CODEC_SNAPPY, CODEC_ZSTD])
+def test_compressed_batches_are_exchanged_with_aiokafka(codec: int) -> None:
+    records = records_of("above_one_lz4_block", with_headers=True)
+    ours = encode_records(records, compression=CODEC_NAMES[codec])
+    theirs = foreign.write_with_aiokafka(records, codec=codec)
+    assert read_header(ours).codec == read_header(theirs).codec == codec
+    assert list(foreign.read_with_aiokafka(ours)[0].records) == records
+    assert list(foreign.read_with_ringlog(theirs)[0].records) == records
 
 
 def test_kafka_python_reads_lz4_frames_of_several_blocks() -> None:

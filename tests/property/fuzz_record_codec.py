@@ -10,10 +10,11 @@ import gzip
 import random
 from collections.abc import Callable
 
+import cramjam
 import lz4.frame
 import msgspec
 
-from ringlog.storage.errors import CodecMissing, CorruptBatch
+from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
     BatchHeader,
@@ -25,7 +26,7 @@ from ringlog.storage.records.batch import (
 from ringlog.storage.records.codec import decode_records, encode_batch
 from ringlog.storage.records.varint import encode_varint
 
-REFUSALS = (CorruptBatch, CodecMissing)
+REFUSALS = (CorruptBatch,)
 LIMIT_BYTES = 8 << 20
 EDGES = [-(2**63), -(2**31), -2, -1, 0, 1, 2, 63, 64, 127, 8191, 8192, 2**20, 2**31 - 1, 2**63 - 1]
 PACKERS: list[tuple[int, Callable[[bytes], bytes]]] = [
@@ -34,6 +35,8 @@ PACKERS: list[tuple[int, Callable[[bytes], bytes]]] = [
     (3, lambda data: lz4.frame.compress(data, block_linked=False)),
     (3, lambda data: lz4.frame.compress(data, store_size=True, content_checksum=True)),
     (3, lambda data: lz4.frame.compress(data, block_size=lz4.frame.BLOCKSIZE_MAX4MB)),
+    (2, lambda data: bytes(cramjam.snappy.compress_raw(data))),
+    (4, lambda data: bytes(cramjam.zstd.compress(data, 1))),
 ]
 
 
@@ -121,6 +124,6 @@ def feed(data: bytes) -> None:
         lambda: check_batch(data, max_bytes=LIMIT_BYTES),
         lambda: decode_records(data, from_offset=2**40 + 2, max_decompressed_bytes=LIMIT_BYTES),
     ):
-        with contextlib.suppress(*REFUSALS):
+        with contextlib.suppress(*CorruptBatch):
             check()
     decode_records(data, max_decompressed_bytes=LIMIT_BYTES)

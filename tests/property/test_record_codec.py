@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.storage.errors import CodecMissing, CorruptBatch
+from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
     MIN_RECORD_BYTES,
@@ -29,7 +29,6 @@ from tests.property.child_process import run_in_child
 from tests.property.record_strategies import near_miss_sections, record_lists
 from tests.property.reference_decoder import reference_decode
 
-REFUSALS = (CorruptBatch, CodecMissing)
 LIMIT_BYTES = 1 << 24
 compressions = st.sampled_from([None, "lz4"])
 
@@ -264,7 +263,7 @@ def test_every_byte_change_is_rejected_unless_outside_the_crc(name: str) -> None
                 continue
             try:
                 decoded = decode_records(damaged)
-            except REFUSALS:
+            except CorruptBatch:
                 continue
             # The CRC omits the base offset and leader epoch, which the log checks separately.
             assert place < 8 or 12 <= place < 16
@@ -281,7 +280,7 @@ def test_changed_byte_with_a_matching_crc_never_crashes(name: str) -> None:
             header = read_header(batch)
             try:
                 decode_records(pack_header(header, section) + section)
-            except REFUSALS:
+            except CorruptBatch:
                 continue
 
 

@@ -55,6 +55,8 @@ LIBRARY_HOMES = {
         "tests/",
     ),
     "lz4": ("storage/", "tools/stubs/", "tests/"),
+    "cramjam": ("storage/", "tests/"),
+    "backports": ("storage/", "tests/"),
     "crc32c": ("storage/", "client/protocol/framing.py", "replication/messages.py", "tests/"),
     "rich": ("tools/", "tests/"),
     "click": ("tools/", "tests/"),

@@ -90,7 +90,7 @@ def test_table_mentions_only_existing_names() -> None:
 @pytest.mark.parametrize(
     "code",
     ["ringlog groups", "Producer", "Admin.make_topic", "record.payload", "send(...).get(timeout)",
-     "poll(timeout_ms=…)", "ack()", "compression_type", '"zstd"', 'group_mode="share"',
+     "poll(timeout_ms=…)", "ack()", "compression_type", '"brotli"', 'group_mode="share"',
      'partitioner="murmur"', 'enable_auto_commit=True'],
 )  # fmt: skip
 def test_nonexistent_name_is_detected(code: str) -> None:

@@ -114,7 +114,7 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
 )
 @click.option(
     "--compression",
-    type=click.Choice(["none", "lz4"]),
+    type=click.Choice(["none", "gzip", "snappy", "lz4", "zstd"]),
     default="none",
     show_default=True,
     help="Compression codec for batches.",
@@ -146,7 +146,7 @@ def command(  # noqa: PLR0913  one parameter per option
     path: Path | None,
     delimiter: str,
     key_separator: str | None,
-    compression: Literal["none", "lz4"],
+    compression: Literal["none", "gzip", "snappy", "lz4", "zstd"],
     partitioner: PartitionerName,
     partition: int | None,
     acks: str,

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from ringlog.storage.errors import CorruptBatch, FileMissing, StorageError
+from ringlog.storage.errors import CorruptBatch, FileMissing
 from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, check_batch, read_header
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.records.compression import CODEC_NAMES
@@ -165,15 +165,11 @@ def batch_json(path: Path, batch: Batch) -> str:
 
 
 def records_of_batch(batch: Batch) -> list[Record]:
-    """Decode the records of a batch. Raises StorageError with the batch's byte position."""
+    """Decode the records of a batch. Raises CorruptBatch with the batch's byte position."""
     try:
         return decode_records(batch.data, 0, batch.header)
     except CorruptBatch as error:
         raise CorruptBatch(str(error), position=batch.position) from error
-    except StorageError as error:
-        raise StorageError(
-            f"the batch at byte {batch.position}: {error}", hint=error.hint
-        ) from error
 
 
 def record_line(record: Record) -> str:

@@ -168,7 +168,7 @@ def test_a_corrupt_batch_halts_its_partition_before_any_of_its_records() -> None
     assert world.partition_state().position == 3
 
 
-def test_error_names_a_missing_codec() -> None:
+def test_error_names_the_codec_of_a_damaged_frame() -> None:
     world = FetchWorld()
     world.assign(0)
     world.exchange(1)
@@ -177,7 +177,7 @@ def test_error_names_a_missing_codec() -> None:
     assert world.take() == []
     error = world.fetcher.take_error()
     assert isinstance(error, CorruptRecord)
-    assert "snappy" in error.cause
+    assert "snappy frame is damaged" in error.cause
     assert error.hint
 
 

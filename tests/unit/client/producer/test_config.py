@@ -17,7 +17,7 @@ from ringlog.client.runtime.config import ClientConfig
         ("acks", 2),
         ("acks", "1"),
         ("acks", True),
-        ("compression", "gzip"),
+        ("compression", "brotli"),
         ("batch_size", 0),
         ("batch_bytes", 100),
         ("batch_bytes", 5 * 1024 * 1024),

@@ -121,8 +121,9 @@ def test_str_none_and_serialized_values(broker: ScriptedBroker) -> None:
     assert broker.values("t") == [b"{'a': 1}", b"\xc3\xbc", None]
 
 
-def test_batches_are_sent_compressed(broker: ScriptedBroker) -> None:
-    with BatchProducer(broker.address, compression="lz4") as producer:
+@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
+def test_batches_are_sent_compressed(broker: ScriptedBroker, codec) -> None:
+    with BatchProducer(broker.address, compression=codec) as producer:
         for _ in range(100):
             producer.send("t", b"x" * 500)
     assert broker.values("t") == [b"x" * 500] * 100

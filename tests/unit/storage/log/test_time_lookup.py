@@ -100,7 +100,8 @@ def test_record_before_damage_is_found_without_an_index() -> None:
 def test_batch_that_cannot_be_decompressed_yields_its_first_offset() -> None:
     harness = with_times(1, 2)
     payload = bytearray(encode_batch([b"a", b"b"], timestamps=[7, 9]))
-    payload[22] |= 4  # zstd, which is not supported
+    payload[22] |= 2  # Snappy, which starts with the decompressed size: here 256 MiB.
+    payload[61:66] = b"\x80\x80\x80\x80\x01"
     payload[17:21] = crc32c.crc32c(payload[21:]).to_bytes(4, "big")
     batch = bytes(payload)
     harness.log.append(batch, read_header(batch), leader_epoch=LeaderEpoch(1), now_ms=0)

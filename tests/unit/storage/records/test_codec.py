@@ -7,7 +7,7 @@ import lz4.frame
 import msgspec
 import pytest
 
-from ringlog.storage.errors import CodecMissing, CorruptBatch, TooLarge
+from ringlog.storage.errors import CorruptBatch, TooLarge
 from ringlog.storage.records import codec as record_codec
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
@@ -110,8 +110,8 @@ def test_columns_of_different_lengths_are_rejected() -> None:
 def test_empty_batch_and_unknown_compression_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one record"):
         encode_batch([])
-    with pytest.raises(ValueError, match="unknown compression 'zstd'"):
-        encode_batch([b"v"], compression="zstd")
+    with pytest.raises(ValueError, match="unknown compression 'brotli'"):
+        encode_batch([b"v"], compression="brotli")
     with pytest.raises(ValueError, match="surrogates"):
         encode_batch([b"v"], headers=[[("\ud800", None)]])
 
@@ -192,12 +192,11 @@ def compressed(codec: int, section: bytes, count: int = 1) -> bytes:
     return batch_of(section, count, attributes=codec)
 
 
-def test_gzip_is_decompressed_and_unsupported_codecs_are_named() -> None:
+def test_gzip_is_decompressed_and_unknown_codecs_are_rejected() -> None:
     section = encode_body([b"v"]).data
     assert decode_records(compressed(1, gzip.compress(section)))[0].value == b"v"
-    for codec, name in ((2, "snappy"), (4, "zstd")):
-        with pytest.raises(CodecMissing, match=name):
-            decode_records(compressed(codec, section))
+    with pytest.raises(CorruptBatch, match="unknown attributes"):
+        decode_records(compressed(5, section))
 
 
 def test_caller_sets_the_decompression_limits() -> None:

@@ -7,10 +7,11 @@ import struct
 import tracemalloc
 from collections.abc import Callable
 
+import cramjam
 import lz4.frame
 import pytest
 
-from ringlog.storage.errors import CodecMissing, CorruptBatch, TooLarge
+from ringlog.storage.errors import CorruptBatch, TooLarge
 from ringlog.storage.records.compression import (
     CODEC_GZIP,
     CODEC_LZ4,
@@ -24,6 +25,7 @@ from ringlog.storage.records.compression import (
 
 MIB = 1024 * 1024
 TEXT = b"the quick brown fox jumps over the lazy dog. " * 4000
+XERIAL = b"\x82SNAPPY\0\0\0\0\1\0\0\0\1"
 END_MARK = b"\0\0\0\0"
 EMPTY_STORED_BLOCK = struct.pack("<I", 0x80000000)
 EMPTY_PACKED_BLOCK = struct.pack("<I", 1) + b"\0"
@@ -39,15 +41,38 @@ def opened(
     return decompress(codec, data, max_bytes=max_bytes, max_ratio=max_ratio)
 
 
-def test_compression_round_trips() -> None:
-    packed = try_compress(TEXT)
+def raw_snappy(data: bytes) -> bytes:
+    return bytes(cramjam.snappy.compress_raw(data))
+
+
+def framed_snappy(data: bytes) -> bytes:
+    blocks = [raw_snappy(data[at : at + 50_000]) for at in range(0, len(data), 50_000)]
+    return XERIAL + b"".join(struct.pack(">i", len(block)) + block for block in blocks)
+
+
+def zstd_frame(data: bytes) -> bytes:
+    return bytes(cramjam.zstd.compress(data, 1))
+
+
+PACKERS = [
+    (CODEC_LZ4, frame),
+    (CODEC_GZIP, gzip.compress),
+    (CODEC_SNAPPY, raw_snappy),
+    (CODEC_SNAPPY, framed_snappy),
+    (CODEC_ZSTD, zstd_frame),
+]
+
+
+@pytest.mark.parametrize("codec", [CODEC_GZIP, CODEC_SNAPPY, CODEC_LZ4, CODEC_ZSTD])
+def test_compression_round_trips(codec: int) -> None:
+    packed = try_compress(codec, TEXT)
     assert packed is not None
-    assert len(packed) < len(TEXT) // 20
-    assert opened(packed) == TEXT
+    assert len(packed) < len(TEXT) // 15
+    assert opened(packed, codec) == TEXT
 
 
 def test_frames_have_independent_blocks_and_no_checksum_or_size() -> None:
-    packed = try_compress(TEXT)
+    packed = try_compress(CODEC_LZ4, TEXT)
     assert packed is not None
     info = lz4.frame.get_frame_info(packed)
     assert (info["block_linked"], info["content_checksum"], info["content_size"]) == (
@@ -58,13 +83,13 @@ def test_frames_have_independent_blocks_and_no_checksum_or_size() -> None:
 
 
 def test_random_data_stays_uncompressed() -> None:
-    assert try_compress(random.Random(1).randbytes(5000)) is None
-    assert try_compress(b"") is None
+    assert try_compress(CODEC_LZ4, random.Random(1).randbytes(5000)) is None
+    assert try_compress(CODEC_LZ4, b"") is None
 
 
 def test_data_that_readers_would_reject_as_a_bomb_stays_uncompressed() -> None:
-    assert try_compress(bytes(RATIO_FREE_BYTES)) is not None
-    assert try_compress(bytes(3 * RATIO_FREE_BYTES)) is None
+    assert try_compress(CODEC_LZ4, bytes(RATIO_FREE_BYTES)) is not None
+    assert try_compress(CODEC_LZ4, bytes(3 * RATIO_FREE_BYTES)) is None
 
 
 @pytest.mark.parametrize("variant", [{}, {"sized": True}, {"linked": True}, {"summed": True}])
@@ -93,19 +118,30 @@ def test_gzip_is_decompressed() -> None:
     assert opened(gzip.compress(b"", mtime=0), CODEC_GZIP) == b""
 
 
-@pytest.mark.parametrize(("codec", "name"), [(CODEC_SNAPPY, "snappy"), (CODEC_ZSTD, "zstd")])
-def test_error_names_the_unsupported_codec(codec: int, name: str) -> None:
-    with pytest.raises(CodecMissing, match=name) as caught:
-        opened(b"x", codec)
-    assert "lz4" in caught.value.hint
+@pytest.mark.parametrize(("codec", "pack"), PACKERS)
+def test_truncated_or_extended_data_is_rejected(codec, pack) -> None:
+    packed = pack(TEXT[:1000])
+    for damaged in [packed + b"\0", packed * 2, *(packed[:n] for n in range(len(packed)))]:
+        if damaged != XERIAL:  # A header without blocks is a valid, empty frame.
+            with pytest.raises(CorruptBatch):
+                opened(damaged, codec)
 
 
-def test_unknown_codec_number_is_rejected() -> None:
-    with pytest.raises(CodecMissing, match="number 6"):
-        opened(b"x", 6)
+def test_snappy_block_cannot_exceed_its_declared_size() -> None:
+    with pytest.raises(CorruptBatch, match="snappy frame is damaged"):
+        opened(b"\x01" + raw_snappy(bytes(100))[1:], CODEC_SNAPPY)
 
 
-@pytest.mark.parametrize(("codec", "pack"), [(CODEC_LZ4, frame), (CODEC_GZIP, gzip.compress)])
+def test_zstd_window_is_limited_to_that_of_the_highest_level() -> None:
+    def with_window(log: int) -> bytes:
+        return b"\x28\xb5\x2f\xfd\0" + bytes([log - 10 << 3]) + b"\x09\0\0x"
+
+    assert opened(with_window(27), CODEC_ZSTD) == b"x"
+    with pytest.raises(CorruptBatch, match="too much memory"):
+        opened(with_window(28), CODEC_ZSTD)
+
+
+@pytest.mark.parametrize(("codec", "pack"), PACKERS)
 def test_size_limit_is_inclusive(codec: int, pack: Callable[[bytes], bytes]) -> None:
     packed = pack(TEXT)
     assert opened(packed, codec, max_bytes=len(TEXT)) == TEXT
@@ -132,11 +168,11 @@ def test_smaller_of_size_and_ratio_limit_applies() -> None:
     assert decompressed_limit_bytes(1, MIB, 100) == MIB
 
 
-@pytest.mark.parametrize(("codec", "pack"), [(CODEC_LZ4, frame), (CODEC_GZIP, gzip.compress)])
+@pytest.mark.parametrize(("codec", "pack"), PACKERS)
 def test_bomb_uses_no_more_memory_than_the_limit(
     codec: int, pack: Callable[[bytes], bytes]
 ) -> None:
-    bomb = pack(bytes(200 * MIB))
+    bomb = pack(bytes(50 * MIB))
     tracemalloc.start()
     try:
         with pytest.raises(TooLarge):
@@ -145,17 +181,6 @@ def test_bomb_uses_no_more_memory_than_the_limit(
     finally:
         tracemalloc.stop()
     assert peak_bytes < 8 * MIB
-
-
-def test_truncated_frame_is_rejected() -> None:
-    packed = frame(TEXT[:1000])
-    for length in range(len(packed)):
-        with pytest.raises(CorruptBatch):
-            opened(packed[:length])
-    member = gzip.compress(TEXT[:1000])
-    for length in range(len(member)):
-        with pytest.raises(CorruptBatch):
-            opened(member[:length], CODEC_GZIP)
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,9 @@
 import json
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from ringlog.storage.errors import CorruptBatch, FileMissing, StorageError
+from ringlog.storage.errors import CorruptBatch, FileMissing
 from ringlog.storage.records.batch import HEADER_SIZE, assign
 from ringlog.storage.records.codec import MAX_TIMESTAMP, Record, encode_batch
 from ringlog.storage.types import LeaderEpoch, Offset
@@ -129,9 +128,6 @@ def test_decoding_error_reports_the_batch_position(tmp_path: Path) -> None:
     with pytest.raises(CorruptBatch) as caught:
         segment_dump.records_of_batch(broken._replace(position=123))
     assert caught.value.position == 123
-    snappy = msgspec.structs.replace(batch.header, attributes=2)
-    with pytest.raises(StorageError, match=r"the batch at byte 0: .*snappy"):
-        segment_dump.records_of_batch(batch._replace(header=snappy))
 
 
 def test_finds_segments_of_a_file_partition_or_data_directory(tmp_path: Path) -> None:
