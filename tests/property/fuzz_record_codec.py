@@ -124,6 +124,6 @@ def feed(data: bytes) -> None:
         lambda: check_batch(data, max_bytes=LIMIT_BYTES),
         lambda: decode_records(data, from_offset=2**40 + 2, max_decompressed_bytes=LIMIT_BYTES),
     ):
-        with contextlib.suppress(*CorruptBatch):
+        with contextlib.suppress(*REFUSALS):
             check()
     decode_records(data, max_decompressed_bytes=LIMIT_BYTES)
