@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import lance  # type: ignore[import-not-found, unused-ignore]  # an optional extra
+import lance
 import pyarrow as pa
 
 from ringlog.client import InvalidArgument
