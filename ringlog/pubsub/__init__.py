@@ -1,0 +1,27 @@
+"""Typed publish/subscribe messaging on ringlog or another broker. See docs/pubsub.md."""
+
+from ringlog.pubsub.aio import AsyncConsumer, AsyncProducer, AsyncPubSub, get_async_pubsub
+from ringlog.pubsub.config import add_args
+from ringlog.pubsub.errors import Closed, MissingExtra, SchemaError, SubscriptionBusy
+from ringlog.pubsub.names import dead_letter_topic, queue, topic
+from ringlog.pubsub.sync import Consumer, Message, Producer, PubSub, get_pubsub
+
+__all__ = [
+    "AsyncConsumer",
+    "AsyncProducer",
+    "AsyncPubSub",
+    "Closed",
+    "Consumer",
+    "Message",
+    "MissingExtra",
+    "Producer",
+    "PubSub",
+    "SchemaError",
+    "SubscriptionBusy",
+    "add_args",
+    "dead_letter_topic",
+    "get_async_pubsub",
+    "get_pubsub",
+    "queue",
+    "topic",
+]

@@ -1,0 +1,162 @@
+"""The interface that a backend adapter implements: blocking calls on raw bytes.
+
+Everything else is shared by all backends: names, the codec, the duplicate filter, reconnecting,
+the attempt limit and asyncio. An adapter can rely on these rules:
+
+- When a call raises one of `Backend.transient_errors`, the front end closes that sender or receiver
+  and opens a new one after a pause. It then repeats a failed `send`. It never passes a delivery to
+  a receiver other than the one that returned it.
+- `Sender.send` and `Receiver.receive` are called by one thread at a time, but not always the same
+  thread. `ack`, `nack` and `reject` may be called from other threads while `receive` waits.
+  `Sender.close` may be called while `send` waits. `Receiver.close` never overlaps `receive`.
+- Nothing calls the adapter while the application is busy, so the adapter must keep its own
+  connections alive.
+- Each delivery gets at most one of `ack`, `nack` and `reject`, in any order and after any delay.
+  Deliveries on q0 topics and temporary subscriptions are acked at once and never nacked.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Literal
+
+from ringlog.pubsub.config import Config
+from ringlog.pubsub.names import Topic, dead_letter_topic, flatten_subscription
+
+ConsumerType = Literal["shared", "exclusive", "failover"]
+Position = Literal["earliest", "latest"]
+
+
+@dataclass(frozen=True)
+class Subscription:
+    """What a consumer asks for."""
+
+    topic: Topic
+    name: str
+    """The user's name for it. A random suffix makes the name of a temporary one unique."""
+    consumer_type: ConsumerType = "shared"
+    initial_position: Position = "latest"
+    """Where a new subscription starts. An existing one continues where it stopped."""
+    temporary: bool = False
+    """It has one consumer, and should disappear even if that consumer's process is killed."""
+    max_attempts: int = 10
+    """The front end calls `reject` instead of `nack` for a delivery with this `attempt`."""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """Further keywords of `create_consumer`. Ignore those that are meant for other backends."""
+
+    @property
+    def flat(self) -> str:
+        """A name that is unique across topics, for group ids, queue names and client ids."""
+        return flatten_subscription(self.topic, self.name)
+
+    @property
+    def dead_letters(self) -> Topic:
+        """The topic that receives the messages that this subscription rejects."""
+        return dead_letter_topic(self.topic, None if self.temporary else self.name)
+
+
+@dataclass(frozen=True, eq=False)
+class Delivery:
+    """One received message."""
+
+    body: bytes
+    properties: Mapping[str, str]
+    token: Any = None
+    """Whatever the adapter needs to acknowledge the message."""
+    attempt: int = 1
+    """The number of this delivery, or always 1 if the broker does not count them."""
+
+
+class Sender(ABC):
+    """Sends to one topic."""
+
+    @abstractmethod
+    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:
+        """Send a message and, unless the topic is q0, wait until the broker has stored it.
+
+        Raises:
+            TimeoutError: no confirmation came within about `timeout` seconds.
+            ValueError: the broker can never accept the message, for example because of its size.
+        """
+
+    def flush(self) -> None:  # noqa: B027
+        """Wait until buffered q0 messages have been sent."""
+
+    def close(self) -> None:  # noqa: B027
+        """Release the sender's resources."""
+
+
+class Receiver(ABC):
+    """One consumer of a subscription."""
+
+    @abstractmethod
+    def receive(self, timeout: float) -> Delivery | None:
+        """Return the next message, or None after `timeout` seconds (0 to 0.25)."""
+
+    @abstractmethod
+    def ack(self, delivery: Delivery) -> None:
+        """Mark a message as done. On a q2 topic, wait for the broker to confirm it if it can."""
+
+    @abstractmethod
+    def nack(self, delivery: Delivery) -> None:
+        """Have a message delivered again, to this subscription only."""
+
+    def reject(self, delivery: Delivery, reason: str) -> bool:  # noqa: ARG002
+        """Let the broker move a message to `Subscription.dead_letters`.
+
+        Returns:
+            False if the broker has no such feature. The front end then sends a copy and acks.
+        """
+        return False
+
+    @abstractmethod
+    def close(self, *, unsubscribe: bool) -> None:
+        """Disconnect, after sending pending acks. Unacknowledged messages are delivered again.
+
+        With `unsubscribe`, also delete the subscription and its backlog. If other consumers prevent
+        that, disconnect and raise `SubscriptionBusy`.
+        """
+
+
+class Backend(ABC):
+    """A connection to a broker. It must be thread-safe and should connect on first use."""
+
+    transient_errors: ClassVar[tuple[type[Exception], ...]] = (ConnectionError, TimeoutError)
+    """The errors that a new connection may cure."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+
+    def map_topic(self, topic: Topic) -> object:
+        """Return the broker's own name for a topic. Different topics must get different names."""
+        return topic.flat
+
+    @abstractmethod
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
+        """Create the topic if necessary and return a sender. Ignore unknown `options`."""
+
+    @abstractmethod
+    def open_receiver(self, subscription: Subscription) -> Receiver:
+        """Create the topic and subscription if necessary and return a receiver.
+
+        The subscription must receive every message that is sent after this call returns.
+
+        Raises:
+            SubscriptionBusy: the subscription is exclusive and has a consumer.
+            ValueError: the backend does not support the requested kind of subscription.
+        """
+
+    @abstractmethod
+    def create_topic(self, topic: Topic) -> None:
+        """Create a topic. Do nothing if it exists."""
+
+    @abstractmethod
+    def delete_topic(self, topic: Topic) -> None:
+        """Delete a topic with its messages and subscriptions. Do nothing if it does not exist."""
+
+    @abstractmethod
+    def topic_exists(self, topic: Topic) -> bool:
+        """Return whether a topic exists."""
+
+    def close(self) -> None:  # noqa: B027
+        """Disconnect. All senders and receivers have been closed before."""

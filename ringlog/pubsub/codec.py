@@ -1,0 +1,105 @@
+"""Conversion between dataclass messages and JSON."""
+
+import dataclasses
+import functools
+import types
+import typing
+from collections.abc import Mapping
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from ringlog.pubsub.errors import SchemaError
+
+T = TypeVar("T")
+
+_SCALARS = frozenset({str, int, float, bool, bytes})
+_BINARY = (bytes, bytearray)
+
+
+class Codec(Generic[T]):
+    """Encodes and decodes the messages of one schema. The schema `bytes` passes them unchanged."""
+
+    def __init__(self, schema: type[T]) -> None:
+        self._schema = schema
+        self._name = getattr(schema, "__name__", repr(schema))
+        try:
+            self._decoder = msgspec.json.Decoder(schema)
+        except (TypeError, NameError) as error:
+            raise TypeError(f"{self._name} cannot be used as a schema: {error}") from error
+
+    def encode(self, message: T) -> bytes:
+        """Check a message against the schema and encode it, omitting fields that are None."""
+        try:
+            data = _to_builtins(message)
+            checked = _restore_none(data, self._schema)
+            msgspec.convert(checked, self._schema, builtin_types=_BINARY, str_keys=True)
+            return bytes(data) if self._schema is bytes else msgspec.json.encode(data)
+        except (msgspec.MsgspecError, TypeError, UnicodeError, RecursionError) as error:
+            raise SchemaError(f"Cannot send the message as {self._name}: {error}") from error
+
+    def decode(self, body: bytes) -> T:
+        """Decode a message. Unknown fields are ignored, and missing ones get their defaults."""
+        if self._schema is bytes:
+            return typing.cast("T", body)
+        try:
+            try:
+                return self._decoder.decode(body)
+            except msgspec.ValidationError:
+                data = _restore_none(msgspec.json.decode(body), self._schema)
+                return msgspec.convert(data, self._schema, str_keys=True)
+        except Exception as error:  # a schema's __post_init__ can raise anything
+            raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
+
+
+def _to_builtins(value: Any) -> Any:  # noqa: ANN401
+    if type(value) in _SCALARS or value is None:
+        return value
+    if dataclasses.is_dataclass(value):
+        fields = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
+        return {name: _to_builtins(item) for name, item in fields if item is not None}
+    if isinstance(value, Mapping):
+        return {key: _to_builtins(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_to_builtins(item) for item in value]
+    return msgspec.to_builtins(value, builtin_types=_BINARY)
+
+
+@functools.cache
+def _fields(schema: type) -> list[tuple[str, Any, bool]]:
+    """List each field's name and type, and whether it is None when the message omits it."""
+    hints = typing.get_type_hints(schema)
+    fields = []
+    for field in dataclasses.fields(schema):
+        hint = hints[field.name]
+        required = field.default is field.default_factory is dataclasses.MISSING
+        nullable = hint is Any or (_is_union(hint) and types.NoneType in typing.get_args(hint))
+        fields.append((field.name, hint, required and nullable))
+    return fields
+
+
+def _is_union(hint: object) -> bool:
+    return typing.get_origin(hint) in (typing.Union, types.UnionType)
+
+
+def _restore_none(data: Any, hint: Any) -> Any:  # noqa: ANN401
+    """Prepare data for msgspec, which distinguishes a null field from an omitted one.
+
+    A null field is treated as omitted, and an omitted `T | None` field without a default is None.
+    """
+    arguments = typing.get_args(hint)
+    if _is_union(hint):
+        return functools.reduce(_restore_none, arguments, data)
+    if isinstance(data, dict) and isinstance(hint, type) and dataclasses.is_dataclass(hint):
+        return {
+            name: _restore_none(data.get(name), field_hint)
+            for name, field_hint, none_if_omitted in _fields(hint)
+            if none_if_omitted or data.get(name) is not None
+        }
+    if _SCALARS.issuperset(arguments):
+        return data
+    if isinstance(data, dict) and len(arguments) == 2:
+        return {key: _restore_none(item, arguments[1]) for key, item in data.items()}
+    if isinstance(data, list) and arguments[1:] in ((), (...,)):
+        return [_restore_none(item, arguments[0]) for item in data]
+    return data

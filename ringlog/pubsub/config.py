@@ -1,0 +1,82 @@
+"""The settings of all backends. Each is a keyword, a command-line flag and a variable."""
+
+import argparse
+import dataclasses
+import logging
+import os
+from collections.abc import Mapping
+from typing import Any, Self
+
+from ringlog.pubsub.backends import BACKENDS
+
+log = logging.getLogger(__name__)
+
+
+def _setting(default: str | int | None, text: str, *, secret: bool = False) -> Any:  # noqa: ANN401
+    return dataclasses.field(default=default, repr=not secret, metadata={"help": text})
+
+
+@dataclasses.dataclass(frozen=True)
+class Config:
+    """The setting `mqtt_host` has the flag `--mqtt-host` and the variable `MQTT_HOST`."""
+
+    pubsub_backend: str = _setting("ringlog", "Pub/sub backend")
+    pubsub_state_dir: str = _setting("ringlog-pubsub", "Directory of the q2 duplicate filter")
+    ringlog_bootstrap_servers: str = _setting("127.0.0.1:5555", "ringlog brokers, as HOST:PORT,...")
+    pulsar_host: str = _setting("pulsar://localhost:6650", "Pulsar service URL")
+    pulsar_admin_url: str = _setting("http://localhost:8080", "Pulsar admin URL")
+    pulsar_api_key: str | None = _setting(None, "Pulsar token", secret=True)
+    pulsar_listener: str | None = _setting(None, "Pulsar listener name")
+    mqtt_host: str = _setting("localhost", "MQTT host")
+    mqtt_port: int = _setting(1883, "MQTT port")
+    mqtt_username: str | None = _setting(None, "MQTT user name")
+    mqtt_password: str | None = _setting(None, "MQTT password", secret=True)
+    kafka_bootstrap_servers: str = _setting("localhost:9092", "Kafka brokers, as HOST:PORT,...")
+    kafka_security_protocol: str = _setting("PLAINTEXT", "Kafka security protocol")
+    kafka_sasl_mechanism: str | None = _setting(None, "Kafka SASL mechanism")
+    kafka_sasl_username: str | None = _setting(None, "Kafka SASL user name")
+    kafka_sasl_password: str | None = _setting(None, "Kafka SASL password", secret=True)
+    rabbitmq_host: str = _setting("localhost", "RabbitMQ host")
+    rabbitmq_port: int = _setting(5672, "RabbitMQ port")
+    rabbitmq_username: str = _setting("guest", "RabbitMQ user name")
+    rabbitmq_password: str = _setting("guest", "RabbitMQ password", secret=True)
+    rabbitmq_vhost: str = _setting("/", "RabbitMQ virtual host")
+    redis_url: str = _setting("redis://localhost:6379", "Redis URL", secret=True)
+
+    @classmethod
+    def load(cls, given: Mapping[str, Any]) -> Self:
+        """Take each setting from `given`, else from the environment, else its default.
+
+        Other keys are ignored, so that a program can pass all of its parsed arguments.
+        """
+        values = {}
+        for field in dataclasses.fields(cls):
+            value = given.get(field.name)
+            if value is None:
+                value = _default(field)
+            if field.type is int:
+                if not str(value).isdecimal():
+                    raise ValueError(f"{field.name} must be a port number, not {value!r}.")
+                value = int(value)
+            values[field.name] = value
+        for key in given.keys() - values.keys():
+            if key.startswith(("pubsub_", "ringlog_")) or key in ("backend", "bootstrap_servers"):
+                log.warning("Ignoring unknown setting %r. Settings: %s.", key, ", ".join(values))
+        return cls(**values)
+
+
+def _default(field: dataclasses.Field[Any]) -> Any:  # noqa: ANN401
+    return os.environ.get(field.name.upper()) or field.default
+
+
+def add_args(parser: argparse.ArgumentParser) -> None:
+    """Add a flag for each setting. Pass the result on with `get_pubsub(**vars(args))`."""
+    for field in dataclasses.fields(Config):
+        shown = "" if field.default is None else f", default: {field.default}"
+        parser.add_argument(
+            "--" + field.name.replace("_", "-"),
+            type=int if field.type is int else str,
+            choices=list(BACKENDS) if field.name == "pubsub_backend" else None,
+            default=_default(field),
+            help=f"{field.metadata['help']} (env: {field.name.upper()}{shown})",
+        )

@@ -1,0 +1,75 @@
+"""Reconnection: a sender or receiver that is replaced when its connection fails."""
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from ringlog.pubsub.errors import Closed
+
+log = logging.getLogger(__name__)
+
+E = TypeVar("E")
+
+_FIRST_PAUSE_S = 0.05
+_MAX_PAUSE_S = 2.0
+
+
+class Link(Generic[E]):
+    """Holds the current endpoint (a sender or receiver) and the backoff between attempts."""
+
+    def __init__(self, name: str, connect: Callable[[], E], discard: Callable[[E], None]) -> None:
+        self.name = name
+        self.closed = threading.Event()
+        self.current: E | None = connect()
+        self._connect = connect
+        self._discard = discard
+        self._lock = threading.Lock()
+        self._pause_s = 0.0
+
+    def check_open(self) -> None:
+        """Raise `Closed` after `close`."""
+        if self.closed.is_set():
+            raise Closed(f"The {self.name} is closed. Create a new one.")
+
+    def get(self) -> E:
+        """Return the endpoint, reconnecting if the last one failed. One thread calls this."""
+        self.check_open()
+        if (endpoint := self.current) is not None:
+            return endpoint
+        endpoint = self._connect()
+        with self._lock:
+            if not self.closed.is_set():
+                self.current = endpoint
+                return endpoint
+        self._discard(endpoint)
+        return self.get()  # raises Closed
+
+    def succeeded(self) -> None:
+        """Reset the backoff."""
+        if self._pause_s:
+            log.info("The %s has reconnected.", self.name)
+            self._pause_s = 0.0
+
+    def failed(self, error: Exception) -> float:
+        """Discard the endpoint and return the number of seconds to wait before the next attempt."""
+        self.check_open()
+        level = logging.DEBUG if self._pause_s else logging.WARNING
+        log.log(level, "The %s is reconnecting after an error: %r", self.name, error)
+        if (endpoint := self._take()) is not None:
+            try:
+                self._discard(endpoint)
+            except Exception:
+                log.debug("Could not close the failed %s.", self.name, exc_info=True)
+        self._pause_s = min(_MAX_PAUSE_S, 2 * self._pause_s or _FIRST_PAUSE_S)
+        return self._pause_s
+
+    def close(self) -> E | None:
+        """Stop reconnecting, and return the endpoint for the caller to close."""
+        self.closed.set()
+        return self._take()
+
+    def _take(self) -> E | None:
+        with self._lock:
+            endpoint, self.current = self.current, None
+            return endpoint

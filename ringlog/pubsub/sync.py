@@ -1,0 +1,512 @@
+"""The blocking pub/sub API, on top of any backend."""
+
+import contextlib
+import dataclasses
+import logging
+import math
+import threading
+import uuid
+from collections import deque
+from collections.abc import Iterator, Mapping
+from time import monotonic  # noqa: TID251
+from typing import Any, Generic, Self, TypeVar, get_args
+
+from ringlog.pubsub.backend import (
+    Backend,
+    ConsumerType,
+    Delivery,
+    Position,
+    Receiver,
+    Subscription,
+)
+from ringlog.pubsub.backends import load_backend
+from ringlog.pubsub.codec import Codec
+from ringlog.pubsub.config import Config
+from ringlog.pubsub.duplicates import DuplicateFilter
+from ringlog.pubsub.errors import Closed, SchemaError, SubscriptionBusy
+from ringlog.pubsub.link import Link
+from ringlog.pubsub.names import Topic, parse_topic
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+ID_PROPERTY = "ringlog.message.id"
+REASON_PROPERTY = "ringlog.dlq.reason"
+POLL_S = 0.25
+"""The longest time that a backend waits for a message, and so that `close` waits for `receive`."""
+
+_SEND_ATTEMPT_S = 60.0
+
+
+class _Closing:
+    def close(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Message(Generic[T]):
+    """A received message. `attempt` counts its deliveries, starting at 1."""
+
+    def __init__(self, value: T, delivery: Delivery) -> None:
+        self._value = value
+        self._properties = dict(delivery.properties)
+        self.message_id = self._properties.pop(ID_PROPERTY, None)
+        self.attempt = delivery.attempt
+
+    def value(self) -> T:
+        """Return the content as an instance of the consumer's schema."""
+        return self._value
+
+    def properties(self) -> dict[str, str]:
+        """Return the properties that the producer attached."""
+        return self._properties
+
+
+class Producer(_Closing, Generic[T]):
+    """Sends messages to one topic. Thread-safe."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        topic: Topic,
+        schema: type[T],
+        send_timeout: float | None = None,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._topic = topic
+        self._codec = Codec(schema)
+        self._transient = backend.transient_errors
+        self._timeout = math.inf if send_timeout is None else send_timeout
+        self._sending = threading.Lock()
+        self._link = Link(
+            f"producer for {topic.flat}",
+            lambda: backend.open_sender(topic, options or {}),
+            lambda sender: sender.close(),
+        )
+
+    @property
+    def closed(self) -> bool:
+        """Whether the producer has been closed."""
+        return self._link.closed.is_set()
+
+    def send(
+        self,
+        message: T,
+        properties: Mapping[str, str] | None = None,
+        *,
+        message_id: str | None = None,
+        cancelled: threading.Event | None = None,
+    ) -> None:
+        """Send a message and wait until the broker has stored it, reconnecting as necessary.
+
+        A q0 message is not confirmed, and is dropped if the connection fails.
+
+        Args:
+            message: An instance of the schema.
+            properties: String metadata.
+            message_id: The id by which q2 consumers detect duplicates. The default is random.
+            cancelled: Set this event from another thread to stop retrying.
+
+        Raises:
+            SchemaError: a field has the wrong type. Nothing was sent.
+            TimeoutError: `send_timeout` passed. The message may have been stored.
+        """
+        body = self._codec.encode(message)
+        headers = dict(properties or {})
+        if message_id is not None:
+            headers[ID_PROPERTY] = message_id
+        elif self._topic.qos == 2:
+            headers[ID_PROPERTY] = uuid.uuid4().hex
+        for item in headers.items():
+            if not all(isinstance(text, str) for text in item):
+                raise TypeError(f"Property names and values must be str, but got {item!r}.")
+        deadline = monotonic() + self._timeout
+        while True:
+            with self._sending:
+                try:
+                    wait_s = min(_SEND_ATTEMPT_S, max(deadline - monotonic(), 0.01))
+                    self._link.get().send(body, headers, wait_s)
+                    self._link.succeeded()
+                    return
+                except self._transient as error:
+                    pause_s = self._link.failed(error)
+                    if self._topic.qos == 0:
+                        return
+                    if monotonic() + pause_s >= deadline or (cancelled and cancelled.is_set()):
+                        raise TimeoutError(
+                            f"The broker did not confirm a message to {self._topic.flat} in time. "
+                            f"It may have been stored. Last error: {error!r}"
+                        ) from error
+            self._link.closed.wait(pause_s)
+
+    def flush(self) -> None:
+        """Wait until buffered messages have been sent. Only q0 messages are ever buffered."""
+        if (sender := self._link.current) is not None:
+            with contextlib.suppress(*self._transient):
+                sender.flush()
+
+    def close(self) -> None:
+        """Flush and disconnect. A `send` that is still retrying raises `Closed`."""
+        self.flush()
+        if (sender := self._link.close()) is not None:
+            with contextlib.suppress(*self._transient):
+                sender.close()
+
+
+@dataclasses.dataclass
+class _Unacked:
+    """A message that the application holds."""
+
+    delivery: Delivery
+    filter_id: str | None
+    copies: list[tuple[Receiver, Delivery]]
+    """What the broker is waiting to hear about: the delivery, and any q2 duplicates of it."""
+
+
+class Consumer(_Closing, Generic[T]):
+    """Receives the messages of one subscription. Thread-safe, and iterable until closed."""
+
+    def __init__(
+        self, backend: Backend, subscription: Subscription, schema: type[T], acked: DuplicateFilter
+    ) -> None:
+        self._backend = backend
+        self._subscription = subscription
+        self._codec = Codec(schema)
+        self._transient = (*backend.transient_errors, SubscriptionBusy)
+        self._acked = acked
+        self._scope = (subscription.topic.flat, subscription.name)
+        if subscription.topic.qos == 2:
+            acked.open()
+        self._receiving = threading.RLock()
+        self._lock = threading.Lock()
+        self._unacked: dict[Message[T], _Unacked] = {}
+        self._unacked_by_id: dict[str, _Unacked] = {}
+        self._local_retries: deque[Delivery] = deque()
+        self._reconnect_at = 0.0
+        self._dead_letters: Producer[bytes] | None = None
+        self._link = Link(
+            f"consumer of {subscription.flat}",
+            lambda: backend.open_receiver(subscription),
+            lambda receiver: receiver.close(unsubscribe=False),
+        )
+
+    @property
+    def closed(self) -> bool:
+        """Whether the consumer has been closed."""
+        return self._link.closed.is_set()
+
+    def ensure_connected(self) -> None:
+        """Raise `Closed` if the consumer is closed. An open consumer is always subscribed."""
+        self._link.check_open()
+
+    def receive(self, timeout_millis: float | None = 2000) -> Message[T]:
+        """Return the next message, reconnecting as necessary. A timeout of None waits forever.
+
+        Raises:
+            TimeoutError: no message arrived in time.
+            Closed: the consumer was closed before or during the call.
+        """
+        deadline = monotonic() + (math.inf if timeout_millis is None else timeout_millis / 1000)
+        while True:
+            self._link.check_open()
+            wait_s = min(POLL_S, max(deadline - monotonic(), 0))
+            if self._receiving.acquire(timeout=wait_s):
+                try:
+                    if (message := self._poll(wait_s)) is not None:
+                        return message
+                finally:
+                    self._receiving.release()
+            if monotonic() >= deadline:
+                raise TimeoutError(f"No message arrived within the timeout of {timeout_millis} ms.")
+
+    def __iter__(self) -> Iterator[Message[T]]:
+        with contextlib.suppress(Closed):
+            while True:
+                yield self.receive(None)
+
+    def _poll(self, wait_s: float) -> Message[T] | None:
+        if self._local_retries:
+            return self._admit(self._local_retries.popleft(), [])
+        if (pause_s := self._reconnect_at - monotonic()) > 0:
+            self._link.closed.wait(min(pause_s, wait_s))
+            return None
+        try:
+            receiver = self._link.get()
+            delivery = receiver.receive(wait_s)
+            self._link.succeeded()
+            return None if delivery is None else self._admit(delivery, [(receiver, delivery)])
+        except self._transient as error:
+            self._reconnect_at = monotonic() + self._link.failed(error)
+            return None
+
+    def _admit(
+        self, delivery: Delivery, copies: list[tuple[Receiver, Delivery]]
+    ) -> Message[T] | None:
+        """Turn a delivery into a message, unless it is malformed or a duplicate."""
+        qos = self._subscription.topic.qos
+        filter_id = delivery.properties.get(ID_PROPERTY) if qos == 2 else None
+        entry = _Unacked(delivery, filter_id, copies)
+        try:
+            message = Message(self._codec.decode(delivery.body), delivery)
+        except SchemaError as error:
+            self._dead_letter(entry, str(error))
+            return None
+        if qos == 0 or self._subscription.temporary:
+            self._ack_copies(entry)
+        if qos == 0:
+            return message
+        with self._lock:
+            if filter_id in self._unacked_by_id:
+                # This may be a redelivery of the very message that the application holds, so
+                # acking it now could lose the message. It gets the same answer as the first copy.
+                self._unacked_by_id[filter_id].copies += entry.copies
+                return None
+            if filter_id is None or not self._acked.contains(*self._scope, filter_id):
+                self._unacked[message] = entry
+                if filter_id is not None:
+                    self._unacked_by_id[filter_id] = entry
+                return message
+        log.info("The %s skipped a duplicate of message %r.", self._link.name, filter_id)
+        self._ack_copies(entry)
+        return None
+
+    def acknowledge(self, message: Message[T]) -> None:
+        """Mark a message as processed. Only the first answer to a message counts."""
+        if entry := self._take(message, processed=True):
+            with self._redelivered_on_failure():
+                self._ack_copies(entry)
+
+    def negative_acknowledge(self, message: Message[T], reason: object = "") -> None:
+        """Have a message delivered again, or dead-letter it after `max_attempts` deliveries."""
+        if (entry := self._take(message)) is None:
+            return
+        with self._redelivered_on_failure():
+            if message.attempt >= self._subscription.max_attempts:
+                self._dead_letter(entry, str(reason) or f"Failed {message.attempt} times.")
+            elif self._subscription.temporary:
+                retry = dataclasses.replace(entry.delivery, attempt=message.attempt + 1)
+                self._local_retries.append(retry)
+            else:
+                for receiver, delivery in self._live_copies(entry):
+                    receiver.nack(delivery)
+
+    def _take(self, message: Message[T], *, processed: bool = False) -> _Unacked | None:
+        if not isinstance(message, Message):
+            raise TypeError(f"Expected the Message from receive(), not {type(message).__name__}.")
+        self._link.check_open()
+        with self._lock:
+            entry = self._unacked.get(message)
+            if entry is not None and entry.filter_id is not None:
+                if processed:
+                    self._acked.add(*self._scope, entry.filter_id)
+                del self._unacked_by_id[entry.filter_id]
+            return self._unacked.pop(message, None)
+
+    def _live_copies(self, entry: _Unacked) -> list[tuple[Receiver, Delivery]]:
+        """Remove and return the copies, except those whose connection has since been replaced."""
+        copies, entry.copies = entry.copies, []
+        return [copy for copy in copies if copy[0] is self._link.current]
+
+    def _ack_copies(self, entry: _Unacked) -> None:
+        for receiver, delivery in self._live_copies(entry):
+            receiver.ack(delivery)
+
+    @contextlib.contextmanager
+    def _redelivered_on_failure(self) -> Iterator[None]:
+        """Replace the connection if an answer fails, so that the broker redelivers the message."""
+        try:
+            yield
+        except self._transient as error:
+            with self._receiving:
+                self._reconnect_at = monotonic() + self._link.failed(error)
+
+    def _dead_letter(self, entry: _Unacked, reason: str) -> None:
+        target = self._subscription.dead_letters
+        log.warning("Moving a message to the dead-letter topic %s: %s", target.flat, reason)
+        entry.copies = self._live_copies(entry)
+        if entry.copies and entry.copies[0][0].reject(entry.copies[0][1], reason):
+            del entry.copies[0]
+        else:
+            with self._lock:
+                if self._dead_letters is None:
+                    self._dead_letters = Producer(self._backend, target, bytes, send_timeout=30)
+            properties = {**entry.delivery.properties, REASON_PROPERTY: reason[:256]}
+            self._dead_letters.send(entry.delivery.body, properties)
+        self._ack_copies(entry)
+
+    def unsubscribe(self) -> None:
+        """Close the consumer and delete its subscription, including any backlog.
+
+        Raises:
+            SubscriptionBusy: the subscription has other consumers, and was not deleted.
+        """
+        with self._receiving:
+            self._link.get()
+            self._close(unsubscribe=True)
+
+    def close(self) -> None:
+        """Disconnect. Unacknowledged messages are delivered again."""
+        with contextlib.suppress(*self._backend.transient_errors):
+            self._close(unsubscribe=self._subscription.temporary)
+
+    def _close(self, *, unsubscribe: bool) -> None:
+        self._link.closed.set()
+        if self._dead_letters is not None:
+            self._dead_letters.close()
+        with self._receiving:
+            if (receiver := self._link.close()) is not None:
+                receiver.close(unsubscribe=unsubscribe)
+                if unsubscribe and self._subscription.topic.qos == 2:
+                    self._acked.forget(*self._scope)
+
+
+_Client = TypeVar("_Client", bound=Producer[Any] | Consumer[Any])
+
+
+class PubSub(_Closing):
+    """A connection to a broker, from `get_pubsub`. Thread-safe."""
+
+    def __init__(self, config: Config) -> None:
+        self._backend = load_backend(config.pubsub_backend)(config)
+        self._acked = DuplicateFilter(config.pubsub_state_dir, config.pubsub_backend)
+        self._lock = threading.Lock()
+        self._clients: list[Producer[Any] | Consumer[Any]] = []
+        self._closed = False
+
+    def create_producer(
+        self,
+        topic: str | Topic,
+        schema: type[T],
+        *,
+        send_timeout: float | None = None,
+        **options: object,
+    ) -> Producer[T]:
+        """Create the topic if necessary and return a producer.
+
+        Args:
+            topic: The topic's name.
+            schema: The dataclass of the messages, or `bytes`.
+            send_timeout: How many seconds `send` keeps retrying. The default is no limit.
+            **options: Settings for particular backends. The others ignore them.
+        """
+        with self._connected() as backend:
+            producer = Producer(backend, parse_topic(topic), schema, send_timeout, options)
+        return self._track(producer)
+
+    def create_consumer(
+        self,
+        topic: str | Topic,
+        subscription: str,
+        schema: type[T],
+        initial_position: Position = "latest",
+        consumer_type: ConsumerType = "shared",
+        *,
+        temporary: bool = False,
+        max_attempts: int = 10,
+        **options: object,
+    ) -> Consumer[T]:
+        """Create the topic and subscription if necessary and return a consumer that is ready.
+
+        Args:
+            topic: The topic's name.
+            subscription: Consumers that use the same name share the messages.
+            schema: The dataclass of the messages, or `bytes`.
+            initial_position: Where a new subscription starts.
+            consumer_type: How the consumers of the subscription share its messages.
+            temporary: Use a private subscription that ends with this consumer. Consumers of
+                `response` and `notify` topics always do.
+            max_attempts: Dead-letter a message that has been nacked this many times.
+            **options: Settings for particular backends. The others ignore them.
+
+        Raises:
+            SubscriptionBusy: the subscription is exclusive and has a consumer.
+        """
+        parsed = parse_topic(topic)
+        _check_choice("initial_position", initial_position, get_args(Position))
+        _check_choice("consumer_type", consumer_type, get_args(ConsumerType))
+        if type(subscription) is not str or not subscription:
+            raise ValueError(f"subscription must be a non-empty str, not {subscription!r}.")
+        if max_attempts not in range(1, 1001):
+            raise ValueError(f"max_attempts must be from 1 to 1000, not {max_attempts!r}.")
+        if temporary := temporary or parsed.broadcast:
+            subscription, consumer_type = f"{subscription}-{uuid.uuid4().hex}", "exclusive"
+        wanted = Subscription(
+            parsed, subscription, consumer_type, initial_position, temporary, max_attempts, options
+        )
+        with self._connected() as backend:
+            consumer = Consumer(backend, wanted, schema, self._acked)
+        return self._track(consumer)
+
+    def map_topic(self, topic: str | Topic) -> object:
+        """Return the broker's own name for a topic."""
+        return self._backend.map_topic(parse_topic(topic))
+
+    def create_topic(self, topic: str | Topic) -> None:
+        """Create a topic, unless it exists."""
+        with self._connected() as backend:
+            backend.create_topic(parse_topic(topic))
+
+    ensure_topic = create_topic
+
+    def delete_topic(self, topic: str | Topic) -> None:
+        """Delete a topic with its messages and subscriptions, if it exists."""
+        parsed = parse_topic(topic)
+        with self._connected() as backend:
+            backend.delete_topic(parsed)
+        if parsed.qos == 2:
+            self._acked.forget(parsed.flat)
+
+    def topic_exists(self, topic: str | Topic) -> bool:
+        """Return whether a topic exists."""
+        with self._connected() as backend:
+            return backend.topic_exists(parse_topic(topic))
+
+    def close(self) -> None:
+        """Close all producers and consumers, and disconnect."""
+        with self._lock:
+            if self._closed:
+                return
+            self._closed = True
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._acked.close)
+            stack.callback(self._backend.close)
+            for client in self._clients:
+                stack.callback(client.close)
+
+    @contextlib.contextmanager
+    def _connected(self) -> Iterator[Backend]:
+        """Report a failed connection as `ConnectionError`, whichever library the backend uses."""
+        if self._closed:
+            raise Closed("The pub/sub connection is closed. Create a new one.")
+        try:
+            yield self._backend
+        except self._backend.transient_errors as error:
+            name = self._backend.config.pubsub_backend
+            raise ConnectionError(
+                f"Cannot reach the {name} broker. Check that it is running and that the "
+                f"{name}_* settings are right. The error was: {error}"
+            ) from error
+
+    def _track(self, client: _Client) -> _Client:
+        with self._lock:
+            if not self._closed:
+                self._clients = [*(other for other in self._clients if not other.closed), client]
+                return client
+        client.close()
+        raise Closed("The pub/sub connection is closed. Create a new one.")
+
+
+def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        raise ValueError(f"Unknown {name} {value!r}. Valid values: {', '.join(choices)}.")
+
+
+def get_pubsub(**config: object) -> PubSub:
+    """Return a blocking connection to the backend named by `pubsub_backend` (default: ringlog)."""
+    return PubSub(Config.load(config))

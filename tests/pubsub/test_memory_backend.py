@@ -1,0 +1,13 @@
+"""The conformance suite on the memory backend."""
+
+import pytest
+
+from tests.pubsub.conformance import Conformance
+
+
+class TestMemory(Conformance):
+    lacks = frozenset({"restart"})
+
+    @pytest.fixture
+    def config(self):
+        return {"pubsub_backend": "memory"}
