@@ -183,7 +183,7 @@ class Conformance:
         sent, received = [], ([], [])
 
         def exchange():
-            if not all(received):
+            for _ in range(0 if all(received) else 2):
                 sent.append(len(sent))
                 producer.send(Job(sent[-1]))
             for consumer, numbers in zip(consumers, received, strict=True):
@@ -192,7 +192,7 @@ class Conformance:
                     numbers.append(message.value().number)
             return all(received) and sum(map(len, received)) >= len(sent)
 
-        until(exchange, lambda: (sent, received))
+        until(exchange, "each consumer to get some of the messages")
         assert sorted(received[0] + received[1]) == sent
 
     @needs("exclusive")
