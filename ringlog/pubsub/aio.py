@@ -68,9 +68,12 @@ class AsyncProducer(_Threaded, Generic[T]):
         """Wait until all earlier messages have been sent."""
         await self._run(self._producer.flush)
 
-    async def close(self) -> None:
-        """Wait for earlier `send` calls, then disconnect."""
-        await self._run(self._producer.close)
+    async def close(self, timeout: float = 30) -> None:
+        """Give earlier `send` calls `timeout` seconds, then disconnect. The rest raise `Closed`."""
+        try:
+            await asyncio.wait([asyncio.wrap_future(self._threads.submit(bool))], timeout=timeout)
+        finally:
+            await asyncio.shield(asyncio.to_thread(self._producer.close))
 
 
 class AsyncConsumer(_Threaded, Generic[T]):

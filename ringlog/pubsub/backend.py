@@ -13,6 +13,7 @@ the attempt limit and asyncio. An adapter can rely on these rules:
   connections alive.
 - Each delivery gets at most one of `ack`, `nack` and `reject`, in any order and after any delay.
   Deliveries on q0 topics and temporary subscriptions are acked at once and never nacked.
+  `reject` is not called on temporary subscriptions.
 """
 
 from abc import ABC, abstractmethod

@@ -330,7 +330,8 @@ class Consumer(_Closing, Generic[T]):
         target = self._subscription.dead_letters
         log.warning("Moving a message to the dead-letter topic %s: %s", target.flat, reason)
         entry.copies = self._live_copies(entry)
-        if entry.copies and entry.copies[0][0].reject(entry.copies[0][1], reason):
+        first = None if self._subscription.temporary else next(iter(entry.copies), None)
+        if first is not None and first[0].reject(first[1], reason):
             del entry.copies[0]
         else:
             with self._lock:

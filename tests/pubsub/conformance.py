@@ -29,7 +29,7 @@ from ringlog.pubsub import (
     get_async_pubsub,
     get_pubsub,
 )
-from tests.fixtures.waiting import PATIENCE_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 CAPABILITIES = {
     "history": "A new subscription can start at messages that were sent before it existed.",
@@ -41,6 +41,8 @@ CAPABILITIES = {
     "lifecycle": "Topics can be created, looked up and deleted.",
     "restart": "Messages and subscriptions survive a restart of the broker.",
 }
+
+FAST_RETRY = {"retry_backoff_ms": 10}
 
 
 @dataclass
@@ -61,7 +63,7 @@ def needs(*capabilities):
 
 
 def receive(consumer):
-    return consumer.receive(PATIENCE_S * 1000)
+    return consumer.receive(WAIT_TIMEOUT_S * 1000)
 
 
 def take(consumer, count=1):
@@ -216,7 +218,7 @@ class Conformance:
         assert take(standby, 2) == [2, 3]
 
     def test_nack_redelivers_to_that_subscription_only(self, pubsub, topic):
-        consumer, other = (pubsub.create_consumer(topic, name, Job) for name in ("a", "b"))
+        consumer, other = (pubsub.create_consumer(topic, name, Job, **FAST_RETRY) for name in "ab")
         pubsub.create_producer(topic, Job).send(Job(1), {"id": "x"})
         consumer.negative_acknowledge(receive(consumer))
         again = receive(consumer)
@@ -246,7 +248,7 @@ class Conformance:
     @needs("attempts")
     def test_repeated_nacks_end_in_the_dead_letter_topic(self, pubsub, topic):
         dead = pubsub.create_consumer(dead_letter_topic(topic, "workers"), "audit", Job)
-        consumer = pubsub.create_consumer(topic, "workers", Job, max_attempts=2)
+        consumer = pubsub.create_consumer(topic, "workers", Job, max_attempts=2, **FAST_RETRY)
         send(pubsub, topic, 1)
         for attempt in (1, 2):
             message = receive(consumer)
@@ -333,8 +335,8 @@ class Conformance:
 
     def test_asyncio_acks_while_a_receive_is_waiting(self, settings, topic):
         async def main():
-            async with get_async_pubsub(**settings) as pubsub, asyncio.timeout(PATIENCE_S):
-                consumer = await pubsub.create_consumer(topic, "workers", Job)
+            async with get_async_pubsub(**settings) as pubsub, asyncio.timeout(WAIT_TIMEOUT_S):
+                consumer = await pubsub.create_consumer(topic, "workers", Job, **FAST_RETRY)
                 producer = await pubsub.create_producer(topic, Job)
                 await producer.send(Job(1))
                 message = await consumer.receive()

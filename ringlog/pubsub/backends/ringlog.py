@@ -1,0 +1,215 @@
+"""The ringlog backend. A topic has one partition, and a subscription is a consumer group.
+
+A temporary subscription is a consumer without a group, so it leaves nothing on the broker.
+"""
+
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Iterator, Mapping
+from time import monotonic  # noqa: TID251
+from typing import Any
+
+from ringlog import client
+from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
+from ringlog.pubsub.config import Config
+from ringlog.pubsub.errors import SubscriptionBusy
+from ringlog.pubsub.names import Topic
+
+_GROUP_MODES = {"shared": "shared", "exclusive": "exclusive", "failover": "ordered"}
+_SHORT_RETENTION = {"retention.ms": 300_000, "segment.ms": 60_000}
+_LONGEST_ACK_TIMEOUT_MS = 86_400_000
+_SUBSCRIBE_TIMEOUT_S = 30
+_FLUSH_TIMEOUT_S = 5
+_TOPIC_GONE = (client.UnknownTopic, client.StaleTopic)
+
+
+@contextlib.contextmanager
+def _translated_errors() -> Iterator[None]:
+    try:
+        yield
+    except (client.GroupTaken, client.GroupNotEmpty) as error:
+        raise SubscriptionBusy(f"The subscription has another consumer: {error}") from error
+    except client.BatchTooLarge as error:
+        raise ValueError(str(error)) from error
+    except client.RinglogError as error:
+        if error.retriable or isinstance(error, (*_TOPIC_GONE, client.ClientClosed)):
+            raise ConnectionError(str(error)) from error
+        raise
+
+
+class _Sender(Sender):
+    def __init__(self, producer: client.BatchProducer, topic: Topic, created: set[Topic]) -> None:
+        self._producer = producer
+        self._topic = topic
+        self._created = created
+        self._last: client.Delivery | None = None
+
+    @_translated_errors()
+    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:
+        try:
+            delivery = self._producer.send(self._topic.flat, body, headers=properties)
+            if self._topic.qos == 0:
+                self._last = delivery
+            else:
+                delivery.result(timeout)
+        except _TOPIC_GONE:
+            self._created.discard(self._topic)
+            raise
+
+    def flush(self) -> None:
+        if self._last is not None:
+            self._last.exception(_FLUSH_TIMEOUT_S)
+
+
+class _Receiver(Receiver):
+    def __init__(
+        self, backend: "RinglogBackend", subscription: Subscription, *, topic_exists: bool
+    ) -> None:
+        self._backend = backend
+        self._subscription = subscription
+        self._topic = subscription.topic.flat
+        self._fetched: deque[client.Record] = deque()
+        self._prefetch = subscription.options.get("prefetch", 500 if subscription.temporary else 1)
+        if type(self._prefetch) is not int or self._prefetch < 1:
+            raise ValueError(f"prefetch must be a positive integer, not {self._prefetch!r}.")
+        self._settings = {} if subscription.temporary else _group_settings(subscription)
+        self._subscribed = False
+        self._consumer = client.Consumer(
+            bootstrap_servers=backend.config.ringlog_bootstrap_servers,
+            client_id=subscription.flat,
+            group_id=None if subscription.temporary else subscription.flat,
+            auto_offset_reset=subscription.initial_position if topic_exists else "earliest",
+            **self._settings,
+        )
+        try:
+            if topic_exists:
+                self._subscribe()
+        except BaseException:
+            self._consumer.close()
+            raise
+
+    def _subscribe(self) -> None:
+        try:
+            self._consumer.subscribe(self._topic)
+        except client.GroupSettingsDiffer:
+            self._backend.admin.alter_group(self._subscription.flat, **self._settings)
+            self._consumer.subscribe(self._topic)
+        # A new group stores its start just after joining. Wait for it, or `latest` skips messages.
+        deadline = monotonic() + _SUBSCRIBE_TIMEOUT_S
+        while self._settings and self._consumer.committed(self._topic, 0) is None:
+            if monotonic() > deadline:
+                raise TimeoutError(f"The subscription did not start: {self._consumer.health().why}")
+            threading.Event().wait(0.002)
+        self._subscribed = True
+
+    @_translated_errors()
+    def receive(self, timeout: float) -> Delivery | None:
+        if not self._fetched:
+            self._fetch(timeout)
+        if not self._fetched:
+            return None
+        record = self._fetched.popleft()
+        headers = {name: (value or b"").decode(errors="replace") for name, value in record.headers}
+        return Delivery(record.value or b"", headers, record, record.attempt)
+
+    def _fetch(self, timeout: float) -> None:
+        """Fetch records, or wait for a missing topic and then read it from its start."""
+        try:
+            if not self._subscribed:
+                self._subscribe()
+                if self._subscription.temporary:
+                    self._consumer.seek_to_beginning()
+            self._fetched.extend(self._consumer.poll(timeout, self._prefetch))
+        except _TOPIC_GONE:
+            self._subscribed = False
+            threading.Event().wait(timeout)
+
+    @_translated_errors()
+    def ack(self, delivery: Delivery) -> None:
+        if not self._subscription.temporary:
+            self._consumer.ack(delivery.token)
+            if self._subscription.topic.qos == 2:
+                self._consumer.commit({})  # waits for the acks so far, and acks nothing else
+
+    @_translated_errors()
+    def nack(self, delivery: Delivery) -> None:
+        self._consumer.nack(delivery.token)
+
+    @_translated_errors()
+    def reject(self, delivery: Delivery, reason: str) -> bool:
+        self._consumer.reject(delivery.token, reason)
+        return True
+
+    @_translated_errors()
+    def close(self, *, unsubscribe: bool) -> None:
+        self._consumer.close()
+        if unsubscribe and not self._subscription.temporary:
+            with contextlib.suppress(client.UnknownGroup):
+                self._backend.admin.delete_group(self._subscription.flat)
+
+
+def _group_settings(subscription: Subscription) -> dict[str, Any]:
+    return {
+        "group_mode": _GROUP_MODES[subscription.consumer_type],
+        "max_attempts": subscription.max_attempts,
+        "dead_letter_topic": subscription.dead_letters.flat,
+        "retry_backoff_ms": subscription.options.get("retry_backoff_ms", 500),
+        "ack_timeout_ms": subscription.options.get("ack_timeout_ms", _LONGEST_ACK_TIMEOUT_MS),
+    }
+
+
+class RinglogBackend(Backend):
+    """Shares one admin client and one producer among all topics."""
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        servers = config.ringlog_bootstrap_servers
+        self.admin = client.Admin(servers, client_id="ringlog-pubsub")
+        self._producer = client.BatchProducer(
+            servers,
+            client_id="ringlog-pubsub",
+            linger_ms=1,
+            max_block_ms=5_000,
+            delivery_timeout_ms=30_000,
+        )
+        self._created: set[Topic] = set()
+        """Topics known to exist. Senders for them can be opened while the broker is down."""
+
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+        if topic not in self._created:
+            self.create_topic(topic)
+        return _Sender(self._producer, topic, self._created)
+
+    @_translated_errors()
+    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+        topic = subscription.topic
+        if topic.kind == "dlq":  # the broker only writes to dead-letter topics that it created
+            return _Receiver(self, subscription, topic_exists=self.topic_exists(topic))
+        self.create_topic(topic)
+        return _Receiver(self, subscription, topic_exists=True)
+
+    @_translated_errors()
+    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+        with contextlib.suppress(client.TopicExists):
+            self.admin.create_topic(topic.flat, config=None if topic.durable else _SHORT_RETENTION)
+        self._created.add(topic)
+
+    @_translated_errors()
+    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+        self._created.discard(topic)
+        with contextlib.suppress(client.UnknownTopic):
+            self.admin.delete_topic(topic.flat)
+        prefix = Subscription(topic, "x").flat.removesuffix("x")
+        for group in self.admin.list_groups():
+            if group.group_id.startswith(prefix):
+                with contextlib.suppress(client.GroupNotEmpty, client.UnknownGroup):
+                    self.admin.delete_group(group.group_id)
+
+    @_translated_errors()
+    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+        return topic.flat in self.admin.list_topics()
+
+    def close(self) -> None:  # noqa: D102
+        with contextlib.closing(self.admin), contextlib.suppress(client.DeadlineExceeded):
+            self._producer.close(timeout=0)  # the senders have been flushed

@@ -1,0 +1,245 @@
+"""`Publisher` and `Subscriber`: asyncio queues in front of a producer and behind a consumer."""
+
+import asyncio
+import contextlib
+import logging
+from typing import Any, Generic, Literal, Self, TypeVar, get_args
+
+from ringlog.pubsub.aio import AsyncConsumer, AsyncProducer, AsyncPubSub
+from ringlog.pubsub.codec import Codec
+from ringlog.pubsub.errors import Closed
+from ringlog.pubsub.sync import PubSub
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Backpressure = Literal["block", "drop_oldest", "drop_new"]
+
+
+class _Pump(Generic[T]):
+    """Moves messages in a background task between `start` and `stop`."""
+
+    def __init__(
+        self,
+        backend: PubSub | AsyncPubSub,
+        topic: str,
+        schema: type[T],
+        max_size: int,
+        drain_timeout: float,
+    ) -> None:
+        if max_size < 1:
+            raise ValueError(f"max_size must be at least 1, not {max_size!r}.")
+        self._backend = AsyncPubSub(backend) if isinstance(backend, PubSub) else backend
+        self._topic = topic
+        self._schema = schema
+        self._max_size = max_size
+        self._drain_timeout = drain_timeout
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        raise NotImplementedError
+
+    async def stop(self) -> None:
+        raise NotImplementedError
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+
+class Publisher(_Pump[T]):
+    """Buffers up to `max_size` messages in memory and sends them in order in the background."""
+
+    def __init__(
+        self,
+        backend: PubSub | AsyncPubSub,
+        topic: str,
+        schema: type[T],
+        max_size: int = 10,
+        *,
+        drain_timeout: float = 5.0,
+        **options: Any,  # noqa: ANN401
+    ) -> None:
+        super().__init__(backend, topic, schema, max_size, drain_timeout)
+        self._codec = Codec(schema)
+        self._options = options
+        self._buffer: asyncio.Queue[tuple[str | None, bytes]] = asyncio.Queue()
+        self._room = asyncio.Semaphore(max_size)
+        self._stopping = False
+        self._failures: list[Exception] = []
+        self._unsent = 0
+
+    async def start(self) -> None:
+        """Connect and start sending."""
+        if self._task is None:
+            producer = await self._backend.create_producer(self._topic, bytes, **self._options)
+            self._stopping = False
+            self._producer: AsyncProducer[bytes] = producer
+            self._task = asyncio.create_task(self._send_buffered())
+
+    async def send(self, id: str | None, item: T) -> None:  # noqa: A002
+        """Buffer a message with the property `id`, waiting while the buffer is full.
+
+        Raises:
+            SchemaError: a field has the wrong type.
+            Closed: the publisher is stopping.
+        """
+        if not isinstance(id, str | None):
+            raise TypeError(f"id must be a str or None, not {type(id).__name__}.")
+        body = self._codec.encode(item)
+        await self._room.acquire()
+        if self._stopping:
+            self._room.release()
+            raise Closed("The publisher has been stopped and accepts no more messages.")
+        self._unsent += 1
+        self._buffer.put_nowait((id, body))
+
+    async def _send_buffered(self) -> None:
+        while True:
+            request_id, body = await self._buffer.get()
+            try:
+                await self._producer.send(body, None if request_id is None else {"id": request_id})
+                self._unsent -= 1
+            except Exception as error:
+                log.exception("Could not send a message to %s.", self._topic)
+                self._failures = [error]
+            self._room.release()
+            self._buffer.task_done()
+
+    async def stop(self) -> None:
+        """Send what is buffered for up to `drain_timeout` seconds, then disconnect.
+
+        Raises:
+            RuntimeError: some messages were not confirmed. The text says how many.
+        """
+        self._stopping = True
+        self._room.release()  # each waiting `send` wakes the next one
+        task, self._task = self._task, None
+        if task is not None:
+            try:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._buffer.join(), self._drain_timeout)
+            finally:
+                task.cancel()
+                await self._producer.close(timeout=0)
+        if unsent := self._unsent:
+            self._unsent = 0
+            cause = self._failures[0] if self._failures else None
+            raise RuntimeError(
+                f"The broker did not confirm {unsent} message(s) to {self._topic}: "
+                f"{cause or 'time ran out. Check the broker or raise drain_timeout.'}"
+            ) from cause
+
+
+class _Recipient(asyncio.Queue[T]):
+    """A recipient's queue, which reports when the recipient takes a value."""
+
+    def __init__(self, max_size: int, changed: asyncio.Event) -> None:
+        super().__init__(max_size)
+        self._changed = changed
+
+    def get_nowait(self) -> T:  # `get` also ends here
+        self._changed.set()
+        return super().get_nowait()
+
+
+class Subscriber(_Pump[T]):
+    """Distributes the messages of one subscription to queues in this process.
+
+    A message is acknowledged once it is in the queues, or at once if nobody wants it.
+    """
+
+    def __init__(
+        self,
+        backend: PubSub | AsyncPubSub,
+        topic: str,
+        subscription: str,
+        schema: type[T],
+        max_size: int = 100,
+        *,
+        backpressure_strategy: Backpressure = "block",
+        drain_timeout: float = 5.0,
+        **options: Any,  # noqa: ANN401
+    ) -> None:
+        super().__init__(backend, topic, schema, max_size, drain_timeout)
+        if backpressure_strategy not in get_args(Backpressure):
+            raise ValueError(
+                f"Unknown backpressure_strategy {backpressure_strategy!r}. "
+                f"Valid values: {', '.join(get_args(Backpressure))}."
+            )
+        self._subscription = subscription
+        self._strategy = backpressure_strategy
+        self._options = options
+        self._by_id: dict[str | None, _Recipient[T]] = {}
+        self._for_all: dict[str, _Recipient[T]] = {}
+        self._changed = asyncio.Event()
+
+    async def start(self) -> None:
+        """Subscribe. Every message that is sent after this returns is distributed."""
+        if self._task is None:
+            self._consumer: AsyncConsumer[T] = await self._backend.create_consumer(
+                self._topic, self._subscription, self._schema, **self._options
+            )
+            self._task = asyncio.create_task(self._distribute())
+
+    async def subscribe(self, id: str) -> asyncio.Queue[T]:  # noqa: A002
+        """Return a queue for the values of the messages whose `id` property is `id`."""
+        return self._by_id.setdefault(id, _Recipient(self._max_size, self._changed))
+
+    async def subscribe_all(self, id: str) -> asyncio.Queue[T]:  # noqa: A002
+        """Return a queue for the values of all messages. `id` names the recipient."""
+        return self._for_all.setdefault(id, _Recipient(self._max_size, self._changed))
+
+    async def unsubscribe(self, id: str) -> None:  # noqa: A002
+        """Undo `subscribe`."""
+        self._by_id.pop(id, None)
+        self._changed.set()
+
+    async def unsubscribe_all(self, id: str) -> None:  # noqa: A002
+        """Undo `subscribe_all`."""
+        self._for_all.pop(id, None)
+        self._changed.set()
+
+    def _recipients(self, request_id: str | None) -> list[_Recipient[T]]:
+        matching = [self._by_id[request_id]] if request_id in self._by_id else []
+        return [*matching, *self._for_all.values()]
+
+    async def _wait_for_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
+
+    async def _distribute(self) -> None:
+        try:
+            async for message in self._consumer:
+                request_id = message.properties().get("id")
+                while self._strategy == "block" and any(
+                    queue.full() for queue in self._recipients(request_id)
+                ):
+                    await self._wait_for_change()
+                for queue in self._recipients(request_id):
+                    if queue.full() and self._strategy == "drop_oldest":
+                        queue.get_nowait()
+                    if not queue.full():
+                        queue.put_nowait(message.value())
+                await self._consumer.acknowledge(message)
+        except Exception:
+            log.exception("The subscriber of %s has stopped.", self._topic)
+            raise
+
+    async def stop(self) -> None:
+        """Disconnect, and give recipients up to `drain_timeout` seconds to empty their queues."""
+        task, self._task = self._task, None
+        if task is None:
+            return
+        task.cancel()
+        await asyncio.wait([task])
+        await self._consumer.close()
+        if not task.cancelled():
+            task.result()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._drain_timeout):
+                while any(q.qsize() for q in (*self._by_id.values(), *self._for_all.values())):
+                    await self._wait_for_change()

@@ -1,0 +1,85 @@
+"""Run unchanged TrustGraph processors on ringlog.
+
+TrustGraph has no way to register a backend, so this module replaces its factory function.
+"""
+
+import argparse
+import asyncio
+import importlib
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from ringlog.pubsub.aio import get_async_pubsub
+from ringlog.pubsub.config import Config
+from ringlog.pubsub.sync import PubSub, get_pubsub
+
+_originals: dict[str, Callable[..., Any]] = {}
+
+
+class _BlockingBackend:
+    """The backend of TrustGraph 2.3 to 2.7: blocking, except for the topic lifecycle."""
+
+    def __init__(self, pubsub: PubSub) -> None:
+        self._pubsub = pubsub
+
+    def __getattr__(self, name: str) -> object:
+        method = getattr(self._pubsub, name)
+        if name not in ("create_topic", "ensure_topic", "delete_topic", "topic_exists"):
+            return method
+        return lambda topic: asyncio.to_thread(method, topic)
+
+
+def install_into_trustgraph(**config: object) -> None:
+    """Make ringlog the default backend of TrustGraph. Call it before creating a processor.
+
+    It also adds the flag `--ringlog-bootstrap-servers` to processors. A processor that selects one
+    of TrustGraph's own backends (pulsar, rabbitmq or kafka) still gets that.
+
+    Args:
+        **config: Settings as for `get_pubsub`. A processor's own parameters take precedence.
+    """
+    try:
+        module = importlib.import_module("trustgraph.base.pubsub")
+    except ModuleNotFoundError as error:
+        raise ImportError(
+            f"Cannot import TrustGraph ({error}). Install it with: pip install trustgraph-base"
+        ) from error
+    default = config.get("pubsub_backend") or os.environ.get("PUBSUB_BACKEND") or "ringlog"
+
+    def factory(name: str, create: Callable[..., object]) -> Callable[..., object]:
+        def get_backend(**params: object) -> object:
+            given = {key: value for key, value in params.items() if value is not None}
+            settings = {**config, "pubsub_backend": default, **given}
+            if settings["pubsub_backend"] in ("pulsar", "rabbitmq", "kafka"):
+                return _originals[name](**settings)
+            return create(**settings)
+
+        return get_backend
+
+    def add_pubsub_args(parser: argparse.ArgumentParser, *args: object, **kwargs: object) -> None:
+        _originals["add_pubsub_args"](parser, *args, **kwargs)
+        parser.set_defaults(pubsub_backend=default)
+        parser.add_argument(
+            "--ringlog-bootstrap-servers",
+            default=Config.load(config).ringlog_bootstrap_servers,
+            help="ringlog brokers, as HOST:PORT,... (env: RINGLOG_BOOTSTRAP_SERVERS)",
+        )
+
+    replacements = {
+        "get_pubsub": factory("get_pubsub", lambda **c: _BlockingBackend(get_pubsub(**c))),
+        "get_async_pubsub": factory("get_async_pubsub", get_async_pubsub),
+        "add_pubsub_args": add_pubsub_args,
+    }
+    for name, replacement in replacements.items():
+        if (current := getattr(module, name, None)) is not None:
+            _originals.setdefault(name, current)
+            _replace_everywhere(name, current, replacement)
+
+
+def _replace_everywhere(name: str, old: object, new: object) -> None:
+    """Replace a function in every module that has imported it by name."""
+    for module in list(sys.modules.values()):
+        if getattr(module, "__dict__", {}).get(name) is old:
+            setattr(module, name, new)

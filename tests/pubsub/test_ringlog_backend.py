@@ -1,0 +1,148 @@
+"""The conformance suite on a ringlog broker, and what is specific to that backend."""
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import sys
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer
+from ringlog.pubsub import Publisher, SubscriptionBusy, dead_letter_topic, get_pubsub
+from tests.fixtures.waiting import until
+from tests.pubsub.conformance import Conformance, Job, assert_drained, poll, receive, send, take
+from tests.pubsub.restartable import RestartableBroker
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with contextlib.closing(RestartableBroker(tmp_path_factory.mktemp("broker"))) as broker:
+        yield broker
+
+
+@pytest.fixture
+def admin(server):
+    with Admin(server.address) as client:
+        yield client
+
+
+class TestRinglog(Conformance):
+    @pytest.fixture
+    def config(self, server):
+        return {"ringlog_bootstrap_servers": server.address}
+
+    @pytest.fixture
+    def outage(self, server):
+        return server.stopped
+
+    def test_native_names_and_client_ids(self, pubsub, admin, name, topic):
+        pubsub.create_consumer(topic, "billing", Job)
+        assert pubsub.map_topic(topic) == f"q1.tg.flow.{name}"
+        group = admin.describe_group(f"q1.tg.flow.{name}..billing")
+        assert group.settings["group_mode"] == "shared"
+        assert [member.client_id for member in group.members] == [group.group_id]
+
+    def test_retention_follows_the_topic_class(self, pubsub, admin, name):
+        for cls, retention_ms in (("flow", 604_800_000), ("request", 300_000)):
+            pubsub.create_topic(f"{cls}:tg:{name}")
+            config = admin.describe_topic(f"{cls}.tg.{name}").config
+            assert int(config["retention.ms"]) == retention_ms
+
+    def test_longest_names_are_accepted(self, pubsub, name):
+        topic, subscription = f"q1/tg/flow/{name}{'é' * 500}", "s" * 500
+        dead = pubsub.create_consumer(dead_letter_topic(topic, subscription), subscription, bytes)
+        consumer = pubsub.create_consumer(topic, subscription, Job)
+        pubsub.create_producer(topic, bytes).send(b"not JSON")
+        assert_drained(pubsub, topic, consumer)
+        assert receive(dead).value() == b"not JSON"
+
+    def test_dead_letters_can_be_listed_and_redriven(self, pubsub, admin, topic):
+        consumer = pubsub.create_consumer(topic, "billing", Job, max_attempts=1)
+        send(pubsub, topic, 1)
+        consumer.negative_acknowledge(receive(consumer), "no stock")
+        native = pubsub.map_topic(topic)
+        (letter,) = until(lambda: admin.list_dead_letters(native, f"{native}..billing"))
+        assert json.loads(letter.record.value) == {"number": 1}
+        assert "no stock" in letter.reason
+        admin.redrive(native, f"{native}..billing")
+        assert take(consumer) == [1]
+
+    def test_tombstone_from_another_client_does_not_block(self, pubsub, server, topic):
+        consumer = pubsub.create_consumer(topic, "billing", Job)
+        with BatchProducer(server.address) as producer:
+            producer.send(pubsub.map_topic(topic), None, headers={"a": None, "b": b"\xff"})
+        assert_drained(pubsub, topic, consumer)
+
+    def test_q2_ack_is_stored_on_return_and_acks_nothing_else(self, pubsub, admin, name):
+        topic = f"q2/tg/flow/{name}"
+        consumer = pubsub.create_consumer(topic, "billing", Job)
+        send(pubsub, topic, 1, 2)
+        first, _ = receive(consumer), receive(consumer)
+        consumer.acknowledge(first)
+        (progress,) = admin.describe_group(f"q2.tg.flow.{name}..billing").partitions
+        assert progress.committed == 1
+
+    def test_subscription_type_changes_only_while_it_has_no_consumer(self, pubsub, topic):
+        with pubsub.create_consumer(topic, "billing", Job), pytest.raises(SubscriptionBusy):
+            pubsub.create_consumer(topic, "billing", Job, consumer_type="failover")
+        send(pubsub, topic, 1)
+        consumer = pubsub.create_consumer(topic, "billing", Job, "latest", "failover", prefetch=5)
+        assert take(consumer) == [1]
+
+    def test_unsubscribe_spares_other_consumers(self, pubsub, topic):
+        leaving, staying = (pubsub.create_consumer(topic, "billing", Job) for _ in range(2))
+        send(pubsub, topic, 1)
+        with pytest.raises(SubscriptionBusy):
+            leaving.unsubscribe()
+        assert take(staying) == [1]
+
+    @pytest.mark.parametrize("cls", ["flow", "notify"])
+    def test_open_clients_survive_deletion_of_their_topic(self, pubsub, settings, name, cls):
+        topic = f"{cls}:tg:{name}"
+        consumer = pubsub.create_consumer(topic, "billing", Job)
+        producer = pubsub.create_producer(topic, Job)
+        producer.send(Job(1))
+        assert take(consumer) == [1]
+        with get_pubsub(**settings) as other:
+            other.delete_topic(topic)
+        assert poll(consumer, 100) is None
+        assert not pubsub.topic_exists(topic)
+        producer.send(Job(2))
+        assert take(consumer) == [2]
+
+    def test_oversized_message_is_refused(self, pubsub, topic):
+        producer = pubsub.create_producer(topic, bytes)
+        with pytest.raises(ValueError, match=r"max\.message\.bytes"):
+            producer.send(bytes(11 << 20))
+
+    def test_sends_during_an_outage(self, pubsub, name, topic, outage):
+        impatient = pubsub.create_producer(topic, Job, send_timeout=0.1)
+        best_effort = pubsub.create_producer(f"q0/tg/metrics/{name}", Job)
+        impatient.send(Job(0))
+        best_effort.send(Job(0))
+
+        async def publish():
+            async with Publisher(pubsub, topic, Job, drain_timeout=0.1) as publisher:
+                await publisher.send(None, Job(3))
+
+        with outage():
+            best_effort.send(Job(1))
+            for number in (1, 2):
+                with pytest.raises(TimeoutError, match="may have been stored"):
+                    impatient.send(Job(number))
+            with pytest.raises(RuntimeError, match="did not confirm 1 message"):
+                asyncio.run(publish())
+
+    @pytest.mark.cluster
+    def test_killed_owner_of_a_response_queue_leaves_nothing(self, server, admin, name):
+        program = (
+            "import os, sys; from ringlog.pubsub import get_pubsub\n"
+            "pubsub = get_pubsub(ringlog_bootstrap_servers=sys.argv[1])\n"
+            "pubsub.create_consumer(sys.argv[2], 'client', bytes)\n"
+            "os._exit(0)"
+        )
+        command = [sys.executable, "-c", program, server.address, f"response:tg:{name}"]
+        subprocess.run(command, check=True)
+        assert [topic for topic in admin.list_topics() if name in topic] == [f"response.tg.{name}"]
+        assert not [group for group in admin.list_groups() if name in group.group_id]
