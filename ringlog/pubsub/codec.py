@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 import types
 import typing
 from collections.abc import Mapping
@@ -52,17 +53,23 @@ class Codec(Generic[T]):
             raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
 
 
-def _to_builtins(value: Any) -> Any:  # noqa: ANN401
+def _to_builtins(value: Any, path: str = "$") -> Any:  # noqa: ANN401
+    """Convert a value to JSON's types and bytes. `path` is its place in the message, for errors."""
+    if isinstance(value, float) and not math.isfinite(value):
+        raise TypeError(f"JSON cannot represent {value} - at `{path}`")
     if type(value) in _SCALARS or value is None:
         return value
     if dataclasses.is_dataclass(value):
         fields = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
-        return {name: _to_builtins(item) for name, item in fields if item is not None}
+        value = {name: item for name, item in fields if item is not None}
     if isinstance(value, Mapping):
-        return {key: _to_builtins(item) for key, item in value.items()}
+        return {key: _to_builtins(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [_to_builtins(item) for item in value]
-    return msgspec.to_builtins(value, builtin_types=_BINARY)
+        return [_to_builtins(item, f"{path}[{index}]") for index, item in enumerate(value)]
+    try:
+        return msgspec.to_builtins(value, builtin_types=_BINARY)
+    except TypeError as error:
+        raise TypeError(f"{error} - at `{path}`") from error
 
 
 @functools.cache

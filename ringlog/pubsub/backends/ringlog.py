@@ -138,6 +138,8 @@ class _Receiver(Receiver):
 
     @_translated_errors()
     def reject(self, delivery: Delivery, reason: str) -> bool:
+        if self._settings["dead_letter_topic"] is None:
+            return False
         self._consumer.reject(delivery.token, reason)
         return True
 
@@ -150,10 +152,12 @@ class _Receiver(Receiver):
 
 
 def _group_settings(subscription: Subscription) -> dict[str, Any]:
+    # The broker refuses to give a dead-letter topic a dead-letter topic of its own.
+    dead_letters = None if subscription.topic.kind == "dlq" else subscription.dead_letters.flat
     return {
         "group_mode": _GROUP_MODES[subscription.consumer_type],
         "max_attempts": subscription.max_attempts,
-        "dead_letter_topic": subscription.dead_letters.flat,
+        "dead_letter_topic": dead_letters,
         "retry_backoff_ms": subscription.options.get("retry_backoff_ms", 500),
         "ack_timeout_ms": subscription.options.get("ack_timeout_ms", _LONGEST_ACK_TIMEOUT_MS),
     }

@@ -1,0 +1,116 @@
+"""The asyncio API, `Publisher` and `Subscriber`."""
+
+import asyncio
+import functools
+
+import pytest
+
+from ringlog.pubsub import Closed, Publisher, SchemaError, Subscriber, get_async_pubsub
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.pubsub.conformance import Job, poll, receive, send, take
+
+
+def in_event_loop(test):
+    @functools.wraps(test)
+    def run(**fixtures):
+        asyncio.run(asyncio.wait_for(test(**fixtures), WAIT_TIMEOUT_S))
+
+    return run
+
+
+@in_event_loop
+async def test_cancelled_receive_loses_nothing(topic):
+    async with get_async_pubsub(pubsub_backend="memory") as pubsub:
+        consumer = await pubsub.create_consumer(topic, "workers", Job)
+        producer = await pubsub.create_producer(topic, Job)
+        for number in range(20):
+            waiting = asyncio.create_task(consumer.receive())
+            await asyncio.sleep(0)
+            waiting.cancel()
+            await producer.send(Job(number))
+            assert (await consumer.receive()).value() == Job(number)
+
+
+@in_event_loop
+async def test_concurrent_tasks_get_each_message_once(topic):
+    async with get_async_pubsub(pubsub_backend="memory") as pubsub:
+        consumer = await pubsub.create_consumer(topic, "workers", Job)
+        producer = await pubsub.create_producer(topic, Job)
+        receiving = asyncio.gather(*(consumer.receive() for _ in range(50)))
+        await asyncio.gather(*(producer.send(Job(number)) for number in range(50)))
+        assert sorted(message.value().number for message in await receiving) == list(range(50))
+
+
+@in_event_loop
+async def test_iteration_ends_when_the_consumer_is_closed(topic):
+    async with get_async_pubsub(pubsub_backend="memory") as pubsub:
+        await pubsub.ensure_topic(topic)
+        assert await pubsub.topic_exists(topic)
+        await (await pubsub.create_producer(topic, Job)).send(Job(1))
+        consumer = await pubsub.create_consumer(topic, "workers", Job, "earliest")
+        values = []
+        async for message in consumer:
+            values.append(message.value())
+            await consumer.unsubscribe()
+        assert values == [Job(1)]
+        await pubsub.delete_topic(topic)
+        assert not await pubsub.topic_exists(topic)
+
+
+@in_event_loop
+async def test_publisher_buffers_and_drains_in_order(memory, topic):
+    consumer = memory.create_consumer(topic, "workers", Job)
+    publisher = Publisher(memory, topic, Job, max_size=2, drain_timeout=WAIT_TIMEOUT_S)
+    await publisher.send("a", Job(0))
+    await publisher.send(None, Job(1))
+    third = asyncio.create_task(publisher.send("c", Job(2)))
+    await asyncio.sleep(0)
+    assert not third.done()
+    async with publisher:
+        await third
+        with pytest.raises(SchemaError):
+            await publisher.send("d", Job("three"))
+    messages = [receive(consumer) for _ in range(3)]
+    assert [message.value().number for message in messages] == [0, 1, 2]
+    assert [message.properties() for message in messages] == [{"id": "a"}, {}, {"id": "c"}]
+    with pytest.raises(Closed):
+        await publisher.send("e", Job(4))
+
+
+@in_event_loop
+async def test_subscriber_routes_by_id_and_acks_orphans(memory, topic):
+    producer = memory.create_producer(topic, Job)
+    async with Subscriber(memory, topic, "client", Job) as subscriber:
+        mine = await subscriber.subscribe("mine")
+        producer.send(Job(1), {"id": "nobody"})
+        producer.send(Job(2), {"id": "mine"})
+        assert await mine.get() == Job(2)
+        everything = [await subscriber.subscribe_all(name) for name in "ab"]
+        await subscriber.unsubscribe("mine")
+        producer.send(Job(3), {"id": "mine"})
+        assert [await queue.get() for queue in everything] == [Job(3), Job(3)]
+        assert mine.empty()
+    assert poll(memory.create_consumer(topic, "client", Job)) is None
+
+
+@pytest.mark.parametrize(("strategy", "kept"), [("drop_oldest", [2, 3]), ("drop_new", [1, 2])])
+@in_event_loop
+async def test_subscriber_drops_when_a_recipient_is_full(memory, topic, strategy, kept):
+    producer = memory.create_producer(topic, Job)
+    async with Subscriber(memory, topic, "c", Job, 2, backpressure_strategy=strategy) as subscriber:
+        slow, last = await subscriber.subscribe("slow"), await subscriber.subscribe("last")
+        for number, recipient in enumerate(["slow", "slow", "slow", "last"], start=1):
+            producer.send(Job(number), {"id": recipient})
+        await last.get()
+        assert [slow.get_nowait().number for _ in range(2)] == kept
+
+
+@in_event_loop
+async def test_blocked_subscriber_loses_nothing(memory, topic):
+    async with Subscriber(memory, topic, "client", Job, max_size=1, drain_timeout=0) as subscriber:
+        queue = await subscriber.subscribe_all("slow")
+        send(memory, topic, *range(6))
+        assert [(await queue.get()).number for _ in range(3)] == [0, 1, 2]
+    buffered = [queue.get_nowait().number for _ in range(queue.qsize())]
+    rest = take(memory.create_consumer(topic, "client", Job), 3 - len(buffered))
+    assert buffered + rest == [3, 4, 5]

@@ -1,0 +1,115 @@
+"""Topic names, settings, flags and the choice of backend."""
+
+import argparse
+import re
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ringlog.pubsub import MissingExtra, add_args, get_pubsub, queue, topic
+from ringlog.pubsub.config import Config
+from ringlog.pubsub.names import parse_topic
+
+
+def test_name_builders():
+    assert topic("x") == "q1/tg/flow/x"
+    assert topic("push", qos="q2", tenant="acme", namespace="config") == "q2/acme/config/push"
+    assert queue("x") == "flow:tg:x"
+    assert queue("config", cls="notify", topicspace="acme") == "notify:acme:config"
+    with pytest.raises(ValueError, match="Valid values: q0, q1, q2"):
+        topic("x", qos="q3")
+    with pytest.raises(ValueError, match="'a/b' contains '/'"):
+        topic("x", tenant="a/b")
+
+
+def test_bare_name_is_a_flow_topic(memory):
+    assert memory.map_topic("orders") == memory.map_topic("flow:tg:orders") == "flow.tg.orders"
+
+
+@pytest.mark.parametrize("name", ["", "q3/tg/flow/x", "q1/tg/x", "q1//flow/x", "work:tg:x", "a:b"])
+def test_invalid_name_is_refused(memory, name):
+    with pytest.raises(ValueError, match="Invalid topic name"):
+        memory.create_topic(name)
+
+
+@given(st.sets(st.text("aA._-/:é", min_size=1, max_size=4), min_size=10), st.sampled_from([0, 300]))
+def test_different_names_never_share_a_topic(endings, padding):
+    prefixes = ("q1/tg/flow/", "q2/tg/flow/", "flow:tg:", "flow:tg.a:")
+    names = [prefix + "x" * padding + ending for prefix in prefixes for ending in endings]
+    mapped = {parse_topic(name).flat for name in names}
+    assert len(mapped) == len(names)
+    assert all(re.fullmatch(r"[a-z0-9.-]{1,100}", name) for name in mapped)
+
+
+def test_flags_override_the_environment_which_overrides_defaults(monkeypatch):
+    for name in vars(Config()):
+        monkeypatch.delenv(name.upper(), raising=False)
+    monkeypatch.setenv("MQTT_HOST", "from-env")
+    monkeypatch.setenv("MQTT_PORT", "1884")
+    monkeypatch.setenv("MQTT_PASSWORD", "hunter2")
+    parser = argparse.ArgumentParser()
+    add_args(parser)
+    flags = "--mqtt-host h --mqtt-username u --pulsar-api-key k --pulsar-listener l"
+    config = Config.load(vars(parser.parse_args(flags.split())))
+    assert config == Config(
+        pubsub_backend="ringlog",
+        pulsar_host="pulsar://localhost:6650",
+        pulsar_api_key="k",
+        pulsar_listener="l",
+        mqtt_host="h",
+        mqtt_port=1884,
+        mqtt_username="u",
+        mqtt_password="hunter2",
+    )
+    assert "hunter2" not in parser.format_help() + repr(config)
+
+
+def test_processor_parameters_select_the_backend(monkeypatch, caplog):
+    monkeypatch.setenv("PUBSUB_BACKEND", "memory")
+    with get_pubsub(id="chunker", ringlog_servers="misspelt") as pubsub:
+        assert not pubsub.topic_exists("never-created")
+    (warning,) = caplog.messages
+    assert "'ringlog_servers'" in warning
+
+
+def test_bad_settings_are_refused():
+    with pytest.raises(ValueError, match="Unknown pub/sub backend: nats"):
+        get_pubsub(pubsub_backend="nats")
+    with pytest.raises(ValueError, match="mqtt_port must be a port number"):
+        get_pubsub(pubsub_backend="memory", mqtt_port="http")
+
+
+def test_missing_client_library_gives_the_install_command(monkeypatch):
+    monkeypatch.delitem(sys.modules, "ringlog.pubsub.backends.redis", raising=False)
+    monkeypatch.setitem(sys.modules, "redis", None)
+    with pytest.raises(MissingExtra, match=r"pip install 'ringlog\[redis\]'"):
+        get_pubsub(pubsub_backend="redis")
+
+
+def test_import_loads_no_broker_library():
+    program = "import sys, ringlog.pubsub; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert "ringlog.pubsub" in loaded
+    assert not {"zmq", "pulsar", "paho", "pika", "redis", "kafka", "confluent_kafka"} & set(loaded)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"consumer_type": "key_shared"},
+        {"initial_position": "oldest"},
+        {"max_attempts": 0},
+        {"subscription": ""},
+    ],
+)
+def test_bad_consumer_arguments_are_refused(memory, wrong):
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        memory.create_consumer(**{"topic": "x", "subscription": "s", "schema": bytes, **wrong})
+
+
+def test_properties_must_be_strings(memory):
+    with pytest.raises(TypeError, match=r"\('id', 7\)"):
+        memory.create_producer("x", bytes).send(b"", {"id": 7})
