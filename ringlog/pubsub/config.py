@@ -49,7 +49,7 @@ class Config:
 
         Other keys are ignored, so that a program can pass all of its parsed arguments.
         """
-        values = {}
+        values: dict[str, Any] = {}
         for field in dataclasses.fields(cls):
             value = given.get(field.name)
             if value is None:

@@ -178,7 +178,7 @@ class Consumer(_Closing, Generic[T]):
         self._backend = backend
         self._subscription = subscription
         self._codec = Codec(schema)
-        self._transient = (*backend.transient_errors, SubscriptionBusy)
+        self._transient = backend.transient_errors + (SubscriptionBusy,)
         self._acked = acked
         self._scope = (subscription.topic.flat, subscription.name)
         if subscription.topic.qos == 2:

@@ -4,6 +4,8 @@ It starts a flow processor, gives it its configuration as TrustGraph's config se
 sends it one request for each line of standard input, through TrustGraph's own client.
 """
 
+# ruff: noqa: T201
+
 import argparse
 import asyncio
 import collections
