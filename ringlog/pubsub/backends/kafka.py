@@ -1,0 +1,237 @@
+"""The Kafka backend. A subscription is a consumer group.
+
+Kafka stores one offset for each partition, not one ack for each message. The committed offset is
+that of the oldest unacked message, so a later ack never skips it. A nacked message stays unacked,
+and the consumer delivers it again from memory.
+"""
+
+import contextlib
+import dataclasses
+import threading
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from time import monotonic, time_ns  # noqa: TID251
+from typing import Any
+
+import kafka  # type: ignore[import-untyped]
+from kafka import errors
+from kafka.coordinator.assignors.range import RangePartitionAssignor  # type: ignore[import-untyped]
+
+from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
+from ringlog.pubsub.errors import SubscriptionBusy
+from ringlog.pubsub.names import Topic
+
+_PARTITIONS = 8
+_TIMEOUT_MS = 15_000
+_MAX_MESSAGE_BYTES = 16 << 20
+_RETENTION_MS = {True: 7 * 86_400_000, False: 300_000}
+"""By `Topic.durable`."""
+_REBALANCING = (errors.CommitFailedError, errors.RebalanceInProgressError)
+
+
+@contextlib.contextmanager
+def _translated_errors() -> Iterator[None]:
+    try:
+        yield
+    except (errors.MessageSizeTooLargeError, errors.KafkaConfigurationError) as error:
+        raise ValueError(str(error)) from error
+    except errors.KafkaError as error:
+        if isinstance(error, errors.BrokerResponseError) and not error.retriable:
+            raise
+        raise ConnectionError(str(error)) from error
+
+
+class _OldestMemberAssignor(RangePartitionAssignor):  # type: ignore[misc]
+    """Gives all partitions to one member. Member ids start with the time of joining."""
+
+    name = "ringlog-oldest-member"
+
+    def assign(self, cluster: object, members: list[Any]) -> dict[str, Any]:
+        oldest = min(members, key=lambda member: member.member_id)
+        assignments: dict[str, Any] = super().assign(cluster, [oldest])
+        nothing = type(assignments[oldest.member_id])(self.version, [], b"")
+        return {member.member_id: nothing for member in members} | assignments
+
+
+class _Sender(Sender):
+    def __init__(self, settings: Mapping[str, Any], topic: Topic) -> None:
+        self._topic = topic
+        self._producer = kafka.KafkaProducer(
+            **settings, max_request_size=_MAX_MESSAGE_BYTES, max_block_ms=_TIMEOUT_MS
+        )
+
+    @_translated_errors()
+    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:
+        headers = [(name, value.encode()) for name, value in properties.items()]
+        stored = self._producer.send(self._topic.flat, body, headers=headers)
+        if self._topic.qos > 0:
+            stored.get(timeout)
+
+    @_translated_errors()
+    def flush(self) -> None:
+        if self._topic.qos == 0:
+            self._producer.flush(_TIMEOUT_MS / 1000)
+
+    def close(self) -> None:
+        try:
+            self._producer.close(timeout=0)
+        except errors.KafkaTimeoutError:  # it refuses to close until its messages have expired
+            threading.Thread(target=self._producer.close, daemon=True).start()
+
+
+class _Receiver(Receiver):
+    def __init__(self, backend: "KafkaBackend", subscription: Subscription) -> None:
+        self._backend = backend
+        self._group = None if subscription.temporary else subscription.flat
+        self._ready: deque[Delivery] = deque()
+        self._lock = threading.Lock()
+        self._unacked: dict[Any, set[int]] = defaultdict(set)
+        self._next_offset: dict[Any, int] = {}
+        shared = subscription.consumer_type == "shared"
+        self._consumer = kafka.KafkaConsumer(
+            **backend.settings,
+            client_id=f"{subscription.flat}.{time_ns()}",
+            group_id=self._group,
+            enable_auto_commit=False,
+            auto_offset_reset="earliest",
+            partition_assignment_strategy=[
+                RangePartitionAssignor if shared else _OldestMemberAssignor
+            ],
+            session_timeout_ms=10_000,
+            heartbeat_interval_ms=1_000,
+        )
+        try:
+            self._subscribe(subscription)
+        except BaseException:
+            self._consumer.close(timeout_ms=_TIMEOUT_MS)
+            raise
+
+    def _subscribe(self, subscription: Subscription) -> None:
+        consumer, topic = self._consumer, subscription.topic.flat
+        partitions = [kafka.TopicPartition(topic, n) for n in consumer.partitions_for_topic(topic)]
+        if not partitions:
+            raise ConnectionError(f"Kafka has no metadata for the topic {topic} yet.")
+        latest = subscription.initial_position == "latest"
+        starts = (consumer.end_offsets if latest else consumer.beginning_offsets)(partitions)
+        if self._group is None:
+            consumer.assign(partitions)
+            for partition, offset in starts.items():
+                consumer.seek(partition, offset)
+            return
+        # Store the start now. The group would choose it only after joining, at the first receive.
+        if consumer.committed(partitions[0], timeout_ms=_TIMEOUT_MS) is None:
+            self._commit(starts)
+        consumer.subscribe([topic])
+        if subscription.consumer_type == "exclusive":
+            with self._backend.admin() as admin:
+                if admin.describe_groups([self._group])[self._group]["members"]:
+                    raise SubscriptionBusy(
+                        f"Subscription {subscription.name!r} already has a consumer. "
+                        "Close it or use another subscription name."
+                    )
+            deadline = monotonic() + _TIMEOUT_MS / 1000
+            while not consumer.assignment() and monotonic() < deadline:  # let others see this one
+                self._fetch(0.05)
+
+    def _commit(self, offsets: Mapping[Any, int]) -> None:
+        with contextlib.suppress(*_REBALANCING):  # the partition's next owner delivers them again
+            self._consumer.commit(
+                {key: kafka.OffsetAndMetadata(offset, "", -1) for key, offset in offsets.items()},
+                _TIMEOUT_MS,
+            )
+
+    def _fetch(self, timeout: float) -> None:
+        for partition, (record,) in self._consumer.poll(timeout * 1000, max_records=1).items():
+            with self._lock:
+                self._unacked[partition].add(record.offset)
+                self._next_offset[partition] = record.offset + 1
+            headers = {
+                key: (value or b"").decode(errors="replace") for key, value in record.headers
+            }
+            self._ready.append(Delivery(record.value or b"", headers, (partition, record.offset)))
+
+    @_translated_errors()
+    def receive(self, timeout: float) -> Delivery | None:
+        if not self._ready:
+            self._fetch(timeout)
+        return self._ready.popleft() if self._ready else None
+
+    @_translated_errors()
+    def ack(self, delivery: Delivery) -> None:
+        partition, offset = delivery.token
+        with self._lock:
+            unacked = self._unacked[partition]
+            unacked.discard(offset)
+            if self._group is not None and partition in self._consumer.assignment():
+                self._commit({partition: min(unacked | {self._next_offset[partition]})})
+
+    def nack(self, delivery: Delivery) -> None:
+        self._ready.append(dataclasses.replace(delivery, attempt=delivery.attempt + 1))
+
+    @_translated_errors()
+    def close(self, *, unsubscribe: bool) -> None:
+        self._consumer.close(timeout_ms=_TIMEOUT_MS)
+        if unsubscribe and self._group is not None:
+            with self._backend.admin() as admin:
+                result = admin.delete_groups([self._group])[self._group]
+            if result == "NonEmptyGroupError":
+                raise SubscriptionBusy(f"Group {self._group} has other consumers. Close them.")
+            if result not in ("OK", "GroupIdNotFoundError"):
+                raise ConnectionError(f"Kafka did not delete the group {self._group}: {result}")
+
+
+class KafkaBackend(Backend):
+    """Opens one client for each producer and consumer."""
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The keywords that all of kafka-python's clients take."""
+        return {
+            "bootstrap_servers": self.config.kafka_bootstrap_servers.split(","),
+            "security_protocol": self.config.kafka_security_protocol,
+            "sasl_mechanism": self.config.kafka_sasl_mechanism,
+            "sasl_plain_username": self.config.kafka_sasl_username,
+            "sasl_plain_password": self.config.kafka_sasl_password,
+            "bootstrap_timeout_ms": _TIMEOUT_MS,
+            "reconnect_backoff_max_ms": 2_000,
+        }
+
+    @contextlib.contextmanager
+    def admin(self) -> Iterator[Any]:
+        """Connect an admin client for the duration of a block."""
+        with (
+            _translated_errors(),
+            contextlib.closing(kafka.KafkaAdminClient(**self.settings)) as admin,
+        ):
+            yield admin
+
+    @_translated_errors()
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+        self.create_topic(topic)
+        return _Sender(self.settings, topic)
+
+    @_translated_errors()
+    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+        self.create_topic(subscription.topic)
+        return _Receiver(self, subscription)
+
+    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+        configs = {
+            "retention.ms": str(_RETENTION_MS[topic.durable]),
+            "max.message.bytes": str(_MAX_MESSAGE_BYTES),
+        }
+        with self.admin() as admin, contextlib.suppress(errors.TopicAlreadyExistsError):
+            if topic.flat not in admin.list_topics():
+                wanted = {topic.flat: {"num_partitions": _PARTITIONS, "configs": configs}}
+                admin.create_topics(wanted, wait_for_metadata=True)
+
+    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+        with self.admin() as admin, contextlib.suppress(errors.UnknownTopicOrPartitionError):
+            admin.delete_topics([topic.flat])  # Kafka also deletes the groups' offsets
+            deadline = monotonic() + _TIMEOUT_MS / 1000
+            while topic.flat in admin.list_topics() and monotonic() < deadline:
+                threading.Event().wait(0.02)
+
+    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+        with self.admin() as admin:
+            return topic.flat in admin.list_topics()

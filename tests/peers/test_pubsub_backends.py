@@ -1,0 +1,147 @@
+"""The Pulsar, RabbitMQ and Kafka backends against real servers. Run with `tools/test peers`."""
+
+import json
+import warnings
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pika
+import pytest
+
+from ringlog.pubsub import get_pubsub
+from ringlog.tools.launch.ports import HOST
+from tests.fixtures.waiting import until
+from tests.pubsub import servers
+from tests.pubsub.conformance import Job, assert_drained, poll, receive, send, take
+from tests.pubsub.test_outside_backends import OutsideConformance
+
+with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+    import kafka  # uses deprecated parts of importlib.resources
+
+pytestmark = [pytest.mark.peers, pytest.mark.cluster, pytest.mark.timeout(1800)]
+
+
+class TestPulsar(OutsideConformance):
+    server = servers.class_fixture(servers.pulsar)
+
+    def admin(self, config, path):
+        with closing(HTTPConnection(config["pulsar_admin_url"].removeprefix("http://"))) as web:
+            web.request("GET", f"/admin/v2/{path}")
+            return json.load(web.getresponse())
+
+    def test_topic_names(self, pubsub):
+        assert pubsub.map_topic("q0/tg/metrics/stats") == "non-persistent://tg/metrics/stats"
+        assert pubsub.map_topic("q1/tg/flow/x") == "persistent://tg/flow/x"
+        assert pubsub.map_topic("q2/tg/config/push") == "persistent://tg/config/push.q2"
+        assert pubsub.map_topic("request:tg:x") == "persistent://tg/request/x.request"
+
+    def test_tenant_namespace_and_subscription_are_pulsars_own(self, pubsub, config, name):
+        topic = f"q1/{name}/orders/new"
+        assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+        assert self.admin(config, f"namespaces/{name}") == [f"{name}/orders"]
+        assert self.admin(config, f"persistent/{name}/orders/new/subscriptions") == ["workers"]
+
+    def test_existing_namespace_needs_no_admin_url(self, settings, name):
+        topic = f"q1/public/default/{name}"
+        with get_pubsub(**{**settings, "pulsar_admin_url": "none"}) as pubsub:
+            assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+
+    def test_listener_name_reaches_the_broker(self, settings, topic, server):
+        with get_pubsub(**settings, pulsar_listener="inside") as pubsub:
+            assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+        with (
+            get_pubsub(**settings, pulsar_listener="nowhere") as pubsub,
+            pytest.raises(ConnectionError),
+        ):
+            pubsub.create_producer(topic, Job)
+
+    def test_attempts_are_counted_on_an_exclusive_subscription(self, pubsub, topic):
+        consumer = pubsub.create_consumer(topic, "only", Job, consumer_type="exclusive")
+        send(pubsub, topic, 1)
+        consumer.negative_acknowledge(receive(consumer))
+        assert receive(consumer).attempt == 2
+
+
+class TestRabbitMQ(OutsideConformance):
+    lacks = frozenset({"history"})
+
+    server = servers.class_fixture(servers.rabbitmq)
+
+    def test_topic_is_an_exchange_and_subscription_is_a_queue(self, pubsub, topic, server):
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        exchange = pubsub.map_topic(topic)
+        login = pika.PlainCredentials(servers.USER, servers.PASSWORD)
+        with pika.Connection(pika.ConnectionParameters(HOST, server.port, "/", login)) as native:
+            channel = native.channel()
+            channel.basic_publish(exchange, "", b'{"number": 1}')
+            assert take(consumer) == [1]
+            declared = channel.queue_declare(f"{exchange}..workers", passive=True)
+            assert declared.method.consumer_count == 1
+
+    def test_oversized_message_is_refused_and_the_producer_goes_on(self, pubsub, topic):
+        consumer = pubsub.create_consumer(topic, "workers", bytes)
+        producer = pubsub.create_producer(topic, bytes)
+        with pytest.raises(ValueError, match="size"):
+            producer.send(bytes(17 << 20))
+        with pytest.raises(ValueError, match="100 KB"):
+            producer.send(b"", {"note": "x" * 200_000})
+        producer.send(b"small")
+        assert receive(consumer).value() == b"small"
+
+    def test_wrong_password(self, settings, topic):
+        with (
+            get_pubsub(**{**settings, "rabbitmq_password": "wrong"}) as pubsub,
+            pytest.raises(ConnectionError, match="ACCESS_REFUSED"),
+        ):
+            pubsub.create_producer(topic, Job)
+
+
+class TestKafka(OutsideConformance):
+    lacks = frozenset({"selective_ack"})
+
+    server = servers.class_fixture(servers.kafka)
+
+    @pytest.fixture
+    def admin(self, server):
+        with closing(kafka.KafkaAdminClient(bootstrap_servers=f"{HOST}:{server.port}")) as client:
+            yield client
+
+    def test_failover_standby_takes_over(self, pubsub, topic, admin):
+        """Unlike the general test, this one expects no order, because there are partitions."""
+        active = pubsub.create_consumer(topic, "ha", Job, consumer_type="failover")
+        assert_drained(pubsub, topic, active)
+        standby = pubsub.create_consumer(topic, "ha", Job, consumer_type="failover")
+        group = f"{pubsub.map_topic(topic)}..ha"
+
+        def both_joined():
+            assert poll(active) is poll(standby) is None
+            described = admin.describe_groups([group])[group]
+            return described["group_state"] == "Stable" and len(described["members"]) == 2
+
+        until(both_joined)
+        send(pubsub, topic, *range(20))
+        assert poll(standby) is None
+        assert take(active, 20) == list(range(20))
+        send(pubsub, topic, 20)
+        receive(active)
+        active.close()
+        assert take(standby) == [20]
+
+    def test_oversized_message_is_refused(self, pubsub, topic):
+        with pytest.raises(ValueError, match="max_request_size"):
+            pubsub.create_producer(topic, bytes).send(bytes(17 << 20))
+
+    def test_ack_is_a_commit_and_client_id_has_the_subscription(self, pubsub, topic, admin):
+        group = f"{pubsub.map_topic(topic)}..workers"
+
+        def committed():
+            return sum(each.offset for each in admin.list_group_offsets(group)[group].values())
+
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        send(pubsub, topic, 1)
+        consumer.negative_acknowledge(receive(consumer))
+        assert committed() == 0
+        assert take(consumer) == [1]
+        assert committed() == 1
+        (member,) = admin.describe_groups([group])[group]["members"]
+        assert member["client_id"].startswith(group)

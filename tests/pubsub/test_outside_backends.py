@@ -1,0 +1,198 @@
+"""The Redis and MQTT backends against real servers. The heavier brokers are in tests/peers."""
+
+import argparse
+import json
+import signal
+import subprocess
+from contextlib import closing
+
+import pytest
+import redis
+
+from ringlog.pubsub import SubscriptionBusy, add_args, dead_letter_topic, get_pubsub
+from ringlog.tools.launch.ports import HOST, free_port
+from tests.fixtures.processes import run_program
+from tests.fixtures.waiting import until
+from tests.pubsub import servers
+from tests.pubsub.conformance import Conformance, Job, assert_drained, poll, receive, send, take
+
+pytestmark = pytest.mark.cluster
+
+
+HOLD_ONE_MESSAGE = """
+import json, os, signal, sys
+from ringlog.pubsub import get_pubsub
+pubsub = get_pubsub(**json.loads(sys.argv[1]))
+pubsub.create_consumer(sys.argv[2], "workers", bytes).receive(None)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+class OutsideConformance(Conformance):
+    """The conformance suite on a server that the class's tests share, and some further cases."""
+
+    @pytest.fixture
+    def config(self, server):
+        return server.config
+
+    @pytest.fixture
+    def outage(self, server):
+        return server.stopped
+
+    def test_flags_select_the_server(self, config, topic):
+        parser = argparse.ArgumentParser()
+        add_args(parser)
+        flags = [f"--{key.replace('_', '-')}={value}" for key, value in config.items()]
+        with get_pubsub(**vars(parser.parse_args(flags))) as pubsub:
+            assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+
+    def test_message_of_a_killed_process_is_redelivered(self, pubsub, settings, topic):
+        pubsub.create_consumer(topic, "workers", Job).close()
+        send(pubsub, topic, 1)
+        done = run_program(HOLD_ONE_MESSAGE, json.dumps(settings), topic)
+        assert done.returncode == -signal.SIGKILL, done.stderr
+        assert take(pubsub.create_consumer(topic, "workers", Job)) == [1]
+
+    def test_dead_letters_wait_for_a_later_consumer(self, pubsub, topic):
+        consumer = pubsub.create_consumer(topic, "workers", Job, max_attempts=1)
+        send(pubsub, topic, 1)
+        consumer.negative_acknowledge(receive(consumer))
+        dead = dead_letter_topic(topic, "workers")
+        assert take(pubsub.create_consumer(dead, "audit", Job, "earliest")) == [1]
+
+    def test_unsubscribe_is_refused_while_another_consumer_is_connected(self, pubsub, topic):
+        staying = pubsub.create_consumer(topic, "workers", Job)
+        assert_drained(pubsub, topic, staying)
+        with pytest.raises(SubscriptionBusy):
+            pubsub.create_consumer(topic, "workers", Job).unsubscribe()
+
+
+class TestRedis(OutsideConformance):
+    server = servers.class_fixture(servers.redis)
+
+    @pytest.fixture
+    def native(self, config):
+        with closing(redis.Redis.from_url(config["redis_url"], protocol=2)) as client:
+            yield client
+
+    def test_topic_is_a_stream_and_subscription_is_a_group(self, pubsub, topic, native):
+        stream = pubsub.map_topic(topic)
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        native.xadd(stream, {"body": '{"number": 1}', ".id": "x"})
+        message = receive(consumer)
+        assert (message.value(), message.properties()) == (Job(1), {"id": "x"})
+        assert native.xpending(stream, "workers")["pending"] == 1
+        consumer.acknowledge(message)
+        assert native.xpending(stream, "workers")["pending"] == 0
+
+    def test_temporary_subscription_stores_nothing(self, pubsub, topic, native):
+        assert_drained(pubsub, topic, pubsub.create_consumer(topic, "me", Job, temporary=True))
+        assert native.xinfo_groups(pubsub.map_topic(topic)) == []
+
+    def test_old_entries_are_trimmed(self, pubsub, topic, native):
+        stream = pubsub.map_topic(topic)
+        for number in range(1, 201):  # Redis trims whole blocks of 100 entries
+            native.xadd(stream, {"body": "{}"}, id=number)
+        send(pubsub, topic, 1)
+        assert native.xlen(stream) == 1
+
+
+class TestMqtt(OutsideConformance):
+    lacks = frozenset({"history", "handover", "lifecycle", "restart"})
+
+    server = servers.class_fixture(servers.mosquitto)
+
+    def test_topic_names_and_qos(self, pubsub):
+        assert pubsub.map_topic("q0/tg/metrics/stats") == ("tg/metrics/stats/q0", 0)
+        assert pubsub.map_topic("q1/acme/flow/x") == ("acme/flow/x", 1)
+        assert pubsub.map_topic("q2/tg/config/config-push") == ("tg/config/config-push/q2", 2)
+
+    def test_message_from_another_mqtt_client(self, pubsub, topic, server):
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        command = [servers.debian_program("mosquitto_pub", "mosquitto-clients"), "-q", "1"]
+        command += ["-h", HOST, "-p", str(server.port), "-u", servers.USER, "-P", servers.PASSWORD]
+        command += ["-t", pubsub.map_topic(topic)[0], "-m", '{"number": 1}']
+        subprocess.run(command, check=True)
+        assert take(consumer) == [1]
+
+    def test_client_ids_come_from_the_subscription_name(self, pubsub, topic, name, server):
+        for _ in range(2):
+            pubsub.create_consumer(topic, "workers", Job)
+        for member in range(2):
+            assert f" as q1.tg.flow.{name}..workers.{member} " in server.log()
+
+    def test_next_consumer_gets_the_share_of_one_that_left(self, pubsub, topic):
+        first, second = (pubsub.create_consumer(topic, "workers", Job) for _ in range(2))
+        first.close()
+        send(pubsub, topic, 1, 2)
+        third = pubsub.create_consumer(topic, "workers", Job)
+        assert sorted(take(second) + take(third)) == [1, 2]
+
+    def test_exclusive_subscription_survives_a_restart(self, pubsub, topic, outage):
+        consumer = pubsub.create_consumer(topic, "only", Job, consumer_type="exclusive")
+        producer = pubsub.create_producer(topic, Job)
+        with outage():
+            assert poll(consumer) is None
+        producer.send(Job(1))
+        assert take(consumer) == [1]
+
+    def test_shared_subscription_resumes_after_a_restart(self, pubsub, topic, outage):
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        producer = pubsub.create_producer(topic, Job)
+        with outage():
+            assert poll(consumer) is None
+        assert until(lambda: producer.send(Job(1)) or poll(consumer)).value() == Job(1)
+
+    def test_wrong_password(self, settings, topic):
+        with (
+            get_pubsub(**{**settings, "mqtt_password": "wrong"}) as pubsub,
+            pytest.raises(ConnectionError, match="Not authorized"),
+        ):
+            pubsub.create_producer(topic, Job)
+
+    def test_invalid_property_is_refused(self, pubsub, topic):
+        with pytest.raises(ValueError, match="64 KB"):
+            pubsub.create_producer(topic, Job).send(Job(1), {"note": "x" * 70_000})
+
+    def test_topics_cannot_be_deleted(self, pubsub, topic):
+        pubsub.ensure_topic(topic)
+        assert pubsub.topic_exists(topic)
+        with pytest.raises(NotImplementedError, match="Unsubscribe"):
+            pubsub.delete_topic(topic)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"pubsub_backend": "mqtt", "mqtt_host": HOST, "mqtt_port": "{port}"},
+        {"pubsub_backend": "redis", "redis_url": f"redis://{HOST}:{{port}}"},
+        {"pubsub_backend": "rabbitmq", "rabbitmq_host": HOST, "rabbitmq_port": "{port}"},
+    ],
+    ids=lambda settings: settings["pubsub_backend"],
+)
+def test_unreachable_broker_is_a_connection_error(settings):
+    port = free_port()
+    with (
+        get_pubsub(**{key: text.format(port=port) for key, text in settings.items()}) as pubsub,
+        pytest.raises(ConnectionError, match=f"Cannot reach the {settings['pubsub_backend']}"),
+    ):
+        pubsub.create_producer("jobs", Job)
+
+
+def test_missing_client_library_names_the_extra():
+    done = run_program(
+        """
+import sys
+from ringlog.pubsub import MissingExtra, get_pubsub
+sys.modules.update(dict.fromkeys(["pulsar", "paho", "kafka", "pika", "redis"]))
+for name in sys.argv[1:]:
+    try:
+        get_pubsub(pubsub_backend=name)
+    except MissingExtra as error:
+        print(error)
+""",
+        *(names := ["pulsar", "mqtt", "kafka", "rabbitmq", "redis"]),
+    )
+    assert [line.rpartition(": ")[2] for line in done.stdout.splitlines()] == [
+        f"pip install 'ringlog[{name}]'" for name in names
+    ], done.stderr
