@@ -44,6 +44,8 @@ class Subscription:
     """The front end calls `reject` instead of `nack` for a delivery with this `attempt`."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """Further keywords of `create_consumer`. Ignore those that are meant for other backends."""
+    state: dict[str, Any] = field(default_factory=dict)
+    """A receiver can keep here what its replacement needs after a reconnection."""
 
     @property
     def flat(self) -> str:

@@ -26,6 +26,7 @@ class Link(Generic[E]):
         self._discard = discard
         self._lock = threading.Lock()
         self._pause_s = 0.0
+        self._last_error: type[Exception] | None = None
 
     def check_open(self) -> None:
         """Raise `Closed` after `close`."""
@@ -54,7 +55,9 @@ class Link(Generic[E]):
     def failed(self, error: Exception) -> float:
         """Discard the endpoint and return the number of seconds to wait before the next attempt."""
         self.check_open()
-        level = logging.DEBUG if self._pause_s else logging.WARNING
+        repeated = self._pause_s and type(error) is self._last_error
+        self._last_error = type(error)
+        level = logging.DEBUG if repeated else logging.WARNING
         log.log(level, "The %s is reconnecting after an error: %r", self.name, error)
         if (endpoint := self._take()) is not None:
             try:

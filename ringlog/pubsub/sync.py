@@ -433,8 +433,7 @@ class PubSub(_Closing):
         _check_choice("consumer_type", consumer_type, get_args(ConsumerType))
         if type(subscription) is not str or not subscription:
             raise ValueError(f"subscription must be a non-empty str, not {subscription!r}.")
-        if max_attempts not in range(1, 1001):
-            raise ValueError(f"max_attempts must be from 1 to 1000, not {max_attempts!r}.")
+        check_max_attempts(max_attempts)
         if temporary := temporary or parsed.broadcast:
             subscription, consumer_type = f"{subscription}-{uuid.uuid4().hex}", "exclusive"
         wanted = Subscription(
@@ -501,6 +500,12 @@ class PubSub(_Closing):
                 return client
         client.close()
         raise Closed("The pub/sub connection is closed. Create a new one.")
+
+
+def check_max_attempts(max_attempts: int) -> None:
+    """Raise `ValueError` unless every backend supports this attempt limit."""
+    if max_attempts not in range(1, 1001):
+        raise ValueError(f"max_attempts must be from 1 to 1000, not {max_attempts!r}.")
 
 
 def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:

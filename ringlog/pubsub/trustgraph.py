@@ -5,6 +5,7 @@ TrustGraph has no way to register a backend, so this module replaces its factory
 
 import argparse
 import asyncio
+import functools
 import importlib
 import os
 import sys
@@ -13,7 +14,7 @@ from typing import Any
 
 from ringlog.pubsub.aio import get_async_pubsub
 from ringlog.pubsub.config import Config
-from ringlog.pubsub.sync import PubSub, get_pubsub
+from ringlog.pubsub.sync import PubSub, check_max_attempts, get_pubsub
 
 _originals: dict[str, Callable[..., Any]] = {}
 
@@ -31,15 +32,18 @@ class _BlockingBackend:
         return lambda topic: asyncio.to_thread(method, topic)
 
 
-def install_into_trustgraph(**config: object) -> None:
+def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> None:
     """Make ringlog the default backend of TrustGraph. Call it before creating a processor.
 
     It also adds the flag `--ringlog-bootstrap-servers` to processors. A processor that selects one
     of TrustGraph's own backends (pulsar, rabbitmq or kafka) still gets that.
 
     Args:
+        max_attempts: Dead-letter a message after this many failures. The default lasts about two
+            hours, because TrustGraph 2.8 and later also nack a message that hit a rate limit.
         **config: Settings as for `get_pubsub`. A processor's own parameters take precedence.
     """
+    check_max_attempts(max_attempts)
     try:
         module = importlib.import_module("trustgraph.base.pubsub")
     except ModuleNotFoundError as error:
@@ -48,13 +52,17 @@ def install_into_trustgraph(**config: object) -> None:
         ) from error
     default = config.get("pubsub_backend") or os.environ.get("PUBSUB_BACKEND") or "ringlog"
 
-    def factory(name: str, create: Callable[..., object]) -> Callable[..., object]:
+    def factory(name: str, create: Callable[..., Any]) -> Callable[..., object]:
         def get_backend(**params: object) -> object:
             given = {key: value for key, value in params.items() if value is not None}
             settings = {**config, "pubsub_backend": default, **given}
             if settings["pubsub_backend"] in ("pulsar", "rabbitmq", "kafka"):
                 return _originals[name](**settings)
-            return create(**settings)
+            backend = create(**settings)
+            backend.create_consumer = functools.partial(
+                backend.create_consumer, max_attempts=max_attempts
+            )
+            return backend
 
         return get_backend
 

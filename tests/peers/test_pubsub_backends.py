@@ -10,7 +10,6 @@ import pytest
 
 from ringlog.pubsub import get_pubsub
 from ringlog.tools.launch.ports import HOST
-from tests.fixtures.waiting import until
 from tests.pubsub import servers
 from tests.pubsub.conformance import Job, assert_drained, poll, receive, send, take
 from tests.pubsub.test_outside_backends import OutsideConformance
@@ -63,7 +62,7 @@ class TestPulsar(OutsideConformance):
 
 
 class TestRabbitMQ(OutsideConformance):
-    lacks = frozenset({"history"})
+    lacks = frozenset({"history", "resume"})
 
     server = servers.class_fixture(servers.rabbitmq)
 
@@ -96,6 +95,8 @@ class TestRabbitMQ(OutsideConformance):
             pubsub.create_producer(topic, Job)
 
 
+# kafka-python does not close the socket of a refused connection.
+@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
 class TestKafka(OutsideConformance):
     lacks = frozenset({"selective_ack"})
 
@@ -106,19 +107,11 @@ class TestKafka(OutsideConformance):
         with closing(kafka.KafkaAdminClient(bootstrap_servers=f"{HOST}:{server.port}")) as client:
             yield client
 
-    def test_failover_standby_takes_over(self, pubsub, topic, admin):
+    def test_failover_standby_takes_over(self, pubsub, topic):
         """Unlike the general test, this one expects no order, because there are partitions."""
         active = pubsub.create_consumer(topic, "ha", Job, consumer_type="failover")
         assert_drained(pubsub, topic, active)
         standby = pubsub.create_consumer(topic, "ha", Job, consumer_type="failover")
-        group = f"{pubsub.map_topic(topic)}..ha"
-
-        def both_joined():
-            assert poll(active) is poll(standby) is None
-            described = admin.describe_groups([group])[group]
-            return described["group_state"] == "Stable" and len(described["members"]) == 2
-
-        until(both_joined)
         send(pubsub, topic, *range(20))
         assert poll(standby) is None
         assert take(active, 20) == list(range(20))

@@ -40,6 +40,7 @@ CAPABILITIES = {
     "attempts": "Deliveries are counted, so max_attempts applies.",
     "lifecycle": "Topics can be created, looked up and deleted.",
     "restart": "Messages and subscriptions survive a restart of the broker.",
+    "resume": "A temporary subscription gets the messages that were sent while it reconnected.",
 }
 
 FAST_RETRY = {"retry_backoff_ms": 10}
@@ -86,6 +87,16 @@ def send(pubsub, topic, *numbers):
     with pubsub.create_producer(topic, Job) as producer:
         for number in numbers:
             producer.send(Job(number))
+
+
+@contextlib.contextmanager
+def crashed(broker):
+    """Keep a `LocalBroker` down for the duration of a block."""
+    broker.kill()
+    try:
+        yield
+    finally:
+        broker.restart()
 
 
 def assert_drained(pubsub, topic, consumer):
@@ -352,13 +363,17 @@ class Conformance:
     def test_send_and_receive_continue_after_a_broker_restart(self, pubsub, topic, outage):
         consumer = pubsub.create_consumer(topic, "workers", Job)
         producer = pubsub.create_producer(topic, Job)
+        listener = pubsub.create_consumer(topic, "listener", Job, temporary=True)
         producer.send(Job(1))
         with ThreadPoolExecutor() as threads, outage():
             sending = threads.submit(producer.send, Job(2))
             message = poll(consumer, 300)
+            heard = poll(listener, 300)
         sending.result()
         numbers = {message.value().number} if message else set()
         if message:
             consumer.acknowledge(message)
         while numbers != {1, 2}:
             numbers.update(take(consumer))
+        if "resume" not in self.lacks:
+            assert (heard or receive(listener)).value().number + take(listener)[0] == 1 + 2

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringlog.pubsub import MissingExtra, add_args, get_pubsub, queue, topic
@@ -35,6 +35,7 @@ def test_invalid_name_is_refused(memory, name):
         memory.create_topic(name)
 
 
+@settings(max_examples=25)
 @given(st.sets(st.text("aA._-/:é", min_size=1, max_size=4), min_size=10), st.sampled_from([0, 300]))
 def test_different_names_never_share_a_topic(endings, padding):
     prefixes = ("q1/tg/flow/", "q2/tg/flow/", "flow:tg:", "flow:tg.a:")

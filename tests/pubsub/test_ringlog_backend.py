@@ -1,8 +1,9 @@
 """The conformance suite on a ringlog broker, and what is specific to that backend."""
 
 import asyncio
-import contextlib
+import functools
 import json
+import re
 import subprocess
 import sys
 
@@ -10,14 +11,26 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.pubsub import Publisher, SubscriptionBusy, dead_letter_topic, get_pubsub
+from ringlog.testing import LocalBroker
+from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
-from tests.pubsub.conformance import Conformance, Job, assert_drained, poll, receive, send, take
-from tests.pubsub.restartable import RestartableBroker
+from tests.pubsub.conformance import (
+    Conformance,
+    Job,
+    assert_drained,
+    crashed,
+    poll,
+    receive,
+    send,
+    take,
+)
+
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with contextlib.closing(RestartableBroker(tmp_path_factory.mktemp("broker"))) as broker:
+    with LocalBroker(directory=tmp_path_factory.mktemp("broker")) as broker:
         yield broker
 
 
@@ -27,6 +40,17 @@ def admin(server):
         yield client
 
 
+def test_programs_in_the_manual_run(server, capsys):
+    page = (ROOT / "docs/pubsub.md").read_text().replace("127.0.0.1:5555", server.address)
+    for program in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+        if "trustgraph" not in program:
+            exec(program, {"__name__": __name__})
+    assert capsys.readouterr().out.splitlines() == [
+        "Document(title='Raft', pages=18) {'user': 'anna'}",
+        "no dead letters",
+    ]
+
+
 class TestRinglog(Conformance):
     @pytest.fixture
     def config(self, server):
@@ -34,7 +58,7 @@ class TestRinglog(Conformance):
 
     @pytest.fixture
     def outage(self, server):
-        return server.stopped
+        return functools.partial(crashed, server)
 
     def test_native_names_and_client_ids(self, pubsub, admin, name, topic):
         pubsub.create_consumer(topic, "billing", Job)
@@ -134,7 +158,6 @@ class TestRinglog(Conformance):
             with pytest.raises(RuntimeError, match="did not confirm 1 message"):
                 asyncio.run(publish())
 
-    @pytest.mark.cluster
     def test_killed_owner_of_a_response_queue_leaves_nothing(self, server, admin, name):
         program = (
             "import os, sys; from ringlog.pubsub import get_pubsub\n"

@@ -3,26 +3,33 @@
 Kafka stores one offset for each partition, not one ack for each message. The committed offset is
 that of the oldest unacked message, so a later ack never skips it. A nacked message stays unacked,
 and the consumer delivers it again from memory.
+
+A member that stops polling holds up its group's rebalances and is finally expelled. A thread
+therefore polls all the time, with the partitions paused unless the application wants a message.
 """
 
 import contextlib
 import dataclasses
+import queue
 import threading
-from collections import defaultdict, deque
+import warnings
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from time import monotonic, time_ns  # noqa: TID251
 from typing import Any
-
-import kafka  # type: ignore[import-untyped]
-from kafka import errors
-from kafka.coordinator.assignors.range import RangePartitionAssignor  # type: ignore[import-untyped]
 
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.errors import SubscriptionBusy
 from ringlog.pubsub.names import Topic
 
+with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+    import kafka  # type: ignore[import-untyped]  # uses deprecated parts of importlib.resources
+    from kafka import errors
+    from kafka.coordinator.assignors import range as range_assignor  # type: ignore[import-untyped]
+
 _PARTITIONS = 8
 _TIMEOUT_MS = 15_000
+_POLL_S = 0.1
 _MAX_MESSAGE_BYTES = 16 << 20
 _RETENTION_MS = {True: 7 * 86_400_000, False: 300_000}
 """By `Topic.durable`."""
@@ -41,7 +48,7 @@ def _translated_errors() -> Iterator[None]:
         raise ConnectionError(str(error)) from error
 
 
-class _OldestMemberAssignor(RangePartitionAssignor):  # type: ignore[misc]
+class _OldestMemberAssignor(range_assignor.RangePartitionAssignor):  # type: ignore[misc]
     """Gives all partitions to one member. Member ids start with the time of joining."""
 
     name = "ringlog-oldest-member"
@@ -51,6 +58,17 @@ class _OldestMemberAssignor(RangePartitionAssignor):  # type: ignore[misc]
         assignments: dict[str, Any] = super().assign(cluster, [oldest])
         nothing = type(assignments[oldest.member_id])(self.version, [], b"")
         return {member.member_id: nothing for member in members} | assignments
+
+
+class _JoinListener(kafka.ConsumerRebalanceListener):  # type: ignore[misc]
+    def __init__(self) -> None:
+        self.joined = threading.Event()
+
+    def on_partitions_assigned(self, _assigned: object) -> None:
+        self.joined.set()
+
+    def on_partitions_revoked(self, _revoked: object) -> None:
+        pass
 
 
 class _Sender(Sender):
@@ -83,7 +101,9 @@ class _Receiver(Receiver):
     def __init__(self, backend: "KafkaBackend", subscription: Subscription) -> None:
         self._backend = backend
         self._group = None if subscription.temporary else subscription.flat
-        self._ready: deque[Delivery] = deque()
+        self._ready: queue.SimpleQueue[Delivery | Exception] = queue.SimpleQueue()
+        self._wanted, self._closing = threading.Event(), threading.Event()
+        self._listener = _JoinListener()
         self._lock = threading.Lock()
         self._unacked: dict[Any, set[int]] = defaultdict(set)
         self._next_offset: dict[Any, int] = {}
@@ -95,7 +115,7 @@ class _Receiver(Receiver):
             enable_auto_commit=False,
             auto_offset_reset="earliest",
             partition_assignment_strategy=[
-                RangePartitionAssignor if shared else _OldestMemberAssignor
+                range_assignor.RangePartitionAssignor if shared else _OldestMemberAssignor
             ],
             session_timeout_ms=10_000,
             heartbeat_interval_ms=1_000,
@@ -105,6 +125,10 @@ class _Receiver(Receiver):
         except BaseException:
             self._consumer.close(timeout_ms=_TIMEOUT_MS)
             raise
+        self._poller = threading.Thread(target=self._poll, name="ringlog-pubsub-kafka", daemon=True)
+        self._poller.start()
+        if self._group is not None:
+            self._listener.joined.wait(_TIMEOUT_MS / 1000)
 
     def _subscribe(self, subscription: Subscription) -> None:
         consumer, topic = self._consumer, subscription.topic.flat
@@ -118,10 +142,10 @@ class _Receiver(Receiver):
             for partition, offset in starts.items():
                 consumer.seek(partition, offset)
             return
-        # Store the start now. The group would choose it only after joining, at the first receive.
+        # Store the start now. The group would choose it only after joining.
         if consumer.committed(partitions[0], timeout_ms=_TIMEOUT_MS) is None:
             self._commit(starts)
-        consumer.subscribe([topic])
+        consumer.subscribe([topic], listener=self._listener)
         if subscription.consumer_type == "exclusive":
             with self._backend.admin() as admin:
                 if admin.describe_groups([self._group])[self._group]["members"]:
@@ -129,9 +153,6 @@ class _Receiver(Receiver):
                         f"Subscription {subscription.name!r} already has a consumer. "
                         "Close it or use another subscription name."
                     )
-            deadline = monotonic() + _TIMEOUT_MS / 1000
-            while not consumer.assignment() and monotonic() < deadline:  # let others see this one
-                self._fetch(0.05)
 
     def _commit(self, offsets: Mapping[Any, int]) -> None:
         with contextlib.suppress(*_REBALANCING):  # the partition's next owner delivers them again
@@ -140,21 +161,40 @@ class _Receiver(Receiver):
                 _TIMEOUT_MS,
             )
 
-    def _fetch(self, timeout: float) -> None:
-        for partition, (record,) in self._consumer.poll(timeout * 1000, max_records=1).items():
+    def _poll(self) -> None:
+        consumer, wanted = self._consumer, False
+        try:
+            while not self._closing.is_set():
+                # After a message, the application usually wants the next one at once.
+                wanted = self._wanted.wait(_POLL_S if wanted else 0)
+                (consumer.resume if wanted else consumer.pause)(*consumer.assignment())
+                self._fetch()
+        except Exception as error:  # noqa: BLE001 `receive` raises it
+            self._ready.put(error)
+
+    def _fetch(self) -> None:
+        for partition, (record,) in self._consumer.poll(_POLL_S * 1000, max_records=1).items():
+            self._wanted.clear()
             with self._lock:
                 self._unacked[partition].add(record.offset)
                 self._next_offset[partition] = record.offset + 1
             headers = {
                 key: (value or b"").decode(errors="replace") for key, value in record.headers
             }
-            self._ready.append(Delivery(record.value or b"", headers, (partition, record.offset)))
+            self._ready.put(Delivery(record.value or b"", headers, (partition, record.offset)))
 
     @_translated_errors()
     def receive(self, timeout: float) -> Delivery | None:
-        if not self._ready:
-            self._fetch(timeout)
-        return self._ready.popleft() if self._ready else None
+        if self._ready.empty():
+            self._wanted.set()
+        try:
+            result = self._ready.get(timeout=timeout)
+        except queue.Empty:
+            return None
+        if isinstance(result, Exception):
+            self._ready.put(result)  # the thread has ended, so every later call fails too
+            raise result
+        return result
 
     @_translated_errors()
     def ack(self, delivery: Delivery) -> None:
@@ -166,10 +206,12 @@ class _Receiver(Receiver):
                 self._commit({partition: min(unacked | {self._next_offset[partition]})})
 
     def nack(self, delivery: Delivery) -> None:
-        self._ready.append(dataclasses.replace(delivery, attempt=delivery.attempt + 1))
+        self._ready.put(dataclasses.replace(delivery, attempt=delivery.attempt + 1))
 
     @_translated_errors()
     def close(self, *, unsubscribe: bool) -> None:
+        self._closing.set()
+        self._poller.join()
         self._consumer.close(timeout_ms=_TIMEOUT_MS)
         if unsubscribe and self._group is not None:
             with self._backend.admin() as admin:

@@ -52,7 +52,9 @@ def _path(topic: Topic) -> str:
 class _Connection:
     """A client whose requests wait for their replies. It never reconnects."""
 
-    def __init__(self, config: Config, client_id: str = "", expiry_s: int = 0) -> None:
+    def __init__(
+        self, config: Config, client_id: str = "", expiry_s: int = 0, *, resume: bool = False
+    ) -> None:
         self.inbox: queue.SimpleQueue[MQTTMessage] = queue.SimpleQueue()
         self._replies: queue.SimpleQueue[tuple[Any, ...]] = queue.SimpleQueue()
         self._requesting = threading.Lock()
@@ -73,7 +75,10 @@ class _Connection:
         limits = _properties(
             PacketTypes.CONNECT, SessionExpiryInterval=expiry_s, ReceiveMaximum=_MAX_UNACKED
         )
-        client.connect(config.mqtt_host, config.mqtt_port, clean_start=False, properties=limits)
+        # Without a clean start, Mosquitto restores even an expired session when it restarts.
+        client.connect(
+            config.mqtt_host, config.mqtt_port, clean_start=not resume, properties=limits
+        )
         client.loop_start()
         try:
             self.resumed: bool = self._reply()[0].session_present
@@ -175,8 +180,9 @@ class _Receiver(Receiver):
         if member is None:
             return False
         self._presence.subscribe(f"{self._presence_path}/{member}", 0)
-        expiry_s = 0 if wanted.temporary or wanted.topic.qos == 0 else _FOREVER
-        self._session = _Connection(self._config, f"{wanted.flat}.{member}", expiry_s)
+        kept = not wanted.temporary and wanted.topic.qos > 0
+        client_id = f"{wanted.flat}.{member}"
+        self._session = _Connection(self._config, client_id, _FOREVER if kept else 0, resume=kept)
         for path in (_path(wanted.topic), self._retry_path):
             # Share only when necessary, because Mosquitto forgets shared subscriptions on restart.
             filters = [path, f"$share/{wanted.flat}/{path}"]
@@ -224,7 +230,8 @@ class _Receiver(Receiver):
                         f"Subscription {self._subscription.name!r} has other consumers. Close them."
                     )
             for member in itertools.count():
-                expiring = _Connection(self._config, f"{self._subscription.flat}.{member}")
+                client_id = f"{self._subscription.flat}.{member}"
+                expiring = _Connection(self._config, client_id, resume=True)
                 expiring.close()
                 if not expiring.resumed:
                     break

@@ -39,15 +39,19 @@ class _Connection:
         login = pika.PlainCredentials(config.rabbitmq_username, config.rabbitmq_password)
         self._confirms: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._publishing = threading.Lock()
-        self._connection = pika.Connection(
-            pika.ConnectionParameters(
-                config.rabbitmq_host,
-                config.rabbitmq_port,
-                config.rabbitmq_vhost,
-                login,
-                blocked_connection_timeout=_TIMEOUT_S,
-            )
+        self._stopped_loops: list[tuple[threading.Thread, Any]] = []
+        parameters = pika.ConnectionParameters(
+            config.rabbitmq_host,
+            config.rabbitmq_port,
+            config.rabbitmq_vhost,
+            login,
+            blocked_connection_timeout=_TIMEOUT_S,
         )
+        try:
+            self._connection = pika.Connection(parameters, self._on_closed, self._on_closed)
+        except BaseException:
+            self._close_loop()
+            raise
         with self.closed_on_error():
             self.channel = self._connection.channel()
             self.channel.confirm_delivery(self._confirms.put)
@@ -137,6 +141,17 @@ class _Connection:
 
     def close(self) -> None:
         self._connection.abort()
+        self._close_loop()
+
+    def _on_closed(self, connection: Any, _reason: object) -> None:  # noqa: ANN401
+        self._stopped_loops.append((threading.current_thread(), connection.ioloop))
+
+    def _close_loop(self) -> None:
+        """Close the sockets of pika's event loop, which pika leaves to the garbage collector."""
+        with contextlib.suppress(IndexError):
+            thread, loop = self._stopped_loops.pop()
+            thread.join()
+            loop.close()
 
 
 class _Sender(Sender):

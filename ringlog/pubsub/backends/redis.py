@@ -83,17 +83,20 @@ class _Reader(Receiver):
     def __init__(self, client: Any, subscription: Subscription) -> None:  # noqa: ANN401
         self._client = client
         self._stream = subscription.topic.flat
-        self._last = b"0"
-        if subscription.initial_position == "latest":
-            self._last = client.xinfo_stream(self._stream)["last-generated-id"]
+        self._position = subscription.state
+        if not self._position:
+            latest = subscription.initial_position == "latest"
+            start = client.xinfo_stream(self._stream)["last-generated-id"] if latest else b"0"
+            self._position[self._stream] = start
 
     @_translated_errors()
     def receive(self, timeout: float) -> Delivery | None:
         block_ms = int(timeout * 1000) or None
-        if not (found := self._client.xread({self._stream: self._last}, 1, block_ms)):
+        if not (found := self._client.xread(self._position, 1, block_ms)):
             return None
-        self._last, fields = found[0][1][0]
-        return _delivery(self._last, fields)
+        entry_id, fields = found[0][1][0]
+        self._position[self._stream] = entry_id
+        return _delivery(entry_id, fields)
 
     def ack(self, delivery: Delivery) -> None:
         pass
