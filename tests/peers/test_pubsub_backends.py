@@ -54,11 +54,13 @@ class TestPulsar(OutsideConformance):
         ):
             pubsub.create_producer(topic, Job)
 
-    def test_attempts_are_counted_on_an_exclusive_subscription(self, pubsub, topic):
+    def test_nack_on_an_exclusive_subscription_redelivers_all_unacked(self, pubsub, topic):
         consumer = pubsub.create_consumer(topic, "only", Job, consumer_type="exclusive")
-        send(pubsub, topic, 1)
-        consumer.negative_acknowledge(receive(consumer))
-        assert receive(consumer).attempt == 2
+        send(pubsub, topic, 1, 2)
+        first, _ = receive(consumer), receive(consumer)
+        consumer.negative_acknowledge(first)
+        again = [receive(consumer), receive(consumer)]
+        assert [(each.value().number, each.attempt) for each in again] == [(1, 2), (2, 1)]
 
 
 class TestRabbitMQ(OutsideConformance):
@@ -70,7 +72,11 @@ class TestRabbitMQ(OutsideConformance):
         consumer = pubsub.create_consumer(topic, "workers", Job)
         exchange = pubsub.map_topic(topic)
         login = pika.PlainCredentials(servers.USER, servers.PASSWORD)
-        with pika.Connection(pika.ConnectionParameters(HOST, server.port, "/", login)) as native:
+        parameters = pika.ConnectionParameters(HOST, server.port, "tests", login)
+        with (
+            warnings.catch_warnings(action="ignore"),
+            pika.BlockingConnection(parameters) as native,
+        ):
             channel = native.channel()
             channel.basic_publish(exchange, "", b'{"number": 1}')
             assert take(consumer) == [1]
@@ -119,6 +125,30 @@ class TestKafka(OutsideConformance):
         receive(active)
         active.close()
         assert take(standby) == [20]
+
+    def test_sasl_login(self, settings, server, topic):
+        settings |= {
+            "kafka_bootstrap_servers": server.sasl_address,
+            "kafka_security_protocol": "SASL_PLAINTEXT",
+            "kafka_sasl_mechanism": "PLAIN",
+            "kafka_sasl_username": servers.USER,
+        }
+        with get_pubsub(**settings, kafka_sasl_password=servers.PASSWORD) as pubsub:
+            assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+        with (
+            get_pubsub(**settings, kafka_sasl_password="wrong") as pubsub,
+            pytest.raises(ConnectionError, match="Authentication"),
+        ):
+            pubsub.create_producer(topic, Job)
+
+    def test_acks_after_an_unacked_message_are_forgotten(self, pubsub, topic, server):
+        with pubsub.create_consumer(topic, "workers", Job) as consumer:
+            with closing(kafka.KafkaProducer(bootstrap_servers=f"{HOST}:{server.port}")) as native:
+                for body in (b'{"number": 1}', b'{"number": 2}'):
+                    native.send(pubsub.map_topic(topic), body, partition=0).get()
+            receive(consumer)
+            assert take(consumer) == [2]
+        assert take(pubsub.create_consumer(topic, "workers", Job), 2) == [1, 2]
 
     def test_oversized_message_is_refused(self, pubsub, topic):
         with pytest.raises(ValueError, match="max_request_size"):

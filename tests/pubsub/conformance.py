@@ -172,10 +172,12 @@ class Conformance:
         send(pubsub, topic, 1)
         assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
 
-    @needs("history")
-    def test_earliest_reads_earlier_messages(self, pubsub, topic):
+    def test_earliest_reads_what_the_broker_has_kept(self, pubsub, topic):
         send(pubsub, topic, 1, 2)
-        assert take(pubsub.create_consumer(topic, "workers", Job, "earliest"), 2) == [1, 2]
+        consumer = pubsub.create_consumer(topic, "workers", Job, "earliest")
+        if "history" not in self.lacks:
+            assert take(consumer, 2) == [1, 2]
+        assert_drained(pubsub, topic, consumer)
 
     def test_each_subscription_gets_every_message(self, pubsub, topic):
         consumers = [pubsub.create_consumer(topic, name, Job) for name in ("a b", "a/b")]

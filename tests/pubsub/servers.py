@@ -5,8 +5,8 @@
         with server.stopped():
             ...
 
-A missing server is installed on first use: Mosquitto and Redis with apt, RabbitMQ with micromamba,
-and Pulsar and Kafka with Maven. The last three are kept in the user's cache directory.
+`tools/test` installs Mosquitto and Redis. The others are installed into the user's cache directory
+on first use: RabbitMQ with micromamba, and Pulsar and Kafka with Maven.
 """
 
 import fcntl
@@ -30,7 +30,7 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ring
 START_TIMEOUT_S = 300
 JAVA = ("java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 USER, PASSWORD = "tester", "p@ss/word"
-"""The login that Mosquitto, Redis and RabbitMQ require."""
+"""The login that Mosquitto, Redis and RabbitMQ require, as does one listener of Kafka."""
 
 
 class Server:
@@ -133,15 +133,11 @@ def _install_lock():
         yield
 
 
-def debian_program(name, package):
-    """Return the path of a program, and install its package if it is missing."""
-    path = f"{os.environ['PATH']}:/usr/sbin"
-    if not shutil.which(name, path=path):
-        assert os.getuid() == 0, f"{name} is missing. Run: sudo apt-get install -y {package}"
-        with _install_lock():
-            _run("apt-get", "-qq", "update")
-            _run("apt-get", "-qq", "install", "-y", "--no-install-recommends", package)
-    return shutil.which(name, path=path)
+def program(name):
+    """Return the path of a program that `tools/test` installs."""
+    path = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
+    assert path, f"{name} is missing. Run tools/test, which installs it."
+    return path
 
 
 def _cached(name, install):
@@ -189,7 +185,7 @@ def _rabbitmq_prefix():
 
 
 def mosquitto(folder):
-    program, port = debian_program("mosquitto", "mosquitto"), free_port()
+    port = free_port()
     _run("mosquitto_passwd", "-c", "-b", folder / "passwords", USER, PASSWORD)
     settings = {
         "listener": f"{port} {HOST}",
@@ -206,13 +202,13 @@ def mosquitto(folder):
         "mqtt_username": USER,
         "mqtt_password": PASSWORD,
     }
-    command = [program, "-c", _write(folder / "mosquitto.conf", settings, " ")]
+    command = [program("mosquitto"), "-c", _write(folder / "mosquitto.conf", settings, " ")]
     return Server(folder, command, port, config)
 
 
 def redis(folder):
     port = free_port()
-    command = [debian_program("redis-server", "redis-server"), "--bind", HOST, "--port", port]
+    command = [program("redis-server"), "--bind", HOST, "--port", port]
     command += ["--appendonly", "yes", "--save", "", "--requirepass", PASSWORD]
     url = f"redis://:{quote(PASSWORD, safe='')}@{HOST}:{port}"
     return Server(folder, command, port, {"pubsub_backend": "redis", "redis_url": url})
@@ -227,6 +223,7 @@ def rabbitmq(folder):
         "distribution.listener.interface": HOST,
         "default_user": USER,
         "default_pass": PASSWORD,
+        "default_vhost": "tests",
     }
     variables = {
         "PATH": f"{prefix}/bin:{os.environ['PATH']}",
@@ -248,6 +245,7 @@ def rabbitmq(folder):
         "rabbitmq_port": port,
         "rabbitmq_username": USER,
         "rabbitmq_password": PASSWORD,
+        "rabbitmq_vhost": "tests",
     }
     epmd = [prefix / "bin/epmd", "-address", HOST, "-port", epmd_port]
     command = [prefix / "lib/rabbitmq/sbin/rabbitmq-server"]
@@ -305,11 +303,17 @@ def pulsar(folder):
 
 
 def kafka(folder):
-    port, controller_port = free_port(), free_port()
+    port, controller_port, sasl_port = free_port(), free_port(), free_port()
+    listeners = {"PLAINTEXT": port, "CONTROLLER": controller_port, "SASL_PLAINTEXT": sasl_port}
+    login = "org.apache.kafka.common.security.plain.PlainLoginModule"
     settings = {
         "process.roles": "broker,controller",
         "node.id": 1,
-        "listeners": f"PLAINTEXT://{HOST}:{port},CONTROLLER://{HOST}:{controller_port}",
+        "listeners": ",".join(f"{name}://{HOST}:{number}" for name, number in listeners.items()),
+        "sasl.enabled.mechanisms": "PLAIN",
+        "listener.name.sasl_plaintext.plain.sasl.jaas.config": (
+            f'{login} required user_{USER}="{PASSWORD}";'
+        ),
         "controller.listener.names": "CONTROLLER",
         "controller.quorum.voters": f"1@{HOST}:{controller_port}",
         "log.dirs": folder / "data",
@@ -323,4 +327,6 @@ def kafka(folder):
     java = [*JAVA, "-cp", _kafka_class_path()]
     _run(*java, "kafka.tools.StorageTool", "format", "-t", "ringlogTestClusterId0A", "-c", file)
     config = {"pubsub_backend": "kafka", "kafka_bootstrap_servers": f"{HOST}:{port}"}
-    return Server(folder, [*java, "kafka.Kafka", file], port, config)
+    server = Server(folder, [*java, "kafka.Kafka", file], port, config)
+    server.sasl_address = f"{HOST}:{sasl_port}"
+    return server

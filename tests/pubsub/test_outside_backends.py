@@ -109,7 +109,7 @@ class TestMqtt(OutsideConformance):
 
     def test_message_from_another_mqtt_client(self, pubsub, topic, server):
         consumer = pubsub.create_consumer(topic, "workers", Job)
-        command = [servers.debian_program("mosquitto_pub", "mosquitto-clients"), "-q", "1"]
+        command = [servers.program("mosquitto_pub"), "-q", "1"]
         command += ["-h", HOST, "-p", str(server.port), "-u", servers.USER, "-P", servers.PASSWORD]
         command += ["-t", pubsub.map_topic(topic)[0], "-m", '{"number": 1}']
         subprocess.run(command, check=True)
